@@ -36,17 +36,17 @@ class MembershipWorld(World):
 
     def adopt(self, epoch: Epoch, *indexes: int) -> None:
         """Deliver `epoch` to the given nodes only."""
-        told = catch(self, m.Ring)
+        rings = catch(self, m.Ring)
         for index in indexes:
             self.hosts[index].node.epochs.take(epoch)
         self.run()
-        told.stop()
+        rings.stop()
 
     def exchange(self, old: int, new: int, *indexes: int, is_dead: bool = False) -> None:
         """Deliver to the given nodes a joint ring in which node `new` replaces node `old`."""
-        name, who = self.config.nodes[old].id, self.candidate(new)
+        name, candidate = self.config.nodes[old].id, self.candidate(new)
         self.adopt(
-            membership.begin_replace(self.membership, name, who, is_dead=is_dead, accepts_loss=is_dead), *indexes
+            membership.begin_replace(self.membership, name, candidate, is_dead=is_dead, accepts_loss=is_dead), *indexes
         )
 
     def candidate(self, index: int) -> Candidate:
@@ -69,8 +69,8 @@ class MembershipWorld(World):
 
     def has_everything(self, index: int) -> bool:
         """Return whether node `index` has received all partitions that it will replicate."""
-        have, wanted = self.hosts[index].node.repair.streaming.progress()
-        return have == wanted > 0
+        have, total = self.hosts[index].node.repair.streaming.progress()
+        return have == total > 0
 
     def end(self) -> None:
         """Allow the node that drives the membership change to complete it, and run for three seconds."""

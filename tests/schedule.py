@@ -124,12 +124,12 @@ def watch(world: World, *kinds: type[m.Message]) -> list[tuple[int, int, Any]]:
     return sent
 
 
-def propose_and_die(world: World, at: int, ask: Callable[[], Call]) -> Call:
+def propose_and_die(world: World, at: int, start: Callable[[], Call]) -> Call:
     """Call `start` to begin a mutation at node `at`, let only that node accept it, and then crash and
     restart the node.
     """
     accepts = catch(world, m.Accept, source=at)
-    call = ask()
+    call = start()
     world.run()
     accepts.stop()
     assert accepts.messages, "the proposal was not made"

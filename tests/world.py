@@ -187,7 +187,7 @@ class World:
     def _start(self, index: int, disk: MemoryDisk, incarnation: int, offset_ms: int = 0) -> _Host:
         clock, timers = WorldClock(self.scheduler), WorldTimers(self.scheduler)
         clock.offset_ms = offset_ms
-        engine = MemoryEngine(lambda then: self._on_disk(index, timers, then), _fail, disk)
+        engine = MemoryEngine(lambda callback: self._on_disk(index, timers, callback), _fail, disk)
         name, process = self.config.nodes[index].id, self.rng.getrandbits(32)
         identity = ProcessIdentity(name, _id_of(index), incarnation, process)
         runtime = Runtime(clock, self.rng, timers)
@@ -209,13 +209,13 @@ class World:
         clock._majority_ms = 0.0
         clock._evaluate()
 
-    def _on_disk(self, index: int, timers: WorldTimers, then: Callable[[], object]) -> None:
+    def _on_disk(self, index: int, timers: WorldTimers, callback: Callable[[], object]) -> None:
         if index in self.held_disks:
-            self.held_disks[index].append(lambda: timers.call_soon(then))
+            self.held_disks[index].append(lambda: timers.call_soon(callback))
         elif index in self.disk_delays_s:
-            timers.call_later(self.disk_delays_s[index], then)
+            timers.call_later(self.disk_delays_s[index], callback)
         else:
-            timers.call_soon(then)
+            timers.call_soon(callback)
 
     def _join(self, index: int) -> None:
         for other in range(len(self.hosts)):
@@ -289,8 +289,8 @@ class World:
 
     def release_disk(self, index: int) -> None:
         """Resume a disk that `hold_disk` stalled."""
-        for then in self.held_disks.pop(index, []):
-            then()
+        for callback in self.held_disks.pop(index, []):
+            callback()
 
     # -- messages
 
@@ -434,7 +434,7 @@ class World:
         index = self.owners(next(iter(steps)))[0] if at is None else at
         issued = self.now_ms(index) if issued_at_ms is None else issued_at_ms
         number = next(_sequences) if sequence is None else sequence
-        parts = [[name_of(key, store), 0, msgpack.packb(_steps_of(wanted))] for key, wanted in steps.items()]
+        parts = [[name_of(key, store), 0, msgpack.packb(_steps_of(value))] for key, value in steps.items()]
         return self.request(
             index, m.Mutate, parts[0][0], SERIES, number, attempt, 0, issued, issued + timeout_ms,
             m.ATOMIC, m.CHECK_NONE, "", msgpack.packb([since_ms, parts]), 0, 0,
@@ -470,10 +470,10 @@ class World:
         return call.value
 
 
-def _steps_of(wanted: Any) -> list[Any]:
-    if wanted is None:
+def _steps_of(value: Any) -> list[Any]:
+    if value is None:
         return [[m.DELETE, m.CHECK_NONE, "", b"", 0]]
-    return [[m.PUT, m.CHECK_NONE, "", b"\0" + wanted, 0]] if isinstance(wanted, bytes) else list(wanted)
+    return [[m.PUT, m.CHECK_NONE, "", b"\0" + value, 0]] if isinstance(value, bytes) else list(value)
 
 
 def put_over(etag: str, value: bytes) -> list[list[Any]]:
@@ -506,9 +506,9 @@ def body(version: bytes, value: bytes) -> bytes:
     return body_pack(version, 0, 0, b"\0" + value)  # type: ignore[arg-type]
 
 
-def raise_again(defect: Exception) -> None:
+def raise_again(error: Exception) -> None:
     """Re-raise an internal error, so that it fails the test instead of only the request."""
-    raise defect
+    raise error
 
 
 def _fail(error: BaseException) -> None:

@@ -45,19 +45,19 @@ class ClusterClock:
     In the normal case each call reads the machine's clock once.
     """
 
-    def __init__(self, clock: Clock, offset_ms_max: int, shown_ms: int = 0) -> None:
+    def __init__(self, clock: Clock, offset_ms_max: int, majority_time_ms: int = 0) -> None:
         """Wrap the machine's `clock`. `majority_time_ms` is the majority time stored on disk before the
         last restart.
         """
         self._clock = clock
         self.monotonic_s = clock.monotonic_s
-        self._leap_ms_max = offset_ms_max
+        self._jump_ms_max = offset_ms_max
         self._near_ms = offset_ms_max // 2
         self._anchor_s = clock.monotonic_s()
         self._anchor_ms = float(clock.wall_ms())
         self._follows = True
         """If false, the wall clock is ignored and time is extrapolated from the anchor with the monotonic clock."""
-        self._shown_s, self._majority_ms = self._anchor_s, float(shown_ms)
+        self._majority_s, self._majority_ms = self._anchor_s, float(majority_time_ms)
         self._from_ms = self._until_ms = 0
         """Fast path: a wall clock reading in this range is returned without further checks."""
         self.ahead_ms = 0
@@ -78,13 +78,13 @@ class ClusterClock:
         """Return the latest time that a majority of clocks is known to have reached. It is sent to peers and stored on
         disk.
         """
-        return int(self._shown_at(self._clock.monotonic_s()))
+        return int(self._majority_at(self._clock.monotonic_s()))
 
-    def learn(self, shown_ms: int) -> None:
+    def learn(self, majority_time_ms: int) -> None:
         """Advance the majority time to the value that another node reports, if that is later."""
         now_s = self._clock.monotonic_s()
-        if shown_ms > self._shown_at(now_s):
-            self._shown_s, self._majority_ms = now_s, float(shown_ms)
+        if majority_time_ms > self._majority_at(now_s):
+            self._majority_s, self._majority_ms = now_s, float(majority_time_ms)
             self._from_ms = self._until_ms = 0
 
     def on_offsets(self, offsets_ms: Sequence[tuple[int, int]], nodes: int) -> None:
@@ -115,19 +115,19 @@ class ClusterClock:
                 self._anchor_s, self._anchor_ms = now_s, now_ms + middle_ms
             self._follows = False
         else:
-            self._go_by_the_earliest(min((sum(each) for each in offsets_ms), default=0))
+            self._use_earliest(min((sum(each) for each in offsets_ms), default=0))
             return
         self.learn(int(self._expected_ms(now_s)) - self._near_ms)
         self._evaluate()
 
-    def _go_by_the_earliest(self, earliest_ms: int) -> None:
+    def _use_earliest(self, earliest_ms: int) -> None:
         """Switch to the earliest clock, whose offset from this node's time is `earliest_ms`, if it is clearly behind.
 
         Requires a known majority time as a lower bound. Without one, a clock that has no battery would lead back to
         1970.
         """
         now_s, now_ms = self._clock.monotonic_s(), self.wall_ms()
-        if earliest_ms < -self._near_ms and self._majority_ms and self._shown_at(now_s) < now_ms - 2 * self._near_ms:
+        if earliest_ms < -self._near_ms and self._majority_ms and self._majority_at(now_s) < now_ms - 2 * self._near_ms:
             _log.warning(
                 "the clocks of the nodes in reach differ by %d ms, and no majority says which is right: this node goes"
                 " by the earliest; set the other right",
@@ -141,36 +141,36 @@ class ClusterClock:
         now_s = self._clock.monotonic_s()
         now_ms = self._clock.wall_ms()
         expected_ms = self._expected_ms(now_s)
-        leap_ms = now_ms - expected_ms
-        if self._follows and leap_ms > self._leap_ms_max:
+        jump_ms = now_ms - expected_ms
+        if self._follows and jump_ms > self._jump_ms_max:
             _log.warning(
                 "the wall clock leapt %d ms ahead of the monotonic one; until most nodes bear it out, this node goes on"
                 " from the time before",
-                leap_ms,
+                jump_ms,
             )
             self._follows = False
-        elif not self._follows and abs(leap_ms) <= self._near_ms:
+        elif not self._follows and abs(jump_ms) <= self._near_ms:
             _log.warning("the wall clock is back where it was expected; this node follows it again")
             self._follows = True
         if self._follows:
             self._anchor_s, self._anchor_ms = now_s, float(now_ms)
             expected_ms = float(now_ms)
-        shown_ms = self._shown_at(now_s)
-        self._note_ahead(max(0, round(shown_ms - expected_ms)))
+        majority_time_ms = self._majority_at(now_s)
+        self._note_ahead(max(0, round(majority_time_ms - expected_ms)))
         if self._follows and not self.ahead_ms:
-            self._from_ms, self._until_ms = now_ms, now_ms + self._leap_ms_max
+            self._from_ms, self._until_ms = now_ms, now_ms + self._jump_ms_max
         else:
             self._from_ms = self._until_ms = 0
-        return int(max(expected_ms, shown_ms))
+        return int(max(expected_ms, majority_time_ms))
 
     def _expected_ms(self, now_s: float) -> float:
         return self._anchor_ms + (now_s - self._anchor_s) * 1000
 
-    def _shown_at(self, now_s: float) -> float:
-        return self._majority_ms + (now_s - self._shown_s) * 1000 * _PACE
+    def _majority_at(self, now_s: float) -> float:
+        return self._majority_ms + (now_s - self._majority_s) * 1000 * _PACE
 
     def _note_ahead(self, ahead_ms: int) -> None:
-        if ahead_ms > self._leap_ms_max and not self.ahead_ms:
+        if ahead_ms > self._jump_ms_max and not self.ahead_ms:
             _log.warning(
                 "most nodes' wall clocks were set back: time goes on from %d ms ahead of them, a tenth slower, until"
                 " they have caught up",

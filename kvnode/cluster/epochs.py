@@ -50,7 +50,7 @@ class Epochs:
         """Number of the newest epoch that is on disk or being written."""
         self.on_nodes: Callable[[], None] = lambda: None
         """Called as soon as the view has adopted a new ring."""
-        self.enter: Callable[[Callable[[], None]], None] = lambda then: then()
+        self.enter: Callable[[Callable[[], None]], None] = lambda callback: callback()
         """Prepares this node for the new ring, and calls its argument once the node may take part."""
         self.on_epoch: Callable[[], None] = lambda: None
         """Called once this node may take part in the new ring."""
@@ -66,10 +66,10 @@ class Epochs:
             raise m.MessageError(str(error)) from error
         if epoch.number < self._view.membership.number:
             self.send_ring(link)
-        elif self._concerns(epoch):
+        elif self._is_same_cluster(epoch):
             self.take(epoch)
 
-    def _concerns(self, epoch: Epoch) -> bool:
+    def _is_same_cluster(self, epoch: Epoch) -> bool:
         """Return whether `epoch` belongs to this node's cluster.
 
         Two clusters that share a name and a port by accident must not affect each other.

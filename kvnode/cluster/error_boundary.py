@@ -61,7 +61,7 @@ class ErrorBoundary:
     def __init__(self) -> None:
         self.count = 0
         """Number of requests that have failed with an internal error."""
-        self.on_internal_error: Callable[[Exception], None] = lambda defect: None
+        self.on_internal_error: Callable[[Exception], None] = lambda error: None
         """Called first for each confined exception. Tests re-raise here, so that no error goes unnoticed."""
         self._kinds: set[tuple[type, str, int]] = set()
 
@@ -69,22 +69,22 @@ class ErrorBoundary:
         """Call `work`. If it raises, only `owner` fails, unless the exception is fatal."""
         try:
             work()
-        except Exception as defect:
-            self.take(defect, owner)
+        except Exception as error:
+            self.take(error, owner)
 
-    def take(self, defect: Exception, owner: object) -> None:
+    def take(self, error: Exception, owner: object) -> None:
         """Fail `owner` because its work raised `error`, or re-raise an error that must stop the node or
         close the link.
         """
-        path = [(str(frame.f_globals.get("__name__")), line) for frame, line in walk_tb(defect.__traceback__)]
-        is_ours = isinstance(defect, _FATAL) or any(module.startswith(_COPIES) for module, _ in path)
-        on_defect = getattr(owner, "on_internal_error", None)
-        if is_ours or on_defect is None:
-            raise defect
-        self.on_internal_error(defect)
+        path = [(str(frame.f_globals.get("__name__")), line) for frame, line in walk_tb(error.__traceback__)]
+        is_fatal = isinstance(error, _FATAL) or any(module.startswith(_COPIES) for module, _ in path)
+        fail_owner = getattr(owner, "on_internal_error", None)
+        if is_fatal or fail_owner is None:
+            raise error
+        self.on_internal_error(error)
         self.count += 1
-        kind = (type(defect), *path[-1])
+        kind = (type(error), *path[-1])
         if kind not in self._kinds and len(self._kinds) < _KINDS_MAX:
             self._kinds.add(kind)
-            _log.error("%s: %r", _TEXT, defect, exc_info=defect)
-        on_defect()
+            _log.error("%s: %r", _TEXT, error, exc_info=error)
+        fail_owner()

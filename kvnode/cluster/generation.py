@@ -47,7 +47,7 @@ class DirectoryGeneration:
         self.durable = self.found
         self.is_noted = False
         """True if something was written since the last increment and the next increment is not due yet."""
-        self.on_raised: Callable[[int], None] = lambda age: None
+        self.on_raised: Callable[[int], None] = lambda generation: None
         """Called with each new generation once it is durable."""
         self.on_put: Callable[[], None] = lambda: None
         """Called when a new generation is written, so that related values can join the same group commit."""
@@ -64,24 +64,24 @@ class DirectoryGeneration:
         """
         now_s = self._clock.monotonic_s()
         if now_s >= self._next_s:
-            self._raise(now_s)
+            self._increment(now_s)
         else:
             self.is_noted = True
 
     def tick(self, now_s: float) -> None:
         """Increment the generation if there were writes and the period has elapsed."""
         if self.is_noted and now_s >= self._next_s:
-            self._raise(now_s)
+            self._increment(now_s)
 
-    def _raise(self, now_s: float) -> None:
+    def _increment(self, now_s: float) -> None:
         self.is_noted = False
         self._next_s = now_s + PERIOD_S
-        self._put = age = self._put + 1
+        self._put = generation = self._put + 1
 
         def on_durable() -> None:
-            self.durable = age
+            self.durable = generation
             self.commit_s = self._clock.monotonic_s() - now_s
-            self.on_raised(age)
+            self.on_raised(generation)
 
-        self._engine.put_meta(_META, age.to_bytes(8, "big"), sync=True, callback=on_durable)
+        self._engine.put_meta(_META, generation.to_bytes(8, "big"), sync=True, callback=on_durable)
         self.on_put()

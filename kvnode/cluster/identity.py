@@ -39,7 +39,7 @@ CANDIDATE: Final = "candidate"
 _CANDIDATES_MAX: Final = 64
 _GONE_S: Final = 15.0
 """A candidate is no longer listed after this long without a connection attempt. It retries every few seconds."""
-_KEEP_S: Final = 0.25
+_SAVE_S: Final = 0.25
 """Reported generations are written in one batch at most this often. One sync for each would grow with the square of the
 number of nodes.
 """
@@ -66,7 +66,7 @@ class Identities:
         view: View,
         own: ProcessIdentity,
         engine: Engine,
-        age: DirectoryGeneration,
+        generation: DirectoryGeneration,
         *,
         is_new: bool,
     ) -> None:
@@ -74,21 +74,21 @@ class Identities:
         self._view = view
         self._config = config
         self._engine = engine
-        self._age = age
+        self._generation = generation
         self._bound_by: set[str] = set()
         self._untried = set(self._others)
         self.is_new = is_new
         self._bindings: dict[str, ProcessIdentity] = {}
         self._durable: dict[str, ProcessIdentity] = {}
         """The bindings that are on disk. A binding has no effect before it is durable (R1)."""
-        self._ages: dict[str, int] = {}
+        self._generations: dict[str, int] = {}
         """The highest directory generation that each node has reported."""
         self._candidates: dict[str, tuple[Candidate, float]] = {}
         """Non-members that have tried to connect, by name, each with the time of its last attempt."""
         self._now_s = 0.0
-        self._unkept: set[str] = set()
+        self._unsaved: set[str] = set()
         """Nodes whose latest generation has not been written to disk yet."""
-        self._keep_s = 0.0
+        self._save_s = 0.0
         self.on_epoch()
 
     @property
@@ -100,15 +100,15 @@ class Identities:
         has changed.
         """
         for name in sorted(self._others):
-            if name not in self._ages:
-                self._ages[name] = int.from_bytes(self._engine.load_meta(_age_meta(name)) or b"", "big")
+            if name not in self._generations:
+                self._generations[name] = int.from_bytes(self._engine.load_meta(_generation_meta(name)) or b"", "big")
                 if (binding := self._load(name)) is not None:
                     self._bindings[name] = self._durable[name] = binding
             node, known = self._view.membership.member(name), self._bindings.get(name)
             if node is not None and node.node_id and (known is None or known.node_id != node.node_id):
-                self._put(ProcessIdentity(name, node.node_id, 0, 0), then=None)
-                self._ages[name] = 0
-                self._engine.put_meta(_age_meta(name), bytes(8), sync=True, callback=None)
+                self._put(ProcessIdentity(name, node.node_id, 0, 0), callback=None)
+                self._generations[name] = 0
+                self._engine.put_meta(_generation_meta(name), bytes(8), sync=True, callback=None)
 
     @property
     def bound(self) -> dict[str, int]:
@@ -168,42 +168,42 @@ class Identities:
             "incarnation": own.incarnation,
             "process": own.process,
             "epoch": self._view.membership.number,
-            "found": self._age.found,
-            "age": self._age.durable,
+            "found": self._generation.found,
+            "age": self._generation.durable,
             "placing": self._view.digest,
-            "ring": _digest_of_before(self._config),
+            "ring": _legacy_digest(self._config),
         }
 
-    def check_handshake(self, stats: dict[str, Any], expected_name: str = "") -> tuple[str, str] | None:
+    def check_handshake(self, fields: dict[str, Any], expected_name: str = "") -> tuple[str, str] | None:
         """Check a peer's handshake fields. Return the rejection as (code, text), or None to accept the peer.
 
         `expected_name` is the node that was dialled, or empty for an incoming connection. Nothing is written to disk.
         """
-        name = stats["name"]
-        if stats["cluster"] != self._config.cluster_name:
+        name = fields["name"]
+        if fields["cluster"] != self._config.cluster_name:
             return (
                 "cluster",
-                f"this is cluster {self._config.cluster_name!r}, not {stats['cluster']!r}; check the addresses",
+                f"this is cluster {self._config.cluster_name!r}, not {fields['cluster']!r}; check the addresses",
             )
         if expected_name and name != expected_name:
             return "cluster", f"node {name!r} answers in the place of {expected_name!r}; check the addresses"
         if name == self.own.name:
             return "cluster", f"another process shows the name of this node, {name!r}: give it one of its own"
-        if stats["epoch"] > self._view.membership.number:
+        if fields["epoch"] > self._view.membership.number:
             return None  # a peer with a newer ring has newer membership information, and is about to send that ring
-        if (refusal := self._judge_member(stats)) is not None:
+        if (refusal := self._check_member(fields)) is not None:
             return refusal
-        if stats["epoch"] == self._view.membership.number and not self._places_alike(stats):
+        if fields["epoch"] == self._view.membership.number and not self._has_same_placement(fields):
             return "cluster", (
                 f"nodes {self.own.name!r} and {name!r} have different cluster files: nodes (with zones and weights),"
                 " partitions, and the replicas, q1, q2 and type of each store must be the same at all nodes"
             )
-        other = ProcessIdentity(name, stats["node_id"], stats["incarnation"], stats["process"])
-        return self._judge_identity(other) or self._judge_age(other, stats, is_answer=bool(expected_name))
+        other = ProcessIdentity(name, fields["node_id"], fields["incarnation"], fields["process"])
+        return self._check_identity(other) or self._judge_age(other, fields, is_welcome=bool(expected_name))
 
-    def _judge_member(self, stats: dict[str, Any]) -> tuple[str, str] | None:
+    def _check_member(self, fields: dict[str, Any]) -> tuple[str, str] | None:
         """Return the rejection for a node that is not a member or is no longer one (R44), or None."""
-        name, node_id, epoch = stats["name"], stats["node_id"], self._view.membership
+        name, node_id, epoch = fields["name"], fields["node_id"], self._view.membership
         if node_id in epoch.dead:
             return "identity", (
                 f"{name} was declared dead, and ring {epoch.number} still has its place: start it once more when"
@@ -219,7 +219,7 @@ class Identities:
                 f"{name} was replaced: ring {epoch.number} has another directory under its name, so this one must not"
                 " come back; it can be deleted"
             )
-        self._note_candidate(stats)
+        self._note_candidate(fields)
         if known is None or name not in self._others:
             return CANDIDATE, f"{name} is no node of ring {epoch.number}: `kvnode join {name}` lets it in"
         return CANDIDATE, (
@@ -227,29 +227,29 @@ class Identities:
             f" put the old one back, as its node left it, or, if that is gone for good, `kvnode replace {name}`"
         )
 
-    def _note_candidate(self, stats: dict[str, Any]) -> None:
+    def _note_candidate(self, fields: dict[str, Any]) -> None:
         """Remember a candidate. Its handshake fields are untrusted input."""
-        name, host, port = stats["name"], stats.get("host"), stats.get("port")
-        zone, weight = stats.get("zone"), stats.get("weight")
+        name, host, port = fields["name"], fields.get("host"), fields.get("port")
+        zone, weight = fields.get("zone"), fields.get("weight")
         if not (type(host) is str and type(port) is int and type(zone) is str and isinstance(weight, int | float)):
             return
         self._candidates.pop(name, None)
         if len(self._candidates) >= _CANDIDATES_MAX:
             del self._candidates[next(iter(self._candidates))]
-        node = RingNode(name, zone, float(weight), stats["node_id"])
+        node = RingNode(name, zone, float(weight), fields["node_id"])
         self._candidates[name] = Candidate(node, (host, port)), self._now_s
 
     def candidates(self) -> list[tuple[Candidate, float]]:
         """Return the nodes that recently tried to join, each with the seconds since its last attempt."""
-        silent = [(who, self._now_s - asked_s) for who, asked_s in self._candidates.values()]
-        return [(who, silent_s) for who, silent_s in silent if silent_s < _GONE_S]
+        silent = [(candidate, self._now_s - last_attempt_s) for candidate, last_attempt_s in self._candidates.values()]
+        return [(candidate, silent_s) for candidate, silent_s in silent if silent_s < _GONE_S]
 
-    def _places_alike(self, stats: dict[str, Any]) -> bool:
-        if "placing" in stats:
-            return bool(stats["placing"] == self._view.digest)
-        return stats.get("ring") == _digest_of_before(self._config)
+    def _has_same_placement(self, fields: dict[str, Any]) -> bool:
+        if "placing" in fields:
+            return bool(fields["placing"] == self._view.digest)
+        return fields.get("ring") == _legacy_digest(self._config)
 
-    def _judge_identity(self, other: ProcessIdentity) -> tuple[str, str] | None:
+    def _check_identity(self, other: ProcessIdentity) -> tuple[str, str] | None:
         known = self._bindings.get(other.name)
         if known is None or (known.node_id == other.node_id and other.incarnation > known.incarnation):
             return None
@@ -262,66 +262,68 @@ class Identities:
             " data directory is a copy or an old backup, and two of them must not vote"
         )
 
-    def _judge_age(self, other: ProcessIdentity, stats: dict[str, Any], *, is_answer: bool) -> tuple[str, str] | None:
-        known, told = self._bindings.get(other.name), self._ages.get(other.name, 0)
+    def _judge_age(self, other: ProcessIdentity, fields: dict[str, Any], *, is_welcome: bool) -> tuple[str, str] | None:
+        known, reported = self._bindings.get(other.name), self._generations.get(other.name, 0)
         is_same_process = known is not None and known.process == other.process
-        if is_same_process and is_answer:
+        if is_same_process and is_welcome:
             return None
-        shown = stats["age"] if is_same_process else stats["found"]
-        if shown >= told:
+        presented = fields["age"] if is_same_process else fields["found"]
+        if presented >= reported:
             return None
         return "identity", (
-            f"the data directory of node {other.name!r} has age {shown}, but {self.own.name!r} has heard from it at age"
-            f" {told}: it is a backup, or its machine went back to a snapshot, and lacks what was acknowledged since;"
+            f"the data directory of node {other.name!r} has age {presented}, but {self.own.name!r} has heard from it at age"
+            f" {reported}: it is a backup, or its machine went back to a snapshot, and lacks what was acknowledged since;"
             f" put the newest copy back, or {REPLACE_NODE_ADVICE} (docs/protocol.md R1, R44)"
         )
 
-    def on_generation(self, name: str, process: int, age: int) -> None:
+    def on_generation(self, name: str, process: int, generation: int) -> None:
         """Record the directory generation that node `name` reports, if the report comes from its current process."""
         known = self._bindings.get(name)
-        if known is not None and known.process == process and age > self._ages.get(name, 0):
-            self._ages[name] = age
-            self._unkept.add(name)
+        if known is not None and known.process == process and generation > self._generations.get(name, 0):
+            self._generations[name] = generation
+            self._unsaved.add(name)
 
     def tick(self, now_s: float) -> None:
         """Write the reported generations to disk if that is due, without waiting for the sync. Also
         called at shutdown.
         """
         self._now_s = now_s
-        if self._unkept and now_s >= self._keep_s:
-            self._keep_s = now_s + _KEEP_S
-            for name in sorted(self._unkept):
-                self._engine.put_meta(_age_meta(name), self._ages[name].to_bytes(8, "big"), sync=True, callback=None)
-            self._unkept.clear()
+        if self._unsaved and now_s >= self._save_s:
+            self._save_s = now_s + _SAVE_S
+            for name in sorted(self._unsaved):
+                self._engine.put_meta(
+                    _generation_meta(name), self._generations[name].to_bytes(8, "big"), sync=True, callback=None
+                )
+            self._unsaved.clear()
 
-    def bind(self, stats: dict[str, Any], then: Callable[[], None]) -> None:
+    def bind(self, fields: dict[str, Any], callback: Callable[[], None]) -> None:
         """Bind a peer's name to the id and incarnation in its handshake, and call `callback` once that is durable."""
-        other = ProcessIdentity(stats["name"], stats["node_id"], stats["incarnation"], stats["process"])
-        is_ahead = stats["epoch"] > self._view.membership.number
+        other = ProcessIdentity(fields["name"], fields["node_id"], fields["incarnation"], fields["process"])
+        is_ahead = fields["epoch"] > self._view.membership.number
         if self._durable.get(other.name) == other or other.name not in self._others or is_ahead:
-            then()
+            callback()
             return
 
         def on_durable() -> None:
             self._durable[other.name] = other
-            then()
+            callback()
 
-        self._put(other, then=on_durable)
+        self._put(other, callback=on_durable)
 
-    def _put(self, binding: ProcessIdentity, then: Callable[[], None] | None) -> None:
+    def _put(self, binding: ProcessIdentity, callback: Callable[[], None] | None) -> None:
         self._bindings[binding.name] = binding
-        self._engine.put_meta(f"binding/{binding.name}", msgpack.packb(list(binding)), sync=True, callback=then)
+        self._engine.put_meta(f"binding/{binding.name}", msgpack.packb(list(binding)), sync=True, callback=callback)
 
     def _load(self, name: str) -> ProcessIdentity | None:
         stored = self._engine.load_meta(f"binding/{name}")
         return ProcessIdentity(*msgpack.unpackb(stored)) if stored else None
 
 
-def _age_meta(name: str) -> str:
+def _generation_meta(name: str) -> str:
     return f"told/{name}"
 
 
-def _digest_of_before(config: Config) -> int:
+def _legacy_digest(config: Config) -> int:
     """Return the configuration digest that older versions compare in handshakes, to allow a rolling upgrade."""
     nodes = [[node.id, node.zone, node.weight] for node in config.nodes]
     stores = [[name, store.replicas, store.q1, store.q2] for name, store in sorted(config.stores.items())]

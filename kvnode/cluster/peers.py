@@ -127,7 +127,7 @@ class Peers:
     """The connection state, health and load of all nodes in the view, including the local one, by node index."""
 
     def __init__(
-        self, view: View, limits: Limits, statistics: Statistics, age: DirectoryGeneration, measures: Measures
+        self, view: View, limits: Limits, statistics: Statistics, generation: DirectoryGeneration, measures: Measures
     ) -> None:
         self.view = view
         self.nodes = [Peer(name) for name in view.names]
@@ -142,9 +142,9 @@ class Peers:
         self.detector = FailureDetector(limits.heartbeat_s)
         self._pause_s = limits.heartbeat_s / 2
         self._statistics = statistics
-        self._age = age
+        self._generation = generation
         self._measures = measures
-        self._swept_s: float | None = None
+        self._ticked_s: float | None = None
         self._loop_s = 0.0
 
     def on_epoch(self) -> None:
@@ -157,26 +157,26 @@ class Peers:
         """Send `message` to the connected nodes among `owners`, the local one last. Return the bitmask of those sent
         to.
         """
-        nodes, reached, home = self.nodes, 0, None
+        nodes, reached, loopback = self.nodes, 0, None
         for index in owners:
             link = nodes[index].link
             if link is None:
                 continue
             if type(link) is LoopbackLink:
-                home = link
+                loopback = link
             elif link.send(message):
                 reached |= 1 << index
-        if home is not None:
-            reached |= 1 << home.index
-            home.send(message)
+        if loopback is not None:
+            reached |= 1 << loopback.index
+            loopback.send(message)
         return reached
 
-    def by_trust(self, owners: tuple[int, ...]) -> tuple[int, ...]:
+    def suspected_last(self, owners: tuple[int, ...]) -> tuple[int, ...]:
         """Return `owners` with suspected nodes moved to the end."""
         suspected = self.suspected
         return tuple(sorted(owners, key=lambda index: suspected >> index & 1)) if suspected else owners
 
-    def by_ease(self, owners: tuple[int, ...]) -> tuple[int, ...]:
+    def busy_last(self, owners: tuple[int, ...]) -> tuple[int, ...]:
         """Return `owners` with busy nodes moved back and suspected nodes moved to the end."""
         suspected, busy = self.suspected, self.busy
         return tuple(sorted(owners, key=lambda index: (suspected >> index & 1, busy >> index & 1)))
@@ -213,8 +213,8 @@ class Peers:
         """Measure event-loop lag and update the suspected nodes. Time in which this process was paused
         is discounted.
         """
-        late_s = 0.0 if self._swept_s is None else now_s - self._swept_s - TICK_S
-        self._swept_s = now_s
+        late_s = 0.0 if self._ticked_s is None else now_s - self._ticked_s - TICK_S
+        self._ticked_s = now_s
         self._statistics.on_tick(now_s, max(0.0, late_s))
         self._loop_s += _SMOOTHING * (min(max(0.0, late_s), _LATE_S_MAX) - self._loop_s)
         if late_s > self._pause_s:
@@ -226,7 +226,7 @@ class Peers:
 
     def load(self) -> Load:
         """Return the load of the local node."""
-        return Load(self._statistics.in_flight, round(self._loop_s * 1e6), round(self._age.commit_s * 1e6))
+        return Load(self._statistics.in_flight, round(self._loop_s * 1e6), round(self._generation.commit_s * 1e6))
 
     def offsets_ms(self) -> list[tuple[int, int]]:
         """Return how far each other node's clock was ahead of the local one at the last measurement, with the error."""
@@ -238,9 +238,11 @@ class Peers:
         """Return the number of partitions with a local replica in which too few replicas are healthy for
         a Paxos round.
         """
-        view, heard = self.view, self.up & ~self.suspected
+        view, healthy = self.view, self.up & ~self.suspected
         short = {
-            voters for voters in view.voters if voters.members & view.local_bit and not voters.can_complete_round(heard)
+            voters
+            for voters in view.voters
+            if voters.members & view.local_bit and not voters.can_complete_round(healthy)
         }
         if not short:
             return 0
@@ -248,11 +250,11 @@ class Peers:
 
     def stats(self, now_s: float) -> dict[str, Any]:
         """Return the STATUS fields for the links to other nodes and for the local load."""
-        links = {self.nodes[index].name: self._link_facts(index, now_s) for index in self.view.others}
+        links = {self.nodes[index].name: self._link_stats(index, now_s) for index in self.view.others}
         states = {name: stats["state"] for name, stats in links.items()}
-        return {"peers": states, "links": links, "load": _load_facts(self.load())}
+        return {"peers": states, "links": links, "load": _load_stats(self.load())}
 
-    def _link_facts(self, index: int, now_s: float) -> dict[str, Any]:
+    def _link_stats(self, index: int, now_s: float) -> dict[str, Any]:
         node = self.nodes[index]
         rtt_ms, offset = self._measures.rtt_ms(index), self._measures.offset_ms(index)
         is_silent = self.suspected >> index & 1
@@ -263,12 +265,12 @@ class Peers:
             "offset_ms": None if offset is None else offset[0],
             "offset_error_ms": None if offset is None else offset[1],
             "epoch": node.epoch,
-            "load": None if node.load is None else _load_facts(node.load),
+            "load": None if node.load is None else _load_stats(node.load),
             "busy": bool(self.busy >> index & 1),
         }
 
 
-def _load_facts(load: Load) -> dict[str, Any]:
+def _load_stats(load: Load) -> dict[str, Any]:
     return {
         "in_flight": load.in_flight,
         "loop_ms": round(load.loop_us / 1000, 1),

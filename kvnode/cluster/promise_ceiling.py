@@ -24,7 +24,7 @@ class Ceiling:
     """Issues ballots, and tracks the durable bound up to which this node can promise a ballot without a disk sync."""
 
     def __init__(
-        self, engine: Engine, clock: Clock, issuer: BallotIssuer, max_offset_ms: int, age: DirectoryGeneration
+        self, engine: Engine, clock: Clock, issuer: BallotIssuer, max_offset_ms: int, generation: DirectoryGeneration
     ) -> None:
         stored = engine.load_meta(_META)
         self.durable = int.from_bytes(stored, "big") if stored else 0
@@ -35,7 +35,7 @@ class Ceiling:
         self._clock = clock
         self._issuer = issuer
         self._reserve_ms = max(1, max_offset_ms // 2)
-        self._age = age
+        self._generation = generation
         self._renewing = False
 
     def ballot(self, seen: Ballot, now_ms: int) -> tuple[Ballot, Ballot]:
@@ -65,5 +65,5 @@ class Ceiling:
             self._renewing = False
             self.durable = ceiling
 
-        self._age.note()
+        self._generation.note()
         self._engine.put_meta(_META, ceiling.to_bytes(8, "big"), sync=True, callback=on_durable)

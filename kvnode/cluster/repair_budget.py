@@ -31,7 +31,7 @@ class RepairBudget:
         self._observed_s = now_s
         self._used = (0, 0)
         self._in_use = (0.0, 0.0)
-        self._taken_in_s = -_RECEIVING_S
+        self._received_s = -_RECEIVING_S
         self._rates = (limits.repair_bytes_per_s, limits.repair_operations_per_s)
 
     def take(self, size_bytes: int, operations: int = 1) -> bool:
@@ -44,7 +44,7 @@ class RepairBudget:
 
     def charge_incoming(self, size_bytes: int, operations: int) -> float:
         """Deduct the cost of received hints, and return how many seconds the sender should wait before sending more."""
-        self._taken_in_s = self._clock.monotonic_s()
+        self._received_s = self._clock.monotonic_s()
         self.charge(size_bytes, operations)
         return self.wait_s()
 
@@ -59,7 +59,7 @@ class RepairBudget:
         It grows as client latency reduces the allowed share of the budget, and is much higher while this node receives
         hints.
         """
-        is_receiving = self._clock.monotonic_s() - self._taken_in_s < _RECEIVING_S
+        is_receiving = self._clock.monotonic_s() - self._received_s < _RECEIVING_S
         return (_BEHIND if is_receiving else 1.0) / self.budget.share
 
     def tick(self, now_s: float) -> None:

@@ -63,8 +63,8 @@ class Rpc:
     """One multi-step exchange with other nodes, driven by the generator that is passed to `run`."""
 
     __slots__ = (
-        "_answers",
         "_is_waiting",
+        "_replies",
         "_rpcs",
         "_steps",
         "epoch",
@@ -79,7 +79,7 @@ class Rpc:
         self._rpcs = rpcs
         self._steps: Steps | None = None
         self._is_waiting = False
-        self._answers: list[Any] = []
+        self._replies: list[Any] = []
         self.owner = owner
         self.epoch = rpcs.peers.view.epoch
         """The epoch that the RPC's requests carry."""
@@ -119,7 +119,7 @@ class Rpc:
         if reached != members:
             for index in nodes:
                 if not reached >> index & 1:
-                    self.on_silence(index, UNSENT)
+                    self.on_no_reply(index, UNSENT)
         return reached
 
     def send_some(
@@ -153,40 +153,40 @@ class Rpc:
         rpcs = self._rpcs
         if self.number:
             del rpcs.open[self.number]
-            self._answers.clear()
+            self._replies.clear()
         rpcs.last_number = self.number = rpcs.last_number + 1
         rpcs.open[self.number] = self
         self.until_s = until_s
         self.pending = 0
 
-    def has_moved(self, answer: m.Message | NoReply) -> bool:
+    def has_moved(self, reply: m.Message | NoReply) -> bool:
         """Return whether `reply` means that the request failed because the ring changed.
 
         Either the node rejected the epoch, or its link is gone and this node has moved to another epoch since the RPC
         began.
         """
-        if isinstance(answer, m.Refused):
-            return answer.code == m.STALE_EPOCH
-        return (answer is LOST or answer is UNSENT) and self.epoch != self._rpcs.peers.view.epoch
+        if isinstance(reply, m.Refused):
+            return reply.code == m.STALE_EPOCH
+        return (reply is LOST or reply is UNSENT) and self.epoch != self._rpcs.peers.view.epoch
 
     def take_replies(self) -> list[Any]:
         """Return and clear the replies that were buffered while the generator slept."""
-        answers, self._answers = self._answers, []
-        return answers
+        replies, self._replies = self._replies, []
+        return replies
 
     # -- called by the RPC's creator and by callbacks
 
     def run(self, steps: Steps) -> None:
         """Start the generator and run it until it first waits."""
         self._steps = steps
-        self._go_on(None)
+        self._resume(None)
 
-    def notify(self, answer: Any) -> None:
+    def notify(self, reply: Any) -> None:
         """Resume the generator with a value that it is waiting for, or buffer the value if it is not waiting yet."""
         if self._is_waiting:
-            self._go_on(answer)
+            self._resume(reply)
         else:
-            self._answers.append(answer)
+            self._replies.append(reply)
 
     def end(self) -> None:
         """Cancel the RPC: the generator is not resumed again, and outstanding replies are dropped."""
@@ -197,7 +197,7 @@ class Rpc:
             del self._rpcs.open[self.number]
             self.number = 0
 
-    def _go_on(self, answer: Any) -> None:
+    def _resume(self, reply: Any) -> None:
         """Send `reply` into the generator, and run it until it sleeps, ends, or waits for a reply that
         has not arrived.
         """
@@ -206,22 +206,22 @@ class Rpc:
             return
         self._is_waiting = False
         try:
-            step = steps.send(answer)
-            while step is None and self._answers:
-                step = steps.send(self._answers.pop(0))
+            step = steps.send(reply)
+            while step is None and self._replies:
+                step = steps.send(self._replies.pop(0))
             if step is None:
                 self._is_waiting = True
             else:
-                self._rpcs.pause(partial(self._go_on, None), step)
+                self._rpcs.pause(partial(self._resume, None), step)
         except StopIteration:
             self.end()
-        except Exception as defect:
+        except Exception as error:
             owner = self.owner
             self.end()
-            self._rpcs.errors.take(defect, owner)
+            self._rpcs.errors.take(error, owner)
         if self.protocol_error is not None:
-            complaint, self.protocol_error = self.protocol_error, None
-            raise complaint
+            protocol_error, self.protocol_error = self.protocol_error, None
+            raise protocol_error
 
     # -- called for network events
 
@@ -231,27 +231,27 @@ class Rpc:
         if self.pending & bit:
             self.pending ^= bit
             if self._is_waiting:
-                self._go_on((index, reply))
+                self._resume((index, reply))
             else:
-                self._answers.append((index, reply))
+                self._replies.append((index, reply))
 
     def expire(self) -> None:
         """Time out: deliver EXPIRED for each outstanding reply, or once if the generator is waiting for a `notify`."""
-        asked, number = self.pending, self.number
+        pending, number = self.pending, self.number
         self.until_s = math.inf
-        if not asked and self._is_waiting:
+        if not pending and self._is_waiting:
             self.notify((-1, EXPIRED))
-        while asked and self.number == number:
-            index = (asked & -asked).bit_length() - 1
-            asked &= asked - 1
-            self.on_silence(index, EXPIRED)
+        while pending and self.number == number:
+            index = (pending & -pending).bit_length() - 1
+            pending &= pending - 1
+            self.on_no_reply(index, EXPIRED)
 
-    def on_silence(self, index: int, silence: NoReply) -> None:
+    def on_no_reply(self, index: int, reason: NoReply) -> None:
         """Deliver `reason` in place of the outstanding reply of node `index`."""
         bit = 1 << index
         if self.pending & bit:
             self.pending ^= bit
-            self.notify((index, silence))
+            self.notify((index, reason))
 
 
 class RpcTable:
@@ -270,32 +270,32 @@ class RpcTable:
         """Return a new RPC, to be started with `run`. If its generator raises, `owner` fails instead of the node."""
         return Rpc(self, owner)
 
-    def pause(self, go_on: Callable[[], None], delay_s: float) -> None:
+    def pause(self, resume: Callable[[], None], delay_s: float) -> None:
         """Call `resume` after `delay_s` seconds, or in the next event-loop iteration if the delay is zero."""
         if delay_s > 0.0:
-            self._timers.call_later(delay_s, go_on)
+            self._timers.call_later(delay_s, resume)
         else:
-            self._timers.call_soon(go_on)
+            self._timers.call_soon(resume)
 
     def on_reply(self, link: Link, reply: Any) -> None:
         """Validate a reply and deliver it to the RPC that sent the request. A reply to a finished RPC is dropped."""
-        conversation = self.open.get(reply.number)
-        if conversation is not None:
+        rpc = self.open.get(reply.number)
+        if rpc is not None:
             check = CHECKS.get(type(reply))
             if check is not None:
                 check(reply)
-            conversation.on_reply(link.index, reply)
+            rpc.on_reply(link.index, reply)
 
     def on_lost(self, index: int, last_number: float = math.inf) -> None:
         """Deliver LOST to the RPCs that await a reply from node `index`, up to request number `last_number`."""
-        for conversation in list(self.open.values()):
-            if conversation.number <= last_number:
-                conversation.on_silence(index, LOST)
+        for rpc in list(self.open.values()):
+            if rpc.number <= last_number:
+                rpc.on_no_reply(index, LOST)
 
     def tick(self, now_s: float) -> None:
         """Time out the RPCs whose deadline has passed."""
-        for conversation in [late for late in self.open.values() if late.until_s < now_s]:
-            conversation.expire()
+        for rpc in [late for late in self.open.values() if late.until_s < now_s]:
+            rpc.expire()
 
     def stop(self) -> None:
         """Stop resuming RPCs, permanently."""

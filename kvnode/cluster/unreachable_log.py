@@ -31,31 +31,31 @@ _NAMED_MAX: Final = 8
 class UnreachableLog:
     """Logs which nodes this node cannot connect to."""
 
-    def __init__(self, view: View, absence: Callable[[int], Unreachable | None]) -> None:
+    def __init__(self, view: View, get_unreachable: Callable[[int], Unreachable | None]) -> None:
         """Create the log. `get_unreachable` takes a node index and returns the details, or None if the node is
         connected.
         """
-        self._view, self._absence = view, absence
+        self._view, self._get_unreachable = view, get_unreachable
         self._pause_s = FIRST_S
-        self._said_s = 0.0
+        self._logged_s = 0.0
 
     def tick(self, now_s: float, *, serves: bool) -> None:
         """Log the unreachable nodes if the next warning is due. `serves` is whether this node is serving
         clients yet.
         """
-        away = {
-            self._view.names[index]: absence
+        unreachable = {
+            self._view.names[index]: info
             for index in self._view.others
-            if (absence := self._absence(index)) is not None
+            if (info := self._get_unreachable(index)) is not None
         }
-        if not away:
+        if not unreachable:
             self._pause_s = FIRST_S
             return
-        if now_s - max(self._said_s, min(since_s for _, since_s, _ in away.values())) < self._pause_s:
+        if now_s - max(self._logged_s, min(since_s for _, since_s, _ in unreachable.values())) < self._pause_s:
             return
-        self._said_s, self._pause_s = now_s, min(2 * self._pause_s, PAUSE_S_MAX)
-        who = "; ".join(
-            f"{name} at {address} for {now_s - since_s:.0f} s ({complaint or 'no answer yet'})"
-            for name, (address, since_s, complaint) in islice(away.items(), _NAMED_MAX)
-        ) + (f"; and {len(away) - _NAMED_MAX} more" if len(away) > _NAMED_MAX else "")
-        _log.warning("%s: %s", "cannot reach" if serves else "this node does not serve yet; it waits for", who)
+        self._logged_s, self._pause_s = now_s, min(2 * self._pause_s, PAUSE_S_MAX)
+        details = "; ".join(
+            f"{name} at {address} for {now_s - since_s:.0f} s ({error or 'no answer yet'})"
+            for name, (address, since_s, error) in islice(unreachable.items(), _NAMED_MAX)
+        ) + (f"; and {len(unreachable) - _NAMED_MAX} more" if len(unreachable) > _NAMED_MAX else "")
+        _log.warning("%s: %s", "cannot reach" if serves else "this node does not serve yet; it waits for", details)

@@ -72,10 +72,10 @@ def check_entry(entry: bytes) -> None:
     """
     if not is_body(entry, 1):
         raise m.MessageError(f"an overlay entry of {len(entry)} bytes, or of a time that no clock shows")
-    merges = is_crdt(entry, 1)
-    if entry[0] > ENTRY_ABSENT | ENTRY_CRDT or merges != bool(entry[0] & ENTRY_CRDT):
+    has_crdt = is_crdt(entry, 1)
+    if entry[0] > ENTRY_ABSENT | ENTRY_CRDT or has_crdt != bool(entry[0] & ENTRY_CRDT):
         raise m.MessageError(f"an overlay entry with flags {entry[0]}, which do not fit what it holds")
-    if merges:
+    if has_crdt:
         _check_state(entry, 1)
 
 
@@ -120,23 +120,23 @@ def check_records(fields: list[bytes]) -> list[list[bytes]]:
     return records
 
 
-def promise_message(number: int, image: KeyState, floor: Ballot, before: Ballot) -> m.Promise:
+def promise_message(number: int, key_state: KeyState, floor: Ballot, before: Ballot) -> m.Promise:
     """Build the Promise message that reports `key_state`.
 
     `before` is the ballot that was promised before this request. The floor is included only if the key is absent (R37).
     """
-    accepted, committed = image.accepted, image.committed
+    accepted, committed = key_state.accepted, key_state.committed
     return m.Promise(
         number,
-        image.accepted_ballot,
+        key_state.accepted_ballot,
         accepted.body,
         accepted.window,
-        image.committed_ballot,
+        key_state.committed_ballot,
         committed.body,
         committed.window,
-        image.overlay,
-        int(image.settled),
-        floor if not (image.accepted_ballot or image.committed_ballot) else NO_BALLOT,
+        key_state.overlay,
+        int(key_state.settled),
+        floor if not (key_state.accepted_ballot or key_state.committed_ballot) else NO_BALLOT,
         before,
     )
 
@@ -195,10 +195,10 @@ def to_key_state(state: ReplicaState) -> KeyState:
     )
 
 
-def spread_version(state: ReplicaState, shown: bytes) -> Version:
+def spread_version(state: ReplicaState, visible: bytes) -> Version:
     """Return the version by which read repair compares this replica with the others.
 
     This is the version of `visible`, the body that the replica exposes. A settled tombstone counts as having no
     version, so that it is never copied to other replicas (R38).
     """
-    return NO_VERSION if state.settled and shown == state.committed.body else body_version(shown)
+    return NO_VERSION if state.settled and visible == state.committed.body else body_version(visible)

@@ -36,7 +36,7 @@ _DIGITS_MAX: Final = 18
 _STORE_FIELDS: Final = (
     "replicas", "q1", "q2", "r", "w", "consistency", "concurrency", "durability", "mix", "ttl_s", "type",
 )  # fmt: skip
-_FALLBACKS_TOLD: Final = 2
+_CLIENT_FALLBACKS: Final = 2
 """Number of fallback nodes per partition in the clients' routing table. A client may use any node, but with 160 nodes
 the full table would be 800 KB from each of them.
 """
@@ -75,12 +75,12 @@ class Placement(NamedTuple):
 class View:
     """The nodes of the cluster, and the placement of every store and partition in the current epoch."""
 
-    def __init__(self, config: Config, home: int, epoch: Epoch | None = None) -> None:
+    def __init__(self, config: Config, local: int, epoch: Epoch | None = None) -> None:
         """Build the view of the node with index `local`. Without `epoch`, use the initial epoch from the
         configuration.
         """
-        self.local = home
-        self.local_bit = 1 << home
+        self.local = local
+        self.local_bit = 1 << local
         self.names = [node.id for node in config.nodes]
         """Names of all nodes known since this process started, by index. The index of a removed node is not reused."""
         self.others: list[int] = []
@@ -215,7 +215,7 @@ class View:
         """Return the placement of the name `store + 0x00 + key`. Raises BadName."""
         store, separator, key = name.partition(b"\0")
         if not separator or not 0 < len(key) <= KEY_BYTES_MAX or not 0 < len(store) <= STORE_BYTES_MAX:
-            raise BadName(_complaint(store, separator, key))
+            raise BadName(_describe_bad_name(store, separator, key))
         if not name.isascii():
             _check_utf8(name)
         return self._tables.get(store, self._default)[xxh3_64_intdigest(name) % self.partitions]
@@ -302,13 +302,13 @@ def types_digest(config: Config) -> int:
 
 def table_for_clients(config: Config, view: View) -> dict[str, Any]:
     """Return the routing table, store settings and limits that a client receives in WELCOME."""
-    told = max(store.replicas for store in view.stores.values()) + _FALLBACKS_TOLD
+    listed = max(store.replicas for store in view.stores.values()) + _CLIENT_FALLBACKS
     nodes = sorted({index for order in view.preference for index in order})
     numbers = {index: number for number, index in enumerate(nodes)}
     return {
         "nodes": [[view.names[index], *view.membership.addresses[view.names[index]]] for index in nodes],
         "partitions": view.partitions,
-        "preference": [[numbers[index] for index in order[:told]] for order in view.preference],
+        "preference": [[numbers[index] for index in order[:listed]] for order in view.preference],
         "stores": {
             name: {field: getattr(store, field) for field in _STORE_FIELDS} for name, store in view.stores.items()
         },
@@ -323,7 +323,7 @@ def _check_utf8(name: bytes) -> None:
         raise BadName(f"store and key must be UTF-8: {error}") from None
 
 
-def _complaint(store: bytes, separator: bytes, key: bytes) -> str:
+def _describe_bad_name(store: bytes, separator: bytes, key: bytes) -> str:
     if not separator:
         return "a name is store, a zero byte, key; there is no zero byte in it"
     if not 0 < len(store) <= STORE_BYTES_MAX:

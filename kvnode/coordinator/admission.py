@@ -41,7 +41,7 @@ from kvnode.runtime import Runtime
 
 _FORWARD_GRACE_S: Final = 0.25
 _HOT_KEYS_MAX: Final = 20
-Then = Callable[[Result], None]
+Callback = Callable[[Result], None]
 
 
 class Maintenance(Protocol):
@@ -71,37 +71,37 @@ class Admission:
         rpcs: RpcTable,
         strong: Strong,
         eventual: Eventual,
-        merges: CrdtWrites,
+        crdts: CrdtWrites,
         transactions: Transactions,
         scans: Scans,
         explanations: Explanations,
-        questions: SlowRequestQueue,
-        upkeep: Maintenance,
+        slow_requests: SlowRequestQueue,
+        maintenance: Maintenance,
         statistics: Statistics,
         runtime: Runtime,
         limits: Limits,
         stats: Callable[[], dict[str, Any]],
-        permission: Authorizer,
+        authorizer: Authorizer,
     ) -> None:
         """Connect the request paths. `stats` returns the fields of a STATUS reply."""
         self._rpcs = rpcs
         self._peers = rpcs.peers
         self._strong = strong
         self._eventual = eventual
-        self._merges = merges
+        self._crdts = crdts
         self._transactions = transactions
         self._scans = scans
         self._explanations = explanations
-        self._questions = questions
-        self._upkeep = upkeep
+        self._slow_requests = slow_requests
+        self._maintenance = maintenance
         self._statistics = statistics
         self._clock = runtime.clock
         self._limits = limits
         self._timeout_ms_max = int(limits.timeout_s_max * 1000)
         self._value_bytes_in_flight_max = limits.outbox_bytes_max // 4
         self._edits = Edits(limits)
-        self._facts = stats
-        self._permission = permission
+        self._stats = stats
+        self._authorizer = authorizer
         self._backlog = Backlog(runtime, self._begin, strong)
         self.is_serving = False
 
@@ -114,13 +114,13 @@ class Admission:
     @property
     def is_refusing(self) -> bool:
         """True while load shedding rejects every new request."""
-        return self._backlog.is_shut
+        return self._backlog.is_shedding
 
     def on_request(self, link: ClientLink, message: Any) -> None:
         """Handle a client request: reject it if the user is not authorized, and otherwise admit it."""
-        if link.user is not None and (why_not := self._permission.refusal(link, link.user, message)):
-            link.send(m.Failed(message.number, m.DENIED, "not applied", int(_is_only_attempt(message)), why_not))
-            self._statistics.on_rejected(_kind_of(message), m.DENIED)
+        if link.user is not None and (denial := self._authorizer.refusal(link, link.user, message)):
+            link.send(m.Failed(message.number, m.DENIED, "not applied", int(_is_only_attempt(message)), denial))
+            self._statistics.on_rejected(_operation_label(message), m.DENIED)
         else:
             self._admit(link, message, is_forwarded=False)
 
@@ -132,9 +132,9 @@ class Admission:
 
     def _admit(self, link: Link, message: Any, *, is_forwarded: bool) -> None:
         statistics, kind, number = self._statistics, type(message), message.number
-        if self._backlog.is_shut and kind in _PATHS:
+        if self._backlog.is_shedding and kind in _PATHS:
             link.send(m.Failed(number, "overloaded", "not applied", 0, TEXT))
-            statistics.on_rejected(_kind_of(message), "overloaded")
+            statistics.on_rejected(_operation_label(message), "overloaded")
             return
         statistics.in_flight += 1
         link.requests += 1
@@ -154,13 +154,13 @@ class Admission:
         elif request.started_s < self._backlog.until_s or kind not in _PATHS:
             self._begin(request, message)
         else:
-            self._backlog.take(request, message, _patience_s(message, self._clock.wall_ms()))
+            self._backlog.take(request, message, _max_wait_s(message, self._clock.wall_ms()))
 
     def _begin(self, request: Request, message: Any) -> None:
         path = _PATHS.get(type(message))
         try:
             if path is None:
-                self._look(request, message)
+                self._queue_slow_request(request, message)
                 return
             placement = self._peers.view.of(message.name)
             request.store_class = placement.store.type
@@ -168,7 +168,7 @@ class Admission:
                 statistics = self._statistics
                 statistics.until_sample -= 1
                 if not statistics.until_sample:
-                    request.stands_for = statistics.sample(request.kind, message.name, request.started_s)
+                    request.sample_weight = statistics.sample(request.kind, message.name, request.started_s)
                 path(self, request, placement, message)
             else:
                 self._forward(request, placement, message)
@@ -176,25 +176,27 @@ class Admission:
             request.fail("clock-skew", str(skewed))
         except (BadName, BadField) as error:
             request.fail("invalid-request", str(error), is_final=_is_only_attempt(message))
-        except Exception as defect:
-            self._rpcs.errors.take(defect, request)
+        except Exception as unexpected:
+            self._rpcs.errors.take(unexpected, request)
 
-    def _look(self, request: Request, message: m.Status | m.Scan | m.AntiEntropyRequest | m.ChangeMembership) -> None:
+    def _queue_slow_request(
+        self, request: Request, message: m.Status | m.Scan | m.AntiEntropyRequest | m.ChangeMembership
+    ) -> None:
         if isinstance(message, m.Status):
-            self._questions.ask(request, partial(self._status, request))
+            self._slow_requests.submit(request, partial(self._status, request))
         elif isinstance(message, m.Scan):
-            request.stands_for = 1
-            self._questions.ask(request, partial(self._scans.scan, request, message))
+            request.sample_weight = 1
+            self._slow_requests.submit(request, partial(self._scans.scan, request, message))
         elif isinstance(message, m.ChangeMembership):
-            self._questions.ask(request, partial(self._upkeep.change, request, message))
+            self._slow_requests.submit(request, partial(self._maintenance.change, request, message))
         else:
-            self._questions.ask(request, partial(self._compare, request, message))
+            self._slow_requests.submit(request, partial(self._repair, request, message))
 
     # -- request paths
 
     def _status(self, request: Request) -> None:
         hot = [] if request.is_forwarded else self._hot_keys(cast(ClientLink, request.link).user)
-        request.reply(m.Result(request.number, {**self._facts(), "hot": hot}))
+        request.reply(m.Result(request.number, {**self._stats(), "hot": hot}))
 
     def _hot_keys(self, user: User | None) -> list[dict[str, Any]]:
         """Return the most requested keys, among those that `user` may read (S6)."""
@@ -205,10 +207,10 @@ class Admission:
                 hot.append({"store": store, "key": key, "per_s": round(per_s, 1)})
         return hot
 
-    def _compare(self, request: Request, message: m.AntiEntropyRequest) -> None:
+    def _repair(self, request: Request, message: m.AntiEntropyRequest) -> None:
         if message.begin:
-            self._upkeep.repair(message.store)
-        request.reply(m.Result(request.number, self._upkeep.repair_progress()))
+            self._maintenance.repair(message.store)
+        request.reply(m.Result(request.number, self._maintenance.repair_progress()))
 
     def _get(self, request: Request, placement: Placement, get: m.Get) -> None:
         key, r, timeout_ms = placement.prefix + get.name, get.r, get.timeout_ms
@@ -218,8 +220,8 @@ class Admission:
             raise BadField(f"r is {r}; this store has {placement.store.replicas} replicas")
         if get.strong:
             request.kind = "strong get"
-            wanted = r if r > placement.quorums.read else 0
-            self._read_strongly(request, key, placement, timeout_ms, request.answer_result, wanted)
+            min_replies = r if r > placement.quorums.read else 0
+            self._read_strongly(request, key, placement, timeout_ms, request.reply_result, min_replies)
             return
         self._eventual.read(request, key, placement, r, request.started_s + timeout_ms / 1000)
 
@@ -233,9 +235,15 @@ class Admission:
         self._eventual.watch(request, placement.prefix + watch.name, placement, watch.seen, watch.timeout_ms / 1000)
 
     def _read_strongly(
-        self, request: Request, key: bytes, placement: Placement, timeout_ms: int, then: Then, wanted: int = 0
+        self,
+        request: Request,
+        key: bytes,
+        placement: Placement,
+        timeout_ms: int,
+        callback: Callback,
+        min_replies: int = 0,
     ) -> None:
-        operation = read_operation(self._clock.wall_ms(), timeout_ms, then, wanted)
+        operation = read_operation(self._clock.wall_ms(), timeout_ms, callback, min_replies)
         operation.is_explained = request.is_explained
         self._strong.submit(key, placement, operation)
 
@@ -249,7 +257,7 @@ class Admission:
         if reason := self._eventual.try_local_read(request, key, get.seen):
             request.kind = "session get, sent on"
             why = f"{self._peers.view.names[self._peers.view.local]} did not answer alone: {reason}"
-            self._read_strongly(request, key, placement, get.timeout_ms, partial(_answer_sent_on, request, why))
+            self._read_strongly(request, key, placement, get.timeout_ms, partial(_reply_after_fallback, request, why))
 
     def _mutate(self, request: Request, placement: Placement, mutate: m.Mutate) -> None:
         self._check_operation(mutate)
@@ -260,12 +268,12 @@ class Admission:
             request.weigh(content)
             self._transactions.begin(request, mutate)
             return
-        steps = self._edits.of(placement, mutate)
+        steps = self._edits.parse(placement, mutate)
         if not 0 <= w <= placement.store.replicas:
             raise BadField(f"w is {w}; this store has {placement.store.replicas} replicas")
         operation = Operation(
             steps, mutate.series, mutate.sequence, mutate.attempt, mutate.first_incomplete,
-            issued_at_ms, mutate.deadline_ms, request.answer_result,
+            issued_at_ms, mutate.deadline_ms, request.reply_result,
         )  # fmt: skip
         operation.min_replies = w if w > placement.quorums.q2 else 0
         request.weigh(content)
@@ -278,40 +286,42 @@ class Admission:
             raise BadField(
                 "the operation id is malformed: series of 8 bytes, sequence, first open one and attempt in order"
             )
-        lives_ms, longest_s = mutate.deadline_ms - issued_at_ms, self._limits.timeout_s_max
-        if not 0 < lives_ms <= longest_s * 1000 or not 0 < issued_at_ms < 1 << 47:
-            raise BadField(f"the deadline is {lives_ms} ms after the issue; allowed: 1 ms to {longest_s:g} s")
+        timeout_ms, longest_s = mutate.deadline_ms - issued_at_ms, self._limits.timeout_s_max
+        if not 0 < timeout_ms <= longest_s * 1000 or not 0 < issued_at_ms < 1 << 47:
+            raise BadField(f"the deadline is {timeout_ms} ms after the issue; allowed: 1 ms to {longest_s:g} s")
         if issued_at_ms > self._clock.wall_ms() + _FUTURE_MS:
             raise SkewedRequest("the operation was issued over an hour ahead of this node's clock; ask another node")
 
     def _write(self, request: Request, placement: Placement, message: m.Write) -> None:
-        write, stamp = self._eventual_write(request, placement, message, message.w), message.stamp
+        write, timestamp = self._eventual_write(request, placement, message, message.w), message.stamp
         self._edits.check_content(message.content, message.ttl_ms)
         write.content, write.ttl_ms = message.content, message.ttl_ms
         request.weigh(message.content)
         if not placement.is_local:
             self._eventual.keep(write)
-        elif len(stamp) in (0, VERSION_BYTES + 1):
-            self._eventual.write(write, stamp)
+        elif len(timestamp) in (0, VERSION_BYTES + 1):
+            self._eventual.write(write, timestamp)
         else:
-            raise BadField(f"a stamp has {VERSION_BYTES + 1} bytes, not {len(stamp)}")
+            raise BadField(f"a timestamp has {VERSION_BYTES + 1} bytes, not {len(timestamp)}")
 
     def _merge(self, request: Request, placement: Placement, merge: m.Merge) -> None:
-        deadline_s, w = self._eventually(request, placement, merge.timeout_ms, merge.w)
+        deadline_s, w = self._check_eventual(request, placement, merge.timeout_ms, merge.w)
         expires_at_ms = self._clock.wall_ms() + merge.ttl_ms if merge.ttl_ms else 0
-        act = self._edits.act(placement, merge.action, merge.content, merge.ttl_ms, expires_at_ms, merge.read)
-        if merge.action in (m.PUT, m.DELETE) and act.tag == TAG_COUNTER:
+        crdt_op = self._edits.parse_crdt_op(
+            placement, merge.action, merge.content, merge.ttl_ms, expires_at_ms, merge.read
+        )
+        if merge.action in (m.PUT, m.DELETE) and crdt_op.tag == TAG_COUNTER:
             raise BadField("only a strong operation may set a counter or delete it")
         request.weigh(merge.content)
-        self._merges.merge(request, placement.prefix + merge.name, placement, max(1, w), deadline_s, act)
+        self._crdts.merge(request, placement.prefix + merge.name, placement, max(1, w), deadline_s, crdt_op)
 
-    def _stamp(self, request: Request, placement: Placement, message: m.GetTimestamp) -> None:
-        self._eventual.stamp(self._eventual_write(request, placement, message, 1))
+    def _get_timestamp(self, request: Request, placement: Placement, message: m.GetTimestamp) -> None:
+        self._eventual.get_timestamp(self._eventual_write(request, placement, message, 1))
 
     def _eventual_write(
         self, request: Request, placement: Placement, message: m.Write | m.GetTimestamp, w: int
     ) -> EventualWrite:
-        deadline_s, w = self._eventually(request, placement, message.timeout_ms, w)
+        deadline_s, w = self._check_eventual(request, placement, message.timeout_ms, w)
         token = message.token
         if placement.store.type in TYPES:
             raise BadField(f"the values of store {placement.store.name!r} merge: they take MERGE, not WRITE")
@@ -321,7 +331,7 @@ class Admission:
             raise BadField("the token is of a time that no clock shows: no node has given it")
         return EventualWrite(request, placement.prefix + message.name, placement, deadline_s, w, token)
 
-    def _eventually(self, request: Request, placement: Placement, timeout_ms: int, w: int) -> tuple[float, int]:
+    def _check_eventual(self, request: Request, placement: Placement, timeout_ms: int, w: int) -> tuple[float, int]:
         """Validate an eventual write against its store's policy, and return its monotonic deadline and W. Raises
         BadField.
         """
@@ -333,7 +343,7 @@ class Admission:
         return request.started_s + timeout_ms / 1000, w
 
     def _explain(self, request: Request, placement: Placement, explain: m.Explain) -> None:
-        self._questions.ask(request, partial(self._explanations.explain, request, placement, explain.name))
+        self._slow_requests.submit(request, partial(self._explanations.explain, request, placement, explain.name))
 
     # -- validation
 
@@ -344,7 +354,7 @@ class Admission:
     # -- forwarding
 
     def _forward(self, request: Request, placement: Placement, message: Any) -> None:
-        request.kind = _kind_of(message)
+        request.kind = _operation_label(message)
         if request.is_forwarded or isinstance(message, m.Watch):
             request.fail(
                 "not-connected", "this node holds no copy of the key, and forwards only once; the rings differ"
@@ -355,47 +365,47 @@ class Admission:
             message = m.Get(0, message.name, 1, 0, message.timeout_ms, message.explain)
         peers = self._peers
         # not joining nodes
-        answering = tuple(index for index in placement.owners if placement.voters.members >> index & 1)
-        owners = peers.by_trust(answering)
+        serving = tuple(index for index in placement.owners if placement.voters.members >> index & 1)
+        owners = peers.suspected_last(serving)
         if isinstance(message, m.Write) and message.w == 0 and not message.stamp:  # with w="any", a hint is enough
-            owners = tuple(index for index in answering if (peers.up & ~peers.suspected) >> index & 1)
+            owners = tuple(index for index in serving if (peers.up & ~peers.suspected) >> index & 1)
             if not owners:
                 self._write(request, placement, message)
                 return
         rpc = self._rpcs.begin(request)
-        rpc.run(self._forwarded(rpc, request, owners, message))
+        rpc.run(self._relay(rpc, request, owners, message))
 
-    def _forwarded(self, rpc: Rpc, request: Request, owners: tuple[int, ...], message: Any) -> Steps:
+    def _relay(self, rpc: Rpc, request: Request, owners: tuple[int, ...], message: Any) -> Steps:
         """Forward a request to the first reachable replica, and relay the reply to the client."""
         timeout_s = _timeout_s(message, self._clock.wall_ms()) + _FORWARD_GRACE_S
         has_effect = isinstance(message, m.Mutate | m.Write | m.Merge)
         for target in owners:
             request.may_have_effect = has_effect
             rpc.send((target,), request.started_s + timeout_s, _forward, message)
-            _, answer = yield
-            if isinstance(answer, m.ForwardReply):
-                answer.answer.number = request.number
-                request.reply(answer.answer)
-            elif answer is UNSENT:
+            _, reply = yield
+            if isinstance(reply, m.ForwardReply):
+                reply.answer.number = request.number
+                request.reply(reply.answer)
+            elif reply is UNSENT:
                 request.may_have_effect = False
                 continue
             elif has_effect:
-                request.leave_unknown()
+                request.reply_unknown()
             else:
-                request.fail("deadline-exceeded" if answer is EXPIRED else "quorum-unreachable")
+                request.fail("deadline-exceeded" if reply is EXPIRED else "quorum-unreachable")
             return
         request.fail("quorum-unreachable")
 
 
-def _kind_of(message: Any) -> str:
+def _operation_label(message: Any) -> str:
     """Return the operation label for the statistics of a request that is rejected or forwarded."""
     return "strong get" if isinstance(message, m.Get) and message.strong else _KINDS[type(message)]
 
 
-def _answer_sent_on(request: Request, why: str, result: Result) -> None:
+def _reply_after_fallback(request: Request, why: str, result: Result) -> None:
     if result.explanation is not None:
         result = result._replace(explanation={**result.explanation, "session": why})
-    request.answer_result(result)
+    request.reply_result(result)
 
 
 def _forward(number: int, epoch: int, message: Any) -> m.Forward:
@@ -411,7 +421,7 @@ def _timeout_s(message: Any, now_ms: int) -> float:
     return min(max(remaining_ms, 0), 3_600_000) / 1000
 
 
-def _patience_s(message: Any, now_ms: int) -> float:
+def _max_wait_s(message: Any, now_ms: int) -> float:
     """Return the maximum time that a request may be queued.
 
     A retry may arrive after its deadline to learn the operation's outcome, so it gets at least `_RETRY_S` (R24).
@@ -454,7 +464,7 @@ _PATHS: dict[type[Message], Callable[[Admission, Request, Placement, Any], None]
     m.SessionGet: Admission._get_for_session,
     m.Mutate: Admission._mutate,
     m.Write: Admission._write,
-    m.GetTimestamp: Admission._stamp,
+    m.GetTimestamp: Admission._get_timestamp,
     m.Merge: Admission._merge,
     m.Explain: Admission._explain,
     m.Watch: Admission._watch,

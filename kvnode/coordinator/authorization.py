@@ -12,11 +12,11 @@ from kvclient.wire import messages as m
 from kvclient.wire.integers import INTEGER_MIN, operand_pack
 from kvclient.wire.values import KEY_BYTES_MAX, STORE_BYTES_MAX
 from kvnode.cluster.peers import ClientLink
-from kvnode.coordinator.validation import BadField, parts_of, steps_in
+from kvnode.coordinator.validation import BadField, parse_steps, parse_transaction
 from kvnode.core.acl import ADMIN, COUNT, READ, WRITE, User
 from kvnode.security.audit import Audit
 
-_WANTED: Final[dict[type[m.Message], str]] = {
+_PERMISSIONS: Final[dict[type[m.Message], str]] = {
     m.Get: READ,
     m.SessionGet: READ,
     m.Watch: READ,
@@ -45,20 +45,20 @@ class Authorizer:
     def refusal(self, link: ClientLink, user: User, message: Any) -> str:
         """Return the reason why `user` may not make this request, or "" if it is allowed."""
         needs = _needs(message)
-        for wanted, name in needs:
-            if why_not := refusal(user, wanted, name):
-                self._audit.refuse("denied", link, why_not)
-                return why_not
-        for wanted, name in needs:
-            self._note(link, wanted, name, message)
+        for permission, name in needs:
+            if denial := refusal(user, permission, name):
+                self._audit.refuse("denied", link, denial)
+                return denial
+        for permission, name in needs:
+            self._note(link, permission, name, message)
         return ""
 
-    def _note(self, link: ClientLink, wanted: str, name: bytes, message: Any) -> None:
+    def _note(self, link: ClientLink, permission: str, name: bytes, message: Any) -> None:
         if isinstance(message, m.AntiEntropyRequest):
             self._audit.note("repair", link, store=message.store)
         elif isinstance(message, m.ChangeMembership) and not message.options & m.CHANGE_DRY_RUN:
             self._audit.note("change", link, what=message.what, of=message.node)
-        elif self._audit.logs_writes and wanted in (WRITE, COUNT):
+        elif self._audit.logs_writes and permission in (WRITE, COUNT):
             store, _, key = name[:_NAME_BYTES_MAX].decode("utf-8", "replace").partition("\0")
             self._audit.note("write", link, store=store, key=key)
 
@@ -75,33 +75,33 @@ def _needs(message: Any) -> list[tuple[str, bytes]]:
         case m.Mutate(action=m.ADD, ttl_ms=0) if message.content == _NEXT_TOKEN:
             return [(COUNT, message.name)]
         case m.Mutate(action=m.ATOMIC):
-            return _of_each_key(message)
+            return _transaction_needs(message)
         case m.Mutate() if message.action not in _OF_ONE_KEY:  # an unknown action may name other keys in its content
             return [(ADMIN, b"")]
-    wanted = _WANTED.get(type(message), ADMIN)
-    return [(wanted, b"" if wanted == ADMIN else message.name)]
+    permission = _PERMISSIONS.get(type(message), ADMIN)
+    return [(permission, b"" if permission == ADMIN else message.name)]
 
 
-def _of_each_key(mutate: m.Mutate) -> list[tuple[str, bytes]]:
+def _transaction_needs(mutate: m.Mutate) -> list[tuple[str, bytes]]:
     """Return the permissions for a multi-key transaction: WRITE for each key, or READ for a key that it only checks.
 
     A malformed transaction needs ADMIN, so that only an admin receives the validation error.
     """
     try:
         return [
-            (READ if all(action == m.KEEP for action, *_ in steps_in(packed)) else WRITE, name)
-            for name, _, packed in parts_of(mutate)[1]
+            (READ if all(action == m.KEEP for action, *_ in parse_steps(packed)) else WRITE, name)
+            for name, _, packed in parse_transaction(mutate)[1]
         ]
     except BadField:
         return [(ADMIN, b"")]
 
 
-def refusal(user: User, wanted: str, name: bytes) -> str:
+def refusal(user: User, permission: str, name: bytes) -> str:
     """Return the denial message if `user` lacks `permission` for a name or name prefix, and otherwise ""."""
-    if user.is_allowed(wanted, name):
+    if user.is_allowed(permission, name):
         return ""
     if not name:
         return f'user "{user.name}" may not do this: it takes a rule with do = "admin"'
     store, _, key = name.decode("utf-8", "replace").partition("\0")
     keys = f'"{key:.80}" of' if key else "all of"
-    return f'user "{user.name}" may not {"read" if wanted == READ else "write"} {keys} store "{store:.80}"'
+    return f'user "{user.name}" may not {"read" if permission == READ else "write"} {keys} store "{store:.80}"'

@@ -39,7 +39,7 @@ _EXPLAIN_S: Final = 1.0
 _EXPLAINED_MAX: Final = 8
 """Maximum number of concurrent EXPLAIN requests. Each holds the full state of every replica of its key."""
 _UTF8: Final = codecs.getincrementaldecoder("utf-8")
-_SHOWN_BYTES: Final = 60
+_PREFIX_BYTES: Final = 60
 """Length of the value prefix that is included in the report."""
 
 
@@ -61,37 +61,37 @@ class Explanations:
         rpc.run(self._explain(rpc, request, placement, name))
 
     def _explain(self, rpc: Rpc, request: Request, placement: Placement, name: bytes) -> Steps:
-        owners, states, stats = placement.owners, dict[int, ReplicaState](), dict[int, dict[str, Any]]()
+        owners, states, fields = placement.owners, dict[int, ReplicaState](), dict[int, dict[str, Any]]()
         self._open += 1
         try:
             until_s = self._clock.monotonic_s() + _EXPLAIN_S
             rpc.send(owners, until_s, m.Read, placement.prefix + name, m.READ_STATE)
             for _ in owners:
-                index, answer = yield
-                if isinstance(answer, m.Promise):
-                    states[index] = state = parse_promise(answer)
-                    stats[index] = _replica_facts(state, answer.promised)
-                elif isinstance(answer, NoReply):
-                    stats[index] = {"error": "no answer in time" if answer is EXPIRED else "not connected"}
+                index, reply = yield
+                if isinstance(reply, m.Promise):
+                    states[index] = state = parse_promise(reply)
+                    fields[index] = _replica_report(state, reply.promised)
+                elif isinstance(reply, NoReply):
+                    fields[index] = {"error": "no answer in time" if reply is EXPIRED else "not connected"}
                 else:
-                    stats[index] = {"error": "refused to answer"}
+                    fields[index] = {"error": "refused to answer"}
         finally:
             self._open -= 1
         store, _, key = name.partition(b"\0")
         differ = len({_digest(state) for state in states.values()}) > 1
-        told = {
+        report = {
             "key": key.decode(),
             "store": store.decode(),
             "partition": int.from_bytes(placement.prefix, "big"),
             "preference": [self._names[index] for index in placement.preference],
-            "replicas": [{"node": self._names[index], **stats[index]} for index in owners],
+            "replicas": [{"node": self._names[index], **fields[index]} for index in owners],
             "agree": not differ and len(states) == len(owners),
             "differ": differ,
             "strong_read": _strong_read(states, placement.quorums),
-            "together": _together(states.values()),
+            "together": _describe_join(states.values()),
             **_transactions(request, states, self._clock.wall_ms()),
         }
-        request.reply(m.Result(request.number, told))
+        request.reply(m.Result(request.number, report))
 
 
 def _transactions(request: Request, states: dict[int, ReplicaState], now_ms: int) -> dict[str, Any]:
@@ -99,22 +99,24 @@ def _transactions(request: Request, states: dict[int, ReplicaState], now_ms: int
     R55).
     """
     _, record = max((state.greatest for state in states.values()), key=itemgetter(0), default=(NO_BALLOT, NO_RECORD))
-    window, told = DedupTable.decode(record.window), dict[str, Any]()
+    window, report = DedupTable.decode(record.window), dict[str, Any]()
     if (intent := window.intent) is not None:
-        told["held_by"] = {
+        report["held_by"] = {
             "transaction": f"{intent.series.hex()}/{intent.sequence}",
             "for_s": max(0, now_ms - intent.issued_ms) / 1000,
-            "decided_at": _shown_key(request, intent.txn_primary),
+            "decided_at": _display_key(request, intent.txn_primary),
             "only_checks": not intent.body,
         }
     if window.commit_records:
-        told["owes"] = [
-            _shown_key(request, key) for debt in window.commit_records.values() for key in debt.keys[:_EXPLAINED_MAX]
+        report["owes"] = [
+            _display_key(request, key)
+            for commit_record in window.commit_records.values()
+            for key in commit_record.keys[:_EXPLAINED_MAX]
         ]
-    return told
+    return report
 
 
-def _shown_key(request: Request, key: bytes) -> str:
+def _display_key(request: Request, key: bytes) -> str:
     """Return a row key as "store/key" if the requesting user may read it, and otherwise a placeholder (S6).
 
     The user of a forwarded request is not known, so such a request always gets the placeholder.
@@ -124,7 +126,7 @@ def _shown_key(request: Request, key: bytes) -> str:
     return key[2:].replace(b"\0", b"/", 1).decode(errors="replace")
 
 
-def _replica_facts(state: ReplicaState, promised: Ballot) -> dict[str, Any]:
+def _replica_report(state: ReplicaState, promised: Ballot) -> dict[str, Any]:
     return {
         "digest": _digest(state),
         "shows": _part(NO_BALLOT, visible_body(to_key_state(state))),
@@ -142,18 +144,18 @@ def _part(ballot: bytes, body: bytes) -> dict[str, Any] | None:
     version, merged = body[:44], {}
     if is_crdt(body):
         merged = {"operations": _operations(body)}
-        body = body[:BODY_HEADER_BYTES] + _merged(body)
+        body = body[:BODY_HEADER_BYTES] + _crdt_content(body)
     size = len(body) - BODY_HEADER_BYTES - 1
-    content = body[BODY_HEADER_BYTES : BODY_HEADER_BYTES + _SHOWN_BYTES + 1]  # copying the whole value would be slow
+    content = body[BODY_HEADER_BYTES : BODY_HEADER_BYTES + _PREFIX_BYTES + 1]  # copying the whole value would be slow
     what = "deleted" if size < 0 else f"{size} byte{'' if size == 1 else 's'}"
-    stats: dict[str, Any] = {"version": version_text(version), "etag": format_etag(version), "value": what, **merged}  # type: ignore[arg-type]
+    fields: dict[str, Any] = {"version": version_text(version), "etag": format_etag(version), "value": what, **merged}  # type: ignore[arg-type]
     if size >= 0:  # the prefix may end in the middle of a character
-        begin = _UTF8("backslashreplace").decode(content[1:], final=size <= _SHOWN_BYTES)
-        stats["begins"] = begin + ("..." if size > _SHOWN_BYTES else "")
+        begin = _UTF8("backslashreplace").decode(content[1:], final=size <= _PREFIX_BYTES)
+        fields["begins"] = begin + ("..." if size > _PREFIX_BYTES else "")
     expires_ms = body_expires_ms(body)
     if size >= 0 and expires_ms:
-        stats["expires_ms"] = expires_ms
-    return {"ballot": ballot_text(ballot), **stats} if ballot else stats  # type: ignore[arg-type]
+        fields["expires_ms"] = expires_ms
+    return {"ballot": ballot_text(ballot), **fields} if ballot else fields  # type: ignore[arg-type]
 
 
 def _operations(body: bytes) -> dict[str, int]:
@@ -166,7 +168,7 @@ def _operations(body: bytes) -> dict[str, int]:
     return dict(sorted(counts.items()))
 
 
-def _together(states: Iterable[ReplicaState]) -> dict[str, Any] | None:
+def _describe_join(states: Iterable[ReplicaState]) -> dict[str, Any] | None:
     """Describe the join of the replicas' CRDT states, as a Paxos round would compute it (R87); None for
     a plain value.
     """
@@ -174,7 +176,7 @@ def _together(states: Iterable[ReplicaState]) -> dict[str, Any] | None:
     return _part(NO_BALLOT, reduce(join, bodies)) if any(map(is_crdt, bodies)) else None
 
 
-def _merged(body: bytes) -> bytes:
+def _crdt_content(body: bytes) -> bytes:
     """Return the value of a CRDT as plain content for display. Siblings are joined with " | "."""
     state = decode(body[BODY_HEADER_BYTES:])
     if not state.value:
@@ -199,19 +201,22 @@ def _strong_read(states: dict[int, ReplicaState], quorums: Quorums) -> str:
     for index, state in states.items():
         reading = read.on_digest(index, make_digest(to_key_state(state), state.floor))
         if reading is Evidence.PROVED:
-            return _at_once([to_key_state(answer) for answer in states.values()], read.ballot)
+            return _describe_fast_read([to_key_state(reply) for reply in states.values()], read.ballot)
         if reading is Evidence.ROUND:
             return "runs a round first, to take in what was written eventually"
     return "runs a round, because no record is proved to be chosen"
 
 
-def _at_once(images: list[KeyState], ballot: Ballot) -> str:
+def _describe_fast_read(key_states: list[KeyState], ballot: Ballot) -> str:
     """Describe the result of a strong read that completes in one round trip."""
     if not ballot:
         return "answers at once: absent"
-    words = f"answers at once with ballot {ballot_text(ballot)}"
-    for image in images:
-        for held, record in ((image.accepted_ballot, image.accepted), (image.committed_ballot, image.committed)):
+    text = f"answers at once with ballot {ballot_text(ballot)}"
+    for key_state in key_states:
+        for held, record in (
+            (key_state.accepted_ballot, key_state.accepted),
+            (key_state.committed_ballot, key_state.committed),
+        ):
             if held == ballot:
-                return f"{words}: deleted" if record.is_tombstone else words
-    return words
+                return f"{text}: deleted" if record.is_tombstone else text
+    return text

@@ -38,7 +38,7 @@ Completing a request costs about ten times as much as starting it, so fewer star
 usual. Fewer also start while requests are being rejected, because rejections are sent once per iteration. The minimum
 roughly halves the length of an iteration, and costs 4 to 20% of throughput.
 """
-STANDING_S: Final = 1.0
+PERSISTENT_S: Final = 1.0
 WAIT_S_MAX: Final = 1.0
 """Longest expected wait that is accepted once the queue is persistent. A few hundred closed-loop clients form a
 persistent but harmless queue, which is half a second long on a slow machine.
@@ -69,7 +69,7 @@ class Backlog:
         """Monotonic time before which a request may bypass the queue, because the queue is empty and the current time
         slice is not used up. A slice may span several event-loop iterations.
         """
-        self.is_shut = False
+        self.is_shedding = False
         """True while every new request is rejected, regardless of its timeout."""
         self._runtime = runtime
         self._begin = begin
@@ -84,7 +84,7 @@ class Backlog:
         """Start of the measurement for `_each_s`, and the number of requests started since. Both are halved
         periodically.
         """
-        self._stands = False
+        self._is_persistent = False
         """True once the queue has persisted for a second, until it has been absent for a second."""
         self._since_s = 0.0
         """The last time at which an observation agreed with `_is_persistent`."""
@@ -102,10 +102,10 @@ class Backlog:
             return
         self.until_s = 0.0
         wait_s = len(self._waiting) * self._each_s
-        self.is_shut = self._stands and wait_s > WAIT_S_MAX
-        if self.is_shut:
+        self.is_shedding = self._is_persistent and wait_s > WAIT_S_MAX
+        if self.is_shedding:
             self._since_s = now_s  # the queue is short only because requests are being rejected
-        if self.is_shut or wait_s > timeout_s / 2:
+        if self.is_shedding or wait_s > timeout_s / 2:
             request.fail("overloaded", TEXT)
         else:
             self._waiting.append((request, message, now_s + timeout_s))
@@ -119,7 +119,7 @@ class Backlog:
         self._is_armed = False
         waiting, clock, takes_s = self._waiting, self._runtime.clock, self._rounds.round_s
         now_s = began_s = clock.monotonic_s()
-        self._judge(now_s, now_s - waiting[0][0].started_s if waiting else 0.0)
+        self._update_persistence(now_s, now_s - waiting[0][0].started_s if waiting else 0.0)
         if not waiting:
             # a process pause must not distort the estimate for the next queue
             self._began_s = self._begun = self._each_s = 0.0
@@ -127,7 +127,7 @@ class Backlog:
             return
         self._usual_s = min(self._usual_s, takes_s)
         is_late = takes_s > self._usual_s + WAIT_S
-        is_short = is_late or self.is_shut
+        is_short = is_late or self.is_shedding
         self._share = max(SHARE_MIN, 0.9 * self._share) if is_short else min(SHARE_MAX, self._share + 1.0)
         self._measure(began_s)
         begun = 0
@@ -142,7 +142,7 @@ class Backlog:
                 begun += 1
             now_s = clock.monotonic_s()
         self._begun += begun
-        self.is_shut = False
+        self.is_shedding = False
         self._rounds.start_ready()
         if not waiting:
             self.until_s = now_s + SHARE_S
@@ -154,13 +154,13 @@ class Backlog:
         elapsed_s = now_s - self._began_s
         if elapsed_s > WAIT_S and self._begun:
             self._each_s = elapsed_s / self._begun
-        if elapsed_s > 2 * STANDING_S:
+        if elapsed_s > 2 * PERSISTENT_S:
             self._began_s += elapsed_s / 2
             self._begun /= 2
 
-    def _judge(self, now_s: float, waited_s: float) -> None:
+    def _update_persistence(self, now_s: float, waited_s: float) -> None:
         """Update whether the queue is persistent, given how long its oldest request has waited."""
-        if (waited_s > WAIT_S / 5) is self._stands:
+        if (waited_s > WAIT_S / 5) is self._is_persistent:
             self._since_s = now_s
-        elif now_s - self._since_s > STANDING_S:
-            self._stands, self._since_s = not self._stands, now_s
+        elif now_s - self._since_s > PERSISTENT_S:
+            self._is_persistent, self._since_s = not self._is_persistent, now_s

@@ -17,7 +17,7 @@ from kvnode.metrics import NO_STORE, Statistics
 
 _LARGE_BYTES: Final = 64 * 1024
 _SHORT_BYTES: Final = 512
-_SETBACKS: Final = frozenset((m.Failed, m.Conflict, m.Fenced))
+_FAILURES: Final = frozenset((m.Failed, m.Conflict, m.Fenced))
 
 _UNREAD: Final = (
     "the answers before this one were not read yet, and take too much memory; ask for fewer large values at once"
@@ -52,7 +52,7 @@ class Request:
         "link",
         "may_have_effect",
         "number",
-        "stands_for",
+        "sample_weight",
         "started_s",
         "statistics",
         "store_class",
@@ -68,7 +68,7 @@ class Request:
         self.statistics = statistics
         self.is_forwarded = is_forwarded
         self.store_class = NO_STORE
-        self.stands_for = 0
+        self.sample_weight = 0
         """Sampling weight: the number of requests that this one's latency represents, or 0 if it is not sampled."""
         self.is_explained = False
         self.may_have_effect = False
@@ -96,9 +96,9 @@ class Request:
         statistics = self.statistics
         if self._value_bytes:
             statistics.value_bytes_in_flight -= self._value_bytes
-        if self.stands_for:
-            statistics.time(self.kind, self.started_s, self.stands_for)
-        outcome = self._setback(message) if type(message) in _SETBACKS else "ok"
+        if self.sample_weight:
+            statistics.time(self.kind, self.started_s, self.sample_weight)
+        outcome = self._count_failure(message) if type(message) in _FAILURES else "ok"
         statistics.on_reply(self.kind, self.started_s, self.store_class, outcome)
 
     def _shortened(self, message: Message) -> Message:
@@ -112,7 +112,7 @@ class Request:
             return message
         return m.Failed(self.number, "outcome-unknown", "unknown", 0, _UNREAD)
 
-    def _setback(self, message: Message) -> str:
+    def _count_failure(self, message: Message) -> str:
         """Return the outcome label of an unsuccessful reply, and count the error code of a rejection."""
         if not isinstance(message, m.Failed):
             return "conflict"
@@ -125,25 +125,25 @@ class Request:
         """Reply that this attempt was not applied, or with `is_final`, that no attempt of the operation was."""
         self.reply(m.Failed(self.number, code, "not applied", int(is_final), text or TEXTS[code]))
 
-    def leave_unknown(self, why: str = "in doubt") -> None:
+    def reply_unknown(self, why: str = "in doubt") -> None:
         """Reply that the outcome is unknown. For any `why` but the default, a retry cannot determine the outcome
         either.
         """
-        self.reply(answer_of(self.number, Result(op.UNKNOWN, code=why)))
+        self.reply(make_reply(self.number, Result(op.UNKNOWN, code=why)))
 
     def on_internal_error(self) -> None:
         """Reply after an internal error: unknown if the request may have taken effect, and otherwise not applied."""
         if self.may_have_effect:
-            self.leave_unknown()
+            self.reply_unknown()
         else:
             self.fail("internal")
 
-    def answer_result(self, result: Result) -> None:
+    def reply_result(self, result: Result) -> None:
         """Reply with the result of a Paxos round or a strong read."""
-        self.reply(answer_of(self.number, result))
+        self.reply(make_reply(self.number, result))
 
 
-def answer_of(number: int, result: Result) -> m.Applied | m.ItemReply | m.Conflict | m.Fenced | m.Failed:
+def make_reply(number: int, result: Result) -> m.Applied | m.ItemReply | m.Conflict | m.Fenced | m.Failed:
     """Convert an operation's result to the reply message for request `number`."""
     kind, code = result.kind, result.code
     if kind is op.APPLIED:
@@ -159,16 +159,16 @@ def answer_of(number: int, result: Result) -> m.Applied | m.ItemReply | m.Confli
     return m.Failed(number, "outcome-unknown", "unknown", int(code != "in doubt"), TEXTS[code])
 
 
-def result_of(answer: Message) -> Result:
+def parse_reply(reply: Message) -> Result:
     """Convert another node's reply to a transaction request back to a result."""
-    if isinstance(answer, m.Applied):
-        return Result(op.APPLIED, version=answer.version)
-    if isinstance(answer, m.Conflict):
-        return Result(op.CONFLICT, body=answer.body)
-    if isinstance(answer, m.Fenced):
-        return Result(op.FENCED, run=answer.run)
-    if isinstance(answer, m.Failed) and answer.outcome == "not applied" and answer.code in TEXTS:
-        return Result(op.NOT_APPLIED, code=answer.code)
+    if isinstance(reply, m.Applied):
+        return Result(op.APPLIED, version=reply.version)
+    if isinstance(reply, m.Conflict):
+        return Result(op.CONFLICT, body=reply.body)
+    if isinstance(reply, m.Fenced):
+        return Result(op.FENCED, run=reply.run)
+    if isinstance(reply, m.Failed) and reply.outcome == "not applied" and reply.code in TEXTS:
+        return Result(op.NOT_APPLIED, code=reply.code)
     return Result(op.UNKNOWN, code="in doubt")
 
 
@@ -188,10 +188,10 @@ class ForwardLink:
         """False once the link to the forwarding node has closed."""
         return self._peer.is_open
 
-    def send(self, answer: Any) -> bool:
+    def send(self, reply: Any) -> bool:
         """Send the reply to the forwarding node."""
-        return self._peer.send(m.ForwardReply(self._number, answer))
+        return self._peer.send(m.ForwardReply(self._number, reply))
 
-    def send_short(self, answer: Any) -> bool:
+    def send_short(self, reply: Any) -> bool:
         """Send a short substitute reply to the forwarding node."""
-        return self._peer.send_short(m.ForwardReply(self._number, answer))
+        return self._peer.send_short(m.ForwardReply(self._number, reply))

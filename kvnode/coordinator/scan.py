@@ -41,7 +41,7 @@ _CAUGHT_UP_PART: Final = 0.25
 """Fraction of the timeout for which a scan waits for pending hints, and again for the other replicas to confirm the
 ring.
 """
-_IN_DOUBT: Final = (
+_NOT_CONFIRMED: Final = (
     "too few replicas answer to say whether this node has everything, and a complete scan was asked for; start the"
     " other nodes (kvnode status shows them) and try again"
 )
@@ -50,7 +50,7 @@ _ELSEWHERE: Final = "other nodes own some of these partitions by now"
 keys.
 """
 _NO_KEYS: Final[list[bytes]] = []
-LOOKS: Final = 16
+SEEKS: Final = 16
 """Seeks per event-loop iteration when listing stores."""
 ROWS: Final = 64
 """Maximum number of deleted or expired rows skipped after one seek."""
@@ -60,24 +60,24 @@ class Scans:
     """Handles SCAN requests."""
 
     def __init__(
-        self, rpcs: RpcTable, registers: Registers, decisions: Recovery, questions: SlowRequestQueue,
-        runtime: Runtime, limits: Limits, tell_ring: Callable[[Link], bool],
+        self, rpcs: RpcTable, registers: Registers, recovery: Recovery, slow_requests: SlowRequestQueue,
+        runtime: Runtime, limits: Limits, send_ring: Callable[[Link], bool],
     ) -> None:  # fmt: skip
         """Connect the collaborators.
 
         `send_ring` sends a client the current ring unless it has it already, and returns False if that fails.
         """
-        self._tell_ring = tell_ring
+        self._send_ring = send_ring
         self._rpcs = rpcs
         self._view = rpcs.peers.view
         self._registers = registers
-        self._decisions = decisions
-        self._questions = questions
-        self._defects = rpcs.errors
+        self._recovery = recovery
+        self._slow_requests = slow_requests
+        self._errors = rpcs.errors
         self._clock = runtime.clock
         self._timeout_s = limits.timeout_s
         self._page_max = limits.scan_page_max
-        self._stores = Stores(registers, runtime, self._defects)
+        self._stores = Stores(registers, runtime, self._errors)
 
     def scan(self, request: Request, scan: m.Scan) -> None:
         """Reply with one sorted page of the keys in the requested partitions, or of store names if `scan.store` is
@@ -97,15 +97,15 @@ class Scans:
             text = f"the limit is {scan.limit}; allowed: 1 to {self._page_max} (scan_page_max)"
             request.fail("invalid-request", text)
             return
-        go_on = partial(self._defects.run, request, partial(self._scan, request, scan))
-        self._decisions.when_caught_up(request.started_s + _CAUGHT_UP_PART * self._timeout_s, go_on)
+        resume = partial(self._errors.run, request, partial(self._scan, request, scan))
+        self._recovery.when_caught_up(request.started_s + _CAUGHT_UP_PART * self._timeout_s, resume)
 
     def _scan(self, request: Request, scan: m.Scan) -> None:
         if scan.options & m.SCAN_COMPLETE:
             rpc = self._rpcs.begin(request)
             rpc.run(self._confirm_ring(rpc, request, scan))
         else:
-            self._look(request, scan)
+            self._dispatch(request, scan)
 
     def _confirm_ring(self, rpc: Rpc, request: Request, scan: m.Scan) -> Steps:
         """Continue the scan once enough replicas confirm this node's ring to prove that no newer ring has taken a write
@@ -116,39 +116,39 @@ class Scans:
             placements = [view.of_partition(scan.store, number) for number in set(scan.partitions)]
             others = tuple(sorted({index for placement in placements for index in placement.others}))
             lacking = {placement.voters for placement in placements}
-            agreeing, silent, is_changing = view.local_bit, len(others), False
+            agreeing, outstanding, is_changing = view.local_bit, len(others), False
             rpc.epoch = view.membership.number
             rpc.send(others, until_s, m.ReadMany, _NO_KEYS)  # only nodes in this epoch reply (R40)
-            while (lacking := {voters for voters in lacking if not voters.can_scan(agreeing)}) and silent:
-                index, answer = yield
-                silent -= 1
-                if isinstance(answer, m.Digests):
+            while (lacking := {voters for voters in lacking if not voters.can_scan(agreeing)}) and outstanding:
+                index, reply = yield
+                outstanding -= 1
+                if isinstance(reply, m.Digests):
                     agreeing |= 1 << index
-                is_changing = is_changing or rpc.has_moved(answer)
+                is_changing = is_changing or rpc.has_moved(reply)
             if not lacking and view.is_active:
-                self._questions.ask(request, partial(self._look, request, scan))
+                self._slow_requests.submit(request, partial(self._dispatch, request, scan))
                 return
             is_cut_off = bool([voters for voters in lacking if not voters.old.can_scan(agreeing)]) and not is_changing
             if is_cut_off or self._clock.monotonic_s() >= until_s:
-                request.fail("quorum-unreachable", _IN_DOUBT)
+                request.fail("quorum-unreachable", _NOT_CONFIRMED)
                 return
             yield MOVED_S
 
-    def _look(self, request: Request, scan: m.Scan) -> None:
+    def _dispatch(self, request: Request, scan: m.Scan) -> None:
         if scan.store:
             self._make_page(request, scan, frozenset())
         elif self._check_serves(request, scan):
-            self._stores.ask(request, scan)
+            self._stores.submit(request, scan)
 
     def _check_serves(self, request: Request, scan: m.Scan) -> bool:
         """Return whether this node replicates all requested partitions. If it does not, fail the request."""
-        is_told = self._tell_ring(request.link)  # the client needs the ring to know how many replicas to read [J18]
-        if is_told and all(self._view.of_partition(scan.store, number).is_local for number in scan.partitions):
+        has_ring = self._send_ring(request.link)  # the client needs the ring to know how many replicas to read [J18]
+        if has_ring and all(self._view.of_partition(scan.store, number).is_local for number in scan.partitions):
             return True
         request.fail("quorum-unreachable", _ELSEWHERE)
         return False
 
-    def _make_page(self, request: Request, scan: m.Scan, told: frozenset[bytes]) -> None:
+    def _make_page(self, request: Request, scan: m.Scan, attempted: frozenset[bytes]) -> None:
         """Build a page and reply with it.
 
         If the page includes keys that need recovery, recover them and build it again. The keys in `attempted` have
@@ -157,8 +157,8 @@ class Scans:
         if not self._check_serves(request, scan):
             return
         with_values = scan.options & m.SCAN_VALUES
-        doubtful: list[bytes] = []
-        streams = [self._keys(number, scan, doubtful) for number in sorted(set(scan.partitions))]
+        unrecovered: list[bytes] = []
+        streams = [self._keys(number, scan, unrecovered) for number in sorted(set(scan.partitions))]
         page: list[tuple[str, bytes]] = []
         size, steps, more, reached = 0, 0, m.NO_MORE, b""
         for key, body, row_bytes in heapq.merge(*streams, key=lambda row: row[0]):
@@ -175,8 +175,8 @@ class Scans:
                 size += len(key) + (len(body) if with_values else 0)
         for stream in streams:
             stream.close()
-        if fresh := frozenset(doubtful) - told:
-            self._learn(request, scan, fresh, told)
+        if fresh := frozenset(unrecovered) - attempted:
+            self._recover(request, scan, fresh, attempted)
             return
         if more == m.MORE_AFTER_CURSOR:
             if scan.options & m.SCAN_STEPS:
@@ -185,22 +185,24 @@ class Scans:
                 more = m.MORE
             else:
                 scan.after = reached.decode()
-                self._questions.ask(request, partial(self._make_page, request, scan, told))
+                self._slow_requests.submit(request, partial(self._make_page, request, scan, attempted))
                 return
         request.reply(m.Page(request.number, page, more))
 
-    def _learn(self, request: Request, scan: m.Scan, keys: frozenset[bytes], told: frozenset[bytes]) -> None:
-        def on_told(are_known: bool) -> None:
+    def _recover(self, request: Request, scan: m.Scan, keys: frozenset[bytes], attempted: frozenset[bytes]) -> None:
+        def on_recovered(are_known: bool) -> None:
             if are_known or not scan.options & m.SCAN_COMPLETE:
-                again = partial(self._questions.ask, request, partial(self._make_page, request, scan, told | keys))
-                self._defects.run(request, again)
+                again = partial(
+                    self._slow_requests.submit, request, partial(self._make_page, request, scan, attempted | keys)
+                )
+                self._errors.run(request, again)
             else:
-                request.fail("quorum-unreachable", _IN_DOUBT)
+                request.fail("quorum-unreachable", _NOT_CONFIRMED)
 
-        self._decisions.learn_all(keys, request.started_s + self._timeout_s, on_told)
+        self._recovery.learn_all(keys, request.started_s + self._timeout_s, on_recovered)
 
     def _keys(
-        self, partition: int, scan: m.Scan, doubtful: list[bytes]
+        self, partition: int, scan: m.Scan, unrecovered: list[bytes]
     ) -> Generator[tuple[bytes, bytes | None, int], None, None]:
         """Yield (key, visible body, row size) for each matching row of one partition.
 
@@ -213,14 +215,14 @@ class Scans:
         now_ms = self._clock.wall_ms()
         rows = self._registers.rows(start, base + prefix + b"\xff" * 8)
         try:
-            for row_key, image in rows:
-                if self._registers.is_in_doubt(row_key, image):
-                    doubtful.append(row_key)
-                if with_undecided and self._registers.may_hide(row_key, image):
+            for row_key, key_state in rows:
+                if self._registers.needs_recovery(row_key, key_state):
+                    unrecovered.append(row_key)
+                if with_undecided and self._registers.may_hide(row_key, key_state):
                     body: bytes | None = b""
                 else:
-                    body = self._registers.visible(row_key, image, now_ms) or None
-                yield row_key[len(base) :], body, held_bytes(image)
+                    body = self._registers.visible(row_key, key_state, now_ms) or None
+                yield row_key[len(base) :], body, held_bytes(key_state)
         finally:
             rows.close()
 
@@ -239,13 +241,13 @@ class _Names:
         self.names: list[bytes] = []
         self.known: set[bytes] = set()
         self.more = 0
-        start = max(prefix, _behind(after)) if after else prefix
+        start = max(prefix, _after_store(after)) if after else prefix
         self.todo = [(number.to_bytes(2, "big"), start) for number in sorted(set(scan.partitions))]
         """The partitions that need a seek, each with its start key."""
         self.heads: list[tuple[bytes, bytes]] = []
         """Heap of (next store name, partition) for the other partitions."""
 
-    def answer(self) -> None:
+    def reply(self) -> None:
         """Reply with the names found."""
         names = [(name.decode(), b"") for name in self.names]
         self.request.reply(m.Page(self.request.number, names, self.more))
@@ -260,11 +262,11 @@ class _Names:
                 self.more = 1
                 return False
             self.names.append(name)
-        self.todo.append((partition, _behind(name)))
+        self.todo.append((partition, _after_store(name)))
         return True
 
 
-def _behind(name: bytes) -> bytes:
+def _after_store(name: bytes) -> bytes:
     """Return a seek position after all keys of store `name` and before every later store. (A zero byte ends a store
     name.)
     """
@@ -274,51 +276,51 @@ def _behind(name: bytes) -> bytes:
 class Stores:
     """Lists the stores that have keys on this node."""
 
-    def __init__(self, registers: Registers, runtime: Runtime, defects: ErrorBoundary) -> None:
+    def __init__(self, registers: Registers, runtime: Runtime, errors: ErrorBoundary) -> None:
         self._registers = registers
         self._runtime = runtime
-        self._defects = defects
+        self._errors = errors
         self._open: deque[_Names] = deque()  # bounded by the limit on requests in flight
 
-    def ask(self, request: Request, scan: m.Scan) -> None:
+    def submit(self, request: Request, scan: m.Scan) -> None:
         """Reply with a sorted page of the names of the stores that have a key in the scan's partitions."""
         self._open.append(_Names(request, scan))
         if len(self._open) == 1:
             self._runtime.timers.call_soon(self._work)
 
     def _work(self) -> None:
-        question = self._open[0]
-        self._defects.run(question.request, partial(self._advance, question))
-        if not question.request.is_open:
+        listing = self._open[0]
+        self._errors.run(listing.request, partial(self._advance, listing))
+        if not listing.request.is_open:
             self._open.popleft()
         if self._open:
             self._runtime.timers.call_soon(self._work)
 
-    def _advance(self, question: _Names) -> None:
-        for _ in range(LOOKS):
-            if question.todo:
-                self._look(question, *question.todo.pop())
-            elif not question.take():
-                question.answer()
+    def _advance(self, listing: _Names) -> None:
+        for _ in range(SEEKS):
+            if listing.todo:
+                self._seek(listing, *listing.todo.pop())
+            elif not listing.take():
+                listing.reply()
                 return
 
-    def _look(self, question: _Names, partition: bytes, start: bytes) -> None:
+    def _seek(self, listing: _Names, partition: bytes, start: bytes) -> None:
         """Find the next store in `partition` with a readable key. After `ROWS` rows without one, save the position for
         later.
         """
         now_ms = self._runtime.clock.wall_ms()
-        rows = self._registers.rows(partition + start, partition + question.end)
+        rows = self._registers.rows(partition + start, partition + listing.end)
         key = b""
         try:
-            for key, image in islice(rows, ROWS):
+            for key, key_state in islice(rows, ROWS):
                 name = key[2 : key.index(b"\0", 2)]
-                is_there = name in question.known or self._registers.visible(key, image, now_ms)
-                may_be = question.with_undecided and self._registers.may_hide(key, image)
-                if is_there or may_be or self._registers.is_in_doubt(key, image):  # a key scan will find out
-                    question.known.add(name)
-                    heapq.heappush(question.heads, (name, partition))
+                is_there = name in listing.known or self._registers.visible(key, key_state, now_ms)
+                may_be = listing.with_undecided and self._registers.may_hide(key, key_state)
+                if is_there or may_be or self._registers.needs_recovery(key, key_state):  # a key scan will find out
+                    listing.known.add(name)
+                    heapq.heappush(listing.heads, (name, partition))
                     return
             if next(rows, None) is not None:
-                question.todo.append((partition, key[2:] + b"\0"))
+                listing.todo.append((partition, key[2:] + b"\0"))
         finally:
             rows.close()

@@ -22,15 +22,15 @@ Work = Callable[[], None]
 class SlowRequestQueue:
     """Runs expensive requests one at a time. Queued requests count as in flight, so `admission` limits their number."""
 
-    def __init__(self, runtime: Runtime, defects: ErrorBoundary) -> None:
+    def __init__(self, runtime: Runtime, errors: ErrorBoundary) -> None:
         self._clock = runtime.clock
         self._timers = runtime.timers
-        self._defects = defects
+        self._errors = errors
         self._waiting: dict[Link, deque[tuple[Request, Work]]] = {}
         """The queued requests of each link, in round-robin order."""
         self._is_busy = False
 
-    def ask(self, request: Request, work: Work) -> None:
+    def submit(self, request: Request, work: Work) -> None:
         """Call `work`, which replies to `request`: immediately if the queue is idle, and otherwise once it is next."""
         if self._is_busy:
             self._waiting.setdefault(request.link, deque()).append((request, work))
@@ -49,12 +49,12 @@ class SlowRequestQueue:
         self._is_busy = False
         while self._waiting and not self._is_busy:
             link = next(iter(self._waiting))
-            questions = self._waiting.pop(link)
+            queued = self._waiting.pop(link)
             if not link.is_open:
-                for request, _ in questions:
+                for request, _ in queued:
                     request.fail("not-connected", "the client has gone")
                 continue
-            request, work = questions.popleft()
-            if questions:
-                self._waiting[link] = questions  # move the client to the back of the queue
-            self._defects.run(request, partial(self.ask, request, work))
+            request, work = queued.popleft()
+            if queued:
+                self._waiting[link] = queued  # move the client to the back of the queue
+            self._errors.run(request, partial(self.submit, request, work))

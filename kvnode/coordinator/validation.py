@@ -34,26 +34,26 @@ class Edits:
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
 
-    def of(self, placement: Placement, mutate: m.Mutate) -> tuple[Edit, ...]:
+    def parse(self, placement: Placement, mutate: m.Mutate) -> tuple[Edit, ...]:
         """Return the steps of a single-key mutation. Raises BadField."""
         if mutate.action == m.TRANSACT:
-            return self.of_steps(placement, mutate.content, mutate.issued_at_ms)
-        step = self._one(
+            return self.parse_packed(placement, mutate.content, mutate.issued_at_ms)
+        step = self._parse_step(
             placement, mutate.action, mutate.check, mutate.etag, mutate.content, mutate.ttl_ms, mutate.issued_at_ms
         )
         return (step,)
 
-    def of_steps(self, placement: Placement, packed: bytes, issued_at_ms: int) -> tuple[Edit, ...]:
+    def parse_packed(self, placement: Placement, packed: bytes, issued_at_ms: int) -> tuple[Edit, ...]:
         """Return the steps encoded in `packed`, the content of a TRANSACT request. Raises BadField."""
-        steps = steps_in(packed)
+        steps = parse_steps(packed)
         if len(steps) > 1 and placement.store.type in TYPES:
             raise BadField(f"the values of store {placement.store.name!r} merge: they take one step at a time")
         return tuple([
-            self._one(placement, action, check, etag, content, ttl_ms, issued_at_ms)
+            self._parse_step(placement, action, check, etag, content, ttl_ms, issued_at_ms)
             for action, check, etag, content, ttl_ms in steps
         ])  # fmt: skip
 
-    def _one(
+    def _parse_step(
         self, placement: Placement, action: int, check: int, etag: str, content: bytes, ttl_ms: int, issued_at_ms: int
     ) -> Edit:
         if check not in _CHECKS:
@@ -63,8 +63,8 @@ class Edits:
         if action == m.KEEP:
             return Edit(check, version, b"", 0, only_checks=True)
         if placement.store.type in TYPES:
-            act = self.act(placement, action, content, ttl_ms, expires_at_ms)
-            return Edit(check, version, b"", 0, crdt_op=act)
+            crdt_op = self.parse_crdt_op(placement, action, content, ttl_ms, expires_at_ms)
+            return Edit(check, version, b"", 0, crdt_op=crdt_op)
         if action not in (m.PUT, m.DELETE, m.ADD):
             raise BadField(f"unknown action {action}")
         if action == m.PUT and not content:
@@ -78,7 +78,7 @@ class Edits:
             return Edit(check, version, b"", expires_at_ms, *operand_unpack(content))
         return Edit(check, version, content, expires_at_ms)
 
-    def act(
+    def parse_crdt_op(
         self, placement: Placement, action: int, content: bytes, ttl_ms: int, expires_at_ms: int, read: bytes = b""
     ) -> CrdtOp:
         """Parse and validate an operation on a CRDT. Raises BadField."""
@@ -104,7 +104,7 @@ class Edits:
             raise BadField(f"the ttl is {ttl_ms} ms; allowed: 0 (never expires) to {TTL_MS_MAX} ms")
 
 
-def parts_of(mutate: m.Mutate) -> tuple[int, list[tuple[bytes, int, bytes]]]:
+def parse_transaction(mutate: m.Mutate) -> tuple[int, list[tuple[bytes, int, bytes]]]:
     """Parse a multi-key transaction (ATOMIC). Raises BadField.
 
     Returns the time of the client's first attempt in milliseconds, and one tuple of (name, first incomplete sequence
@@ -123,7 +123,7 @@ def parts_of(mutate: m.Mutate) -> tuple[int, list[tuple[bytes, int, bytes]]]:
     return since_ms, [tuple(part) for part in parts]
 
 
-def steps_in(packed: bytes) -> list[list[Any]]:
+def parse_steps(packed: bytes) -> list[list[Any]]:
     """Unpack the steps for one key, each as [action, check, etag, content, ttl_ms]. Raises BadField."""
     try:
         steps = msgpack.unpackb(packed, max_array_len=STEPS_MAX)

@@ -61,14 +61,14 @@ _NACK: Final = Verdict.NACK
 _UNSEEN: Final = Verdict.UNSEEN
 
 
-class _Answer:
+class _DurableReply:
     """The callback for a row write: marks the state durable and sends the reply, unless its request number is 0."""
 
     __slots__ = ("image", "link", "register", "reply")
 
-    def __init__(self, register: Register, image: KeyState, link: Link, reply: Reply) -> None:
+    def __init__(self, register: Register, key_state: KeyState, link: Link, reply: Reply) -> None:
         self.register = register
-        self.image = image
+        self.image = key_state
         self.link = link
         self.reply = reply
 
@@ -88,8 +88,8 @@ class Acceptor:
         disk: DiskSpace,
         registers: Registers,
         ceiling: Ceiling,
-        stamps: HybridClock,
-        age: DirectoryGeneration,
+        hlc: HybridClock,
+        generation: DirectoryGeneration,
         budget: RepairBudget,
         clock: Clock,
         learn: Learn,
@@ -99,13 +99,13 @@ class Acceptor:
         self.disk = disk
         self._registers = registers
         self._ceiling = ceiling
-        self._stamps = stamps
-        self._age = age
+        self._hlc = hlc
+        self._generation = generation
         """Must be notified before each write that a reply depends on."""
         self._budget = budget
         self._clock = clock
         self._learn = learn
-        self._max_offset_ms = stamps.max_offset_ms
+        self._max_offset_ms = hlc.max_offset_ms
         self._horizon = b""
         """The HLC timestamp `max_offset` ahead of now, as bytes. It is recomputed when an Accept exceeds it."""
         self.superseded = 0
@@ -137,7 +137,7 @@ class Acceptor:
         number, epoch, key, ballot = prepare.number, prepare.epoch, prepare.key, prepare.ballot
         check_ballot(key, ballot)
         if epoch != self._view.epoch or (
-            self.disk.is_write_stalled and not (self._may_bury(key) or self._may_end(key))
+            self.disk.is_write_stalled and not (self._may_purge(key) or self._may_end(key))
         ):
             self.refuse(link, number, epoch)
             return
@@ -151,8 +151,8 @@ class Acceptor:
             link.send(m.Refused(number, "clock-skew", text))
         elif register.pins or not self._ceiling.covers(ballot):
             self._ceiling.renew(ballot_ms(ballot))  # in the same group commit, so that later promises need no sync
-            register.latest = image = register.latest._replace(promised=ballot)
-            self._put(register, link, promise_message(number, image, register.floor, before))
+            register.latest = key_state = register.latest._replace(promised=ballot)
+            self._put(register, link, promise_message(number, key_state, register.floor, before))
         else:
             link.send(promise_message(number, register.latest, register.floor, before))
 
@@ -166,7 +166,7 @@ class Acceptor:
         check_ballot(key, ballot)
         if epoch != self._view.epoch or (
             self.disk.is_write_stalled
-            and not (body_is_absent(body) and self._may_bury(key))
+            and not (body_is_absent(body) and self._may_purge(key))
             and not self._may_end(key, Record(body, window))
         ):
             self.refuse(link, number, epoch)
@@ -184,12 +184,12 @@ class Acceptor:
             self._horizon = timestamp_from_ms(self._clock.wall_ms() + self._max_offset_ms).to_bytes(8, "big")
         before = register.latest
         verdict = register.accept(ballot, Record(body, window), accept.base, next_ballot, self._horizon)
-        image = register.latest
+        key_state = register.latest
         if verdict is _DONE:
             self._registers.undecided.note(key)
             if before.settled:
-                self._registers.notify(key, before, image)
-            overlay = image.overlay and remaining_overlay(body, image.overlay)
+                self._registers.notify(key, before, key_state)
+            overlay = key_state.overlay and remaining_overlay(body, key_state.overlay)
             self._put(register, link, m.Accepted(number, overlay))
         elif verdict is _NACK:
             link.send(m.Nack(number, register.promise))
@@ -201,7 +201,7 @@ class Acceptor:
                 m.UnseenOverlay(number, NO_ENTRY)
             )  # the conflicting entry may not be durable yet; the next Prepare returns it
         else:
-            self.answer(register, link, m.Accepted(number, NO_ENTRY))
+            self.reply_when_durable(register, link, m.Accepted(number, NO_ENTRY))
 
     def on_commit(self, link: Link, commit: m.Commit) -> None:
         """Handle Commit: record that a ballot was chosen, without a sync, and reply only if that fails (R12).
@@ -281,10 +281,10 @@ class Acceptor:
             raise m.MessageError(f"a key of {len(key)} bytes")
         check_entry(entry)
         version, now_ms = entry_version(entry), self._clock.wall_ms()
-        stamp = version_timestamp(version)
-        self._stamps.observe(stamp, now_ms)
+        timestamp = version_timestamp(version)
+        self._hlc.observe(timestamp, now_ms)
         register = self._registers.get(key)
-        is_late = now_ms - timestamp_to_ms(stamp) > _LATE_MS and type(message) is m.Entry
+        is_late = now_ms - timestamp_to_ms(timestamp) > _LATE_MS and type(message) is m.Entry
         if is_late and self._is_stale(key, register, version, now_ms):
             self.stale += 1
             text = "the write is older than gc_grace, and the key may have been purged"
@@ -296,7 +296,7 @@ class Acceptor:
             return
         is_superseded = verdict is not _REPEAT
         self.superseded += is_superseded
-        self.answer(register, link, m.Written(number, int(is_superseded)))
+        self.reply_when_durable(register, link, m.Written(number, int(is_superseded)))
 
     def on_hints(self, link: Link, hints: m.Hints) -> None:
         """Handle a batch of hints: apply the records, and send one acknowledgement once all of them are durable."""
@@ -306,9 +306,9 @@ class Acceptor:
         wait_ms = round(self._budget.charge_incoming(sum(map(len, hints.fields)), len(records)) * 1000)
         outcomes, _ = self.take(link, records, is_hint=True)
         reply = m.HintsReply(hints.number, wait_ms, outcomes)
-        on_their_way = [register for key, *_ in records if (register := self._registers.get(key)).pins]
-        if on_their_way:
-            self._put(on_their_way[-1], link, reply)  # the last pending row; group commits complete in order
+        in_flight = [register for key, *_ in records if (register := self._registers.get(key)).pins]
+        if in_flight:
+            self._put(in_flight[-1], link, reply)  # the last pending row; group commits complete in order
         else:
             link.send(reply)
 
@@ -332,7 +332,7 @@ class Acceptor:
                 outcome = m.HINT_STALE
                 self.stale += 1
             elif entry:
-                self._stamps.observe(version_timestamp(entry_version(entry)), now_ms)
+                self._hlc.observe(version_timestamp(entry_version(entry)), now_ms)
                 is_stored = self._store(key, register, entry) is _DONE
             if is_stored or (is_hint and register.pins):
                 self._put(register, link, m.Written(0, 0))
@@ -383,13 +383,15 @@ class Acceptor:
             self.refuse(link, number, epoch)
         return is_taken
 
-    def _may_bury(self, key: bytes) -> bool:
-        return self.disk.may_bury(self._registers.get(key).latest, self._clock.wall_ms())
+    def _may_purge(self, key: bytes) -> bool:
+        return self.disk.may_purge(self._registers.get(key).latest, self._clock.wall_ms())
 
     def _may_end(self, key: bytes, record: Record = NO_RECORD) -> bool:
         return self.disk.may_end(self._registers.get(key).latest, record)
 
-    def answer(self, register: CachedRegister, link: Link, reply: Reply, *, is_changed: bool = False) -> None:
+    def reply_when_durable(
+        self, register: CachedRegister, link: Link, reply: Reply, *, is_changed: bool = False
+    ) -> None:
         """Send `reply` once the register's state is durable: immediately, or after the next group commit.
 
         `is_changed` means that the caller has modified the register and has not written it yet.
@@ -411,20 +413,20 @@ class Acceptor:
 
     def _put(self, register: CachedRegister, link: Link, reply: Reply) -> None:
         """Write the register's row, and send `reply` once it is durable."""
-        key, image = register.key, register.latest
+        key, key_state = register.key, register.latest
         self._registers.on_put(register)
-        if not self._age.is_noted:
-            self._age.note()
+        if not self._generation.is_noted:
+            self._generation.note()
         unsynced = self._view.unsynced
         is_synced = not unsynced or key[2 : key.index(0, 2)] not in unsynced
-        self._engine.put(key, image, sync=is_synced, callback=_Answer(register, image, link, reply))
+        self._engine.put(key, key_state, sync=is_synced, callback=_DurableReply(register, key_state, link, reply))
 
 
-def make_repair_record(key: bytes, image: KeyState) -> list[bytes]:
+def make_repair_record(key: bytes, key_state: KeyState) -> list[bytes]:
     """Return the fields (`messages.RECORD_FIELDS`) that repair another replica's copy of a key.
 
     They hold the committed record and the overlay, but never a proposal (R13) or a settled tombstone (R38).
     """
-    if image.settled or not image.committed_ballot:
-        return [key, NO_BALLOT, b"", b"", image.overlay]
-    return [key, image.committed_ballot, image.committed.body, image.committed.window, image.overlay]
+    if key_state.settled or not key_state.committed_ballot:
+        return [key, NO_BALLOT, b"", b"", key_state.overlay]
+    return [key, key_state.committed_ballot, key_state.committed.body, key_state.committed.window, key_state.overlay]

@@ -45,16 +45,16 @@ class DiskSpace:
         engine = self._engine
         return self._groups.backlog_bytes <= BACKLOG_BYTES_MAX and (engine.writable or engine.has_reserve)
 
-    def may_bury(self, image: KeyState, now_ms: int) -> bool:
+    def may_purge(self, key_state: KeyState, now_ms: int) -> bool:
         """Return whether a Paxos round may use the disk reserve because its key is deleted or expired on
         this replica.
         """
-        body = visible_body(image)
+        body = visible_body(key_state)
         if not body or not self.may_free:
             return False
         return body_is_absent(body) or 0 < body_expires_ms(body) <= now_ms
 
-    def may_end(self, image: KeyState, record: Record = NO_RECORD) -> bool:
+    def may_end(self, key_state: KeyState, record: Record = NO_RECORD) -> bool:
         """Return whether a Paxos round may use the disk reserve because it may end a transaction on its key (R54).
 
         `record` must be no larger than the stored record that holds the transaction's state.
@@ -62,7 +62,7 @@ class DiskSpace:
         size = len(record.body) + len(record.window)
         return self.may_free and any(
             len(held.window) % ENTRY_BYTES and size <= len(held.body) + len(held.window)
-            for held in (image.committed, image.accepted)
+            for held in (key_state.committed, key_state.accepted)
         )
 
     def reason(self) -> str:

@@ -52,11 +52,11 @@ _UNWRITTEN_MAX: Final = 16_384
 """Maximum number of commits that are only in memory. A shutdown has to write one row for each."""
 _UNWRITTEN_S: Final = 2.0
 """How long a commit may stay only in memory."""
-_SWEPT_MAX: Final = 16
+_WRITES_PER_TICK: Final = 16
 """Maximum number of old commits written per tick, if they are small. That is about 300 a second at 20 us of CPU time
 each, which a busy node hardly notices. Commits that are still unwritten at a crash cost one recovery query.
 """
-_SWEPT_BYTES: Final = 256 * 1024
+_BYTES_PER_TICK: Final = 256 * 1024
 _WRITTEN_TOGETHER: Final = 64
 """Rows written at once when there are too many unwritten commits; about half a millisecond of work."""
 _ROW_OVERHEAD_BYTES: Final = 600
@@ -124,21 +124,21 @@ class CachedRegister(Register):
 
     __slots__ = ("dirty_s", "is_dirty", "is_used", "key", "needs_recovery", "size_bytes")
 
-    def __init__(self, key: bytes, image: KeyState, promised: Ballot, floor: Ballot) -> None:
-        Register.__init__(self, image, promised, floor)
+    def __init__(self, key: bytes, key_state: KeyState, promised: Ballot, floor: Ballot) -> None:
+        Register.__init__(self, key_state, promised, floor)
         self.key = key
         self.is_used = False
         self.is_dirty = False
         """True while the register has a commit that has not been written to disk."""
         self.dirty_s = 0.0
         """Monotonic time at which the register became dirty."""
-        self.needs_recovery = image.accepted_ballot
+        self.needs_recovery = key_state.accepted_ballot
         """Non-empty if the key needs recovery (R65).
 
         It is either MISSED, or the ballot of the proposal that the row held when it was loaded. That proposal may have
         been chosen and served before this node was killed.
         """
-        self.size_bytes = _size_bytes(image)
+        self.size_bytes = _size_bytes(key_state)
 
 
 class Registers:
@@ -173,7 +173,7 @@ class Registers:
         """Called synchronously for each change of a committed record, an overlay or `settled`, possibly before the row
         is on disk. The removal of a purged key is not a change (R38).
         """
-        self.floors = {_partition_of(name): Ballot(floor) for name, floor in engine.scan_meta(_FLOORS)}
+        self.floors = {_parse_floor_name(name): Ballot(floor) for name, floor in engine.scan_meta(_FLOORS)}
         """The floor of each partition that has one (R36), including floors that are still being written."""
         self.behind = 0
         """Bitmask of the nodes that may still hold hints for writes that this node missed before it started."""
@@ -205,7 +205,7 @@ class Registers:
         register = self._cache.get(key)
         return register.durable if register is not None else self._engine.load(key) or EMPTY_KEY_STATE
 
-    def is_in_doubt(self, key: bytes, stored: KeyState) -> bool:
+    def needs_recovery(self, key: bytes, stored: KeyState) -> bool:
         """Return whether a key needs recovery, because this node may have served a newer value before a crash (R65).
 
         `stored` is the key's row on disk.
@@ -220,9 +220,9 @@ class Registers:
         replica. `stored` is the key's row on disk.
         """
         register = self._cache.get(key)
-        image = stored if register is None else register.durable
-        overlay, tag_at = image.overlay, 1 + BODY_HEADER_BYTES
-        if image.accepted_ballot or has_write_intent(image):
+        key_state = stored if register is None else register.durable
+        overlay, tag_at = key_state.overlay, 1 + BODY_HEADER_BYTES
+        if key_state.accepted_ballot or has_write_intent(key_state):
             return True
         return len(overlay) > tag_at and overlay[tag_at] >= EMPTY_CRDT
 
@@ -259,12 +259,12 @@ class Registers:
         rows: list[tuple[bytes, KeyState]] = []
         size_bytes = 0
         with closing(self._engine.scan(start, end)) as scan:
-            for key, image in scan:
-                size_bytes += held_bytes(image)  # after a crash, values may be only accepted and not committed
+            for key, key_state in scan:
+                size_bytes += held_bytes(key_state)  # after a crash, values may be only accepted and not committed
                 register = self._cache.get(key)
                 if register is not None:
-                    image = register.durable if durable_only else register.latest
-                rows.append((key, image))
+                    key_state = register.durable if durable_only else register.latest
+                rows.append((key, key_state))
                 if len(rows) == rows_max or size_bytes > bytes_max:
                     return rows, False
         return rows, True
@@ -356,7 +356,7 @@ class Registers:
         self.undecided.forget(key)
         self._engine.remove(key, sync=False, callback=None)
 
-    def remove(self, register: CachedRegister, then: Callable[[], None]) -> None:
+    def remove(self, register: CachedRegister, callback: Callable[[], None]) -> None:
         """Remove the row of a purged key, and call `callback` once that is durable.
 
         The partition's floor is written first, so that no crash can lose the row without keeping the floor (R36).
@@ -368,7 +368,7 @@ class Registers:
 
         def on_durable() -> None:
             register.on_removed()
-            then()
+            callback()
 
         self._engine.remove(register.key, sync=True, callback=on_durable)
 
@@ -378,8 +378,8 @@ class Registers:
         """
         if self._rowless:
             self._forget_rowless()
-        before_s, left_bytes = now_s - _UNWRITTEN_S, _SWEPT_BYTES
-        for register in list(islice(self._dirty.values(), _SWEPT_MAX)):
+        before_s, left_bytes = now_s - _UNWRITTEN_S, _BYTES_PER_TICK
+        for register in list(islice(self._dirty.values(), _WRITES_PER_TICK)):
             if register.dirty_s > before_s or left_bytes < 0:
                 return
             left_bytes -= register.size_bytes
@@ -392,9 +392,9 @@ class Registers:
             if not keys:
                 del self._rowless[partition]
 
-    def when_written(self, then: Callable[[], None]) -> None:
+    def when_written(self, callback: Callable[[], None]) -> None:
         """Call `callback` once all rows submitted so far are on disk. Group commits complete in order."""
-        self._engine.remove_meta(_NOTHING, sync=False, callback=then)
+        self._engine.remove_meta(_NOTHING, sync=False, callback=callback)
 
     def flush(self) -> None:
         """Write all commits that are only in memory."""
@@ -405,9 +405,9 @@ class Registers:
             self._write(register)
 
     def _write(self, register: CachedRegister) -> None:
-        image = register.latest
+        key_state = register.latest
         self.on_put(register)
-        self._engine.put(register.key, image, sync=False, callback=lambda: register.on_durable(image))
+        self._engine.put(register.key, key_state, sync=False, callback=lambda: register.on_durable(key_state))
 
     def _evict(self) -> None:
         cache = self._cache
@@ -437,9 +437,9 @@ def _with(
     """Merge the sorted `keys` into a row scan, with an empty state for each key that has no row."""
     last = b""
     try:
-        for key, image in heapq.merge(scan, ((key, EMPTY_KEY_STATE) for key in keys), key=itemgetter(0)):
+        for key, key_state in heapq.merge(scan, ((key, EMPTY_KEY_STATE) for key in keys), key=itemgetter(0)):
             if key != last:
-                yield key, image
+                yield key, key_state
             last = key
     finally:
         scan.close()
@@ -455,17 +455,17 @@ def _floor_name(prefix: bytes) -> str:
     return f"{_FLOORS}{int.from_bytes(prefix, 'big')}"
 
 
-def _partition_of(floor_name: str) -> bytes:
+def _parse_floor_name(floor_name: str) -> bytes:
     return int(floor_name[len(_FLOORS) :]).to_bytes(2, "big")
 
 
-def held_bytes(image: KeyState) -> int:
+def held_bytes(key_state: KeyState) -> int:
     """Return the payload size of a key's state: both records with their deduplication tables, and the overlay entry."""
-    accepted, committed = image.accepted, image.committed
+    accepted, committed = key_state.accepted, key_state.committed
     records_bytes = len(accepted.body) + len(accepted.window) + len(committed.body) + len(committed.window)
-    return records_bytes + len(image.overlay)
+    return records_bytes + len(key_state.overlay)
 
 
-def _size_bytes(image: KeyState) -> int:
+def _size_bytes(key_state: KeyState) -> int:
     """Return the estimated size of a row in memory."""
-    return _ROW_OVERHEAD_BYTES + held_bytes(image)
+    return _ROW_OVERHEAD_BYTES + held_bytes(key_state)

@@ -25,7 +25,7 @@ from kvnode.replica.acceptor import Acceptor
 from kvnode.replica.register_cache import CachedRegister, Registers
 from kvnode.runtime import Clock
 
-_ANSWERS: Final = {
+_OUTCOMES: Final = {
     Verdict.DONE: m.PURGE_DONE,
     Verdict.REPEAT: m.PURGE_DONE,
     Verdict.MISMATCH: m.PURGE_OTHER,
@@ -45,14 +45,14 @@ class Tombstones:
         acceptor: Acceptor,
         registers: Registers,
         view: View,
-        age: DirectoryGeneration,
+        generation: DirectoryGeneration,
         budget: RepairBudget,
         clock: Clock,
     ) -> None:
         self._acceptor = acceptor
         self._registers = registers
         self._view = view
-        self._age = age
+        self._generation = generation
         self._budget = budget
         self._clock = clock
 
@@ -67,7 +67,7 @@ class Tombstones:
         key, ballot = step.key, step.ballot
         self._registers.commit(key, ballot, NO_RECORD)
         register = self._registers.get(key)
-        self._answer(link, step.number, register, register.anchor(ballot, self._clock.wall_ms()))
+        self._reply(link, step.number, register, register.anchor(ballot, self._clock.wall_ms()))
 
     def on_settle(self, link: Link, step: m.Settle) -> None:
         """Purge step 2: mark the tombstone as settled, if it has been anchored for long enough by this node's clock."""
@@ -79,7 +79,7 @@ class Tombstones:
         verdict = register.settle(ballot, self._clock.wall_ms(), self._view.settle_after_ms(key))
         if verdict is Verdict.DONE:
             self._registers.notify(key, before, register.latest)
-        self._answer(link, step.number, register, verdict)
+        self._reply(link, step.number, register, verdict)
 
     def on_remove(self, link: Link, step: m.Remove) -> None:
         """Purge step 3: raise the partition's floor and remove the row."""
@@ -90,13 +90,13 @@ class Tombstones:
         horizon = ballot_greatest_at(timestamp_from_ms(self._clock.wall_ms() + self._view.max_offset_ms))
         verdict = register.remove(ballot, horizon)
         if verdict is not Verdict.DONE:
-            self._answer(link, step.number, register, verdict)
+            self._reply(link, step.number, register, verdict)
             return
 
         def on_durable() -> None:
             link.send(m.PurgeReply(step.number, m.PURGE_DONE, 0))
 
-        self._age.note()
+        self._generation.note()
         self._registers.remove(register, on_durable)
 
     # -- rows that hold only a promise
@@ -106,20 +106,20 @@ class Tombstones:
         """Always true: `on_row` handles each row immediately, so the background row scan never has to wait."""
         return True
 
-    def on_row(self, key: bytes, image: KeyState) -> None:
+    def on_row(self, key: bytes, key_state: KeyState) -> None:
         """Remove a row that holds only a promise older than gc_grace, and raise the floor to cover the promise (R6).
 
         Otherwise, reads and deletes of keys that never existed would fill the disk with such rows.
         """
-        if not image.promised or image.accepted_ballot or image.committed_ballot or image.overlay:
+        if not key_state.promised or key_state.accepted_ballot or key_state.committed_ballot or key_state.overlay:
             return
         if not self._acceptor.disk.may_free:
             return  # the next row scan retries it
         old_ms = self._clock.wall_ms() - self._view.settle_after_ms(key)
-        if ballot_ms(image.promised) < old_ms:
+        if ballot_ms(key_state.promised) < old_ms:
             register = self._registers.get(key)
             if register.forget_promise(ballot_greatest_at(timestamp_from_ms(old_ms))) is Verdict.DONE:
-                self._age.note()
+                self._generation.note()
                 self._registers.remove(register, lambda: None)
 
     # -- helpers
@@ -129,8 +129,8 @@ class Tombstones:
         self._budget.charge(_STEP_BYTES)
         return self._acceptor.takes(link, step.number, step.epoch, frees_space=True)
 
-    def _answer(self, link: Link, number: int, register: CachedRegister, verdict: Verdict) -> None:
+    def _reply(self, link: Link, number: int, register: CachedRegister, verdict: Verdict) -> None:
         anchored_ms = register.latest.anchored_ms
         age_ms = max(0, self._clock.wall_ms() - anchored_ms) if anchored_ms else 0
-        reply = m.PurgeReply(number, _ANSWERS[verdict], age_ms)
-        self._acceptor.answer(register, link, reply, is_changed=verdict is Verdict.DONE)
+        reply = m.PurgeReply(number, _OUTCOMES[verdict], age_ms)
+        self._acceptor.reply_when_durable(register, link, reply, is_changed=verdict is Verdict.DONE)

@@ -38,10 +38,10 @@ class CrdtWrites:
         self,
         rpcs: RpcTable,
         registers: Registers,
-        stamps: HybridClock,
+        hlc: HybridClock,
         since: int,
         strong: Strong,
-        decisions: Recovery,
+        recovery: Recovery,
         hints: Hints,
         runtime: Runtime,
     ) -> None:
@@ -50,24 +50,26 @@ class CrdtWrites:
         """
         self._rpcs = rpcs
         self._peers = rpcs.peers
-        self._home = self._peers.view.local
+        self._local = self._peers.view.local
         self._registers = registers
-        self._stamps = stamps
+        self._hlc = hlc
         self._since = since
         self._strong = strong
-        self._decisions = decisions
+        self._recovery = recovery
         self._hints = hints
         self._clock = runtime.clock
         self.bytes_max = 0
         """Size of the largest CRDT state produced here, including its causal metadata."""
         self.siblings_max = 0
 
-    def merge(self, request: Request, key: bytes, placement: Placement, w: int, deadline_s: float, act: CrdtOp) -> None:
+    def merge(
+        self, request: Request, key: bytes, placement: Placement, w: int, deadline_s: float, crdt_op: CrdtOp
+    ) -> None:
         """Apply `crdt_op` locally, and reply with the new item once `w` replicas, including this one,
         have stored it.
         """
         rpc = self._rpcs.begin(request)
-        rpc.run(self._merge(rpc, request, key, placement, w, deadline_s, act))
+        rpc.run(self._merge(rpc, request, key, placement, w, deadline_s, crdt_op))
 
     def _merge(
         self,
@@ -77,7 +79,7 @@ class CrdtWrites:
         placement: Placement,
         w: int,
         deadline_s: float,
-        act: CrdtOp,
+        crdt_op: CrdtOp,
     ) -> Steps:
         if not placement.voters.includes_at_least(self._peers.up, w):
             request.fail("quorum-unreachable")
@@ -85,7 +87,7 @@ class CrdtWrites:
         if self._registers.get(
             key
         ).needs_recovery:  # or a removal could miss elements that this node served before a restart (R65)
-            self._decisions.learn(key, deadline_s, partial(rpc.notify, None))
+            self._recovery.learn(key, deadline_s, partial(rpc.notify, None))
             yield
         if has_write_intent(
             self._registers.get(key).latest
@@ -112,9 +114,9 @@ class CrdtWrites:
         # For the same reason, start from the latest state, even if it is not durable yet.
         register = self._registers.get(key)
         before = visible_body(register.latest)
-        stamp = self._stamps.issue(self._clock.wall_ms(), version_timestamp(body_version(before)))
+        timestamp = self._hlc.issue(self._clock.wall_ms(), version_timestamp(body_version(before)))
         try:
-            body = apply_op(before, act, Origin(self._stamps.writer, self._since, stamp))
+            body = apply_op(before, crdt_op, Origin(self._hlc.writer, self._since, timestamp))
         except LimitExceeded:
             request.reply(m.Conflict(request.number, visible_body(register.durable)))
             return
@@ -122,10 +124,10 @@ class CrdtWrites:
         if body == before and not register.latest.overlay:
             request.reply(m.ItemReply(request.number, visible_body(register.durable), {}))
             return
-        self._measure(body_content(body), act)
+        self._measure(body_content(body), crdt_op)
         entry = make_overlay_entry(body)
         self._hints.on_send(key, placement.members)
-        rpc.send((self._home,), deadline_s, m.Entry, key, entry)
+        rpc.send((self._local,), deadline_s, m.Entry, key, entry)
         # rejected locally; other replicas must not get an operation that this node lacks
         if entry_version(register.latest.overlay) != body_version(body):
             _, refusal = yield
@@ -153,24 +155,24 @@ class CrdtWrites:
     ) -> Steps:
         """Wait until `w` replicas, including this one, have acknowledged the entry that was sent to them, and reply."""
         kept, deadline_s, has_moved = 0, rpc.until_s, False
-        while not placement.voters.includes_at_least(kept, w) or not kept >> self._home & 1:
-            index, answer = yield
-            kept |= isinstance(answer, m.Written) << index
-            has_moved = has_moved or rpc.has_moved(answer)
+        while not placement.voters.includes_at_least(kept, w) or not kept >> self._local & 1:
+            index, reply = yield
+            kept |= isinstance(reply, m.Written) << index
+            has_moved = has_moved or rpc.has_moved(reply)
             possible = kept | rpc.pending
-            if answer is not EXPIRED and placement.voters.includes_at_least(possible, w) and possible >> self._home & 1:
+            if reply is not EXPIRED and placement.voters.includes_at_least(possible, w) and possible >> self._local & 1:
                 continue
-            if answer is EXPIRED or not has_moved or self._clock.monotonic_s() >= deadline_s:
-                request.leave_unknown("sent once")
+            if reply is EXPIRED or not has_moved or self._clock.monotonic_s() >= deadline_s:
+                request.reply_unknown("sent once")
                 return
             yield MOVED_S  # resending is safe, because joining the same state twice changes nothing
             placement, kept, has_moved = rpc.place(key), 0, False
             rpc.send(placement.owners, deadline_s, m.Entry, key, entry)
         request.reply(m.ItemReply(request.number, body, {}))
 
-    def _measure(self, content: bytes, act: CrdtOp) -> None:
+    def _measure(self, content: bytes, crdt_op: CrdtOp) -> None:
         self.bytes_max = max(self.bytes_max, len(content))
-        if act.tag == TAG_SIBLINGS:
+        if crdt_op.tag == TAG_SIBLINGS:
             self.siblings_max = max(self.siblings_max, len(decode(content).dots))
 
     def _has_expired(self, key: bytes) -> bool:

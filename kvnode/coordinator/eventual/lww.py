@@ -56,7 +56,7 @@ _UNDECIDED_WAIT_S: Final = 0.05
 replicas (R7).
 """
 _UNDECIDED_STEP_S: Final = 0.005
-_KNOWN_S: Final = 1.0
+_RECOVERY_S: Final = 1.0
 """How long a watch waits for the recovery of its key after a restart (R65)."""
 _REFUSALS: Final = ("clock-skew", "overloaded")
 _STATES_BYTES_MAX: Final = 64 << 20
@@ -97,10 +97,10 @@ class Eventual:
         rpcs: RpcTable,
         registers: Registers,
         disk: DiskSpace,
-        stamps: HybridClock,
+        hlc: HybridClock,
         commits: Commits,
         strong: Strong,
-        decisions: Recovery,
+        recovery: Recovery,
         hints: Hints,
         statistics: Statistics,
         runtime: Runtime,
@@ -110,10 +110,10 @@ class Eventual:
         self._local_only = (self._peers.view.local,)
         self._registers = registers
         self._disk = disk
-        self._stamps = stamps
+        self._hlc = hlc
         self._commits = commits
         self._strong = strong
-        self._decisions = decisions
+        self._recovery = recovery
         self._hints = hints
         self._statistics = statistics
         self._clock = runtime.clock
@@ -122,41 +122,41 @@ class Eventual:
 
     # -- writes
 
-    def write(self, write: EventualWrite, stamp: bytes) -> None:
+    def write(self, write: EventualWrite, timestamp: bytes) -> None:
         """Send a write to all replicas, and reply once W of them have it on disk (R29).
 
         `timestamp` is the version that `get_timestamp` assigned to the write earlier, or empty to assign one now.
         """
         rpc = self._rpcs.begin(write.request)
-        rpc.run(self._write(rpc, write, stamp))
+        rpc.run(self._write(rpc, write, timestamp))
 
-    def stamp(self, write: EventualWrite) -> None:
+    def get_timestamp(self, write: EventualWrite) -> None:
         """Reply with the version that the write would get, without writing anything (R25)."""
         if write.placement.voters.includes_at_least(self._peers.up, 1) and self._is_clear(write.key, write.token):
-            self._tell_stamp(write)
+            self._reply_timestamp(write)
             return
         rpc = self._rpcs.begin(write.request)
-        rpc.run(self._stamp_later(rpc, write))
+        rpc.run(self._timestamp_later(rpc, write))
 
-    def _stamp_later(self, rpc: Rpc, write: EventualWrite) -> Steps:
-        if (yield from self._clear_the_way(rpc, write)):
-            self._tell_stamp(write)
+    def _timestamp_later(self, rpc: Rpc, write: EventualWrite) -> Steps:
+        if (yield from self._wait_until_clear(rpc, write)):
+            self._reply_timestamp(write)
 
-    def _tell_stamp(self, write: EventualWrite) -> None:
+    def _reply_timestamp(self, write: EventualWrite) -> None:
         version, is_absent = self._stamp(write, self._registers.get(write.key).latest)
         write.request.reply(m.TimestampReply(write.request.number, bytes([is_absent]) + version))
 
-    def _write(self, rpc: Rpc, write: EventualWrite, stamp: bytes) -> Steps:
+    def _write(self, rpc: Rpc, write: EventualWrite, timestamp: bytes) -> Steps:
         """Run an eventual write: assign or validate its version, send it to the replicas, and reply."""
         request, placement, peers = write.request, write.placement, self._peers
         if not self._can_reach(rpc, write):
             return
-        if stamp:
-            version, is_absent = Version(stamp[1 : 1 + VERSION_BYTES]), bool(stamp[0] & 1)
+        if timestamp:
+            version, is_absent = Version(timestamp[1 : 1 + VERSION_BYTES]), bool(timestamp[0] & 1)
             if not (yield from self._is_acceptable(rpc, write, version)):
                 return
         else:
-            if not self._is_clear(write.key, write.token) and not (yield from self._clear_the_way(rpc, write)):
+            if not self._is_clear(write.key, write.token) and not (yield from self._wait_until_clear(rpc, write)):
                 return
             version, is_absent = self._stamp(write, self._registers.get(write.key).latest)
         if placement.epoch != peers.view.epoch and not self._can_reach(rpc, write):
@@ -171,13 +171,13 @@ class Eventual:
         # The local acknowledgement is enough, and the next read here sees the write. The other replicas do not reply.
         may_be_kept = peers.send(placement.others, m.Entry(0, placement.epoch, key, entry)) != 0
         rpc.send(self._local_only, write.deadline_s, m.Entry, key, entry)
-        _, answer = yield
-        if isinstance(answer, m.Written):
-            request.reply(m.Applied(request.number, version, answer.superseded))
-        elif isinstance(answer, m.Refused):
-            yield from self._gather_acks(rpc, write, version, entry, answer.code, may_be_kept)
+        _, reply = yield
+        if isinstance(reply, m.Written):
+            request.reply(m.Applied(request.number, version, reply.superseded))
+        elif isinstance(reply, m.Refused):
+            yield from self._gather_acks(rpc, write, version, entry, reply.code, may_be_kept)
         else:
-            request.leave_unknown()
+            request.reply_unknown()
 
     def _gather_acks(
         self,
@@ -197,30 +197,30 @@ class Eventual:
         `refusal` is the code with which the local replica has already rejected the entry, or "". `may_be_kept` is true
         if the entry was already sent to other replicas without requesting an acknowledgement.
         """
-        request, home, w = write.request, self._peers.view.local_bit, max(1, write.w)
-        left = write.placement.members & ~(home if refusal else 0)
+        request, local, w = write.request, self._peers.view.local_bit, max(1, write.w)
+        left = write.placement.members & ~(local if refusal else 0)
         kept = superseded = 0
         has_moved = False
         rpc.send(
             write.placement.others if refusal else write.placement.owners, write.deadline_s, m.Entry, write.key, entry
         )
         while left:
-            index, answer = yield
+            index, reply = yield
             left &= ~(1 << index)
-            if isinstance(answer, m.Written):
+            if isinstance(reply, m.Written):
                 kept |= 1 << index
-                superseded |= answer.superseded
-            elif rpc.has_moved(answer) or (
-                answer is UNSENT and write.placement.voters.lacks_only_joining(self._peers.up)
+                superseded |= reply.superseded
+            elif rpc.has_moved(reply) or (
+                reply is UNSENT and write.placement.voters.lacks_only_joining(self._peers.up)
             ):
-                has_moved, may_be_kept = True, may_be_kept or answer is LOST
+                has_moved, may_be_kept = True, may_be_kept or reply is LOST
                 self._hints.note(write.key, 1 << index)
-            elif answer is LOST or answer is EXPIRED:
+            elif reply is LOST or reply is EXPIRED:
                 may_be_kept = True
-            elif answer is not UNSENT:
-                refusal = answer.code if isinstance(answer, m.Refused) else "overloaded"
+            elif reply is not UNSENT:
+                refusal = reply.code if isinstance(reply, m.Refused) else "overloaded"
             voters = write.placement.voters
-            if voters.includes_at_least(kept, w) and (not left & home or answer is EXPIRED):
+            if voters.includes_at_least(kept, w) and (not left & local or reply is EXPIRED):
                 request.reply(m.Applied(request.number, version, superseded))
                 return
             if (
@@ -234,8 +234,8 @@ class Eventual:
                 left, kept, has_moved = placement.members, 0, False
                 rpc.send(placement.owners, write.deadline_s, m.Entry, write.key, entry)
                 continue
-            if answer is EXPIRED or (not voters.includes_at_least(kept | left, w) and (kept or may_be_kept)):
-                request.leave_unknown()
+            if reply is EXPIRED or (not voters.includes_at_least(kept | left, w) and (kept or may_be_kept)):
+                request.reply_unknown()
                 return
         request.fail(refusal if refusal in _REFUSALS else "quorum-unreachable")  # no replica has stored the write
 
@@ -256,7 +256,7 @@ class Eventual:
             or has_write_intent(latest)
         )
 
-    def _clear_the_way(self, rpc: Rpc, write: EventualWrite) -> Generator[Any, Any, bool]:
+    def _wait_until_clear(self, rpc: Rpc, write: EventualWrite) -> Generator[Any, Any, bool]:
         """Wait until the write can be assigned its version. Return False if the request has failed meanwhile."""
         key, request = write.key, write.request
         if not self._can_reach(rpc, write):
@@ -283,16 +283,16 @@ class Eventual:
             write.request.fail("quorum-unreachable")
         return is_possible
 
-    def _stamp(self, write: EventualWrite, image: KeyState) -> tuple[Version, bool]:
+    def _stamp(self, write: EventualWrite, key_state: KeyState) -> tuple[Version, bool]:
         """Return a new version for a write over `key_state`, and whether its base is an absent key."""
-        committed, overlay = image.committed.version, image.overlay
-        base, is_absent = committed, version_is_absent(committed) or image.settled
+        committed, overlay = key_state.committed.version, key_state.overlay
+        base, is_absent = committed, version_is_absent(committed) or key_state.settled
         held = entry_version(overlay)
         if version_base_ballot(held) > (version_base_ballot(committed) or NO_BASE_BALLOT):
             base, is_absent = held, entry_is_absent_based(overlay)  # the overlay is based on a later chosen change
-        above = max(map(version_timestamp, (held, write.token, committed, image.accepted.version)))
-        stamp = self._stamps.issue(self._clock.wall_ms(), above)
-        return version_eventual(version_base_ballot(base), stamp, self._stamps.writer), is_absent
+        above = max(map(version_timestamp, (held, write.token, committed, key_state.accepted.version)))
+        timestamp = self._hlc.issue(self._clock.wall_ms(), above)
+        return version_eventual(version_base_ballot(base), timestamp, self._hlc.writer), is_absent
 
     def _until_decided(self, rpc: Rpc, write: EventualWrite) -> Steps:
         """Wait until the key's accepted proposal is decided (R7, R65).
@@ -302,10 +302,10 @@ class Eventual:
         """
         register, now_s = self._registers.get(write.key), self._clock.monotonic_s()
         awaited = max(register.latest.accepted_ballot, register.needs_recovery)
-        patient_until_s = now_s + _UNDECIDED_WAIT_S
+        grace_until_s = now_s + _UNDECIDED_WAIT_S
         while register.latest.committed_ballot < awaited:
-            if register.needs_recovery or now_s >= patient_until_s:
-                self._decisions.learn(write.key, write.deadline_s, partial(rpc.notify, None))
+            if register.needs_recovery or now_s >= grace_until_s:
+                self._recovery.learn(write.key, write.deadline_s, partial(rpc.notify, None))
                 yield
                 return
             yield _UNDECIDED_STEP_S
@@ -337,16 +337,16 @@ class Eventual:
         A client may resend a write with the same version any number of times (R25). A version that no coordinator
         issued is rejected, because its base could outrank every future ballot (R7).
         """
-        request, stamp, now_ms = write.request, version_timestamp(version), self._clock.wall_ms()
-        if now_ms - timestamp_to_ms(stamp) > 1000 * write.placement.store.gc_grace_s:
-            request.fail("invalid-request", "the stamp is older than gc_grace: the key may have been purged since")
-        elif not is_plausible(stamp, now_ms):
-            request.fail("invalid-request", "the stamp is of a time that no clock shows: no node has given it")
+        request, timestamp, now_ms = write.request, version_timestamp(version), self._clock.wall_ms()
+        if now_ms - timestamp_to_ms(timestamp) > 1000 * write.placement.store.gc_grace_s:
+            request.fail("invalid-request", "the timestamp is older than gc_grace: the key may have been purged since")
+        elif not is_plausible(timestamp, now_ms):
+            request.fail("invalid-request", "the timestamp is of a time that no clock shows: no node has given it")
         elif _is_unconfirmed(version, self._registers.get(write.key).latest):
             body = yield from self._read_strongly(rpc, write)
             is_newer = body is not None and version_base_ballot(body_version(body)) < version_base_ballot(version)
             if is_newer and _is_unconfirmed(version, self._registers.get(write.key).latest):
-                request.fail("invalid-request", "the stamp names a strong change that no replica knows")
+                request.fail("invalid-request", "the timestamp names a strong change that no replica knows")
         return request.is_open
 
     # -- writes at a node that is not a replica
@@ -366,17 +366,17 @@ class Eventual:
         if version_base_ballot(write.token) > NO_BASE_BALLOT:
             request.fail("quorum-unreachable")
             return
-        stamp = self._stamps.issue(self._clock.wall_ms(), version_timestamp(write.token))
-        version = version_eventual(NO_BASE_BALLOT, stamp, self._stamps.writer)
+        timestamp = self._hlc.issue(self._clock.wall_ms(), version_timestamp(write.token))
+        version = version_eventual(NO_BASE_BALLOT, timestamp, self._hlc.writer)
         entry, is_synced = write.entry(version, is_absent=True), placement.store.durability == "fsync"
         rpc.renew(write.deadline_s)
         request.may_have_effect = True
-        if not self._hints.keep(write.key, placement.others, entry, sync=is_synced, then=partial(rpc.notify, None)):
+        if not self._hints.keep(write.key, placement.others, entry, sync=is_synced, callback=partial(rpc.notify, None)):
             request.fail("quorum-unreachable")
         elif (yield) is None:
             request.reply(m.Applied(request.number, version, 0))
         else:
-            request.leave_unknown()
+            request.reply_unknown()
 
     # -- reads
 
@@ -384,11 +384,11 @@ class Eventual:
         """Serve a session read from the local replica and return "", or return the reason why it needs a strong read
         (R49).
         """
-        image = self._registers.get(key).durable
+        key_state = self._registers.get(key).durable
         if self._registers.behind:
             return "it is being sent what it missed while it was down"
-        if not (reason := local_read_obstacle(image, seen, self._clock.wall_ms())):
-            self._reply(request, image.committed.body, self._local_only, ())
+        if not (reason := local_read_obstacle(key_state, seen, self._clock.wall_ms())):
+            self._reply(request, key_state.committed.body, self._local_only, ())
         return reason
 
     def read(self, request: Request, key: bytes, placement: Placement, r: int, deadline_s: float) -> None:
@@ -397,7 +397,7 @@ class Eventual:
             register = self._registers.get(key)
             if register.needs_recovery or has_write_intent(register.latest):
                 rpc = self._rpcs.begin(request)
-                rpc.run(self._read_when_known(rpc, request, key, deadline_s))
+                rpc.run(self._read_when_recovered(rpc, request, key, deadline_s))
             else:
                 self._reply_from_local(request, key)
         elif not placement.voters.includes_at_least(self._peers.up, r):
@@ -412,21 +412,21 @@ class Eventual:
         A waiting watch does not count as a request in flight: it uses no resources, and a shutdown does not wait for
         it.
         """
-        statistics, defects = self._statistics, self._rpcs.errors
+        statistics, errors = self._statistics, self._rpcs.errors
 
-        def answer() -> None:
+        def reply() -> None:
             statistics.in_flight += 1
-            deadline_s = self._clock.monotonic_s() + _KNOWN_S
-            defects.run(request, partial(self.read, request, key, placement, 1, deadline_s))
+            deadline_s = self._clock.monotonic_s() + _RECOVERY_S
+            errors.run(request, partial(self.read, request, key, placement, 1, deadline_s))
 
         statistics.in_flight -= 1
         if statistics.on_idle is not None and not statistics.in_flight:
             statistics.on_idle()
-        self.watches.add(key, seen, wait_s, answer)
+        self.watches.add(key, seen, wait_s, reply)
 
-    def _read_when_known(self, rpc: Rpc, request: Request, key: bytes, deadline_s: float) -> Steps:
+    def _read_when_recovered(self, rpc: Rpc, request: Request, key: bytes, deadline_s: float) -> Steps:
         if self._registers.get(key).needs_recovery:
-            self._decisions.learn(key, deadline_s, partial(rpc.notify, None))
+            self._recovery.learn(key, deadline_s, partial(rpc.notify, None))
             yield
         if has_write_intent(self._registers.get(key).latest):
             yield from self._strong.until_free(rpc, key, deadline_s)
@@ -447,31 +447,31 @@ class Eventual:
         has_waited: bool = False,
     ) -> Steps:
         states: dict[int, ReplicaState] = {}
-        left, heard, held = placement.members, 0, 0
+        left, responders, held = placement.members, 0, 0
         has_moved = False
         rpc.send(placement.owners, deadline_s, m.Read, key, m.READ_RECOVERED)
         try:
-            while not placement.voters.includes_at_least(heard, r):
-                index, answer = yield
+            while not placement.voters.includes_at_least(responders, r):
+                index, reply = yield
                 left &= ~(1 << index)
-                if isinstance(answer, m.Promise):
-                    heard |= 1 << index
-                    states[index] = state = parse_promise(answer)
+                if isinstance(reply, m.Promise):
+                    responders |= 1 << index
+                    states[index] = state = parse_promise(reply)
                     size_bytes = held_bytes(to_key_state(state))
                     held += size_bytes
                     self._states_bytes += size_bytes
-                has_moved = has_moved or rpc.has_moved(answer)
-                is_over = not placement.voters.includes_at_least(heard | left, r)
-                if answer is EXPIRED:
+                has_moved = has_moved or rpc.has_moved(reply)
+                is_over = not placement.voters.includes_at_least(responders | left, r)
+                if reply is EXPIRED:
                     request.fail("deadline-exceeded")
                 elif is_over and has_moved and self._clock.monotonic_s() < deadline_s:
                     yield MOVED_S
                     placement, has_moved = rpc.place(key), False
-                    left, heard, states = placement.members, 0, {}
+                    left, responders, states = placement.members, 0, {}
                     rpc.send(placement.owners, deadline_s, m.Read, key, m.READ_RECOVERED)
                 elif is_over:
                     request.fail("quorum-unreachable")
-                elif self._states_bytes > _STATES_BYTES_MAX and not placement.voters.includes_at_least(heard, r):
+                elif self._states_bytes > _STATES_BYTES_MAX and not placement.voters.includes_at_least(responders, r):
                     request.fail("overloaded")
                 if not request.is_open:
                     return
@@ -481,27 +481,27 @@ class Eventual:
             yield from self._strong.until_free(rpc, key, deadline_s)
             yield from self._read(rpc, request, key, rpc.place(key), r, deadline_s, has_waited=True)
             return
-        self._answer_newest(request, key, states)
+        self._reply_newest(request, key, states)
 
-    def _answer_newest(self, request: Request, key: bytes, states: dict[int, ReplicaState]) -> None:
+    def _reply_newest(self, request: Request, key: bytes, states: dict[int, ReplicaState]) -> None:
         bodies = {index: visible_body(to_key_state(state)) for index, state in states.items()}
-        shown = {index: spread_version(state, bodies[index]) for index, state in states.items()}
-        newest = max(bodies, key=lambda index: (shown[index], body_version(bodies[index])))
+        visible = {index: spread_version(state, bodies[index]) for index, state in states.items()}
+        newest = max(bodies, key=lambda index: (visible[index], body_version(bodies[index])))
         if is_crdt(bodies[newest]):
-            self._answer_all(request, key, bodies)
+            self._reply_joined(request, key, bodies)
             return
-        behind = [index for index, version in shown.items() if version < shown[newest]]
+        behind = [index for index, version in visible.items() if version < visible[newest]]
         repaired = [index for index in behind if self._repair(index, key, states[newest])]
         self._reply(request, bodies[newest], tuple(bodies), tuple(repaired))
 
-    def _answer_all(self, request: Request, key: bytes, bodies: dict[int, bytes]) -> None:
+    def _reply_joined(self, request: Request, key: bytes, bodies: dict[int, bytes]) -> None:
         """Reply with the join of the replicas' CRDT states, and send it to the replicas that lack part of it (R87)."""
         body = reduce(join, bodies.values())
         self._statistics.joined += body not in bodies.values()
         repaired = [
             index
-            for index, shown in bodies.items()
-            if not (shown == body or body_is_absent(body))
+            for index, visible in bodies.items()
+            if not (visible == body or body_is_absent(body))
             and self._commits.repair(index, key, NO_BALLOT, NO_RECORD, make_overlay_entry(body))
         ]
         self._statistics.repairs += len(repaired)
@@ -517,7 +517,7 @@ class Eventual:
         self._statistics.repairs += 1
         return True
 
-    def _reply(self, request: Request, body: bytes, answered: tuple[int, ...], repaired: tuple[int, ...]) -> None:
+    def _reply(self, request: Request, body: bytes, responders: tuple[int, ...], repaired: tuple[int, ...]) -> None:
         if body and 0 < body_expires_ms(body) <= self._clock.wall_ms():
             # expired: the key is absent, but the reader still gets its version as a token
             body = body[:BODY_HEADER_BYTES]
@@ -526,16 +526,16 @@ class Eventual:
             names = self._peers.view.names
             explanation = {
                 "path": request.kind.removesuffix(" get"),
-                "answered": [names[index] for index in answered],
+                "answered": [names[index] for index in responders],
                 "repaired": [names[index] for index in repaired],
             }
         request.reply(m.ItemReply(request.number, body, explanation))
 
 
-def _is_unconfirmed(seen: Version, image: KeyState) -> bool:
+def _is_unconfirmed(seen: Version, key_state: KeyState) -> bool:
     """Return whether `seen` is based on a strong write that this replica does not know to be chosen (R7)."""
-    sballot = version_base_ballot(seen)
-    if sballot <= NO_BASE_BALLOT:
+    base_ballot = version_base_ballot(seen)
+    if base_ballot <= NO_BASE_BALLOT:
         return False
-    known = max(version_base_ballot(image.committed.version), version_base_ballot(entry_version(image.overlay)))
-    return sballot > known
+    known = max(version_base_ballot(key_state.committed.version), version_base_ballot(entry_version(key_state.overlay)))
+    return base_ballot > known

@@ -17,15 +17,15 @@ from kvnode.core.paxos.register import visible_body
 from kvnode.replica.register_cache import Registers
 from kvnode.runtime import TimerHandle, Timers
 
-ANSWERS_A_TURN: Final = 256
+WATCHES_PER_ITERATION: Final = 256
 """Watches completed in one event-loop iteration; a few milliseconds of work."""
-_TURN_S: Final = 0.01
+_BATCH_PAUSE_S: Final = 0.01
 
 
 class _Wait(NamedTuple):
     seen: Version
     timer: TimerHandle
-    then: Callable[[], None]
+    callback: Callable[[], None]
 
 
 class Watches:
@@ -43,23 +43,23 @@ class Watches:
         """Keys to check again once their pending writes are on disk."""
         registers.listeners.append(self._on_change)
 
-    def add(self, key: bytes, seen: Version, wait_s: float, then: Callable[[], None]) -> None:
+    def add(self, key: bytes, seen: Version, wait_s: float, callback: Callable[[], None]) -> None:
         """Call `callback` once the key has a visible version above `seen`, or after `wait_s` seconds. Raises
         DamagedRow.
         """
         self._last = number = self._last + 1
         timer = self._timers.call_later(wait_s, partial(self._end, key, number))
-        self._waits.setdefault(key, {})[number] = _Wait(seen, timer, then)
+        self._waits.setdefault(key, {})[number] = _Wait(seen, timer, callback)
         self.count += 1
-        self._look(key)
+        self._check(key)
 
-    def leave(self, is_home: Callable[[bytes], bool]) -> None:
+    def leave(self, is_local: Callable[[bytes], bool]) -> None:
         """End the watches of keys that this node no longer replicates, so that the clients retry at a
         current replica.
         """
-        gone = [key for key in self._waits if not is_home(key)]
+        gone = [key for key in self._waits if not is_local(key)]
         for number, key in enumerate(gone):
-            self._timers.call_later(number // ANSWERS_A_TURN * _TURN_S, partial(self._leave, key))
+            self._timers.call_later(number // WATCHES_PER_ITERATION * _BATCH_PAUSE_S, partial(self._leave, key))
 
     def _leave(self, key: bytes) -> None:
         for number in tuple(self._waits.get(key, ())):
@@ -67,17 +67,17 @@ class Watches:
 
     def _on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
         if key in self._waits:
-            self._look_soon(key)
+            self._check_soon(key)
 
-    def _look_soon(self, key: bytes) -> None:
+    def _check_soon(self, key: bytes) -> None:
         """Check the key in a later event-loop iteration, so that only the last of several batched writes
         is reported.
         """
         if key not in self._soon:
             self._soon.add(key)
-            self._timers.call_soon(partial(self._look, key))
+            self._timers.call_soon(partial(self._check, key))
 
-    def _look(self, key: bytes) -> None:
+    def _check(self, key: bytes) -> None:
         """Complete the key's watches that have a newer visible version, and check again after any pending write is
         durable.
         """
@@ -87,19 +87,19 @@ class Watches:
             return
         register = self._registers.get(key)
         body = visible_body(register.durable)
-        shown, is_absent = body_version(body), body_is_absent(body)
-        news = [number for number, wait in waits.items() if wait.seen < shown and (wait.seen or not is_absent)]
-        for number in news[:ANSWERS_A_TURN]:
+        visible, is_absent = body_version(body), body_is_absent(body)
+        due = [number for number, wait in waits.items() if wait.seen < visible and (wait.seen or not is_absent)]
+        for number in due[:WATCHES_PER_ITERATION]:
             self._end(key, number)
-        if len(news) > ANSWERS_A_TURN:
-            self._look_soon(key)
+        if len(due) > WATCHES_PER_ITERATION:
+            self._check_soon(key)
         elif key in self._waits and register.pins and key not in self._unwritten:
             self._unwritten.add(key)
             self._registers.when_written(partial(self._on_written, key))
 
     def _on_written(self, key: bytes) -> None:
         self._unwritten.discard(key)
-        self._look_soon(key)
+        self._check_soon(key)
 
     def _end(self, key: bytes, number: int) -> None:
         waits = self._waits[key]
@@ -108,4 +108,4 @@ class Watches:
             del self._waits[key]
         self.count -= 1
         wait.timer.cancel()
-        wait.then()
+        wait.callback()

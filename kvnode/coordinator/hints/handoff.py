@@ -32,7 +32,7 @@ from kvnode.cluster.repair_budget import RepairBudget
 from kvnode.cluster.rpc import NoReply, Rpc, RpcTable, Steps
 from kvnode.config import Limits
 from kvnode.coordinator.hints.store import HintStore
-from kvnode.coordinator.hints.unacked import Unconfirmed
+from kvnode.coordinator.hints.unacked import UnackedKeys
 from kvnode.core.hint_queue import HINT_BYTES, EnqueueResult, Hint, HintQueue, HintQueues
 from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, entry_version
 from kvnode.core.rate_limiter import DEFICIT_MAX_S
@@ -44,13 +44,13 @@ from kvnode.storage.engine import Engine
 BATCH_HINTS: Final = 32
 """Hints per batch; about half a millisecond of work on each side."""
 _BATCH_BYTES: Final = 32 * 1024
-_ANSWER_S: Final = 30.0
+_REPLY_S: Final = 30.0
 """Timeout for the reply to a batch. The target may have dropped the reply because its outbox was full."""
-_LOOKED_AT_MAX: Final = 64
+_EXAMINED_MAX: Final = 64
 """Maximum number of hints examined for one batch. Some may have to wait or may be obsolete."""
-_CLAIMS_MAX: Final = 256
+_BACKFILLS_MAX: Final = 256
 """Maximum number of generations of unacknowledged keys that wait to be converted to hints."""
-_CLAIMED_TOGETHER: Final = 256
+_KEYS_PER_TICK: Final = 256
 """Keys processed per tick; about a millisecond of work."""
 _REFUSED_S: Final = 0.25
 """Minimum interval between two backfills for nodes that rejected a stale epoch. It must be short enough that the
@@ -81,19 +81,19 @@ class Hints:
         self._age_ms = round(limits.hint_age_s * 1000)
         self.is_on = limits.hint_bytes_max > 0
         self.queues = HintQueues(view.others, limits.hint_bytes_max, limits.hints_max)
-        self.unconfirmed = Unconfirmed(limits.hints_max)
+        self.unacked = UnackedKeys(limits.hints_max)
         self._rows = HintStore(view.names, engine)
-        self._claims: deque[tuple[int, Iterator[tuple[bytes, int]]]] = deque()
+        self._backfills: deque[tuple[int, Iterator[tuple[bytes, int]]]] = deque()
         self._losses: defaultdict[int, int] = defaultdict(int)
-        self._doubted = 0
+        self._degraded = 0
         self._refusing = 0
         """Bitmask of the nodes that have rejected an entry because of its epoch."""
-        self._ask_s = 0.0
+        self._backfill_s = 0.0
         """Earliest time of the next backfill for those nodes."""
-        self._paid: set[int] = set()
+        self._delivering: set[int] = set()
         """Nodes to which hints are being delivered."""
-        self._payable = 0
-        self._told: dict[int, tuple[int, bool]] = {}
+        self._available = 0
+        self._reported: dict[int, tuple[int, bool]] = {}
         """The last PendingHints report to each node: the link's loss count, and whether any hints were pending."""
         if self.is_on:
             self._rows.begin_loading()
@@ -111,7 +111,7 @@ class Hints:
         Unavailable replicas get a hint. Call this before writing the key's row.
         """
         missing = members & (~self._peers.up | self._peers.degraded)
-        self.unconfirmed.keys[key] = members & ~missing  # a replica that gets a hint needs no acknowledgement tracking
+        self.unacked.keys[key] = members & ~missing  # a replica that gets a hint needs no acknowledgement tracking
         if missing:
             self.note(key, missing)
 
@@ -127,7 +127,9 @@ class Hints:
             if self.queues.enqueue(target, key, now_ms) is EnqueueResult.NEW:
                 self._rows.put(target, key, now_ms)
 
-    def keep(self, key: bytes, owners: tuple[int, ...], entry: Entry, *, sync: bool, then: Callable[[], None]) -> bool:
+    def keep(
+        self, key: bytes, owners: tuple[int, ...], entry: Entry, *, sync: bool, callback: Callable[[], None]
+    ) -> bool:
         """Store a w="any" entry as hints for unreachable replicas, and call `callback` once they are durable.
 
         Returns False, and stores nothing, if hints are disabled or the hint queues are full.
@@ -137,7 +139,7 @@ class Hints:
         now_ms, version = self._clock.wall_ms(), entry_version(entry)
         rows = [t for t in owners if self.queues.enqueue(t, key, now_ms, version, len(entry)) is EnqueueResult.NEW]
         for target in rows:
-            self._rows.put(target, key, now_ms, entry, sync=sync, callback=then if target == rows[-1] else None)
+            self._rows.put(target, key, now_ms, entry, sync=sync, callback=callback if target == rows[-1] else None)
         return bool(rows)
 
     # -- events
@@ -148,7 +150,7 @@ class Hints:
         The reply is ignored if a link was lost since the last tick: the keys sent on that link must become hints first.
         """
         if self._peers.nodes[index].losses == self._losses[index]:
-            self.unconfirmed.vouch(index, sent_s)
+            self.unacked.acknowledge(index, sent_s)
 
     def on_refused(self, link: Link, refused: m.Refused) -> None:
         """Handle a rejection: arrange hints for the updates that the node may have missed, and pass the reply to its
@@ -166,148 +168,151 @@ class Hints:
         """Create hints for nodes that were lost or became degraded, expire old hints, and start deliveries."""
         peers = self._peers
         if not self.is_on:
-            self.unconfirmed.keys.clear()
-            self._payable = peers.up
-            self._tell_debts()
+            self.unacked.keys.clear()
+            self._available = peers.up
+            self._report_pending()
             return
         self._rows.load(self.queues, self._registers.is_row_key, self._redirect)
-        missing = peers.degraded & ~self._doubted
-        if self._refusing and now_s >= self._ask_s:
-            missing, self._refusing, self._ask_s = missing | self._refusing, 0, now_s + _REFUSED_S
+        missing = peers.degraded & ~self._degraded
+        if self._refusing and now_s >= self._backfill_s:
+            missing, self._refusing, self._backfill_s = missing | self._refusing, 0, now_s + _REFUSED_S
         for target in self.queues.by_node:
             losses = peers.nodes[target].losses
             if losses != self._losses[target] or missing >> target & 1:
                 self._losses[target] = losses
-                self._claim(target, now_s)
-        self._doubted = peers.degraded
-        self.unconfirmed.tick(now_s, peers.up & ~self._view.local_bit)
-        self._look_through_claims()
-        self._payable = peers.up & ~peers.degraded
-        for target, _ in self._claims:  # a key delivered before the backfill would get a second hint, and be sent twice
-            self._payable &= ~(1 << target)
-        for target, ledger in self.queues.by_node.items():
-            if ledger.waiting:
-                self._expire(target, ledger)
+                self._backfill(target, now_s)
+        self._degraded = peers.degraded
+        self.unacked.tick(now_s, peers.up & ~self._view.local_bit)
+        self._run_backfills()
+        self._available = peers.up & ~peers.degraded
+        for (
+            target,
+            _,
+        ) in self._backfills:  # a key delivered before the backfill would get a second hint, and be sent twice
+            self._available &= ~(1 << target)
+        for target, queue in self.queues.by_node.items():
+            if queue.waiting:
+                self._expire(target, queue)
                 if target not in self._view.others and self._view.is_active:
-                    self._gather(target, ledger)
-            if target not in self._paid and self._may_pay(target):
-                self._paid.add(target)
+                    self._gather(target, queue)
+            if target not in self._delivering and self._may_deliver(target):
+                self._delivering.add(target)
                 rpc = self._rpcs.begin()
-                rpc.run(self._pay(rpc, target))
-        self._tell_debts()
+                rpc.run(self._deliver(rpc, target))
+        self._report_pending()
 
-    def _tell_debts(self) -> None:
+    def _report_pending(self) -> None:
         """Report to each available node whether hints are pending for it, once per link and whenever that changes.
 
         A restarted node recovers each key before using it until all nodes have reported none (R65).
         """
         if self._rows.is_loading:
             return
-        for target, ledger in self.queues.by_node.items():
+        for target, queue in self.queues.by_node.items():
             peer = self._peers.nodes[target]
-            told, link = (peer.losses, ledger.missing > 0), peer.link
-            if link is None or not self._payable >> target & 1 or self._told.get(target) == told:
+            report, link = (peer.losses, queue.missing > 0), peer.link
+            if link is None or not self._available >> target & 1 or self._reported.get(target) == report:
                 continue
-            if link.send(m.PendingHints(ledger.missing)):
-                self._told[target] = told
+            if link.send(m.PendingHints(queue.missing)):
+                self._reported[target] = report
 
     def on_compared(self, target: int) -> None:
         """Record that anti-entropy has brought node `target` up to date, which makes up for any dropped hints."""
         self.queues.by_node[target].mark_repaired()
 
-    def _claim(self, target: int, now_s: float) -> None:
+    def _backfill(self, target: int, now_s: float) -> None:
         """Schedule hints for the recently sent keys that node `target` has not acknowledged. Later ticks
         create them.
         """
-        self.unconfirmed.close(now_s)
-        for keys in self.unconfirmed.unvouched(target):
-            if len(self._claims) < _CLAIMS_MAX:
-                self._claims.append((target, iter(keys.items())))
+        self.unacked.close(now_s)
+        for keys in self.unacked.unacknowledged(target):
+            if len(self._backfills) < _BACKFILLS_MAX:
+                self._backfills.append((target, iter(keys.items())))
             else:
                 self.queues.by_node[target].dropped += len(keys)
 
-    def _look_through_claims(self) -> None:
-        left = _CLAIMED_TOGETHER
-        while self._claims and left:
-            target, keys = self._claims[0]
+    def _run_backfills(self) -> None:
+        left = _KEYS_PER_TICK
+        while self._backfills and left:
+            target, keys = self._backfills[0]
             some = list(islice(keys, left))
             for key, members in some:
                 if members >> target & 1:
                     self.note(key, 1 << target)
             if len(some) < left:
-                self._claims.popleft()
+                self._backfills.popleft()
             left -= len(some)
 
     # -- delivering and expiring hints
 
-    def _expire(self, target: int, ledger: HintQueue) -> None:
+    def _expire(self, target: int, queue: HintQueue) -> None:
         before_ms = self._clock.wall_ms() - self._age_ms
-        for _ in range(_CLAIMED_TOGETHER):
-            key = ledger.take_expired(before_ms)
+        for _ in range(_KEYS_PER_TICK):
+            key = queue.take_expired(before_ms)
             if key is None:
                 return
             self._rows.remove(target, key)
 
-    def _may_pay(self, target: int) -> bool:
-        is_payable = self._view.is_active and self._payable >> target & 1
-        return bool(is_payable and self.queues.by_node[target].waiting)
+    def _may_deliver(self, target: int) -> bool:
+        is_available = self._view.is_active and self._available >> target & 1
+        return bool(is_available and self.queues.by_node[target].waiting)
 
-    def _pay(self, rpc: Rpc, target: int) -> Steps:
+    def _deliver(self, rpc: Rpc, target: int) -> Steps:
         """Deliver hints to node `target` in batches, until none is ready or the node becomes unavailable."""
-        ledger = self.queues.by_node[target]
-        while self._may_pay(target):
+        queue = self.queues.by_node[target]
+        while self._may_deliver(target):
             rpc.epoch = self._view.epoch  # each batch is built from the current placements
             wait_s = self._budget.wait_s()
             if wait_s <= 0.0:
-                records, size_bytes = self._gather(target, ledger)
+                records, size_bytes = self._gather(target, queue)
                 if not records:
                     break
                 fields = [field for record in records for field in record]
-                if rpc.send((target,), self._clock.monotonic_s() + _ANSWER_S, m.Hints, fields):
+                if rpc.send((target,), self._clock.monotonic_s() + _REPLY_S, m.Hints, fields):
                     self._budget.charge(size_bytes, len(records))
-                _, answer = yield
-                wait_s = self._on_reply(target, [key for key, *_ in records], answer)
+                _, reply = yield
+                wait_s = self._on_reply(target, [key for key, *_ in records], reply)
             if wait_s > 0.0:
                 yield wait_s
-        self._paid.discard(target)
+        self._delivering.discard(target)
 
-    def _on_reply(self, target: int, keys: list[bytes], answer: m.Message | NoReply) -> float:
+    def _on_reply(self, target: int, keys: list[bytes], reply: m.Message | NoReply) -> float:
         """Process the outcome of each hint in a batch, and return the seconds to wait before the next batch.
 
         If the batch was rejected or got no reply, all its hints are requeued.
         """
-        ledger = self.queues.by_node[target]
-        if not isinstance(answer, m.HintsReply) or len(answer.outcomes) != len(keys) or answer.wait_ms < 0:
+        queue = self.queues.by_node[target]
+        if not isinstance(reply, m.HintsReply) or len(reply.outcomes) != len(keys) or reply.wait_ms < 0:
             for key in reversed(keys):
-                ledger.requeue(key, first=True)
-            if isinstance(answer, m.HintsReply):
-                self._paid.discard(target)
-                text = f"{len(answer.outcomes)} outcomes, and {answer.wait_ms} ms to wait, for {len(keys)} hints"
+                queue.requeue(key, first=True)
+            if isinstance(reply, m.HintsReply):
+                self._delivering.discard(target)
+                text = f"{len(reply.outcomes)} outcomes, and {reply.wait_ms} ms to wait, for {len(keys)} hints"
                 raise m.MessageError(text)
             return TICK_S
-        for key, outcome in zip(keys, answer.outcomes, strict=True):
+        for key, outcome in zip(keys, reply.outcomes, strict=True):
             if outcome == m.HINT_LATER:
-                ledger.requeue(key, first=False)
+                queue.requeue(key, first=False)
                 continue
             if outcome == m.HINT_STALE:
-                ledger.stale += 1
+                queue.stale += 1
             else:
-                ledger.delivered += 1
-            self._complete(target, ledger, key)
-        is_refused = m.HINT_LATER in answer.outcomes
-        return max(min(answer.wait_ms / 1000, DEFICIT_MAX_S), self._budget.wait_s(), _LATER_S if is_refused else 0.0)
+                queue.delivered += 1
+            self._complete(target, queue, key)
+        is_refused = m.HINT_LATER in reply.outcomes
+        return max(min(reply.wait_ms / 1000, DEFICIT_MAX_S), self._budget.wait_s(), _LATER_S if is_refused else 0.0)
 
-    def _gather(self, target: int, ledger: HintQueue) -> tuple[list[list[bytes]], int]:
+    def _gather(self, target: int, queue: HintQueue) -> tuple[list[list[bytes]], int]:
         """Dequeue up to one batch of the oldest deliverable hints. Return the records to send and their
         size in bytes.
         """
         now_ms, view = self._clock.wall_ms(), self._view
         records: list[list[bytes]] = []
         size_bytes = 0
-        for _ in range(min(_LOOKED_AT_MAX, len(ledger.waiting))):
+        for _ in range(min(_EXAMINED_MAX, len(queue.waiting))):
             if len(records) >= BATCH_HINTS or size_bytes >= _BATCH_BYTES:
                 break
-            taken = ledger.take()
+            taken = queue.take()
             if taken is None:
                 continue
             key, hint = taken
@@ -315,18 +320,18 @@ class Hints:
             if placement.epoch != view.epoch or not placement.members >> target & 1:
                 if hint.version and (entry := self._rows.entry(target, key)):
                     self._redirect(key, entry)
-                self._complete(target, ledger, key)
+                self._complete(target, queue, key)
                 continue
             age_ms = now_ms - hint.since_ms
             if age_ms > view.grace_ms_min and age_ms > view.grace_ms(key):
-                ledger.expired += 1  # it could resurrect a key that was deleted since (R37)
-                self._complete(target, ledger, key)
+                queue.expired += 1  # it could resurrect a key that was deleted since (R37)
+                self._complete(target, queue, key)
                 continue
-            record = self._kept(target, key, hint) if hint.version else self._local_record(key)
+            record = self._hinted_record(target, key, hint) if hint.version else self._local_record(key)
             if record is None:
-                ledger.requeue(key, first=False)
+                queue.requeue(key, first=False)
             elif not any(record[1:]):
-                self._complete(target, ledger, key)
+                self._complete(target, queue, key)
             else:
                 records.append(record)
                 size_bytes += HINT_BYTES + sum(map(len, record)) - len(record[1])  # HINT_BYTES covers the ballot
@@ -337,28 +342,28 @@ class Hints:
         placement = self._view.of_key(key)
         if placement.members & self._view.local_bit:
             self._peers.send((self._view.local,), m.Entry(0, placement.epoch, key, entry))
-        self.keep(key, placement.others, entry, sync=False, then=lambda: None)
+        self.keep(key, placement.others, entry, sync=False, callback=lambda: None)
 
     def _local_record(self, key: bytes) -> list[bytes] | None:
         """Return the local replica's state of `key` as a repair record, or None if it cannot be sent yet."""
         register = self._registers.peek(key)
         if register is not None and register.pins:
             return None  # the latest state is not durable yet, and must not be exposed (R6)
-        image = self._registers.durable(key)
-        if image.accepted_ballot:
+        key_state = self._registers.durable(key)
+        if key_state.accepted_ballot:
             self._registers.undecided.hurry(key)
             return None
-        return make_repair_record(key, image)
+        return make_repair_record(key, key_state)
 
-    def _kept(self, target: int, key: bytes, hint: Hint) -> list[bytes] | None:
+    def _hinted_record(self, target: int, key: bytes, hint: Hint) -> list[bytes] | None:
         """Return the entry stored in a w="any" hint as a repair record, or None if its row has not been written yet."""
         entry = self._rows.entry(target, key)
         if not entry or entry_version(entry) != hint.version:
             return None
         return make_repair_record(key, EMPTY_KEY_STATE._replace(overlay=entry))
 
-    def _complete(self, target: int, ledger: HintQueue, key: bytes) -> None:
-        if ledger.acknowledge(key):
+    def _complete(self, target: int, queue: HintQueue, key: bytes) -> None:
+        if queue.acknowledge(key):
             self._rows.remove(target, key)
 
     # -- status
@@ -376,14 +381,14 @@ class Hints:
         """Return the STATUS fields: pending hints in total and by node, and the hints delivered or dropped since
         startup.
         """
-        ledgers = self.queues.by_node
+        queues = self.queues.by_node
         return {
             "hints": self.queues.total,
-            "hints_owed": {self._view.names[target]: len(ledger) for target, ledger in ledgers.items() if len(ledger)},
-            "hints_delivered": sum(ledger.delivered for ledger in ledgers.values()),
+            "hints_owed": {self._view.names[target]: len(queue) for target, queue in queues.items() if len(queue)},
+            "hints_delivered": sum(queue.delivered for queue in queues.values()),
             "hints_dropped": {
-                "full": sum(ledger.dropped for ledger in ledgers.values()) + self.unconfirmed.forgotten,
-                "expired": sum(ledger.expired for ledger in ledgers.values()),
-                "stale": sum(ledger.stale for ledger in ledgers.values()),
+                "full": sum(queue.dropped for queue in queues.values()) + self.unacked.forgotten,
+                "expired": sum(queue.expired for queue in queues.values()),
+                "stale": sum(queue.stale for queue in queues.values()),
             },
         }

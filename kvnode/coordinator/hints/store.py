@@ -17,7 +17,7 @@ from kvnode.core.model.record import NO_ENTRY, Entry, entry_version
 from kvnode.storage.engine import Engine
 
 PREFIX: Final = "hint/"
-_TOGETHER: Final = 256
+_LOAD_BATCH: Final = 256
 """Rows loaded per tick after a restart; about a millisecond of work."""
 _TIME_BYTES: Final = 8
 
@@ -37,7 +37,7 @@ class HintStore:
         self._names = names
         self._engine = engine
         self._left: Rows | None = None
-        self._gone: set[tuple[int, bytes]] = set()
+        self._removed: set[tuple[int, bytes]] = set()
         """Hints that were removed during loading. The scan may still return their rows."""
 
     def put(
@@ -57,7 +57,7 @@ class HintStore:
     def remove(self, target: int, key: bytes) -> None:
         """Remove the hint's row, without a sync."""
         if self._left is not None:
-            self._gone.add((target, key))
+            self._removed.add((target, key))
         self._engine.remove_meta(self._name(target, key), sync=False, callback=None)
 
     def entry(self, target: int, key: bytes) -> Entry:
@@ -80,31 +80,31 @@ class HintStore:
         return self._left is not None
 
     def load(
-        self, ledgers: HintQueues, is_row_key: Callable[[bytes], bool], pass_on: Callable[[bytes, Entry], None]
+        self, queues: HintQueues, is_row_key: Callable[[bytes], bool], redirect: Callable[[bytes, Entry], None]
     ) -> None:
         """Load the next batch of stored hints into `queues`. `redirect` receives the entries of hints for removed
         nodes.
         """
         if self._left is None:
             return
-        some = list(islice(self._left, _TOGETHER))
+        some = list(islice(self._left, _LOAD_BATCH))
         targets = {name: index for index, name in enumerate(self._names)}
         for name, row in some:
             node, _, rest = name[len(PREFIX) :].partition("/")
             partition, _, key_name = rest.partition("/")
             key = bytes.fromhex(partition) + key_name.encode()
             target = targets.get(node, -1)
-            ledger = ledgers.by_node.get(target)
-            is_possible = ledgers.has_room and is_row_key(key)
-            if ledger is None or not is_possible:  # the node was removed, or the limits have changed
-                if ledger is None and is_possible and len(row) > _TIME_BYTES:
-                    pass_on(key, Entry(row[_TIME_BYTES:]))
+            queue = queues.by_node.get(target)
+            is_possible = queues.has_room and is_row_key(key)
+            if queue is None or not is_possible:  # the node was removed, or the limits have changed
+                if queue is None and is_possible and len(row) > _TIME_BYTES:
+                    redirect(key, Entry(row[_TIME_BYTES:]))
                 self._engine.remove_meta(name, sync=False, callback=None)
-            elif not ledger.contains(key) and (target, key) not in self._gone:
+            elif not queue.contains(key) and (target, key) not in self._removed:
                 entry = Entry(row[_TIME_BYTES:])
                 version = entry_version(entry) if entry else NO_VERSION
                 since_ms = int.from_bytes(row[:_TIME_BYTES], "big")
-                ledgers.restore(target, key, Hint(since_ms, len(key) + HINT_BYTES + len(entry), version))
-        if len(some) < _TOGETHER:
+                queues.restore(target, key, Hint(since_ms, len(key) + HINT_BYTES + len(entry), version))
+        if len(some) < _LOAD_BATCH:
             self._left = None
-            self._gone.clear()
+            self._removed.clear()

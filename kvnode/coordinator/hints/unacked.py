@@ -18,7 +18,7 @@ _SYNC_S: Final = 1.0
 """Time that a replica is assumed to need to make a received update durable."""
 
 
-class Unconfirmed:
+class UnackedKeys:
     """The recently sent keys that not all replicas have acknowledged, each with the bitmask of its recipients."""
 
     def __init__(self, keys_max: int) -> None:
@@ -30,12 +30,12 @@ class Unconfirmed:
         self._since_s = 0.0
         self._closed: deque[tuple[float, dict[bytes, int]]] = deque()
         """Earlier generations, each with the time at which it was closed."""
-        self._vouched_s: defaultdict[int, float] = defaultdict(float)
+        self._acked_s: defaultdict[int, float] = defaultdict(float)
         """By node index, the time up to which everything sent to the node counts as stored."""
 
-    def vouch(self, index: int, sent_s: float) -> None:
+    def acknowledge(self, index: int, sent_s: float) -> None:
         """Record that node `index` has replied to the heartbeat sent at `sent_s`."""
-        self._vouched_s[index] = max(self._vouched_s[index], sent_s - _SYNC_S)
+        self._acked_s[index] = max(self._acked_s[index], sent_s - _SYNC_S)
 
     def tick(self, now_s: float, up: int) -> None:
         """Close the current generation if it is due, and drop the generations that all connected nodes have
@@ -46,8 +46,8 @@ class Unconfirmed:
         if now_s - self._since_s >= GENERATION_S:
             self.close(now_s)
         closed = self._closed
-        vouched_s = min([self._vouched_s[index] for index in range(up.bit_length()) if up >> index & 1], default=now_s)
-        while closed and closed[0][0] < vouched_s:
+        acked_s = min([self._acked_s[index] for index in range(up.bit_length()) if up >> index & 1], default=now_s)
+        while closed and closed[0][0] < acked_s:
             closed.popleft()
         held = self.held
         while closed and held > self._keys_max:
@@ -70,7 +70,7 @@ class Unconfirmed:
         """Number of keys in all generations."""
         return len(self.keys) + sum(len(keys) for _, keys in self._closed)
 
-    def unvouched(self, index: int) -> list[dict[bytes, int]]:
+    def unacknowledged(self, index: int) -> list[dict[bytes, int]]:
         """Return the closed generations that node `index` has not acknowledged. They are no longer modified."""
-        since_s = self._vouched_s[index]
+        since_s = self._acked_s[index]
         return [keys for closed_s, keys in self._closed if closed_s >= since_s]

@@ -56,16 +56,16 @@ class Commits:
         """Schedule a notification for a ballot that a read proved chosen but that some replica has only
         accepted (R20).
         """
-        owed = self._pending.get(key)
-        if owed is None or owed[0] < ballot:
+        pending = self._pending.get(key)
+        if pending is None or pending[0] < ballot:
             self.add(key, ballot, placement)
 
     def take(self, key: bytes) -> Ballot:
         """Remove and return the key's pending commit ballot, to piggyback it on an Accept; NO_BALLOT if
         there is none.
         """
-        owed = self._pending.pop(key, None)
-        return owed[0] if owed else NO_BALLOT
+        pending = self._pending.pop(key, None)
+        return pending[0] if pending else NO_BALLOT
 
     def flush(self) -> None:
         """Send all pending notifications now."""
@@ -90,10 +90,10 @@ class Commits:
         If the record cannot be sent now, store a hint instead.
         """
         key = unknown.key
-        image = self._registers.get(key).durable
-        if image.committed_ballot < unknown.ballot or not self._registers.owns(key):
+        key_state = self._registers.get(key).durable
+        if key_state.committed_ballot < unknown.ballot or not self._registers.owns(key):
             return  # a former replica may not know that the key was deleted since (R43)
-        if not self.repair(link.index, key, image.committed_ballot, image.committed):
+        if not self.repair(link.index, key, key_state.committed_ballot, key_state.committed):
             self._hints.note(key, 1 << link.index)
 
     def _arm(self, delay_s: float) -> None:
@@ -108,7 +108,7 @@ class Commits:
 
     def _send(self, count: int) -> None:
         """Send the `count` oldest notifications, in one message per replica. Unavailable replicas get a hint."""
-        marks: dict[int, list[bytes]] = {}
+        notifications: dict[int, list[bytes]] = {}
         view = self._peers.view
         for key in list(islice(self._pending, count)):
             ballot, placement = self._pending.pop(key)
@@ -116,8 +116,8 @@ class Commits:
                 placement = view.of_key(key)
             self._hints.on_send(key, placement.members)
             for index in placement.others:
-                marks.setdefault(index, []).extend((key, ballot))
-        for index, pairs in marks.items():
+                notifications.setdefault(index, []).extend((key, ballot))
+        for index, pairs in notifications.items():
             link = self._peers.nodes[index].link
             if link is not None:
                 link.send(m.Commits(view.epoch, pairs))

@@ -23,7 +23,7 @@ BATCH_MAX: Final = 256
 """Maximum number of operations in one round. Limits the growth of the deduplication table and the time for which one
 round blocks the event loop.
 """
-FOR_EVER_MS: Final = 1 << 62
+NO_DEADLINE_MS: Final = 1 << 62
 _UNKNOWN: Final = Result(UNKNOWN, code="in doubt")
 
 
@@ -43,16 +43,16 @@ class KeyQueue:
     __slots__ = (
         "attempts",
         "batch",
-        "complaint",
         "endings",
         "holder",
         "intends",
-        "is_held",
+        "is_blocked",
         "is_starting",
         "key",
         "placement",
         "reached",
         "refusers",
+        "rejection_code",
         "rpc",
         "seen",
         "since_s",
@@ -71,7 +71,7 @@ class KeyQueue:
         """The prewrite of each transaction that waits to lock the key; only its latest run is kept."""
         self.endings: list[Operation] = []
         """Status checks and intent resolutions. They end transactions, so they never wait for one."""
-        self.is_held = False
+        self.is_blocked = False
         """True if no batch is running and all queued operations are blocked by a transaction's intent."""
         self.holder: Intent | None = None
         """The intent that a round found on the key, until a step that ends a transaction has run."""
@@ -87,14 +87,14 @@ class KeyQueue:
         """Number of consecutive failed rounds."""
         self.seen: Ballot = NO_BALLOT
         """The highest ballot encountered by the failed rounds."""
-        self.complaint = ""
+        self.rejection_code = ""
         """The code with which a replica rejected the round, or ""."""
         self.refusers = 0
         """Bitmask of the replicas that rejected the round."""
 
     def forget_failures(self) -> None:
         """Reset the retry state, so that the next round starts afresh."""
-        self.attempts, self.seen, self.complaint, self.refusers = 0, NO_BALLOT, "", 0
+        self.attempts, self.seen, self.rejection_code, self.refusers = 0, NO_BALLOT, "", 0
 
     def on_internal_error(self) -> None:
         """Fail or retry the running batch after an internal error."""
@@ -107,7 +107,7 @@ class KeyQueue:
         """True if no operation is queued."""
         return not (self.waiting or self.intends or self.endings)
 
-    def add_part(self, operation: Operation, intends_max: int) -> None:
+    def add_part(self, operation: Operation, prewrites_max: int) -> None:
         """Queue a step of a multi-key transaction.
 
         Only the latest run of a transaction may wait to lock the key: an earlier run would eventually get the lock with
@@ -120,7 +120,7 @@ class KeyQueue:
             if (later := self.intends.get(name)) is not None:
                 assert isinstance(later.part, Prewrite)
                 operation.complete(Result(FENCED, run=later.part.run))
-            elif len(self.intends) >= intends_max and not self._is_held_by(name):
+            elif len(self.intends) >= prewrites_max and not self._is_locked_by(name):
                 operation.complete(Result(NOT_APPLIED, code="overloaded"))
             else:
                 self.intends[name] = operation
@@ -131,7 +131,7 @@ class KeyQueue:
         else:
             self.waiting.append(operation)
 
-    def _is_held_by(self, name: TxnId) -> bool:
+    def _is_locked_by(self, name: TxnId) -> bool:
         intent = self.strong.current_intent(self)
         return intent is not None and intent.name == name
 
@@ -142,7 +142,7 @@ class KeyQueue:
             del self.intends[name]
             waiting.complete(Result(FENCED, run=waiting.part.run))
 
-    def put_back(self, operations: list[Operation]) -> None:
+    def requeue(self, operations: list[Operation]) -> None:
         """Requeue `operations`; plain operations go to the front of the queue."""
         plain = [operation for operation in operations if operation.part is None]
         if len(plain) < len(operations):
@@ -160,7 +160,7 @@ class KeyQueue:
             count = batch_size(self.batch)
             self.batch, self.waiting = self.batch[:count], self.batch[count:]
         if self.intends and not (self.batch and self.batch[0].min_replies):
-            self.batch.append(self.intends.pop(min(self.intends, key=lambda name: _age(self.intends[name]))))
+            self.batch.append(self.intends.pop(min(self.intends, key=lambda name: _priority(self.intends[name]))))
 
     def take_while_locked(self, intent: Intent) -> None:
         """Move the operations that may run despite `intent` into `batch`.
@@ -177,16 +177,18 @@ class KeyQueue:
     def has_older(self, intent: Intent) -> bool:
         """Return whether a transaction older than the owner of `intent` is waiting for the key."""
         return any(
-            _age(each) < intent.priority for each in (*self.waiting, *self.intends.values()) if each.part is not None
+            _priority(each) < intent.priority
+            for each in (*self.waiting, *self.intends.values())
+            if each.part is not None
         )
 
     # -- timeouts
 
-    def give_up(self, code: str, before_ms: int = FOR_EVER_MS) -> None:
+    def give_up(self, code: str, before_ms: int = NO_DEADLINE_MS) -> None:
         """Fail the operations that are blocked by a transaction and whose deadline is before `before_ms` (by default,
         all).
         """
-        for operation in (*self.intends.values(), *(self.waiting if self.is_held else ())):
+        for operation in (*self.intends.values(), *(self.waiting if self.is_blocked else ())):
             if operation.deadline_ms < before_ms:
                 fail(operation, code)
         self.intends = {name: each for name, each in self.intends.items() if each.on_result is not None}
@@ -207,11 +209,11 @@ def batch_size(waiting: list[Operation]) -> int:
     return len(waiting)
 
 
-def _age(operation: Operation) -> tuple[int, bytes, int]:
+def _priority(operation: Operation) -> tuple[int, bytes, int]:
     """Return the wound-wait priority of an operation's transaction, comparable with `Intent.priority`;
     lower is older.
     """
-    since_ms = operation.part.since_ms if isinstance(operation.part, Prewrite | CommitPrimary) else FOR_EVER_MS
+    since_ms = operation.part.since_ms if isinstance(operation.part, Prewrite | CommitPrimary) else NO_DEADLINE_MS
     return since_ms, operation.series, operation.sequence
 
 

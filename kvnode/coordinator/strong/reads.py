@@ -39,7 +39,7 @@ with a p95 delay.
 """
 _AVOID_S: Final = 0.5
 """How long such a node is queried last."""
-_SWEEP_MAX: Final = 256
+_HEDGES_PER_TICK: Final = 256
 _SAMPLES: Final = 128
 
 
@@ -63,10 +63,9 @@ class _Reading:
     """The state of one quorum read of one key."""
 
     __slots__ = (
-        "asked",
         "first",
         "hedged_s",
-        "home",
+        "local",
         "is_hedged",
         "is_second",
         "key",
@@ -76,6 +75,7 @@ class _Reading:
         "operations",
         "placement",
         "proof",
+        "queried",
         "repaired",
         "rpc",
         "started_s",
@@ -88,9 +88,9 @@ class _Reading:
         self.operations = operations
         self.needed = max(placement.quorums.read, operations[0].min_replies)
         self.started_s = self.hedged_s = 0.0
-        self.home = b""
+        self.local = b""
         """The digest of the local replica."""
-        self.asked = 0
+        self.queried = 0
         """Bitmask of the remote replicas that were queried and have not failed."""
         self.first = 0
         """Bitmask of the replicas that were queried before the read was hedged."""
@@ -104,7 +104,7 @@ class _Reading:
         """The chosen ballot whose record is being fetched from another replica, or NO_BALLOT."""
 
     @property
-    def waits_in_vain(self) -> bool:
+    def is_stuck(self) -> bool:
         """Whether a quorum has replied, but the read still needs a deciding digest or a record that may
         never arrive.
         """
@@ -124,7 +124,7 @@ class StrongReads:
         limits: Limits,
     ) -> None:
         self._peers = rpcs.peers
-        self._home = self._peers.view.local
+        self._local = self._peers.view.local
         self._registers = registers
         self._commits = commits
         self._statistics = statistics
@@ -134,11 +134,11 @@ class StrongReads:
         self._open: dict[Rpc, _Reading] = {}
         """The reads that have not been hedged yet, oldest first."""
         self._hedged: dict[Rpc, _Reading] = {}
-        self._unanswered: defaultdict[int, int] = defaultdict(int)
+        self._hedges_caused: defaultdict[int, int] = defaultdict(int)
         """By node index, the number of hedges that the node has caused since its last reply."""
         self._avoid_until_s: dict[int, float] = {}
         self._is_armed = False
-        self._turn = 0
+        self._rotation = 0
 
     def read(
         self, rpc: Rpc, key: bytes, placement: Placement, operations: list[Operation]
@@ -152,11 +152,11 @@ class StrongReads:
             found = self._begin(reading)
             while found is _WAIT or found is _AGAIN:
                 if found is _WAIT:
-                    index, answer = yield
-                    if isinstance(answer, m.Digest):
-                        found = self._on_digest(reading, index, answer.digest)
+                    index, reply = yield
+                    if isinstance(reply, m.Digest):
+                        found = self._on_digest(reading, index, reply.digest)
                     else:
-                        found = self._hear(reading, index, answer)
+                        found = self._on_event(reading, index, reply)
                 elif reading.is_second:
                     found = _ROUND
                 else:  # all replicas replied but prove nothing; give the concurrent write time to finish
@@ -164,7 +164,7 @@ class StrongReads:
                     yield self._limits.hedge_min_s
                     if placement.epoch != self._peers.view.membership.number:
                         return ""  # the ring has changed, and the local copy may have been dropped (R40)
-                    reading.asked, reading.proof, reading.missing = 0, None, NO_BALLOT
+                    reading.queried, reading.proof, reading.missing = 0, None, NO_BALLOT
                     reading.is_second = reading.is_hedged = True
                     found = self._begin(reading)
         finally:
@@ -178,7 +178,7 @@ class StrongReads:
     def _begin(self, reading: _Reading) -> _Found:
         """Send digest requests to a quorum, or to all replicas on the second try."""
         now_s, rpc = self._clock.monotonic_s(), reading.rpc
-        reading.home = self._registers.digest(self._registers.get(reading.key))
+        reading.local = self._registers.digest(self._registers.get(reading.key))
         if reading.is_second:
             reading.hedged_s = now_s
             self._hedged[rpc] = reading
@@ -187,48 +187,48 @@ class StrongReads:
             self._open[rpc] = reading
         if not self._is_armed:
             self._is_armed = True
-            self._timers.call_later(self.hedge.delay_s, self._sweep_hedges)
+            self._timers.call_later(self.hedge.delay_s, self._check_hedges)
         rpc.renew(inf)  # no deadline: `rounds` ends the read when its last operation expires
         count = len(reading.placement.others) if reading.is_second else reading.needed - 1
-        if self._ask(reading, count) + 1 < reading.needed:
+        if self._query(reading, count) + 1 < reading.needed:
             return "quorum-unreachable"
         if reading.is_second or not count:
-            return self._judge(reading, self._begin_proof(reading))
+            return self._evaluate(reading, self._begin_proof(reading))
         return _WAIT
 
-    def _hear(self, reading: _Reading, index: int, answer: m.Message | NoReply | _Step) -> _Found:
+    def _on_event(self, reading: _Reading, index: int, reply: m.Message | NoReply | _Step) -> _Found:
         """Handle any event of a read other than a digest: a full state, a hedge timer, a rejection or a
         missing reply.
         """
-        if isinstance(answer, m.Promise):
-            return self._on_state(reading, parse_promise(answer))
-        if answer is _HEDGE:
+        if isinstance(reply, m.Promise):
+            return self._on_state(reading, parse_promise(reply))
+        if reply is _HEDGE:
             self._hedge(reading)
             return _WAIT
-        if answer is _ROUND or (isinstance(answer, m.Refused) and reading.rpc.has_moved(answer)):
+        if reply is _ROUND or (isinstance(reply, m.Refused) and reading.rpc.has_moved(reply)):
             return _ROUND  # a round retries until this node has the newer ring
-        return "deadline-exceeded" if answer is EXPIRED else self._without(reading, index)
+        return "deadline-exceeded" if reply is EXPIRED else self._without(reading, index)
 
-    def _ask(self, reading: _Reading, count: int) -> int:
+    def _query(self, reading: _Reading, count: int) -> int:
         """Request digests from up to `count` more replicas, fastest first. Return the number of requests sent."""
         others, peers = reading.placement.others, self._peers
         if count < len(others):
-            self._turn += 1
-            turn = self._turn % len(others)
-            others = others[turn:] + others[:turn]
+            self._rotation += 1
+            offset = self._rotation % len(others)
+            others = others[offset:] + others[:offset]
         if self._avoid_until_s or peers.suspected or peers.busy:
             others = self._by_speed(others)
-        if reading.asked:
-            others = tuple([index for index in others if not reading.asked >> index & 1])
+        if reading.queried:
+            others = tuple([index for index in others if not reading.queried >> index & 1])
         reached = reading.rpc.send_some(others, count, m.Read, reading.key, m.READ_DIGEST)
-        reading.asked |= reached
+        reading.queried |= reached
         return reached.bit_count()
 
     def _by_speed(self, others: tuple[int, ...]) -> tuple[int, ...]:
         now_s = self._clock.monotonic_s()
         self._avoid_until_s = {index: until for index, until in self._avoid_until_s.items() if until > now_s}
         quick = tuple(sorted(others, key=lambda index: self._avoid_until_s.get(index, 0.0)))
-        return self._peers.by_ease(quick)
+        return self._peers.busy_last(quick)
 
     # -- evaluating replies
 
@@ -236,12 +236,12 @@ class StrongReads:
         """Handle a replica's digest. If two replies suffice and it matches the local digest, the read ends without
         parsing it.
         """
-        self._unanswered[index] = 0
+        self._hedges_caused[index] = 0
         reading.latest = index
         if reading.proof is None:
-            if reading.needed == 2 and digest and digests_agree(reading.home, digest):
+            if reading.needed == 2 and digest and digests_agree(reading.local, digest):
                 ballot = Ballot(digest[1:29])
-                if digest[0] != reading.home[0]:  # one of the two replicas has only accepted it
+                if digest[0] != reading.local[0]:  # one of the two replicas has only accepted it
                     self._commits.remind(reading.key, ballot, reading.placement)
                 return self._record(reading, ballot)
             self._begin_proof(reading)
@@ -251,14 +251,14 @@ class StrongReads:
         except ValueError as error:
             reading.rpc.protocol_error = m.MessageError(str(error))
             return self._without(reading, index)
-        return self._judge(reading, verdict)
+        return self._evaluate(reading, verdict)
 
     def _begin_proof(self, reading: _Reading) -> Evidence:
         quorums = reading.placement.quorums
         reading.proof = FastRead(quorums, needed=reading.needed, is_second=reading.is_second)
-        return reading.proof.on_digest(self._home, reading.home)
+        return reading.proof.on_digest(self._local, reading.local)
 
-    def _judge(self, reading: _Reading, verdict: Evidence) -> _Found:
+    def _evaluate(self, reading: _Reading, verdict: Evidence) -> _Found:
         proof, key, placement = reading.proof, reading.key, reading.placement
         assert proof is not None
         if verdict is Evidence.PROVED:
@@ -271,21 +271,21 @@ class StrongReads:
             return _ROUND
         if verdict is Evidence.UNPROVED:
             return _AGAIN
-        if proof.is_inconclusive and not self._ask(reading, len(placement.others)):
-            return self._if_nobody_is_left(reading)
+        if proof.is_inconclusive and not self._query(reading, len(placement.others)):
+            return self._on_no_candidates(reading)
         return _WAIT
 
     def _without(self, reading: _Reading, index: int) -> _Found:
         """Query another replica in place of node `index`, which was lost or rejected the request."""
-        reading.asked &= ~(1 << index)
-        return _WAIT if self._ask(reading, 1) else self._if_nobody_is_left(reading)
+        reading.queried &= ~(1 << index)
+        return _WAIT if self._query(reading, 1) else self._on_no_candidates(reading)
 
-    def _if_nobody_is_left(self, reading: _Reading) -> _Found:
+    def _on_no_candidates(self, reading: _Reading) -> _Found:
         """Choose the next step when no replica is left to query: wait for outstanding replies, try again, or fail."""
-        asked = reading.asked.bit_count()
-        if asked + 1 < reading.needed:
+        queried = reading.queried.bit_count()
+        if queried + 1 < reading.needed:
             return "quorum-unreachable"
-        return _AGAIN if reading.proof is not None and reading.proof.replies > asked else _WAIT
+        return _AGAIN if reading.proof is not None and reading.proof.replies > queried else _WAIT
 
     # -- fetching the record
 
@@ -296,27 +296,27 @@ class StrongReads:
         key = reading.key
         if not ballot:
             return self._result(reading, b"")
-        image = self._registers.get(key).durable
-        if image.committed_ballot >= ballot:
-            return self._result(reading, image.committed.body)
-        if image.accepted_ballot == ballot:
-            self._registers.commit(key, ballot, image.accepted)  # the digests proved it chosen
-            return self._result(reading, image.accepted.body)
+        key_state = self._registers.get(key).durable
+        if key_state.committed_ballot >= ballot:
+            return self._result(reading, key_state.committed.body)
+        if key_state.accepted_ballot == ballot:
+            self._registers.commit(key, ballot, key_state.accepted)  # the digests proved it chosen
+            return self._result(reading, key_state.accepted.body)
         if not reading.missing:
             reading.missing, rpc, others = ballot, reading.rpc, reading.placement.others
             rpc.renew(inf)
-            reading.asked |= rpc.send_some(others, len(others), m.Read, key, m.READ_STATE)
+            reading.queried |= rpc.send_some(others, len(others), m.Read, key, m.READ_STATE)
         return _WAIT
 
     def _on_state(self, reading: _Reading, state: ReplicaState) -> _Found:
         """Handle a replica's full state. If it has the missing record or a later committed one, commit that locally and
         return it.
         """
-        wanted = reading.missing
-        if state.committed_ballot >= wanted:
+        min_replies = reading.missing
+        if state.committed_ballot >= min_replies:
             ballot, record = state.committed_ballot, state.committed
-        elif state.accepted_ballot == wanted:
-            ballot, record = wanted, state.accepted
+        elif state.accepted_ballot == min_replies:
+            ballot, record = min_replies, state.accepted
         else:
             return _WAIT
         self._registers.commit(reading.key, ballot, record)
@@ -336,24 +336,27 @@ class StrongReads:
         return Result(VALUE, NO_VERSION, body, "", False, explanation)
 
     def _explain(self, reading: _Reading) -> dict[str, Any]:
-        names, asked = self._peers.view.names, reading.asked & ~reading.rpc.pending  # the replicas that have replied
+        names, queried = (
+            self._peers.view.names,
+            reading.queried & ~reading.rpc.pending,
+        )  # the replicas that have replied
         if reading.proof is not None:
-            answered = reading.proof.responders
+            responders = reading.proof.responders
         else:
-            answered = [self._home, *(index for index in range(len(names)) if asked >> index & 1)]
+            responders = [self._local, *(index for index in range(len(names)) if queried >> index & 1)]
         return {
             "path": "digests, asked twice" if reading.is_second else "digests",
-            "answered": [names[index] for index in answered],
+            "answered": [names[index] for index in responders],
             "repaired": [names[index] for index in reading.repaired],
             "hedged": reading.is_hedged,
         }
 
     def _repair(self, reading: _Reading, laggard: int, ballot: Ballot) -> None:
-        image = self._registers.get(reading.key).durable
-        if image.committed_ballot == ballot:
-            record = image.committed
-        elif image.accepted_ballot == ballot:
-            record = image.accepted
+        key_state = self._registers.get(reading.key).durable
+        if key_state.committed_ballot == ballot:
+            record = key_state.committed
+        elif key_state.accepted_ballot == ballot:
+            record = key_state.accepted
         else:
             return  # the local replica is behind too; it is repaired once the record has been fetched
         if self._commits.repair(laggard, reading.key, ballot, record):
@@ -362,34 +365,34 @@ class StrongReads:
 
     # -- hedging
 
-    def _sweep_hedges(self) -> None:
+    def _check_hedges(self) -> None:
         """Hedge the reads that are older than the hedge delay, oldest first.
 
         Hedged reads that have a quorum of replies but still depend on a silent replica fall back to a Paxos round.
         """
         now_s = self._clock.monotonic_s()
-        for rpc, reading in list(islice(self._open.items(), _SWEEP_MAX)):
+        for rpc, reading in list(islice(self._open.items(), _HEDGES_PER_TICK)):
             if now_s - reading.started_s < self.hedge.delay_s:
                 break
-            rpc.notify((self._home, _HEDGE))
+            rpc.notify((self._local, _HEDGE))
         for rpc, reading in list(self._hedged.items()):
-            if reading.waits_in_vain and now_s - reading.hedged_s >= self._limits.hedge_max_s:
-                rpc.notify((self._home, _ROUND))
+            if reading.is_stuck and now_s - reading.hedged_s >= self._limits.hedge_max_s:
+                rpc.notify((self._local, _ROUND))
         self._is_armed = bool(self._open or self._hedged)
         if self._is_armed:
-            self._timers.call_later(self.hedge.delay_s, self._sweep_hedges)
+            self._timers.call_later(self.hedge.delay_s, self._check_hedges)
 
     def _hedge(self, reading: _Reading) -> None:
         """Query all remaining replicas, and count the hedge against those that were queried first."""
         now_s, others = self._clock.monotonic_s(), reading.placement.others
-        reading.is_hedged, reading.hedged_s, reading.first = True, now_s, reading.asked
+        reading.is_hedged, reading.hedged_s, reading.first = True, now_s, reading.queried
         self._hedged[reading.rpc] = self._open.pop(reading.rpc)
         for index in others:
-            if reading.asked >> index & 1:
-                self._unanswered[index] += 1
-                if self._unanswered[index] >= _SILENT_HEDGES:
+            if reading.queried >> index & 1:
+                self._hedges_caused[index] += 1
+                if self._hedges_caused[index] >= _SILENT_HEDGES:
                     self._avoid_until_s[index] = now_s + _AVOID_S
-        self._ask(reading, len(others))
+        self._query(reading, len(others))
 
 
 class Hedge:

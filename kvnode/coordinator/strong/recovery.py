@@ -38,14 +38,14 @@ from kvnode.runtime import Runtime
 
 STARTUP_GRACE_S: Final = 10.0
 """How long after startup a node waits for the other nodes. All may have been killed, and may start one by one."""
-ASKED_MAX: Final = 4096
-_ANSWER_S: Final = 0.25
-_ANSWER_MAX_S: Final = 1.0
+KEYS_MAX: Final = 4096
+_REPLY_S: Final = 0.25
+_REPLY_MAX_S: Final = 1.0
 """Reply timeouts: `_REPLY_S` once a quorum has replied, and `_REPLY_MAX_S` before that."""
-_WAITED: Final = 0.9
+_WAIT_FRACTION: Final = 0.9
 """Maximum fraction of a request's remaining timeout spent waiting for its key to be recovered."""
 
-Then = Callable[[bool], None]
+Callback = Callable[[bool], None]
 
 
 class Recovery:
@@ -57,8 +57,8 @@ class Recovery:
         self._registers = registers
         self._strong = strong
         self._clock, self._timers = runtime.clock, runtime.timers
-        self._patient_until_s = runtime.clock.monotonic_s() + STARTUP_GRACE_S
-        self._waiting: dict[bytes, list[tuple[float, Then]]] = {}
+        self._grace_until_s = runtime.clock.monotonic_s() + STARTUP_GRACE_S
+        self._waiting: dict[bytes, list[tuple[float, Callback]]] = {}
         """The waiters for each key, each with its monotonic deadline. A deadline of 0 waits for one query only."""
         self._next: list[bytes] = []
         """Keys for the next query, which is sent at the end of this event-loop iteration."""
@@ -69,25 +69,25 @@ class Recovery:
     @property
     def has_room(self) -> bool:
         """Whether more background queries, which no request waits for, may be submitted."""
-        return len(self._waiting) < ASKED_MAX
+        return len(self._waiting) < KEYS_MAX
 
     @property
-    def is_patient(self) -> bool:
+    def is_starting(self) -> bool:
         """Whether this node started so recently that the other nodes may still be starting too."""
-        return self._clock.monotonic_s() < self._patient_until_s
+        return self._clock.monotonic_s() < self._grace_until_s
 
     # -- entry points
 
-    def learn(self, key: bytes, deadline_s: float, then: Callable[[], None]) -> None:
+    def learn(self, key: bytes, deadline_s: float, callback: Callable[[], None]) -> None:
         """Recover `key`, and call `callback` when that is done or a request with this deadline can wait no longer."""
-        self.learn_all((key,), deadline_s, lambda are_known: then())
+        self.learn_all((key,), deadline_s, lambda are_known: callback())
 
-    def learn_all(self, keys: Collection[bytes], deadline_s: float, then: Then) -> None:
+    def learn_all(self, keys: Collection[bytes], deadline_s: float, callback: Callback) -> None:
         """Recover the distinct `keys` like `learn`, and call `callback` once with whether all of them
         were recovered.
         """
         now_s = self._clock.monotonic_s()
-        until_s = now_s + _WAITED * (deadline_s - now_s)
+        until_s = now_s + _WAIT_FRACTION * (deadline_s - now_s)
         left, are_known = len(keys), True
 
         def on_key(is_known: bool) -> None:
@@ -95,39 +95,39 @@ class Recovery:
             left -= 1
             are_known = are_known and is_known
             if not left:
-                then(are_known)
+                callback(are_known)
 
         for key in keys:
-            self._ask_for(key, until_s, on_key)
+            self._enqueue(key, until_s, on_key)
 
-    def check_status(self, key: bytes, then: Then) -> None:
+    def check_status(self, key: bytes, callback: Callback) -> None:
         """Query the outcome of the key's proposal in the background. `callback` receives whether the replies revealed
         it.
         """
-        self._ask_for(key, 0.0, then)
+        self._enqueue(key, 0.0, callback)
 
-    def when_caught_up(self, deadline_s: float, then: Callable[[], None]) -> None:
+    def when_caught_up(self, deadline_s: float, callback: Callable[[], None]) -> None:
         """Call `callback` once this node has received all its hints, or `deadline_s` or the startup grace period has
         passed.
         """
-        if self._registers.behind and self.is_patient:
-            self._catching_up.append((deadline_s, then))
+        if self._registers.behind and self.is_starting:
+            self._catching_up.append((deadline_s, callback))
         else:
-            then()
+            callback()
 
-    def _ask_for(self, key: bytes, until_s: float, then: Then) -> None:
+    def _enqueue(self, key: bytes, until_s: float, callback: Callback) -> None:
         waiters = self._waiting.get(key)
         if waiters is not None:
-            waiters.append((until_s, then))
+            waiters.append((until_s, callback))
             return
-        self._waiting[key] = [(until_s, then)]
+        self._waiting[key] = [(until_s, callback)]
         if not self._next:
-            self._timers.call_soon(self._ask_next)
+            self._timers.call_soon(self._send_queries)
         self._next.append(key)
 
     # -- queries
 
-    def _ask_next(self) -> None:
+    def _send_queries(self) -> None:
         keys, self._next = self._next, []
         alike: dict[Voters, tuple[Placement, list[bytes]]] = {}
         for key in keys:
@@ -136,41 +136,43 @@ class Recovery:
         for placement, group in alike.values():
             for start in range(0, len(group), m.READ_MANY_MAX):
                 rpc = self._rpcs.begin()
-                rpc.run(self._question(rpc, placement, group[start : start + m.READ_MANY_MAX]))
+                rpc.run(self._query(rpc, placement, group[start : start + m.READ_MANY_MAX]))
 
-    def _question(self, rpc: Rpc, placement: Placement, keys: list[bytes]) -> Steps:
+    def _query(self, rpc: Rpc, placement: Placement, keys: list[bytes]) -> Steps:
         """Read the digests of `keys` from the other replicas, and re-evaluate the unresolved keys after each reply."""
         left = {key: at for at, key in enumerate(keys)}
         lacking: set[bytes] = set()
-        answers: dict[int, list[Digest]] = {}
-        asked_s, silent, heard = self._clock.monotonic_s(), len(placement.others), self._peers.view.local_bit
-        rpc.send(placement.others, asked_s + _ANSWER_MAX_S, m.ReadMany, keys)
-        is_quorum = placement.voters.can_read(heard)
+        replies: dict[int, list[Digest]] = {}
+        sent_s, outstanding, responders = self._clock.monotonic_s(), len(placement.others), self._peers.view.local_bit
+        rpc.send(placement.others, sent_s + _REPLY_MAX_S, m.ReadMany, keys)
+        is_quorum = placement.voters.can_read(responders)
         while True:
             if is_quorum:
-                rpc.until_s = min(rpc.until_s, asked_s + _ANSWER_S)
-                self._judge(left, lacking, answers, placement.voters, may_owe=rpc.pending & self._registers.behind)
-            if not left or not silent:
+                rpc.until_s = min(rpc.until_s, sent_s + _REPLY_S)
+                self._evaluate(
+                    left, lacking, replies, placement.voters, may_have_hints=rpc.pending & self._registers.behind
+                )
+            if not left or not outstanding:
                 break
-            index, answer = yield
-            silent -= 1
-            if isinstance(answer, m.Digests) and (digests := _parsed(rpc, answer, len(keys))):
-                answers[index] = digests
-                heard |= 1 << index
-                is_quorum = placement.voters.can_read(heard)
+            index, reply = yield
+            outstanding -= 1
+            if isinstance(reply, m.Digests) and (digests := _parse_digests(rpc, reply, len(keys))):
+                replies[index] = digests
+                responders |= 1 << index
+                is_quorum = placement.voters.can_read(responders)
         for key in left:
             if is_quorum:
-                self._decide(key, 1 + len(answers) if key in lacking else 0)
+                self._decide(key, 1 + len(replies) if key in lacking else 0)
             else:
-                self._ask_later(key)
+                self._retry_later(key)
 
-    def _judge(
+    def _evaluate(
         self,
         left: dict[bytes, int],
         lacking: set[bytes],
-        answers: dict[int, list[Digest]],
+        replies: dict[int, list[Digest]],
         voters: Voters,
-        may_owe: int,
+        may_have_hints: int,
     ) -> None:
         """Finish, and remove from `left`, each key whose chosen value the replies prove and this node holds.
 
@@ -179,27 +181,27 @@ class Recovery:
         write.
         """
         for key, at in list(left.items()):
-            if may_owe and self._registers.get(key).needs_recovery == MISSED:
+            if may_have_hints and self._registers.get(key).needs_recovery == MISSED:
                 continue
-            others = {index: answer[at] for index, answer in answers.items()}
-            home = digest_parse(make_digest(self._registers.get(key).durable, NO_BALLOT))
-            ballot = latest_chosen({self._peers.view.local: home, **others}, voters)
+            others = {index: reply[at] for index, reply in replies.items()}
+            local = digest_parse(make_digest(self._registers.get(key).durable, NO_BALLOT))
+            ballot = latest_chosen({self._peers.view.local: local, **others}, voters)
             if ballot is None:
                 continue
-            if self._lacks_entry(key, home, others.values()) or not self._take(key, ballot):
+            if self._lacks_entry(key, local, others.values()) or not self._commit_chosen(key, ballot):
                 lacking.add(key)
             else:
                 del left[key]
                 self._finish(key, is_known=True)
 
-    def _lacks_entry(self, key: bytes, home: Digest, others: Collection[Digest]) -> bool:
+    def _lacks_entry(self, key: bytes, local: Digest, others: Collection[Digest]) -> bool:
         """Return whether another replica has an eventual write that this node missed while it was down."""
-        shown = max(home.overlay_version, home.committed_version)
+        newest = max(local.overlay_version, local.committed_version)
         return self._registers.get(key).needs_recovery == MISSED and any(
-            other.overlay_version > shown for other in others
+            other.overlay_version > newest for other in others
         )
 
-    def _take(self, key: bytes, ballot: Ballot) -> bool:
+    def _commit_chosen(self, key: bytes, ballot: Ballot) -> bool:
         """Commit `ballot` locally as the latest chosen one and mark the key recovered. Return False if its record is
         missing.
         """
@@ -225,7 +227,7 @@ class Recovery:
         placement, on_result = self._peers.view.of_key(key), partial(self._on_result, key)
         if not copies:
             if not self._strong.resolve(key, placement, ACCEPT_AGAIN, on_result):
-                self._ask_later(key)
+                self._retry_later(key)
             return
         now_ms = self._clock.wall_ms()
         self._strong.submit(key, placement, read_operation(now_ms, remaining_ms, on_result, copies))
@@ -233,16 +235,16 @@ class Recovery:
 
     def _on_result(self, key: bytes, result: Result) -> None:
         if result.code:
-            self._ask_later(key)
+            self._retry_later(key)
         else:
             self._registers.get(key).needs_recovery = NO_BALLOT
             self._finish(key, is_known=True)
 
-    def _ask_later(self, key: bytes) -> None:
+    def _retry_later(self, key: bytes) -> None:
         """Query the key again on the next tick if a request is waiting and a quorum is, or may soon be, available."""
         placement, now_s = self._peers.view.of_key(key), self._clock.monotonic_s()
         is_quorum = placement.voters.can_read(self._peers.up)
-        may_come = self.is_patient and bool(self._registers.get(key).latest.accepted_ballot)
+        may_come = self.is_starting and bool(self._registers.get(key).latest.accepted_ballot)
         if self._until_s(key) > now_s and (is_quorum or may_come):
             self._later.append(key)
         else:
@@ -252,8 +254,8 @@ class Recovery:
         return max((until_s for until_s, _ in self._waiting[key]), default=0.0)
 
     def _finish(self, key: bytes, *, is_known: bool) -> None:
-        for _, then in self._waiting.pop(key):
-            then(is_known)
+        for _, callback in self._waiting.pop(key):
+            callback(is_known)
 
     def on_pending_hints(self, index: int, count: int) -> None:
         """Handle a report from node `index` that it has `count` hints left to deliver to this node."""
@@ -266,14 +268,14 @@ class Recovery:
         """Stop expecting hints from nodes that are down, release waiters whose deadline has passed, and
         retry queries.
         """
-        if self._registers.behind and not self.is_patient:
+        if self._registers.behind and not self.is_starting:
             self._registers.behind &= self._peers.up
         catching_up, self._catching_up = self._catching_up, []
-        for deadline_s, then in catching_up:
+        for deadline_s, callback in catching_up:
             if now_s < deadline_s:
-                self.when_caught_up(deadline_s, then)
+                self.when_caught_up(deadline_s, callback)
             else:
-                then()
+                callback()
         for waiters in list(self._waiting.values()):
             late = [waiter for waiter in waiters if 0.0 < waiter[0] < now_s]
             for waiter in late:
@@ -282,15 +284,15 @@ class Recovery:
         later, self._later = self._later, []
         if later:
             self._next += later
-            self._ask_next()
+            self._send_queries()
 
 
-def _parsed(rpc: Rpc, answer: m.Digests, count: int) -> list[Digest]:
+def _parse_digests(rpc: Rpc, reply: m.Digests, count: int) -> list[Digest]:
     """Parse a reply with `count` digests. If it is malformed, set the RPC's protocol error and return an empty list."""
     try:
-        if len(answer.digests) == count:
-            return [digest_parse(encoded) for encoded in answer.digests]
-        rpc.protocol_error = m.MessageError(f"{len(answer.digests)} digests of {count} keys")
+        if len(reply.digests) == count:
+            return [digest_parse(encoded) for encoded in reply.digests]
+        rpc.protocol_error = m.MessageError(f"{len(reply.digests)} digests of {count} keys")
     except ValueError as error:
         rpc.protocol_error = m.MessageError(f"digests were asked for: {error}")
     return []

@@ -55,7 +55,7 @@ _LAST_REFUSAL_S: Final = 0.1
 """After full disks have rejected an Accept, how long to wait for the remaining replies. If every replica rejects it,
 the outcome is "not applied" instead of unknown (R21).
 """
-_HELD_S: Final = 1.0
+_INTENT_WAIT_S: Final = 1.0
 """Maximum time for which an eventual operation waits for a transaction's intent to be resolved."""
 _SMOOTHING: Final = 0.05
 _SLACK: Final = 4.0
@@ -87,11 +87,11 @@ class Strong:
         self._limits = limits
         self._queues: dict[bytes, KeyQueue] = {}
         self._promises = PromiseCache(limits.cached_promises_max, limits.register_bytes_max // 2)
-        self.on_held: Callable[[bytes, Intent, bool], None] = lambda key, intent, is_older: None
+        self.on_blocked: Callable[[bytes, Intent, bool], None] = lambda key, intent, is_older: None
         """Called with (key, intent, is_older) when an intent blocks a key; `is_older` is whether an older transaction
         is waiting.
         """
-        self.riders: dict[bytes, Operation] = {}
+        self.piggybacked: dict[bytes, Operation] = {}
         """Low-priority operations to piggyback on each key's next round; they do not justify a round of their own."""
         self.ready: list[KeyQueue] = []
         """The queues that `start_ready` will start."""
@@ -122,15 +122,15 @@ class Strong:
             operation.complete(Result(NOT_APPLIED, code="overloaded"))
             return
         queue.waiting.append(operation)
-        if queue.is_held and operation.is_read:
-            self._look_again(queue)
+        if queue.is_blocked and operation.is_read:
+            self._unblock(queue)
 
     def submit_part(self, key: bytes, placement: Placement, operation: Operation) -> None:
         """Queue a step of a multi-key transaction for `key`. The caller must call `start_ready` afterwards."""
         queue = self._queues.get(key) or self._open(key, placement, operation)
         if queue is not None:
             queue.add_part(operation, self._limits.key_queue_max)
-            self._look_again(queue)
+            self._unblock(queue)
 
     def _open(self, key: bytes, placement: Placement, operation: Operation) -> KeyQueue | None:
         """Create the key's queue. If the node has too many queues, reject `operation` and return None."""
@@ -149,9 +149,9 @@ class Strong:
         queue = self._queues.get(key)
         if queue is not None:
             queue.holder = None
-            if queue.is_held and code:
+            if queue.is_blocked and code:
                 queue.give_up(code)
-            self._look_again(queue)
+            self._unblock(queue)
 
     def until_free(self, rpc: Rpc, key: bytes, deadline_s: float) -> Steps:
         """Make an eventual operation wait until the intent on its key is resolved, by running a strong read (R56).
@@ -160,15 +160,15 @@ class Strong:
         operation continues with the locally committed value.
         """
         rpc.renew(inf)
-        left_s = min(_HELD_S, deadline_s - self._clock.monotonic_s())
+        left_s = min(_INTENT_WAIT_S, deadline_s - self._clock.monotonic_s())
         read = read_operation(self._clock.wall_ms(), max(1, int(left_s * 1000)), rpc.notify)
         self.submit(key, rpc.place(key), read)
         self.start_ready()
         yield
 
-    def _look_again(self, queue: KeyQueue) -> None:
-        if queue.is_held:
-            queue.is_held = False
+    def _unblock(self, queue: KeyQueue) -> None:
+        if queue.is_blocked:
+            queue.is_blocked = False
             self.ready.append(queue)
 
     def start_ready(self) -> None:
@@ -182,7 +182,11 @@ class Strong:
         self._promises.clear()
 
     def resolve(
-        self, key: bytes, placement: Placement, identity: int = RESOLVE, then: Callable[[Result], None] | None = None
+        self,
+        key: bytes,
+        placement: Placement,
+        identity: int = RESOLVE,
+        callback: Callable[[Result], None] | None = None,
     ) -> bool:
         """Run a background identity round on `key`, which decides any accepted proposal without changing the value.
 
@@ -191,15 +195,15 @@ class Strong:
         queue = self._queues.get(key)
         if queue is None and len(self._queues) < self._limits.requests_in_flight_max // 2:
             queue = self._queues[key] = KeyQueue(self, key, placement)
-        elif queue is None or not queue.is_held:
+        elif queue is None or not queue.is_blocked:
             return False
-        queue.is_held = False  # resolving a proposal does not wait for a transaction
+        queue.is_blocked = False  # resolving a proposal does not wait for a transaction
         copies = 0
         if identity == ANCHOR:
             copies = placement.quorums.n
             self._promises.take(key)  # the round must see every replica's overlay, at a fresh ballot
         now_ms, timeout_s = self._clock.wall_ms(), self._limits.timeout_s
-        queue.batch = [identity_read(identity, copies, now_ms, timeout_s, then or (lambda result: None))]
+        queue.batch = [identity_read(identity, copies, now_ms, timeout_s, callback or (lambda result: None))]
         self._start(queue)
         return True
 
@@ -231,7 +235,7 @@ class Strong:
             else:
                 self._take_more(queue)
                 yield from self._round(queue)
-        if not queue.is_held:
+        if not queue.is_blocked:
             del self._queues[queue.key]
 
     def _take_batch(self, queue: KeyQueue) -> bool:
@@ -246,8 +250,8 @@ class Strong:
             queue.take_while_locked(intent)
             if queue.batch:
                 return True
-            queue.is_held = True
-            self.on_held(queue.key, intent, queue.has_older(intent))
+            queue.is_blocked = True
+            self.on_blocked(queue.key, intent, queue.has_older(intent))
             return False
         now_ms = self._clock.wall_ms()
         queue.waiting = [
@@ -296,10 +300,10 @@ class Strong:
 
     def _round(self, queue: KeyQueue) -> Steps:
         """Run one Paxos round for the batch: prepare, then accept. A cached promise skips the prepare (R14-R19)."""
-        voters, wanted = queue.placement.voters, queue.batch[0].min_replies
-        if not voters.can_complete_round(self._peers.up, wanted):
-            if voters.lacks_only_joining(self._peers.up, wanted):
-                queue.put_back(queue.batch)
+        voters, min_replies = queue.placement.voters, queue.batch[0].min_replies
+        if not voters.can_complete_round(self._peers.up, min_replies):
+            if voters.lacks_only_joining(self._peers.up, min_replies):
+                queue.requeue(queue.batch)
                 queue.batch = []
                 yield MOVED_S
             else:
@@ -316,8 +320,8 @@ class Strong:
         queue.until_s = self._until_s(queue)
         step = Next.WAIT
         while step is Next.WAIT:
-            index, answer = yield
-            step = self._hear(queue, round_, index, answer)
+            index, reply = yield
+            step = self._on_reply(queue, round_, index, reply)
             if step is Next.PROPOSE:
                 self._propose(queue, round_)
                 step = Next.WAIT
@@ -330,14 +334,18 @@ class Strong:
     def _make_round(self, queue: KeyQueue) -> Round:
         """Create a round for the batch. It starts in phase 2 if the key has a usable cached promise."""
         placement, cached = queue.placement, self._promises.take(queue.key)
-        if self.riders and not queue.batch[0].min_replies and (rider := self.riders.pop(queue.key, None)) is not None:
-            queue.batch.append(rider)
+        if (
+            self.piggybacked
+            and not queue.batch[0].min_replies
+            and (cleanup := self.piggybacked.pop(queue.key, None)) is not None
+        ):
+            queue.batch.append(cleanup)
         now_ms = self._clock.wall_ms()
         ballot, next_ballot = self._ceiling.ballot(cached.ballot if cached else queue.seen, now_ms)
         if cached is not None:
             round_ = Round(cached.ballot, next_ballot, queue.batch, placement.voters)
-            home = self._registers.get(queue.key).durable.overlay
-            if round_.begin_cached(cached, home, now_ms) is Next.PROPOSE:
+            local = self._registers.get(queue.key).durable.overlay
+            if round_.begin_cached(cached, local, now_ms) is Next.PROPOSE:
                 return round_
         return Round(ballot, next_ballot, queue.batch, placement.voters)
 
@@ -359,18 +367,18 @@ class Strong:
         timeout_s = self._limits.round_timeout_s
         return queue.since_s + max(timeout_s, _SLACK * min(self.round_s, timeout_s))
 
-    def _hear(self, queue: KeyQueue, round_: Round, index: int, answer: m.Message | NoReply) -> Next:
+    def _on_reply(self, queue: KeyQueue, round_: Round, index: int, reply: m.Message | NoReply) -> Next:
         """Pass a replica's reply to the round, and return the next step."""
-        if isinstance(answer, m.Accepted):
-            return round_.on_accepted(index, Entry(answer.overlay))
-        if isinstance(answer, m.Promise):
-            return round_.on_promise(index, parse_promise(answer), self._clock.wall_ms())
-        if isinstance(answer, m.Nack):
-            return round_.on_nack(index, answer.promised)
-        if isinstance(answer, NoReply):
-            return Next.RETRY if answer is EXPIRED else round_.on_lost(index)
-        if isinstance(answer, m.Refused):
-            queue.complaint = answer.code
+        if isinstance(reply, m.Accepted):
+            return round_.on_accepted(index, Entry(reply.overlay))
+        if isinstance(reply, m.Promise):
+            return round_.on_promise(index, parse_promise(reply), self._clock.wall_ms())
+        if isinstance(reply, m.Nack):
+            return round_.on_nack(index, reply.promised)
+        if isinstance(reply, NoReply):
+            return Next.RETRY if reply is EXPIRED else round_.on_lost(index)
+        if isinstance(reply, m.Refused):
+            queue.rejection_code = reply.code
             queue.refusers |= 1 << index
         return round_.on_refused(index)
 
@@ -399,14 +407,16 @@ class Strong:
                 held.append(operation)
                 continue
             if operation.is_explained:
-                answered = [name for index, name in enumerate(self._peers.view.names) if round_.tally.yes >> index & 1]
-                result.explanation = {"path": "round", "answered": answered, "repaired": []}
+                responders = [
+                    name for index, name in enumerate(self._peers.view.names) if round_.tally.yes >> index & 1
+                ]
+                result.explanation = {"path": "round", "answered": responders, "repaired": []}
             if identity == ANCHOR and step is Next.CHOSEN:
                 result.anchor = round_.anchor()
             operation.complete(result)
         if held:
             queue.holder = decode_txn_state((round_.record if round_.sent else round_.base).window).intent
-            queue.put_back(held)
+            queue.requeue(held)
         queue.forget_failures()
 
     # -- failed rounds
@@ -421,16 +431,16 @@ class Strong:
         self._retried += 1
         code = self._why_hopeless(queue, round_)
         if not code:
-            queue.complaint, queue.refusers = "", 0
-            queue.put_back(queue.batch)
+            queue.rejection_code, queue.refusers = "", 0
+            queue.requeue(queue.batch)
             queue.batch = []
             limits = self._limits
             longest_s = min(limits.backoff_max_s, limits.backoff_min_s * 2.0 ** min(queue.attempts, 16))
             yield longest_s * self._rng.random()
         elif code == "overloaded" and any(op.may_be_chosen and not op.is_read for op in queue.batch):
             yield _LAST_REFUSAL_S
-        for index, answer in queue.rpc.take_replies():
-            if not isinstance(answer, m.Accepted | NoReply):
+        for index, reply in queue.rpc.take_replies():
+            if not isinstance(reply, m.Accepted | NoReply):
                 round_.on_refused(index)
         round_.clear_if_refused(queue.reached)  # if every acceptor has rejected the record, it had no effect (R21)
         if code:
@@ -447,11 +457,11 @@ class Strong:
         if voters.can_complete_round(~queue.refusers):
             return ""
         horizon_ms = self._clock.wall_ms() + self._limits.max_offset_ms
-        if queue.complaint == "clock-skew" and ballot_ms(round_.ballot) > horizon_ms:
+        if queue.rejection_code == "clock-skew" and ballot_ms(round_.ballot) > horizon_ms:
             # the ballot had outbid one from a clock that is far ahead; return to local time (R5)
             queue.seen = NO_BALLOT
             return ""
-        return queue.complaint if queue.complaint in ("overloaded", "clock-skew") else ""
+        return queue.rejection_code if queue.rejection_code in ("overloaded", "clock-skew") else ""
 
     def _give_up(self, queue: KeyQueue, code: str) -> Steps:
         """Fail the batch with `code`: as not applied, or as unknown if an Accept may still be chosen (R21)."""
@@ -472,7 +482,7 @@ class Strong:
         if len(operations) > 1:
             for operation in operations:
                 operation.min_replies = operation.min_replies or 1  # runs alone, but needs no more than a quorum
-            queue.put_back(operations)
+            queue.requeue(operations)
         else:
             for operation in operations:
                 fail(operation, "internal")
@@ -491,22 +501,22 @@ class Strong:
                 queue.waiting = [
                     op for op in queue.waiting if op.deadline_ms >= now_ms or not self._end_if_late(queue, op)
                 ]
-                if queue.intends or queue.is_held:
+                if queue.intends or queue.is_blocked:
                     queue.give_up("deadline-exceeded", now_ms)
-                    if queue.is_held and queue.is_idle:
+                    if queue.is_blocked and queue.is_idle:
                         del self._queues[queue.key]
                         continue
                 for operation in queue.batch:
                     # A retry may arrive long after its deadline, to learn the operation's outcome.
-                    is_patient = operation.attempt > 1 and queue.attempts < _LATE_ROUNDS
-                    if operation.deadline_ms < now_ms and not is_patient:
+                    needs_outcome = operation.attempt > 1 and queue.attempts < _LATE_ROUNDS
+                    if operation.deadline_ms < now_ms and not needs_outcome:
                         _expire(operation)
-                is_read_for_nobody = queue.until_s == inf and not any(op.on_result for op in queue.batch)
-                if queue.until_s < now_s or (queue.batch and is_read_for_nobody):
+                is_abandoned_read = queue.until_s == inf and not any(op.on_result for op in queue.batch)
+                if queue.until_s < now_s or (queue.batch and is_abandoned_read):
                     queue.until_s = inf
                     queue.rpc.notify((-1, EXPIRED))
-            except Exception as defect:
-                self._rpcs.errors.take(defect, queue)
+            except Exception as error:
+                self._rpcs.errors.take(error, queue)
 
     def fail_all(self) -> None:
         """Fail all queued and running operations. Called when draining the node has taken too long."""

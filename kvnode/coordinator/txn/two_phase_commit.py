@@ -26,11 +26,11 @@ from kvclient.wire import messages as m
 from kvclient.wire.values import Version
 from kvnode.cluster.rpc import Rpc, RpcTable, Steps
 from kvnode.config import Limits
-from kvnode.coordinator.request import Request, answer_of
-from kvnode.coordinator.strong.key_queue import FOR_EVER_MS
+from kvnode.coordinator.request import Request, make_reply
+from kvnode.coordinator.strong.key_queue import NO_DEADLINE_MS
 from kvnode.coordinator.strong.rounds import Strong
-from kvnode.coordinator.txn.intent_resolver import Errand, Errands, IntentResolver
-from kvnode.coordinator.validation import STEPS_MAX, BadField, Edits, parts_of
+from kvnode.coordinator.txn.intent_resolver import IntentResolver, ParticipantCall, ParticipantCalls
+from kvnode.coordinator.validation import STEPS_MAX, BadField, Edits, parse_transaction
 from kvnode.core.model.intents import CommitRecord, TxnId
 from kvnode.core.model.operation import (
     APPLIED,
@@ -61,9 +61,9 @@ _RESTARTS_AT_ONCE: Final = 4
 the same attempt, and would fence each other's runs for as long as a secondary is locked.
 """
 _DOUBLINGS_MAX: Final = 5
-_FORGET_S: Final = 2.0
+_CLEANUP_S: Final = 2.0
 """How long the removal of a resolved commit record waits to be piggybacked on another round of its key."""
-_FINISH_S: Final = 5.0
+_RESOLVE_S: Final = 5.0
 """How long the coordinator tries to resolve the secondaries. After that, any request that meets an
 intent resolves it.
 """
@@ -72,7 +72,7 @@ intent resolves it.
 class _Work:
     """A parsed multi-key transaction request."""
 
-    __slots__ = ("deadline_s", "digest", "keys", "marks", "mutate", "packed", "since_ms", "steps")
+    __slots__ = ("deadline_s", "digest", "first_incompletes", "keys", "mutate", "packed", "since_ms", "steps")
 
     def __init__(self, mutate: m.Mutate, deadline_s: float) -> None:
         self.mutate = mutate
@@ -80,7 +80,7 @@ class _Work:
         """The deadline on the monotonic clock."""
         self.keys: list[bytes] = []
         """The row keys, with the primary first."""
-        self.marks: list[int] = []
+        self.first_incompletes: list[int] = []
         self.packed: list[bytes] = []
         self.steps: tuple[Edit, ...] = ()
         """The steps to apply to the primary."""
@@ -101,7 +101,7 @@ class Transactions:
         rpcs: RpcTable,
         registers: Registers,
         strong: Strong,
-        holds: IntentResolver,
+        intent_resolver: IntentResolver,
         runtime: Runtime,
         limits: Limits,
     ) -> None:
@@ -109,7 +109,7 @@ class Transactions:
         self._peers = rpcs.peers
         self._registers = registers
         self._strong = strong
-        self.intent_resolver = holds
+        self.intent_resolver = intent_resolver
         self._clock, self._timers, self._rng = runtime.clock, runtime.timers, runtime.rng
         self._edits = Edits(limits)
         self._bytes_max = limits.value_bytes_max // 2
@@ -131,19 +131,21 @@ class Transactions:
             raise BadField(f"attempt {mutate.attempt} of a transaction; allowed: up to {ATTEMPT_MAX}")
         if len(mutate.content) > self._bytes_max:
             raise BadField(f"a transaction has at most {self._bytes_max} bytes, not {len(mutate.content)}")
-        since_ms, parts = parts_of(mutate)
+        since_ms, parts = parse_transaction(mutate)
         count = 0
-        for name, mark, packed in parts:
+        for name, first_incomplete, packed in parts:
             place = view.of(name)
-            steps = self._edits.of_steps(place, packed, mutate.issued_at_ms)
+            steps = self._edits.parse_packed(place, packed, mutate.issued_at_ms)
             if any(step.amount is not None or (step.crdt_op and step.crdt_op.action not in _SETTING) for step in steps):
                 raise BadField("only a transaction on one key adds")
             work.steps = work.steps or steps
             work.keys.append(place.prefix + name)
-            work.marks.append(mark)
+            work.first_incompletes.append(first_incomplete)
             work.packed.append(packed)
             count += len(steps)
-        if count > STEPS_MAX or not all(0 <= mark <= mutate.sequence for mark in work.marks):
+        if count > STEPS_MAX or not all(
+            0 <= first_incomplete <= mutate.sequence for first_incomplete in work.first_incompletes
+        ):
             raise BadField(f"a transaction has at most {STEPS_MAX} steps, not {count}, and marks up to its sequence")
         work.since_ms = min(since_ms, mutate.issued_at_ms) if since_ms > 0 else mutate.issued_at_ms
         work.digest = xxh3_64_digest(msgpack.packb([[name for name, _, _ in parts], work.packed]))
@@ -155,47 +157,47 @@ class Transactions:
         if work.mutate.attempt == 1 and (body := (yield from self._sure_conflict(rpc, work))) is not None:
             request.reply(m.ConflictAt(request.number, 0, body))
             return
-        course = TxnStateMachine(work.mutate.attempt, len(work.keys))
+        txn = TxnStateMachine(work.mutate.attempt, len(work.keys))
         request.may_have_effect = True
         try:
-            step = yield from self._run(rpc, work, course)
+            step = yield from self._run(rpc, work, txn)
         finally:
-            if self.intent_resolver.at_work.get(work.name) == course.run:
-                del self.intent_resolver.at_work[work.name]
-        if step is Next.APPLIED and course.lacks_versions:
-            yield from self._pay(rpc, work.keys[0], work.name, work.keys[1:], course.versions)
-            request.reply(_answer(request.number, course, step))
+            if self.intent_resolver.coordinating.get(work.name) == txn.run:
+                del self.intent_resolver.coordinating[work.name]
+        if step is Next.APPLIED and txn.lacks_versions:
+            yield from self._resolve(rpc, work.keys[0], work.name, work.keys[1:], txn.versions)
+            request.reply(_make_final_reply(request.number, txn, step))
             return
-        request.reply(_answer(request.number, course, step))
+        request.reply(_make_final_reply(request.number, txn, step))
         if step is Next.APPLIED:
-            yield from self._pay(rpc, work.keys[0], work.name, work.keys[1:], [])
+            yield from self._resolve(rpc, work.keys[0], work.name, work.keys[1:], [])
         elif step is Next.REFUSED:
-            finishes = _resolve_calls(work.keys[1:], work.name, course.refused_up_to, lambda at, result: None)
-            self.intent_resolver.ask_all(finishes, self._now_s() + _FINISH_S)
+            calls = _resolve_calls(work.keys[1:], work.name, txn.refused_up_to, lambda at, result: None)
+            self.intent_resolver.send_all(calls, self._now_s() + _RESOLVE_S)
 
-    def _run(self, rpc: Rpc, work: _Work, course: TxnStateMachine) -> Generator[Any, Any, Next]:
+    def _run(self, rpc: Rpc, work: _Work, txn: TxnStateMachine) -> Generator[Any, Any, Next]:
         """Drive the state machine `txn` until the transaction ends, and return its final step.
 
         Each value sent to `rpc.notify` is a callable that feeds one result into `txn` and returns the next step.
         """
-        step, errands = Next.PREWRITE, Errands([])
+        step, calls = Next.PREWRITE, ParticipantCalls([])
         while step < Next.APPLIED:
             if step is not Next.WAIT:
-                errands.end()
+                calls.end()
             if step is Next.PREWRITE:
-                self.intent_resolver.at_work[work.name] = course.run
-                errands = self.intent_resolver.ask_all(_intends(rpc, work, course), work.deadline_s)
+                self.intent_resolver.coordinating[work.name] = txn.run
+                calls = self.intent_resolver.send_all(_prewrite_calls(rpc, work, txn), work.deadline_s)
             elif step is Next.COMMIT_PRIMARY:
-                decide = CommitPrimary(course.run, work.since_ms, work.keys[1:])
-                self._submit(rpc, work, work.steps, decide, course.on_commit_result)
+                decide = CommitPrimary(txn.run, work.since_ms, work.keys[1:])
+                self._submit(rpc, work, work.steps, decide, txn.on_commit_result)
             elif step is Next.CHECK_STATUS:
-                ask = CheckTxnStatus(course.run_to_fence, work.mutate.deadline_ms)
-                self._submit(rpc, work, (), ask, course.on_status_result)
+                check = CheckTxnStatus(txn.run_to_fence, work.mutate.deadline_ms)
+                self._submit(rpc, work, (), check, txn.on_status_result)
             step = (yield)()
             if step is Next.PREWRITE:
-                doublings = min(max(0, restarts(course.run) - _RESTARTS_AT_ONCE), _DOUBLINGS_MAX)
+                doublings = min(max(0, restarts(txn.run) - _RESTARTS_AT_ONCE), _DOUBLINGS_MAX)
                 yield _PAUSE_S * 2**doublings * self._rng.random()
-        errands.end()
+        calls.end()
         rpc.take_replies()  # discard late replies from secondaries
         return step
 
@@ -226,7 +228,7 @@ class Transactions:
         """
         mutate, key = work.mutate, work.keys[0]
         operation = Operation(
-            steps, *work.name, mutate.attempt, work.marks[0], mutate.issued_at_ms,
+            steps, *work.name, mutate.attempt, work.first_incompletes[0], mutate.issued_at_ms,
             mutate.deadline_ms + (0 if steps else _LAST_MS), lambda result: rpc.notify(partial(on_result, result)), part,
         )  # fmt: skip
         self._strong.submit_part(key, self._peers.view.of_key(key), operation)
@@ -237,84 +239,84 @@ class Transactions:
     @property
     def resolved_primaries(self) -> Container[bytes]:
         """The primary keys with commit records whose secondaries are resolved, and that only remain to be dropped."""
-        return self._strong.riders
+        return self._strong.piggybacked
 
-    def resolve_secondaries(self, key: bytes, debt: CommitRecord) -> None:
+    def resolve_secondaries(self, key: bytes, commit_record: CommitRecord) -> None:
         """Resolve the remaining intents of a transaction committed on the primary `key`, whichever node
         coordinated it.
         """
         rpc = self._rpcs.begin()
-        rpc.run(self._pay(rpc, key, (debt.series, debt.sequence), debt.keys, []))
+        rpc.run(self._resolve(rpc, key, (commit_record.series, commit_record.sequence), commit_record.keys, []))
 
-    def _pay(self, rpc: Rpc, key: bytes, name: TxnId, followers: list[bytes], versions: list[Version]) -> Steps:
+    def _resolve(self, rpc: Rpc, key: bytes, name: TxnId, secondaries: list[bytes], versions: list[Version]) -> Steps:
         """Commit the intents on all secondaries, and then schedule the removal of the commit record.
 
         If `versions` is not empty, the new version of each secondary is stored in it.
         """
-        finishes = _resolve_calls(followers, name, 0, lambda at, result: rpc.notify((at, result)))
-        self.intent_resolver.ask_all(finishes, self._now_s() + _FINISH_S)
+        calls = _resolve_calls(secondaries, name, 0, lambda at, result: rpc.notify((at, result)))
+        self.intent_resolver.send_all(calls, self._now_s() + _RESOLVE_S)
         is_done = True
-        for _ in followers:
+        for _ in secondaries:
             at, result = yield
             is_done = is_done and result.kind is APPLIED
             if versions:
                 versions[at] = result.version or versions[at]
         if is_done:
-            rider = self._strong.riders.get(key)
-            if rider is None:
-                rider = Operation((), *name, 1, 0, 0, FOR_EVER_MS, lambda result: None, DropCommitRecords([]))
-                self._strong.riders[key] = rider
-                self._timers.call_later(_FORGET_S, partial(self._forget, key, rider))
-            assert isinstance(rider.part, DropCommitRecords)
-            rider.part.names.append(name)
+            cleanup = self._strong.piggybacked.get(key)
+            if cleanup is None:
+                cleanup = Operation((), *name, 1, 0, 0, NO_DEADLINE_MS, lambda result: None, DropCommitRecords([]))
+                self._strong.piggybacked[key] = cleanup
+                self._timers.call_later(_CLEANUP_S, partial(self._drop_commit_records, key, cleanup))
+            assert isinstance(cleanup.part, DropCommitRecords)
+            cleanup.part.names.append(name)
 
-    def _forget(self, key: bytes, rider: Operation) -> None:
+    def _drop_commit_records(self, key: bytes, cleanup: Operation) -> None:
         """Drop the primary's resolved commit records in a round of their own, unless another round has
         already done so.
         """
-        if self._strong.riders.get(key) is rider:
-            del self._strong.riders[key]
-            self._strong.submit_part(key, self._peers.view.of_key(key), rider)
+        if self._strong.piggybacked.get(key) is cleanup:
+            del self._strong.piggybacked[key]
+            self._strong.submit_part(key, self._peers.view.of_key(key), cleanup)
             self._strong.start_ready()
 
 
-def _intends(rpc: Rpc, work: _Work, course: TxnStateMachine) -> list[Errand]:
+def _prewrite_calls(rpc: Rpc, work: _Work, txn: TxnStateMachine) -> list[ParticipantCall]:
     """Build the Prewrite request to each secondary for the current run."""
-    mutate, run = work.mutate, course.run
+    mutate, run = work.mutate, txn.run
 
-    def then(at: int, result: Result) -> None:
-        rpc.notify(partial(course.on_prewrite_result, at, run, result))
+    def on_prewrite(at: int, result: Result) -> None:
+        rpc.notify(partial(txn.on_prewrite_result, at, run, result))
 
     fixed = work.since_ms, work.digest, work.keys[0]
     return [
         (
-            key, partial(then, at), m.Prewrite,
-            (*work.name, run, mutate.issued_at_ms, mutate.deadline_ms, work.marks[at], *fixed, work.packed[at]),
+            key, partial(on_prewrite, at), m.Prewrite,
+            (*work.name, run, mutate.issued_at_ms, mutate.deadline_ms, work.first_incompletes[at], *fixed, work.packed[at]),
         )
         for at, key in enumerate(work.keys) if at
     ]  # fmt: skip
 
 
 def _resolve_calls(
-    followers: list[bytes], name: TxnId, refused_up_to: int, then: Callable[[int, Result], None]
-) -> list[Errand]:
+    secondaries: list[bytes], name: TxnId, refused_up_to: int, callback: Callable[[int, Result], None]
+) -> list[ParticipantCall]:
     """Build the ResolveIntent request to each secondary.
 
     With `refused_up_to` 0 the intents are committed; otherwise runs up to that number are aborted. `callback` receives
     the key's position in the transaction and the result.
     """
     fields = (*name, refused_up_to, 0, 0, int(not refused_up_to))
-    return [(key, partial(then, at), m.ResolveIntent, fields) for at, key in enumerate(followers, 1)]
+    return [(key, partial(callback, at), m.ResolveIntent, fields) for at, key in enumerate(secondaries, 1)]
 
 
-def _answer(number: int, course: TxnStateMachine, step: Next) -> m.Message:
+def _make_final_reply(number: int, txn: TxnStateMachine, step: Next) -> m.Message:
     """Build the reply to the client for a transaction that ended with `step`."""
     if step is Next.APPLIED:
-        return m.Committed(number, course.versions)
-    position, result = course.failure or (0, Result(UNKNOWN, code="in doubt"))
+        return m.Committed(number, txn.versions)
+    position, result = txn.failure or (0, Result(UNKNOWN, code="in doubt"))
     if result.kind is CONFLICT:
         return m.ConflictAt(number, position, result.body)
     # a prewrite's outcome is unknown, but no run can commit any more
     if step is Next.REFUSED and result.kind is UNKNOWN:
         result = Result(NOT_APPLIED, code="quorum-unreachable")
-    return answer_of(number, result)
+    return make_reply(number, result)

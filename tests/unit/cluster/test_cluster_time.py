@@ -32,9 +32,9 @@ class Machine:
         self.elapse(stop_s)
         return now
 
-    def elapse(self, seconds: float, leap_ms: int = 0) -> None:
+    def elapse(self, seconds: float, jump_ms: int = 0) -> None:
         self.now_s += seconds
-        self.now_ms += round(seconds * 1000) + leap_ms
+        self.now_ms += round(seconds * 1000) + jump_ms
 
 
 @pytest.fixture
@@ -84,27 +84,27 @@ def test_after_a_forward_jump_time_continues_from_before_the_jump(
     if read_before:
         steady.wall_ms()
     right = machine.now_ms
-    machine.elapse(0.0, leap_ms=300_000)
+    machine.elapse(0.0, jump_ms=300_000)
     assert steady.wall_ms() == right
     assert steady.machine_ms() == right + 300_000
     machine.elapse(2.0)
     assert steady.wall_ms() == right + 2000
-    machine.elapse(1.0, leap_ms=-300_000)
+    machine.elapse(1.0, jump_ms=-300_000)
     assert steady.wall_ms() == machine.now_ms
 
 
 def test_a_jump_within_max_offset_is_followed(machine: Machine, steady: ClusterClock) -> None:
-    machine.elapse(0.1, leap_ms=400)
+    machine.elapse(0.1, jump_ms=400)
     assert steady.wall_ms() == machine.now_ms
 
 
 def test_a_backward_jump_is_followed_and_becomes_the_new_reference(machine: Machine, steady: ClusterClock) -> None:
     """No majority has reached the later time, so no other node depends on it."""
     steady.wall_ms()
-    machine.elapse(1.0, leap_ms=-300_000)
+    machine.elapse(1.0, jump_ms=-300_000)
     assert steady.wall_ms() == machine.now_ms
     right = machine.now_ms
-    machine.elapse(0.0, leap_ms=200_000)  # still below its earlier reading
+    machine.elapse(0.0, jump_ms=200_000)  # still below its earlier reading
     assert steady.wall_ms() == right
 
 
@@ -126,7 +126,7 @@ def test_a_jump_is_followed_once_a_majority_of_clocks_agrees(
     machine: Machine, steady: ClusterClock, offsets_ms: list[int], nodes: int, is_followed: bool
 ) -> None:
     steady.wall_ms()
-    machine.elapse(1.0, leap_ms=300_000)
+    machine.elapse(1.0, jump_ms=300_000)
     steady.on_offsets([(offset_ms, 0) for offset_ms in offsets_ms], nodes)
     assert (steady.wall_ms() == machine.now_ms) == is_followed
 
@@ -139,7 +139,7 @@ def test_a_jump_is_followed_only_if_confirmed_despite_the_measurement_error(
     machine: Machine, steady: ClusterClock, offset_ms: int, error_ms: int, is_followed: bool
 ) -> None:
     steady.wall_ms()
-    machine.elapse(1.0, leap_ms=300_000)
+    machine.elapse(1.0, jump_ms=300_000)
     steady.on_offsets([(offset_ms, error_ms)], 3)
     assert (steady.wall_ms() == machine.now_ms) == is_followed
 
@@ -154,13 +154,13 @@ class Cluster:
         self.machines = [Machine(ahead_ms) for ahead_ms in aheads_ms]
         self.disks = [0] * len(aheads_ms)
         self.nodes: list[ClusterClock | None] = [ClusterClock(machine, 500) for machine in self.machines]
-        self.hear()
+        self.exchange()
 
     @property
     def up(self) -> list[ClusterClock]:
         return [node for node in self.nodes if node is not None]
 
-    def hear(self) -> None:
+    def exchange(self) -> None:
         for node in self.up:
             for other in self.up:
                 node.learn(other.majority_time_ms())
@@ -171,14 +171,14 @@ class Cluster:
         for _ in range(seconds):
             for machine in self.machines:
                 machine.elapse(1.0)
-            self.hear()
+            self.exchange()
 
-    def set_right(self, *indexes: int) -> None:
+    def correct(self, *indexes: int) -> None:
         right = Machine()
         for index in indexes:
             machine = self.machines[index]
             machine.now_ms = right.now_ms + round((machine.now_s - right.now_s) * 1000)
-        self.hear()
+        self.exchange()
 
     def stop(self, index: int) -> None:
         node = self.nodes[index]
@@ -187,8 +187,8 @@ class Cluster:
 
     def start(self, index: int) -> None:
         self.nodes[index] = ClusterClock(self.machines[index], 500, self.disks[index])
-        self.hear()
-        self.hear()
+        self.exchange()
+        self.exchange()
 
     @property
     def aheads_ms(self) -> list[int]:
@@ -210,7 +210,7 @@ def test_one_clock_that_is_wrong_from_the_start_affects_no_node(wrong_ms: int) -
     assert cluster.is_at(0)
     cluster.pass_s(100)
     assert cluster.is_at(0)
-    cluster.set_right(0)
+    cluster.correct(0)
     assert cluster.is_at(0)
 
 
@@ -220,7 +220,7 @@ def test_correcting_a_majority_of_clocks_one_by_one_does_not_set_time_back(ahead
     cluster = Cluster(*aheads_ms)
     assert cluster.is_at(2 * HOUR_MS)
     for index in range(3):
-        cluster.set_right(index)
+        cluster.correct(index)
         cluster.pass_s(60)
     caught_up_ms = 2 * HOUR_MS - max(cluster.aheads_ms)
     assert 10_000 < caught_up_ms < 20_000, "a tenth of the time since most were right"
@@ -228,7 +228,7 @@ def test_correcting_a_majority_of_clocks_one_by_one_does_not_set_time_back(ahead
 
 def test_time_is_correct_again_once_the_clocks_have_caught_up() -> None:
     cluster = Cluster(60_000, 60_000, 60_000)
-    cluster.set_right(0, 1, 2)
+    cluster.correct(0, 1, 2)
     cluster.pass_s(700)
     assert cluster.aheads_ms == [0, 0, 0]
 
@@ -240,7 +240,7 @@ def test_correcting_the_clocks_while_all_nodes_are_down_does_not_set_time_back()
     cluster.pass_s(600)
     cluster.stop(0)
     cluster.stop(1)
-    cluster.set_right(0, 1, 2)
+    cluster.correct(0, 1, 2)
     cluster.start(2)
     cluster.start(1)
     assert cluster.is_at(HOUR_MS)
@@ -250,13 +250,13 @@ def test_correcting_the_clocks_while_all_nodes_are_down_does_not_set_time_back()
 
 def test_a_second_forward_jump_is_followed_and_is_not_undone_either() -> None:
     cluster = Cluster(*[HOUR_MS] * 3)
-    cluster.set_right(0, 1, 2)
+    cluster.correct(0, 1, 2)
     for machine in cluster.machines:
-        machine.elapse(0.0, leap_ms=3 * HOUR_MS)
-    cluster.hear()
-    cluster.hear()
+        machine.elapse(0.0, jump_ms=3 * HOUR_MS)
+    cluster.exchange()
+    cluster.exchange()
     assert cluster.is_at(3 * HOUR_MS)
-    cluster.set_right(0, 1, 2)
+    cluster.correct(0, 1, 2)
     assert cluster.is_at(3 * HOUR_MS)
 
 
@@ -279,7 +279,7 @@ def test_two_of_three_nodes_with_different_clocks_agree_on_a_time_that_is_not_ah
     cluster.stop(2)
     cluster.pass_s(60)
     cluster.stop(0)
-    cluster.machines[0].elapse(0.0, leap_ms=wrong_ms)
+    cluster.machines[0].elapse(0.0, jump_ms=wrong_ms)
     cluster.start(0)
     assert cluster.is_at(0)
     cluster.pass_s(100)

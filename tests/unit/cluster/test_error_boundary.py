@@ -21,7 +21,7 @@ pytestmark = pytest.mark.patches
 POISON = b"poison"
 
 
-class PlantedError(Exception):
+class InjectedError(Exception):
     """An unexpected exception that a test injects."""
 
 
@@ -30,7 +30,7 @@ def world() -> World:
     """Three nodes that survive internal errors, as they do in production."""
     world = World(3)
     for host in world.hosts:
-        host.node.rpcs.errors.on_internal_error = lambda defect: None
+        host.node.rpcs.errors.on_internal_error = lambda error: None
     return world
 
 
@@ -41,7 +41,7 @@ def poisoned(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def raising(key: Any, operation: Operation) -> Any:
         if any(POISON in step.content for step in operation.steps):
-            raise PlantedError("in a change function")
+            raise InjectedError("in a change function")
         return execute(key, operation)
 
     monkeypatch.setattr(change, "_execute", raising)
@@ -84,7 +84,7 @@ def test_an_error_after_sending_gives_an_unknown_outcome(world: World, monkeypat
     """R21: the outcome is never "not applied" once the write has been sent."""
 
     def raising(*arguments: Any) -> None:
-        raise PlantedError("after the entry was sent to the others")
+        raise InjectedError("after the entry was sent to the others")
 
     monkeypatch.setattr(Eventual, "_gather_acks", raising)
     failed_alone(world, world.write("k", b"v", w=2), "unknown")
@@ -94,18 +94,18 @@ def test_an_error_while_handling_a_reply_fails_the_waiting_request(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def raising(*arguments: Any) -> None:
-        raise PlantedError("when all replicas had answered")
+        raise InjectedError("when all replicas had answered")
 
-    monkeypatch.setattr(explain, "_replica_facts", raising)
+    monkeypatch.setattr(explain, "_replica_report", raising)
     failed_alone(world, world.request(0, m.Explain, name_of("k")))
 
 
 def test_an_error_in_a_forwarded_request_fails_only_that_request(poisoned: None) -> None:
     world = World(4)
     for host in world.hosts:
-        host.node.rpcs.errors.on_internal_error = lambda defect: None
-    stranger = next(index for index in range(4) if index not in world.owners("k"))
-    failed_alone(world, world.put("k", POISON, at=stranger))
+        host.node.rpcs.errors.on_internal_error = lambda error: None
+    outsider = next(index for index in range(4) if index not in world.owners("k"))
+    failed_alone(world, world.put("k", POISON, at=outsider))
 
 
 @pytest.mark.usefixtures("poisoned")
@@ -120,7 +120,7 @@ def test_an_internal_error_is_logged_once_with_its_traceback(world: World, caplo
 
 
 @pytest.mark.parametrize(
-    "error", [InvariantViolation("two records"), DamagedRow("a row"), AssertionError(), PlantedError("half changed")]
+    "error", [InvariantViolation("two records"), DamagedRow("a row"), AssertionError(), InjectedError("half changed")]
 )
 def test_an_error_in_replica_state_stops_the_node(
     world: World, monkeypatch: pytest.MonkeyPatch, error: Exception

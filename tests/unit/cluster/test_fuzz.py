@@ -50,7 +50,7 @@ class Fuzzed(World):
             elif step % 50 == 30:
                 self.reconnect(0, 1)
             self.work()
-            self.invent()
+            self.send_generated()
             if self.rng.random() < 0.5:
                 self.run(self.rng.choice((0.0, 0.0, 0.2)))
         self.run(6.0)
@@ -63,7 +63,7 @@ class Fuzzed(World):
         self.run(6.0)
         self.invariants()
 
-    def invent(self) -> None:
+    def send_generated(self) -> None:
         raise NotImplementedError
 
     def work(self) -> None:
@@ -110,7 +110,7 @@ class HostileClients(Fuzzed):
             self._send(index, self.fuzzer.mutate(request))
         return super().request(index, kind, *fields)
 
-    def invent(self) -> None:
+    def send_generated(self) -> None:
         self._send(self.rng.randrange(4), self.fuzzer.generate(self.rng.choice(m.CLIENT_REQUESTS)))
 
     def _send(self, index: int, request: Any) -> None:
@@ -126,7 +126,7 @@ class HostileNodes(Fuzzed):
 
     def _start(self, *arguments: Any) -> Any:
         host = super()._start(*arguments)
-        host.node.rpcs.errors.on_internal_error = lambda defect: None  # a corrupted value may fail a request
+        host.node.rpcs.errors.on_internal_error = lambda error: None  # a corrupted value may fail a request
         return host
 
     def post(self, source: int, target: int, message: Any) -> bool:
@@ -135,7 +135,7 @@ class HostileNodes(Fuzzed):
             message = self.fuzzer.mutate(message)
         return super().post(source, target, message)
 
-    def invent(self) -> None:
+    def send_generated(self) -> None:
         source, target = self.rng.sample(range(4), 2)
         super().post(source, target, self.fuzzer.generate(self.rng.choice(m.BETWEEN_NODES)))
 

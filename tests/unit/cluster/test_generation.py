@@ -12,7 +12,7 @@ from kvnode.core.model.record import EMPTY_KEY_STATE
 from kvnode.storage.memory import MemoryDisk, MemoryEngine
 
 
-class House:
+class Fixture:
     """A directory generation on an in-memory disk whose writes complete when the test runs them."""
 
     def __init__(self) -> None:
@@ -24,96 +24,96 @@ class House:
     def start(self) -> None:
         self.soon.clear()
         self.engine = MemoryEngine(self.soon.append, print, self.disk)
-        self.age = DirectoryGeneration(self.engine, self.clock)
-        self.told: list[int] = []
-        self.age.on_raised = self.told.append
+        self.generation = DirectoryGeneration(self.engine, self.clock)
+        self.reported: list[int] = []
+        self.generation.on_raised = self.reported.append
 
-    def turn(self) -> None:
+    def run_pending(self) -> None:
         while self.soon:
             self.soon.popleft()()
 
     def put(self, key: bytes = b"\0\0s\0k") -> None:
-        if not self.age.is_noted:
-            self.age.note()
+        if not self.generation.is_noted:
+            self.generation.note()
         self.engine.put(key, EMPTY_KEY_STATE, sync=True, callback=None)
 
     def pass_s(self, elapsed_s: float) -> None:
         self.clock.now_s += elapsed_s
-        self.age.tick(self.clock.now_s)
-        self.turn()
+        self.generation.tick(self.clock.now_s)
+        self.run_pending()
 
 
 def test_the_first_row_after_an_idle_period_shares_a_sync_with_the_next_generation() -> None:
-    house = House()
-    house.put()
-    house.turn()
-    assert house.engine.syncs == 1
-    assert house.told == [1]
-    house.pass_s(10 * PERIOD_S)
-    house.put()
-    house.turn()
-    assert house.engine.syncs == 2
-    assert house.told == [1, 2]
+    fixture = Fixture()
+    fixture.put()
+    fixture.run_pending()
+    assert fixture.engine.syncs == 1
+    assert fixture.reported == [1]
+    fixture.pass_s(10 * PERIOD_S)
+    fixture.put()
+    fixture.run_pending()
+    assert fixture.engine.syncs == 2
+    assert fixture.reported == [1, 2]
 
 
 def test_a_generation_is_not_reported_before_it_is_durable() -> None:
-    house = House()
-    house.put()
-    assert (house.told, house.age.durable) == ([], 0)
-    house.engine.crash()
-    house.start()
-    assert house.age.found == 0
+    fixture = Fixture()
+    fixture.put()
+    assert (fixture.reported, fixture.generation.durable) == ([], 0)
+    fixture.engine.crash()
+    fixture.start()
+    assert fixture.generation.found == 0
 
 
 def test_a_reported_generation_survives_a_crash() -> None:
-    house = House()
+    fixture = Fixture()
     for _ in range(5):
-        house.put()
-        house.turn()
-        house.pass_s(PERIOD_S)
-        house.engine.crash()
-        told = house.told
-        house.start()
-        assert house.age.found == house.age.durable
-        assert house.age.found >= max(told)
+        fixture.put()
+        fixture.run_pending()
+        fixture.pass_s(PERIOD_S)
+        fixture.engine.crash()
+        reported = fixture.reported
+        fixture.start()
+        assert fixture.generation.found == fixture.generation.durable
+        assert fixture.generation.found >= max(reported)
 
 
 def test_under_continuous_writes_the_generation_grows_once_per_period() -> None:
-    house = House()
+    fixture = Fixture()
     for _ in range(100):
-        house.put()
-        house.pass_s(PERIOD_S / 10)
-    assert 10 <= len(house.told) <= 11
+        fixture.put()
+        fixture.pass_s(PERIOD_S / 10)
+    assert 10 <= len(fixture.reported) <= 11
 
 
 def test_every_row_is_followed_by_a_new_generation_within_a_period() -> None:
-    house = House()
-    house.put()
-    house.turn()
-    house.put(b"\0\0s\0other")  # in the same period
-    house.turn()
-    assert house.told == [1]
-    house.pass_s(PERIOD_S)
-    assert house.told == [1, 2]
+    fixture = Fixture()
+    fixture.put()
+    fixture.run_pending()
+    fixture.put(b"\0\0s\0other")  # in the same period
+    fixture.run_pending()
+    assert fixture.reported == [1]
+    fixture.pass_s(PERIOD_S)
+    assert fixture.reported == [1, 2]
 
 
 def test_an_idle_node_writes_no_generations() -> None:
-    house = House()
-    house.put()
-    house.turn()
+    fixture = Fixture()
+    fixture.put()
+    fixture.run_pending()
     for _ in range(100):
-        house.pass_s(PERIOD_S)
-    assert house.told == [1]
-    assert house.engine.syncs == 1
+        fixture.pass_s(PERIOD_S)
+    assert fixture.reported == [1]
+    assert fixture.engine.syncs == 1
 
 
 def test_the_generation_keeps_growing_when_the_clock_goes_back() -> None:
     """R1: the generation counts changes, not time."""
-    house = House()
-    house.clock.offset_ms = 3_600_000
-    house.put()
-    house.pass_s(PERIOD_S)
-    house.clock.offset_ms = 0
-    house.put()
-    house.turn()
-    assert house.told == [1, 2]
+    fixture = Fixture()
+    fixture.clock.offset_ms = 3_600_000
+    fixture.put()
+    fixture.pass_s(PERIOD_S)
+    fixture.clock.offset_ms = 0
+    fixture.put()
+    fixture.run_pending()
+    assert fixture.reported == [1, 2]

@@ -16,7 +16,7 @@ from kvnode.config import local
 from kvnode.storage.memory import MemoryDisk, MemoryEngine
 
 
-class House:
+class Fixture:
     """One node's `Identities` on an in-memory disk whose writes complete when the test runs them."""
 
     def __init__(self, nodes: int = 3, *, is_new: bool = False) -> None:
@@ -29,43 +29,45 @@ class House:
 
     def start(self, *, is_new: bool = False) -> None:
         self.engine = MemoryEngine(self.soon.append, print, self.disk)
-        self.age = DirectoryGeneration(self.engine, self.clock)
-        self.members = Identities(self.config, View(self.config, 0), self.own, self.engine, self.age, is_new=is_new)
+        self.generation = DirectoryGeneration(self.engine, self.clock)
+        self.members = Identities(
+            self.config, View(self.config, 0), self.own, self.engine, self.generation, is_new=is_new
+        )
 
-    def turn(self) -> None:
+    def run_pending(self) -> None:
         while self.soon:
             self.soon.popleft()()
 
     def stats(self, name: str = "n2", **changes: Any) -> dict[str, Any]:
         own, view = ProcessIdentity(name, 200, 5, 9), View(self.config, 0)
-        return Identities(self.config, view, own, self.engine, self.age, is_new=False).stats() | changes
+        return Identities(self.config, view, own, self.engine, self.generation, is_new=False).stats() | changes
 
     def bound(self, stats: dict[str, Any]) -> list[str]:
-        told: list[str] = []
-        self.members.bind(stats, lambda: told.append("bound"))
-        return told
+        reported: list[str] = []
+        self.members.bind(stats, lambda: reported.append("bound"))
+        return reported
 
 
 def test_a_second_handshake_waits_until_the_first_binding_is_durable() -> None:
     """R1: both handshakes of a pair may be in progress, and neither WELCOME is sent before the binding is on disk."""
-    house = House()
-    stats = house.stats()
-    assert house.members.check_handshake(stats) is None
-    first, second = house.bound(stats), house.bound(stats)
+    fixture = Fixture()
+    stats = fixture.stats()
+    assert fixture.members.check_handshake(stats) is None
+    first, second = fixture.bound(stats), fixture.bound(stats)
     assert (first, second) == ([], [])
-    house.turn()
+    fixture.run_pending()
     assert (first, second) == (["bound"], ["bound"])
-    assert house.bound(stats) == ["bound"]
+    assert fixture.bound(stats) == ["bound"]
 
 
 def test_bindings_survive_a_restart() -> None:
-    house = House()
-    house.bound(house.stats())
-    house.turn()
-    house.engine.crash()
-    house.start()
-    assert house.members.check_handshake(house.stats(node_id=201)) is not None
-    assert house.bound(house.stats()) == ["bound"]
+    fixture = Fixture()
+    fixture.bound(fixture.stats())
+    fixture.run_pending()
+    fixture.engine.crash()
+    fixture.start()
+    assert fixture.members.check_handshake(fixture.stats(node_id=201)) is not None
+    assert fixture.bound(fixture.stats()) == ["bound"]
 
 
 @pytest.mark.parametrize(
@@ -82,10 +84,10 @@ def test_bindings_survive_a_restart() -> None:
     ids=["again", "restarted", "clone", "old backup", "backup of this process", "emptied directory", "exchanged"],
 )
 def test_only_a_later_incarnation_of_the_same_directory_may_return(changes: dict[str, int], is_refused: bool) -> None:
-    house = House()
-    house.bound(house.stats())
-    house.turn()
-    refusal = house.members.check_handshake(house.stats(**changes))
+    fixture = Fixture()
+    fixture.bound(fixture.stats())
+    fixture.run_pending()
+    refusal = fixture.members.check_handshake(fixture.stats(**changes))
     assert (refusal is not None) is is_refused
     if refusal is not None:
         has_new_id = "node_id" in changes
@@ -115,58 +117,58 @@ def test_a_directory_with_a_lower_generation_than_reported_is_rejected(
     changes: dict[str, int], is_refused: bool
 ) -> None:
     """R1, R44: it is a backup of the current incarnation, or its machine was rolled back to a snapshot."""
-    house = House()
-    house.bound(house.stats())
-    house.members.on_generation("n2", 9, 8)
-    house.members.tick(0.0)
-    house.turn()
+    fixture = Fixture()
+    fixture.bound(fixture.stats())
+    fixture.members.on_generation("n2", 9, 8)
+    fixture.members.tick(0.0)
+    fixture.run_pending()
     for _ in range(2):
-        refusal = house.members.check_handshake(house.stats(**changes))
+        refusal = fixture.members.check_handshake(fixture.stats(**changes))
         assert (refusal is not None) is is_refused
         if refusal is not None:
             assert refusal[0] == "identity"
             assert "but 'n1' has heard from it at age 8" in refusal[1]
-        house.engine.crash()
-        house.start()  # the reported generation survives a restart
+        fixture.engine.crash()
+        fixture.start()  # the reported generation survives a restart
 
 
 def test_the_generations_of_all_nodes_are_written_in_one_batch() -> None:
     """One sync for each report would cost as many syncs per second as there are pairs of nodes."""
-    house = House(33)
+    fixture = Fixture(33)
     for number in range(2, 34):
-        house.bound(house.stats(f"n{number}"))
-    house.turn()
-    syncs = house.engine.syncs
+        fixture.bound(fixture.stats(f"n{number}"))
+    fixture.run_pending()
+    syncs = fixture.engine.syncs
     for age, now_s in ((1, 0.0), (2, 0.1), (3, 0.2), (4, 0.3)):
         for number in range(2, 34):
-            house.members.on_generation(f"n{number}", 9, age)
-        house.members.tick(now_s)
-        house.turn()
-    assert house.engine.syncs == syncs + 2
+            fixture.members.on_generation(f"n{number}", 9, age)
+        fixture.members.tick(now_s)
+        fixture.run_pending()
+    assert fixture.engine.syncs == syncs + 2
 
 
 def test_a_welcome_overtaken_by_a_later_generation_of_the_same_process_is_accepted() -> None:
     """The WELCOME and the generation reports arrive over different links."""
-    house = House()
-    house.bound(house.stats())
-    house.members.on_generation("n2", 9, 8)
-    assert house.members.check_handshake(house.stats(age=7), "n2") is None
-    assert house.members.check_handshake(house.stats(age=7, found=0, **NEXT), "n2") is not None
+    fixture = Fixture()
+    fixture.bound(fixture.stats())
+    fixture.members.on_generation("n2", 9, 8)
+    assert fixture.members.check_handshake(fixture.stats(age=7), "n2") is None
+    assert fixture.members.check_handshake(fixture.stats(age=7, found=0, **NEXT), "n2") is not None
 
 
 def test_a_late_report_from_an_earlier_process_is_ignored() -> None:
-    house = House()
-    house.bound(house.stats())
-    house.bound(house.stats(found=4, **NEXT))
-    house.members.on_generation("n2", 9, 8)
-    assert house.members.check_handshake(house.stats(found=4, age=4, **NEXT)) is None
+    fixture = Fixture()
+    fixture.bound(fixture.stats())
+    fixture.bound(fixture.stats(found=4, **NEXT))
+    fixture.members.on_generation("n2", 9, 8)
+    assert fixture.members.check_handshake(fixture.stats(found=4, age=4, **NEXT)) is None
 
 
 def test_an_unknown_directory_may_have_any_generation() -> None:
     """This also applies at a node that has lost its records or was itself restored."""
-    house = House()
-    house.members.on_generation("n2", 9, 8)
-    assert house.members.check_handshake(house.stats(found=0, age=0)) is None
+    fixture = Fixture()
+    fixture.members.on_generation("n2", 9, 8)
+    assert fixture.members.check_handshake(fixture.stats(found=0, age=0)) is None
 
 
 @pytest.mark.parametrize(
@@ -180,8 +182,8 @@ def test_an_unknown_directory_may_have_any_generation() -> None:
 def test_a_node_with_the_wrong_cluster_name_or_configuration_is_rejected(
     changes: dict[str, Any], expected: str
 ) -> None:
-    house = House()
-    refusal = house.members.check_handshake(house.stats(**changes))
+    fixture = Fixture()
+    refusal = fixture.members.check_handshake(fixture.stats(**changes))
     assert refusal is not None
     assert refusal[0] == "cluster"
     assert expected in refusal[1]
@@ -189,35 +191,35 @@ def test_a_node_with_the_wrong_cluster_name_or_configuration_is_rejected(
 
 def test_a_non_member_is_rejected_and_remembered_as_a_candidate() -> None:
     """R44: an operator may admit it."""
-    house = House()
-    refusal = house.members.check_handshake(house.stats("n2") | {"name": "n9", "node_id": 900})
+    fixture = Fixture()
+    refusal = fixture.members.check_handshake(fixture.stats("n2") | {"name": "n9", "node_id": 900})
     assert refusal is not None
     assert refusal[0] == "candidate"
     assert "`kvnode join n9`" in refusal[1]
-    assert [who.node.node_id for who, _ in house.members.candidates()] == [900]
-    house.members.tick(100.0)
-    assert not house.members.candidates(), "it has not asked for long"
+    assert [candidate.node.node_id for candidate, _ in fixture.members.candidates()] == [900]
+    fixture.members.tick(100.0)
+    assert not fixture.members.candidates(), "it has not asked for long"
 
 
 def test_a_welcome_must_come_from_the_node_that_was_dialled() -> None:
-    house = House()
-    assert house.members.check_handshake(house.stats("n2"), "n2") is None
-    assert house.members.check_handshake(house.stats("n2"), "n3") is not None
+    fixture = Fixture()
+    assert fixture.members.check_handshake(fixture.stats("n2"), "n2") is None
+    assert fixture.members.check_handshake(fixture.stats("n2"), "n3") is not None
 
 
 @pytest.mark.parametrize(("nodes", "needed"), [(1, 0), (2, 1), (3, 2), (4, 2), (5, 3), (7, 4)])
 def test_a_new_directory_serves_once_more_than_half_of_the_others_have_bound_it(nodes: int, needed: int) -> None:
-    house = House(nodes, is_new=True)
+    fixture = Fixture(nodes, is_new=True)
     for number in range(needed):
-        assert not house.members.may_serve
-        house.members.on_bound_by(f"n{number + 2}")
-        house.members.on_bound_by(f"n{number + 2}")  # counted once
-    assert house.members.may_serve
+        assert not fixture.members.may_serve
+        fixture.members.on_bound_by(f"n{number + 2}")
+        fixture.members.on_bound_by(f"n{number + 2}")  # counted once
+    assert fixture.members.may_serve
 
 
 def test_an_existing_directory_serves_once_all_reachable_nodes_have_accepted_it() -> None:
     """R1: the directory may be a backup, and any other node may be able to detect that."""
-    members = House(4).members
+    members = Fixture(4).members
     members.on_bound_by("n2")
     members.on_unreachable("n3")
     assert not members.may_serve
@@ -226,7 +228,7 @@ def test_an_existing_directory_serves_once_all_reachable_nodes_have_accepted_it(
 
 
 def test_an_existing_directory_does_not_wait_indefinitely_for_a_silent_node() -> None:
-    members = House(3).members
+    members = Fixture(3).members
     members.on_bound_by("n2")
     members.stop_waiting()
     assert members.may_serve
@@ -234,22 +236,22 @@ def test_an_existing_directory_does_not_wait_indefinitely_for_a_silent_node() ->
 
 def test_a_node_of_an_older_version_is_checked_with_the_legacy_digest() -> None:
     """In a rolling upgrade, an older node sends no placement digest and compares only the "ring" field."""
-    house = House()
-    before = {name: fact for name, fact in house.stats().items() if name != "placing"}
-    assert house.members.check_handshake(before) is None
-    assert house.members.check_handshake({**before, "ring": 1}) is not None
+    fixture = Fixture()
+    before = {name: value for name, value in fixture.stats().items() if name != "placing"}
+    assert fixture.members.check_handshake(before) is None
+    assert fixture.members.check_handshake({**before, "ring": 1}) is not None
 
 
 def test_a_replaced_directory_cannot_rejoin_under_its_name() -> None:
     """R44: it is still a member of its own outdated ring, so it would accept eventual writes that no
     other node gets.
     """
-    house = House()
-    view = house.members._view
+    fixture = Fixture()
+    view = fixture.members._view
     view.adopt(view.membership._replace(number=3, former=(200,)))
-    house.bound(house.stats(node_id=201, epoch=3))
-    house.turn()
-    refusal = house.members.check_handshake(house.stats())
+    fixture.bound(fixture.stats(node_id=201, epoch=3))
+    fixture.run_pending()
+    refusal = fixture.members.check_handshake(fixture.stats())
     assert refusal is not None
     assert refusal[0] == "identity"
     assert refusal[1].startswith("n2 was replaced: ring 3 has another directory under its name")

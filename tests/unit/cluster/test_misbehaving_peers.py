@@ -31,7 +31,7 @@ NO_ROW_KEYS = {
 }
 
 
-def about(key: bytes) -> list[m.Message]:
+def messages_for(key: bytes) -> list[m.Message]:
     """Return one message of each replica-to-replica type that names `key`."""
     return [
         m.Prepare(1, EPOCH, key, BALLOT),
@@ -66,7 +66,7 @@ def test_an_invalid_row_key_is_never_stored(key: bytes) -> None:
     world = World(3)
     start_anti_entropy(world)
     before = set(world.hosts[0].engine.disk.rows)
-    taken = {type(message) for message in about(key) if send(world, message)}
+    taken = {type(message) for message in messages_for(key) if send(world, message)}
     assert taken <= {m.Records}, "its sender may have the ring of another configuration"
     world.run(100.0)
     added = set(world.hosts[0].engine.disk.rows) - before
@@ -109,10 +109,10 @@ def test_a_malformed_reply_closes_its_link_and_stops_no_node(short: bytes) -> No
     def spoil(source: int, target: int, message: Any) -> bool:
         if (source, target) != (b, a) or type(message) not in (m.Promise, m.Accepted):
             return True
-        strange: list[m.Message] = [m.Nack(message.number, short), m.Accepted(message.number, short[:9])]
+        malformed: list[m.Message] = [m.Nack(message.number, short), m.Accepted(message.number, short[:9])]
         if type(message) is m.Promise:
-            strange += [replace(message, accepted_ballot=short), replace(message, accepted_window=short)]
-        for bad in strange:
+            malformed += [replace(message, accepted_ballot=short), replace(message, accepted_window=short)]
+        for bad in malformed:
             if not send(world, bad, target=a, source=b):
                 ended.add(type(bad))
         return True
@@ -145,8 +145,8 @@ def test_invalid_merkle_tree_requests_do_no_harm(message: m.Message) -> None:
 
 
 @pytest.mark.parametrize("at", [0, 1, 2, 3])
-@pytest.mark.parametrize("answer", [(-5, b"\0\0"), (1 << 62, b"\0\0"), (12, b"\xff\xff"), (12, b"\0")])
-def test_a_malformed_reply_ends_only_one_anti_entropy_session(answer: tuple[int, bytes], at: int) -> None:
+@pytest.mark.parametrize("reply", [(-5, b"\0\0"), (1 << 62, b"\0\0"), (12, b"\xff\xff"), (12, b"\0")])
+def test_a_malformed_reply_ends_only_one_anti_entropy_session(reply: tuple[int, bytes], at: int) -> None:
     """In one session the replies from number `at` on are malformed; the next session works normally."""
     world = World(3)
     start_anti_entropy(world)
@@ -154,14 +154,14 @@ def test_a_malformed_reply_ends_only_one_anti_entropy_session(answer: tuple[int,
         host.node.hints.is_on = False
     with isolated(world, 2):
         put(world, b"v", 0)
-    answers = 0
+    replies = 0
 
     def spoil(source: int, target: int, message: Any) -> bool:
-        nonlocal answers
+        nonlocal replies
         if type(message) is not m.TreeDiff or target:
             return True
-        answers += 1
-        return answers <= at or send(world, m.TreeDiff(message.number, *answer), source=source)
+        replies += 1
+        return replies <= at or send(world, m.TreeDiff(message.number, *reply), source=source)
 
     anti_entropy = world.hosts[0].node.repair.anti_entropy
     world.on_post = spoil

@@ -30,56 +30,56 @@ class Measured:
         return None if index == 2 else 0.4567
 
 
-def peers_of_one() -> Peers:
+def make_peers() -> Peers:
     clock, config = ManualClock(), local(3)
-    age = DirectoryGeneration(MemoryEngine(lambda then: None, print), clock)
+    age = DirectoryGeneration(MemoryEngine(lambda callback: None, print), clock)
     return Peers(View(config, 0), config.limits, Statistics(clock), age, Measured())
 
 
 def test_a_node_is_marked_busy_while_its_load_is_far_above_the_rest() -> None:
-    one = peers_of_one()
-    one.on_heartbeat_reply(1, 1, QUIET)
-    one.on_heartbeat_reply(2, 1, LATE)
-    assert one.busy == 0b100
-    one.on_heartbeat_reply(2, 1, QUIET)
-    assert one.busy == 0
+    peers = make_peers()
+    peers.on_heartbeat_reply(1, 1, QUIET)
+    peers.on_heartbeat_reply(2, 1, LATE)
+    assert peers.busy == 0b100
+    peers.on_heartbeat_reply(2, 1, QUIET)
+    assert peers.busy == 0
 
 
 def test_a_reported_load_is_discarded_when_the_link_is_lost() -> None:
-    one = peers_of_one()
-    one.on_heartbeat_reply(1, 1, QUIET)
-    one.on_heartbeat_reply(2, 1, LATE)
-    one.on_lost(2)
-    assert one.busy == 0
-    one.on_heartbeat_reply(1, 1, QUIET)
-    assert one.busy == 0
+    peers = make_peers()
+    peers.on_heartbeat_reply(1, 1, QUIET)
+    peers.on_heartbeat_reply(2, 1, LATE)
+    peers.on_lost(2)
+    assert peers.busy == 0
+    peers.on_heartbeat_reply(1, 1, QUIET)
+    assert peers.busy == 0
 
 
 @pytest.mark.parametrize("load", [Load(-1, 50_000, 0), Load(0, -1, 0), Load(0, 1 << 62, 0)])
 def test_an_impossible_load_is_ignored(load: Load) -> None:
-    one = peers_of_one()
-    one.on_heartbeat_reply(1, 1, QUIET)
-    one.on_heartbeat_reply(2, 1, load)
-    assert one.busy == 0
+    peers = make_peers()
+    peers.on_heartbeat_reply(1, 1, QUIET)
+    peers.on_heartbeat_reply(2, 1, load)
+    assert peers.busy == 0
 
 
 def test_loop_lag_is_measured_from_late_ticks_and_a_pause_is_capped() -> None:
-    one = peers_of_one()
+    peers = make_peers()
     now_s = 0.0
     for _ in range(200):
         now_s += 0.05 + 0.02
-        one.tick(now_s)
-    assert one.load().loop_us == pytest.approx(20_000, rel=0.01)
+        peers.tick(now_s)
+    assert peers.load().loop_us == pytest.approx(20_000, rel=0.01)
     now_s += 3600.0
-    one.tick(now_s)
-    assert one.load().loop_us < 100_000
+    peers.tick(now_s)
+    assert peers.load().loop_us < 100_000
 
 
 def test_status_reports_the_link_state_of_every_other_node() -> None:
-    one = peers_of_one()
-    one.detector.record_heartbeat(1, 10.0)
-    one.on_heartbeat_reply(1, 1, Load(7, 1500, 2250))
-    stats = one.stats(11.0)
+    peers = make_peers()
+    peers.detector.record_heartbeat(1, 10.0)
+    peers.on_heartbeat_reply(1, 1, Load(7, 1500, 2250))
+    stats = peers.stats(11.0)
     assert stats["peers"] == {"n2": "down", "n3": "down"}
     assert stats["links"]["n2"] == {
         "state": "down",
@@ -104,16 +104,16 @@ def test_status_reports_the_link_state_of_every_other_node() -> None:
     assert stats["load"] == {"in_flight": 0, "loop_ms": 0.0, "commit_ms": 0.0}
 
 
-def asked_by(world: World, home: int) -> list[int]:
-    asked: list[int] = []
+def record_reads(world: World, local: int) -> list[int]:
+    queried: list[int] = []
 
     def note(source: int, target: int, message: tuple[object, ...]) -> bool:
-        if type(message) is m.Read and source == home:
-            asked.append(target)
+        if type(message) is m.Read and source == local:
+            queried.append(target)
         return True
 
     world.on_post = note
-    return asked
+    return queried
 
 
 def test_a_strong_read_queries_a_busy_replica_only_if_the_others_do_not_suffice() -> None:
@@ -121,17 +121,17 @@ def test_a_strong_read_queries_a_busy_replica_only_if_the_others_do_not_suffice(
     world, a, b, c = trio()
     put(world, b"v", a)
     settle(world)
-    asked = asked_by(world, a)
+    queried = record_reads(world, a)
     for busy_one, other in ((b, c), (c, b)):
         world.hosts[a].node.peers.busy = 1 << busy_one
         for _ in range(4):
             call = world.get("k", a)
             world.run()
             assert call.value == b"v"
-        assert set(asked) == {other}
-        asked.clear()
+        assert set(queried) == {other}
+        queried.clear()
     world.cut(a, b)
     call = world.get("k", a)
     world.run()
     assert call.value == b"v"
-    assert set(asked) == {c}
+    assert set(queried) == {c}

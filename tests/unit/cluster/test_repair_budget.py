@@ -9,7 +9,7 @@ from kvnode.config import Limits
 from kvnode.metrics import Statistics
 
 
-def _answer(statistics: Statistics, clock: ManualClock, count: int, latency_s: float) -> None:
+def _record_replies(statistics: Statistics, clock: ManualClock, count: int, latency_s: float) -> None:
     for _ in range(count):
         statistics.in_flight += 1
         statistics.on_reply("strong put", clock.now_s - latency_s)
@@ -18,16 +18,16 @@ def _answer(statistics: Statistics, clock: ManualClock, count: int, latency_s: f
 def test_recent_latencies_cover_only_the_time_since_the_last_call() -> None:
     clock = ManualClock(0.0)
     statistics = Statistics(clock)
-    _answer(statistics, clock, 800, 0.001)
+    _record_replies(statistics, clock, 800, 0.001)
     assert statistics.recent_p99_ms() == (1.0, 100)
     assert statistics.recent_p99_ms() == (0.0, 0)
-    _answer(statistics, clock, 80, 0.005)
+    _record_replies(statistics, clock, 80, 0.005)
     p99_ms, samples = statistics.recent_p99_ms()
     assert (round(p99_ms, 6), samples) == (5.0, 10)
-    _answer(statistics, clock, 80_000, 0.002)
-    _answer(statistics, clock, 800, 0.003)
+    _record_replies(statistics, clock, 80_000, 0.002)
+    _record_replies(statistics, clock, 800, 0.003)
     statistics.recent_p99_ms()
-    _answer(statistics, clock, 800, 0.004)
+    _record_replies(statistics, clock, 800, 0.004)
     p99_ms, samples = statistics.recent_p99_ms()
     assert (round(p99_ms, 6), samples) == (4.0, 100)
 
@@ -39,7 +39,7 @@ def test_repair_slows_down_while_client_latency_is_high() -> None:
     for latency_s, expected in ((0.01, 1.0), (0.05, 0.5), (0.05, 0.25)):
         clock.now_s += 0.5
         assert pace.take(100)
-        _answer(statistics, clock, 800, latency_s)
+        _record_replies(statistics, clock, 800, latency_s)
         pace.tick(clock.now_s)
         assert pace.stats()["allowed"] == expected
     assert pace.stats()["operations_per_s"] == 2
@@ -55,11 +55,11 @@ def test_latency_is_evaluated_sooner_when_there_are_more_requests() -> None:
     clock = ManualClock(0.0)
     statistics = Statistics(clock)
     pace = RepairBudget(Limits(), clock, statistics)
-    for answered, seconds, expected in ((800, 0.25, 0.5), (80, 0.25, 0.5), (80, 0.25, 0.25), (8, 0.5, 0.25)):
+    for count, seconds, expected in ((800, 0.25, 0.5), (80, 0.25, 0.5), (80, 0.25, 0.25), (8, 0.5, 0.25)):
         clock.now_s += seconds
         assert pace.take(100)
         pace.budget.baseline_ms = 5.0
-        _answer(statistics, clock, answered, 0.05)
+        _record_replies(statistics, clock, count, 0.05)
         pace.tick(clock.now_s)
         assert pace.stats()["allowed"] == expected
     clock.now_s += 0.5

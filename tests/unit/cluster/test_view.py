@@ -15,5 +15,5 @@ def test_the_routing_table_lists_the_replicas_and_stays_small_in_a_large_cluster
     config = replace(local(160), partitions=4096)
     view = View(config, 0)
     table = table_for_clients(config, view)
-    assert [told[:3] for told in table["preference"]] == [list(order[:3]) for order in view.preference]
+    assert [listed[:3] for listed in table["preference"]] == [list(order[:3]) for order in view.preference]
     assert len(msgpack.packb(table)) < 50_000

@@ -237,8 +237,8 @@ def test_a_request_fails_immediately_if_no_replica_is_up() -> None:
 def test_a_link_lost_after_forwarding_makes_a_write_unknown_but_not_a_read(kind: str) -> None:
     world, outside, owners = outsider()
     catch(world, m.ForwardReply)
-    ask = {"put": lambda: world.put("k", b"v", outside), "write": lambda: world.write("k", b"v", outside)}
-    call = ask.get(kind, lambda: world.get("k", outside))()
+    senders = {"put": lambda: world.put("k", b"v", outside), "write": lambda: world.write("k", b"v", outside)}
+    call = senders.get(kind, lambda: world.get("k", outside))()
     world.run()
     world.cut(outside, owners[0])
     assert call.outcome == ("not applied" if kind == "get" else "unknown")
@@ -275,10 +275,10 @@ def test_a_joining_node_forwards_only_to_current_replicas_even_if_suspected(are_
 def test_a_request_is_forwarded_only_once() -> None:
     world, outside, _ = outsider()
     other = next(index for index in range(5) if index not in (*world.owners("k"), outside))
-    answers = watch(world, m.ForwardReply)
+    replies = watch(world, m.ForwardReply)
     world.post(other, outside, m.Forward(9, m.Get(1, NAME, 1, 1, 1000, 0)))
     world.run()
-    [(_, _, forwarded)] = answers
+    [(_, _, forwarded)] = replies
     assert (forwarded.number, forwarded.reply.code) == (9, "not-connected")
 
 
@@ -320,13 +320,13 @@ def test_no_request_stays_in_flight_after_partitions() -> None:
     assert [len(host.node.strong._queues) for host in world.hosts] == [0, 0, 0]
 
 
-@pytest.mark.parametrize(("attempt", "is_settled"), [(1, 1), (2, 0)])
-def test_a_rejection_is_final_only_for_the_first_attempt(attempt: int, is_settled: int) -> None:
+@pytest.mark.parametrize(("attempt", "is_final"), [(1, 1), (2, 0)])
+def test_a_rejection_is_final_only_for_the_first_attempt(attempt: int, is_final: int) -> None:
     """R21: limits differ between nodes and over time, so an earlier attempt may have been applied elsewhere."""
     world, _ = spied()
     call = world.put("k", bytes(KIB + 1), attempt=attempt)
     world.run()
-    assert call.refusal == ("invalid-request", "not applied", is_settled)
+    assert call.refusal == ("invalid-request", "not applied", is_final)
 
 
 def test_the_rejection_of_a_write_with_a_timestamp_is_not_final() -> None:
@@ -363,8 +363,8 @@ def test_overload_rejections_are_flushed_before_other_work() -> None:
         def flush(self) -> None:
             flushed.append(self.code)
 
-    for is_shut in (False, True):
-        node.admission._backlog.is_shut = is_shut
+    for is_shedding in (False, True):
+        node.admission._backlog.is_shedding = is_shedding
         client = Client(1)
         assert node.on_requests(client, [m.Get(1, NAME, 0, 0, 1000, 0)]) == 1  # type: ignore[arg-type]
     assert flushed == ["overloaded"]

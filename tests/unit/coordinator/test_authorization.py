@@ -33,7 +33,7 @@ WRITES = {m.Mutate, m.Write, m.GetTimestamp, m.Merge}
 ADMINS = {m.AntiEntropyRequest, m.ChangeMembership}
 
 
-def asked(world: World, user: User | None, request: Any) -> str:
+def error_code(world: World, user: User | None, request: Any) -> str:
     """Send a request as `user`, and return its error code, or "" if it has not failed."""
     call = Call(1, user=user)
     world.hosts[0].node.on_batch(call, [request])
@@ -47,12 +47,12 @@ def test_the_sample_requests_cover_every_request_type() -> None:
 @pytest.mark.parametrize("request_", REQUESTS, ids=lambda request: type(request).__name__)
 def test_each_request_type_needs_its_permission_and_status_needs_none(request_: Any) -> None:
     world = World()
-    assert (asked(world, make_user("nobody", []), request_) == m.DENIED) == (type(request_) is not m.Status)
+    assert (error_code(world, make_user("nobody", []), request_) == m.DENIED) == (type(request_) is not m.Status)
     reader = make_user("reader", [("read", "orders", "")])
     is_more = type(request_) in WRITES | ADMINS or (type(request_) is m.Scan and not request_.store)
-    assert (asked(world, reader, request_) == m.DENIED) == is_more
-    for everybody in (make_user("admin", [("admin", "", "")]), None):
-        assert asked(world, everybody, request_) != m.DENIED
+    assert (error_code(world, reader, request_) == m.DENIED) == is_more
+    for unrestricted in (make_user("admin", [("admin", "", "")]), None):
+        assert error_code(world, unrestricted, request_) != m.DENIED
 
 
 def atomic(*parts: tuple[bytes, int]) -> m.Mutate:
@@ -75,20 +75,20 @@ def atomic(*parts: tuple[bytes, int]) -> m.Mutate:
 )
 def test_a_transaction_needs_a_permission_for_each_key(parts: tuple[tuple[bytes, int], ...], may: bool) -> None:
     user = make_user("shop", [("write", "orders", "eu-"), ("read", "users", "")])
-    assert (asked(World(), user, atomic(*parts)) != m.DENIED) == may
+    assert (error_code(World(), user, atomic(*parts)) != m.DENIED) == may
 
 
 @pytest.mark.parametrize("content", [b"", b"\xc1", b"\x90", b"\x92\x00\x90", msgpack.packb([0, [[5, 1, b"\x90"]]])])
 def test_a_malformed_transaction_is_denied(content: bytes) -> None:
     mutate = m.Mutate(1, NAME, b"session1", 1, 1, 1, 1, 5001, m.ATOMIC, 0, "", content, 0, 0)
-    assert asked(World(), make_user("writer", [("write", "orders", "")]), mutate) == m.DENIED
+    assert error_code(World(), make_user("writer", [("write", "orders", "")]), mutate) == m.DENIED
 
 
 def test_an_unknown_action_requires_admin() -> None:
     """It may affect more keys than the one that is checked."""
     mutate = m.Mutate(1, NAME, b"session1", 1, 1, 1, 1, 5001, 99, 0, "", b"", 0, 0)
-    assert asked(World(), make_user("writer", [("write", "orders", "")]), mutate) == m.DENIED
-    assert asked(World(), make_user("admin", [("admin", "", "")]), mutate) == "invalid-request"
+    assert error_code(World(), make_user("writer", [("write", "orders", "")]), mutate) == m.DENIED
+    assert error_code(World(), make_user("admin", [("admin", "", "")]), mutate) == "invalid-request"
 
 
 def test_a_denial_is_final_only_for_the_first_attempt() -> None:
@@ -107,7 +107,7 @@ def test_a_lock_user_may_only_increment_the_token_counter_by_one(amount: int, tt
     """R81: the locks of other users share the counter."""
     operand = operand_pack(amount, INTEGER_MIN)
     add = m.Mutate(1, b"orders\0lock-tokens", b"session1", 1, 1, 1, 1, 5001, m.ADD, 0, "", operand, ttl_ms, 0)
-    assert (asked(World(), make_user("shop", [("write", "orders", "eu-")]), add) != m.DENIED) == may
+    assert (error_code(World(), make_user("shop", [("write", "orders", "eu-")]), add) != m.DENIED) == may
 
 
 def test_the_audit_log_records_admin_requests_but_not_dry_runs(
@@ -119,6 +119,6 @@ def test_the_audit_log_records_admin_requests_but_not_dry_runs(
         m.AntiEntropyRequest(1, 1, "orders"),
         *(m.ChangeMembership(1, "leave", "n9", "", how, b"") for how in (m.CHANGE_DRY_RUN, 0)),
     ):
-        asked(World(), make_user("admin", [("admin", "", "")]), request)
+        error_code(World(), make_user("admin", [("admin", "", "")]), request)
     repair, change = (record.audit for record in caplog.records if hasattr(record, "audit"))
     assert (repair["store"], change["what"], change["of"]) == ("orders", "leave", "n9")

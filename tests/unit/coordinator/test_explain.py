@@ -23,7 +23,7 @@ def scanned(world: World, prefix: str = "", *, at: int = 0, after: str = "", lim
     """Scan all partitions at one node, and return the keys of all pages."""
     keys: list[str] = []
     while True:
-        page = page_of(world, prefix, at=at, after=after, limit=limit)
+        page = scan_page(world, prefix, at=at, after=after, limit=limit)
         rows, more = page.reply.rows, page.reply.more
         assert len(rows) <= limit
         keys += [key for key, _ in rows]
@@ -32,7 +32,7 @@ def scanned(world: World, prefix: str = "", *, at: int = 0, after: str = "", lim
         after = keys[-1]
 
 
-def page_of(
+def scan_page(
     world: World, prefix: str = "", *, at: int = 0, after: str = "", limit: int = 1000, values: int = 1
 ) -> Call:
     call = world.request(at, m.Scan, "default", prefix, list(range(16)), after, limit, values)
@@ -67,8 +67,8 @@ def test_a_scan_resumes_after_a_key_that_need_not_exist() -> None:
 
 def test_a_scan_returns_values_only_on_request() -> None:
     world = filled()
-    assert all(body_content(body) for _, body in page_of(world).reply.rows)  # type: ignore[index]
-    assert not any(body for _, body in page_of(world, values=0).reply.rows)  # type: ignore[index]
+    assert all(body_content(body) for _, body in scan_page(world).reply.rows)  # type: ignore[index]
+    assert not any(body for _, body in scan_page(world, values=0).reply.rows)  # type: ignore[index]
 
 
 def test_a_scan_returns_only_keys_of_its_store() -> None:
@@ -98,7 +98,7 @@ def test_a_scan_includes_the_overlay_and_commits_that_are_only_in_memory() -> No
     world.write("e", b"eventual", 0, w=3)
     put(world, b"new", 0, "a")
     settle(world)
-    rows = dict(page_of(world, at=1).reply.rows)  # type: ignore[index]
+    rows = dict(scan_page(world, at=1).reply.rows)  # type: ignore[index]
     assert body_content(rows["e"]) == b"\0eventual"
     assert body_content(rows["a"]) == b"\0new"
 
@@ -127,7 +127,7 @@ def test_a_page_of_large_values_ends_early_and_the_scan_continues() -> None:
     for number in range(8):
         put(world, bytes(300_000), 0, f"k{number}")
     settle(world)
-    first = page_of(world)
+    first = scan_page(world)
     assert len(first.reply.rows) < 8
     assert first.reply.more == 1
     assert scanned(world) == [f"k{number}" for number in range(8)]
@@ -151,7 +151,7 @@ def test_a_scan_over_tombstones_ends_pages_with_a_cursor(
     after, found, pages, more = "", [], 0, m.MORE
     while more:
         options = m.SCAN_VALUES + understands_steps * m.SCAN_STEPS
-        reply = page_of(world, after=after, limit=4, values=options).reply
+        reply = scan_page(world, after=after, limit=4, values=options).reply
         assert reply is not None
         rows, more = reply.rows, reply.more
         assert rows or not more

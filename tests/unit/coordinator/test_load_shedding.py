@@ -20,7 +20,7 @@ EACH_S = 0.005
 CAPACITY = 1 / EACH_S
 
 
-class Turns:
+class ManualLoop:
     """An event loop that runs one iteration at a time, on demand."""
 
     def __init__(self) -> None:
@@ -29,7 +29,7 @@ class Turns:
     def call_soon(self, fn: Callable[[], object]) -> None:
         self.soon.append(fn)
 
-    def turn(self) -> None:
+    def iterate(self) -> None:
         soon, self.soon = self.soon, []
         for fn in soon:
             fn()
@@ -40,10 +40,10 @@ class Busy:
 
     def __init__(self) -> None:
         self.clock = ManualClock()
-        self.turns = Turns()
+        self.loop = ManualLoop()
         self.statistics = Statistics(self.clock)
         self.round_s = 0.0
-        self.backlog = Backlog(Runtime(self.clock, None, self.turns), self._begin, self)  # type: ignore[arg-type]
+        self.backlog = Backlog(Runtime(self.clock, None, self.loop), self._begin, self)  # type: ignore[arg-type]
         self.calls: list[Call] = []
         self.begun: list[float] = []
         """The queueing time of each started request."""
@@ -56,7 +56,7 @@ class Busy:
     def start_ready(self) -> None:
         """Do nothing: this fake runs no rounds."""
 
-    def ask(self, timeout_s: float = 5.0) -> Call:
+    def submit(self, timeout_s: float = 5.0) -> Call:
         """Submit one request in the same way as `Admission`."""
         self.calls.append(call := Call(len(self.calls)))
         self.statistics.in_flight += 1
@@ -69,13 +69,13 @@ class Busy:
 
     def pass_s(self, seconds: float, rate: float) -> Counter[str]:
         """Submit `rate` requests a second for `seconds` while running the loop. Return the number of each outcome."""
-        first, begin_s, asked = len(self.calls), self.clock.now_s, 0
+        first, begin_s, submitted = len(self.calls), self.clock.now_s, 0
         while (elapsed_s := self.clock.now_s - begin_s) < seconds:
-            while asked < rate * elapsed_s:
-                self.ask()
-                asked += 1
+            while submitted < rate * elapsed_s:
+                self.submit()
+                submitted += 1
             before_s = self.clock.now_s
-            self.turns.turn()
+            self.loop.iterate()
             self.clock.now_s = max(self.clock.now_s, before_s + EACH_S / 10)
         return Counter(call.code or "begun" for call in self.calls[first:] if call.reply)
 
@@ -83,9 +83,9 @@ class Busy:
 def test_a_burst_is_worked_off_without_rejections() -> None:
     """This holds although the queue is non-empty for seconds."""
     node = Busy()
-    calls = [node.ask() for _ in range(1000)]
+    calls = [node.submit() for _ in range(1000)]
     while not all(call.reply for call in calls):
-        node.turns.turn()
+        node.loop.iterate()
     assert {call.kind for call in calls} == {m.Applied}
 
 
@@ -111,16 +111,16 @@ def test_a_request_that_would_wait_over_half_its_timeout_is_rejected_immediately
     node = Busy()
     node.pass_s(0.9, 3 * CAPACITY)
     assert len(node.backlog) > 0.5 * CAPACITY
-    assert node.ask(timeout_s=0.5).code == "overloaded"
-    assert node.ask(timeout_s=5.0).reply is None
+    assert node.submit(timeout_s=0.5).code == "overloaded"
+    assert node.submit(timeout_s=5.0).reply is None
 
 
 def test_expired_requests_and_those_of_disconnected_clients_are_not_started() -> None:
     node = Busy()
-    first, late, gone, last = node.ask(), node.ask(timeout_s=0.01), node.ask(), node.ask()
+    first, late, gone, last = node.submit(), node.submit(timeout_s=0.01), node.submit(), node.submit()
     gone.is_open = False
     node.clock.now_s += 0.02
-    node.turns.turn()
+    node.loop.iterate()
     assert (first.kind, last.kind) == (m.Applied, m.Applied)
     assert (late.code, late.outcome) == ("deadline-exceeded", "not applied")
     assert len(node.begun) == 2
@@ -130,8 +130,8 @@ def test_a_request_that_cannot_finish_in_time_is_not_started() -> None:
     """It would end with an unknown outcome, and cost as much as one that succeeds."""
     node = Busy()
     node.round_s = 0.5
-    _, short, long = node.ask(), node.ask(timeout_s=0.4), node.ask(timeout_s=0.6)
-    node.turns.turn()
+    _, short, long = node.submit(), node.submit(timeout_s=0.4), node.submit(timeout_s=0.6)
+    node.loop.iterate()
     assert (short.code, short.outcome) == ("deadline-exceeded", "not applied")
     assert long.kind is m.Applied
 
@@ -139,42 +139,42 @@ def test_a_request_that_cannot_finish_in_time_is_not_started() -> None:
 def test_fewer_requests_start_while_rounds_are_slow_but_never_none() -> None:
     """Otherwise the queue would build up between the nodes, where requests can no longer be rejected."""
     node = Busy()
-    calls = [node.ask(timeout_s=100.0) for _ in range(2000)]
+    calls = [node.submit(timeout_s=100.0) for _ in range(2000)]
     node.round_s = 1.0
     counts = []
     for _ in range(40):
         before = len(node.begun)
-        node.turns.turn()
+        node.loop.iterate()
         counts.append(len(node.begun) - before)
     assert counts == sorted(counts, reverse=True)
     assert counts[-1] == SHARE_MIN
     node.round_s = 0.01
     while not all(call.reply for call in calls):
         before = len(node.begun)
-        node.turns.turn()
+        node.loop.iterate()
     assert {call.kind for call in calls} == {m.Applied}
 
 
 def test_an_idle_node_queues_nothing() -> None:
     node = Busy()
     for _ in range(100):
-        assert node.ask().kind is m.Applied
-        node.turns.turn()
-        node.turns.turn()
-    assert not node.turns.soon
+        assert node.submit().kind is m.Applied
+        node.loop.iterate()
+        node.loop.iterate()
+    assert not node.loop.soon
     assert max(node.begun) == 0.0
 
 
 def test_a_process_pause_does_not_cause_rejections_in_a_later_burst() -> None:
     node = Busy()
     for _ in range(80):
-        node.ask()
+        node.submit()
     node.clock.now_s += 20.0
-    while node.turns.soon:
-        node.turns.turn()
-    calls = [node.ask() for _ in range(80)]
-    while node.turns.soon:
-        node.turns.turn()
+    while node.loop.soon:
+        node.loop.iterate()
+    calls = [node.submit() for _ in range(80)]
+    while node.loop.soon:
+        node.loop.iterate()
     assert {call.code for call in calls} == {""}
 
 
@@ -183,9 +183,9 @@ def test_fewer_requests_start_per_iteration_while_others_are_rejected() -> None:
     node.pass_s(5.0, 10 * CAPACITY)
     counts = []
     for _ in range(30):
-        while node.ask().reply is None:  # until the queue is at its limit
+        while node.submit().reply is None:  # until the queue is at its limit
             pass
         before = len(node.begun)
-        node.turns.turn()
+        node.loop.iterate()
         counts.append(len(node.begun) - before)
     assert counts[-1] == SHARE_MIN

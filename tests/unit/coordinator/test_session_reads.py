@@ -32,13 +32,13 @@ def test_a_replica_that_is_behind_the_session_reads_strongly() -> None:
     the old value.
     """
     world, a, b, _ = trio(old=b"old")
-    marks = catch(world, m.Commits, m.Commit)
+    notifications = catch(world, m.Commits, m.Commit)
     version = put(world, b"new", a).reply.version
     assert session_get(world, b).value == b"old"
     reply = session_get(world, b, version)
     assert reply.value == b"new"
     assert "the session has seen a later version" in reply.reply.explanation["session"]
-    marks.release()
+    notifications.release()
 
 
 def delete(world: World, at: int) -> None:
@@ -69,12 +69,12 @@ def test_only_a_chosen_record_without_an_overlay_is_served_locally(
 
 def test_a_session_that_saw_a_delete_does_not_read_the_old_value() -> None:
     world, a, b, _ = trio(old=b"old")
-    marks = catch(world, m.Commits, m.Commit)
+    notifications = catch(world, m.Commits, m.Commit)
     delete(world, a)
     tombstone = body_version(session_get(world, a).reply.body)
     assert tombstone
     assert session_get(world, b, tombstone).value is None
-    marks.release()
+    notifications.release()
 
 
 def test_a_session_that_deleted_an_already_deleted_key_does_not_read_the_old_value() -> None:
@@ -107,7 +107,7 @@ def test_a_non_replica_forwards_a_session_read_as_a_strong_read() -> None:
     world = World(5)
     owners = world.owners("k")
     put(world, b"v", owners[0])
-    stranger = next(index for index in range(5) if index not in owners[:3])
+    outsider = next(index for index in range(5) if index not in owners[:3])
     forwarded = watch(world, m.Forward)
-    assert session_get(world, stranger).value == b"v"
+    assert session_get(world, outsider).value == b"v"
     assert [(type(each.request), each.request.strong) for _, _, each in forwarded] == [(m.Get, 1)]

@@ -67,8 +67,8 @@ def test_a_row_whose_promise_changes_still_counts_with_its_full_size() -> None:
         world.run()
     for host in world.hosts:
         registers = host.node.registers
-        images = [register.latest for register in registers._cache.values()]
-        held_bytes = sum(len(image.accepted.body) + len(image.committed.body) for image in images)
+        key_states = [register.latest for register in registers._cache.values()]
+        held_bytes = sum(len(key_state.accepted.body) + len(key_state.committed.body) for key_state in key_states)
         assert held_bytes <= registers._total_bytes
         assert held_bytes < 400_000
 
@@ -151,35 +151,35 @@ BALLOTS = [Ballot(ballot_make(stamp << 16, 9, 1, stamp)) for stamp in range(5)]
 
 def bare() -> tuple[Registers, MemoryEngine, list[Callable[[], None]]]:
     """Return a register cache, its storage engine, and the engine's pending callbacks."""
-    turns: list[Callable[[], None]] = []
-    engine = MemoryEngine(turns.append, pytest.fail)
-    return Registers(engine, lambda key: True, Limits(), NO_BALLOT), engine, turns
+    callbacks: list[Callable[[], None]] = []
+    engine = MemoryEngine(callbacks.append, pytest.fail)
+    return Registers(engine, lambda key: True, Limits(), NO_BALLOT), engine, callbacks
 
 
 def committed_in_memory(count: int) -> tuple[Registers, MemoryEngine, list[Callable[[], None]]]:
     """Return a cache in which `count` keys, oldest first, have a commit that is only in memory."""
-    registers, engine, turns = bare()
+    registers, engine, callbacks = bare()
     for number in range(count):
         register = registers.get(row_key(number))
         assert register.accept(BALLOTS[1], RECORD, NO_VERSION, BALLOTS[2]) is Verdict.DONE
         assert registers.commit(row_key(number), BALLOTS[1], NO_RECORD)[1] is Verdict.DONE
-    return registers, engine, turns
+    return registers, engine, callbacks
 
 
 def row_key(number: int) -> bytes:
     return b"\0\1default\0%06d" % number
 
 
-def run(turns: list[Callable[[], None]]) -> None:
-    while turns:
-        turns.pop(0)()
+def run(callbacks: list[Callable[[], None]]) -> None:
+    while callbacks:
+        callbacks.pop(0)()
 
 
 def test_unwritten_commits_are_bounded_and_the_oldest_are_written() -> None:
     """R12: otherwise readers of other keys would have to write them, one by one, on eviction."""
-    registers, engine, turns = committed_in_memory(20_000)
+    registers, engine, callbacks = committed_in_memory(20_000)
     assert len(registers._dirty) <= 16_384
-    run(turns)
+    run(callbacks)
     row = engine.load(row_key(0))
     assert row is not None
     assert row.committed_ballot == registers.get(row_key(0)).latest.committed_ballot
@@ -188,12 +188,12 @@ def test_unwritten_commits_are_bounded_and_the_oldest_are_written() -> None:
 
 
 def test_a_commit_included_in_the_next_row_of_its_key_is_not_written_again() -> None:
-    registers, _, turns = committed_in_memory(3)
+    registers, _, callbacks = committed_in_memory(3)
     registers.on_put(registers.get(row_key(1)))
     registers.flush()
     assert [register.pins for register in registers._cache.values()] == [1, 1, 1]
     assert not registers._dirty
-    run(turns)
+    run(callbacks)
     assert [register.pins for register in registers._cache.values()] == [0, 1, 0]
 
 
@@ -208,37 +208,37 @@ def test_a_commit_of_an_already_accepted_record_is_not_written_immediately() -> 
 
 
 def test_flush_writes_every_unwritten_commit() -> None:
-    registers, engine, turns = committed_in_memory(500)
+    registers, engine, callbacks = committed_in_memory(500)
     registers.flush()
-    run(turns)
+    run(callbacks)
     assert sum(1 for _ in engine.scan(b"", b"\xff\xff")) == 500
 
 
 def test_a_committed_key_is_listed_before_its_first_row_is_on_disk() -> None:
     """Two faster disks acknowledge a write before the local one. The client's next scan must still include the key."""
-    registers, engine, turns = bare()
+    registers, engine, callbacks = bare()
     for number in (1, 3):
         register = registers.get(row_key(number))
         register.accept(BALLOTS[1], RECORD, NO_VERSION, BALLOTS[2])
         registers.on_put(register)
-        image = register.latest
-        engine.put(row_key(number), image, sync=True, callback=partial(register.on_durable, image))
+        key_state = register.latest
+        engine.put(row_key(number), key_state, sync=True, callback=partial(register.on_durable, key_state))
         if number == 1:
-            run(turns)
+            run(callbacks)
     assert listed(registers) == [row_key(1)], "a proposal is nobody's to see"
     registers.commit(row_key(3), BALLOTS[1], NO_RECORD)
     assert listed(registers) == [row_key(1), row_key(3)]
-    run(turns)
+    run(callbacks)
     assert listed(registers) == [row_key(1), row_key(3)], "no key comes twice"
     registers.tick(0.0)
     assert not registers._rowless
 
 
 def test_a_repaired_key_is_listed_before_its_row_is_on_disk() -> None:
-    registers, _, turns = bare()
+    registers, _, callbacks = bare()
     registers.commit(row_key(1), BALLOTS[1], RECORD)
     assert listed(registers) == [row_key(1)]
-    run(turns)
+    run(callbacks)
     assert listed(registers) == [row_key(1)]
 
 

@@ -30,7 +30,7 @@ def merge(world: World, at: int, action: int, what: Any, *, w: int = 1, ttl_ms: 
     return world.request(at, m.Merge, name_of("k"), w, 5000, action, operand, ttl_ms, read)
 
 
-def shown(call: Call) -> Any:
+def crdt_value(call: Call) -> Any:
     reply = call.reply
     assert isinstance(reply, m.ItemReply | m.Conflict | m.Applied), reply
     content = body_content(reply.version if isinstance(reply, m.Applied) else reply.body)
@@ -40,13 +40,13 @@ def shown(call: Call) -> Any:
 def add(world: World, at: int, amount: int, **options: Any) -> Any:
     call = merge(world, at, m.ADD, amount, **options)
     world.run()
-    return shown(call)
+    return crdt_value(call)
 
 
 def values(world: World, *, strong: bool = False) -> list[Any]:
     calls = [world.get("k", at, strong=strong) for at in range(3)]
     world.run(1.0)
-    return [shown(call) for call in calls]
+    return [crdt_value(call) for call in calls]
 
 
 def test_adds_on_both_sides_of_a_partition_all_count() -> None:
@@ -85,7 +85,7 @@ def test_explain_and_a_quorum_read_return_the_join_of_the_replicas() -> None:
     assert (stats["together"]["begins"], sorted(stats["together"]["operations"].values())) == ("12", [1, 2])
     call = world.get("k", 2, strong=False, r=3)
     world.run(1.0)
-    assert (shown(call), world.hosts[2].node.stats()["merging"]["joined_by_reads"]) == (12, 1)
+    assert (crdt_value(call), world.hosts[2].node.stats()["merging"]["joined_by_reads"]) == (12, 1)
 
 
 def test_a_concurrent_eventual_operation_is_applied_on_top_of_a_strong_one() -> None:
@@ -119,7 +119,7 @@ def read_after_two_replicas_have_more() -> Any:
     world.cut(0, 2)  # the remaining replica also lacks the last record, so its entry has the lower version
     call = world.get("k", 0)
     world.run(1.0)
-    return shown(call)
+    return crdt_value(call)
 
 
 def strong_add(world: World, amount: int) -> None:
@@ -144,7 +144,7 @@ def test_a_retried_strong_add_is_applied_once_and_returns_the_current_value() ->
     for attempt in (1, 2):
         call = world.mutate("k", m.ADD, pack(3), 0, sequence=77_000, attempt=attempt)
         world.run()
-        assert shown(call) == 3
+        assert crdt_value(call) == 3
 
 
 @pytest.mark.parametrize("is_clean", [True, False])
@@ -164,7 +164,7 @@ def test_a_restarted_node_keeps_its_actor_id_unless_it_may_have_lost_writes(*, i
     add(world, 0, 100)
     call = world.get("k", 0, strong=False, r=3)
     world.run(1.0)
-    assert shown(call) == 111, "all that any replica shows (R87)"
+    assert crdt_value(call) == 111, "all that any replica shows (R87)"
     assert values(world) == [111, 111, 111], "and who lacked some of it was sent that"
 
 
@@ -175,7 +175,7 @@ def test_two_operations_in_one_iteration_get_distinct_operation_numbers() -> Non
     calls = [merge(world, 0, m.ADD, amount) for amount in (1, 10)]
     world.release_disk(0)
     world.run()
-    assert [shown(call) for call in calls] == [1, 11]
+    assert [crdt_value(call) for call in calls] == [1, 11]
 
 
 def test_a_duplicate_removal_is_acknowledged_only_once_the_first_is_durable() -> None:
@@ -189,7 +189,7 @@ def test_a_duplicate_removal_is_acknowledged_only_once_the_first_is_durable() ->
     assert [call.reply for call in calls] == [None, None]
     world.release_disk(0)
     world.run()
-    assert [shown(call) for call in calls] == [[], []]
+    assert [crdt_value(call) for call in calls] == [[], []]
 
 
 def test_a_no_op_is_acknowledged_once_w_replicas_have_the_current_value() -> None:
@@ -225,7 +225,7 @@ def test_a_set_keeps_elements_that_a_removal_has_not_observed() -> None:
     world.cut(0, 2)
     removed, added = merge(world, 0, m.REMOVE, ["a", "b"]), merge(world, 1, m.ADD, ["b", "c"])
     world.run()
-    assert (shown(removed), shown(added)) == ([], ["a", "b", "c"])
+    assert (crdt_value(removed), crdt_value(added)) == ([], ["a", "b", "c"])
     world.reconnect(0, 1)
     world.reconnect(0, 2)
     world.run(5.0)
@@ -267,13 +267,13 @@ def test_an_add_concurrent_with_an_expiry_still_expires() -> None:
     world.run(1.5)
     ended = world.get("k", 1)
     world.run(1.0)
-    assert shown(ended) == 0
+    assert crdt_value(ended) == 0
     world.reconnect(0, 1)
     world.reconnect(0, 2)
     world.run(3.0)
     call = world.get("k", 0)
     world.run(1.0)
-    assert shown(call) in (0, None)
+    assert crdt_value(call) in (0, None)
 
 
 @pytest.mark.parametrize("ttl_ms", [0, 1000])
@@ -311,7 +311,7 @@ def test_an_operation_that_the_crdt_type_does_not_support_is_rejected(type_: str
     assert call.refusal[:2] == ("invalid-request", "not applied")
 
 
-def claim(actors: range, number: int) -> bytes:
+def forged_context(actors: range, number: int) -> bytes:
     """Return a forged causal context, which claims to have read operations that were never made."""
     return encode(State(TAG_SIBLINGS, {Actor(b"%016d" % actor): number for actor in actors}, {}))
 
@@ -320,7 +320,7 @@ def claim(actors: range, number: int) -> bytes:
 def test_an_impossible_causal_context_is_rejected(type_: str, action: int, number: int) -> None:
     """R88: it would hide future operations, and sets and counters take no context at all."""
     operand = b"\0a" if type_ == "siblings" else ["a"]
-    call = merge(a_world(type_), 0, action, operand, read=claim(range(1), number))
+    call = merge(a_world(type_), 0, action, operand, read=forged_context(range(1), number))
     assert call.refusal[:2] == ("invalid-request", "not applied")
 
 
@@ -337,7 +337,7 @@ def test_forged_causal_contexts_stop_no_node() -> None:
     """R88: each context is plausible alone, but together they claim more operations than a version can count."""
     world = a_world("siblings")
     for first in (0, 200, 400):
-        merge(world, first // 200, m.PUT, b"\0%d" % first, read=claim(range(first, first + 200), 1 << 32))
+        merge(world, first // 200, m.PUT, b"\0%d" % first, read=forged_context(range(first, first + 200), 1 << 32))
     world.run(3.0)
     assert values(world, strong=True) == values(world), "nor does it part the replicas"
 
@@ -355,7 +355,7 @@ def test_a_removal_after_a_restart_covers_missed_and_uncommitted_elements(*, was
     world.restart(0)
     removed = merge(world, 0, m.REMOVE, ["b"])
     world.run(3.0)
-    assert shown(removed) == ["a"]
+    assert crdt_value(removed) == ["a"]
     assert values(world) == [["a"]] * 3
 
 
@@ -386,4 +386,4 @@ def test_an_add_beyond_the_size_limit_is_rejected_but_a_removal_never_is() -> No
     refused, removed = merge(world, 0, m.ADD, ["y" * 900]), merge(world, 0, m.REMOVE, ["x" * 900])
     world.run()
     assert isinstance(refused.reply, m.Conflict)
-    assert shown(removed) == []
+    assert crdt_value(removed) == []

@@ -121,13 +121,13 @@ def test_a_read_reports_only_the_repairs_that_the_budget_allowed() -> None:
     assert read_local(world, c) is None
 
 
-@pytest.mark.parametrize("is_asked", [False, True])
-def test_a_read_with_too_few_replicas_fails_immediately(is_asked: bool) -> None:
+@pytest.mark.parametrize("is_lost_late", [False, True])
+def test_a_read_with_too_few_replicas_fails_immediately(is_lost_late: bool) -> None:
     """One replica is down before the read; the other is lost before or during it."""
     world, a, b, c = trio()
     world.cut(a, c)
     catch(world, m.Read)
-    if not is_asked:
+    if not is_lost_late:
         world.cut(a, b)
     call = world.get("k", a, strong=False, r=2)
     world.run()
@@ -221,9 +221,9 @@ def test_the_ttl_starts_at_the_timestamp_of_the_write() -> None:
 def test_with_w_1_the_other_replicas_store_the_entry_without_replying() -> None:
     """R29: the write reaches every replica, but the coordinator waits only for its own disk."""
     world, a, b, c = trio()
-    answers = catch(world, m.Written)
+    replies = catch(world, m.Written)
     write(world, b"v", a)
-    assert not answers.messages
+    assert not replies.messages
     assert [read_local(world, index) for index in (b, c)] == [b"v", b"v"]
 
 
@@ -260,11 +260,11 @@ def test_a_write_that_another_replica_may_have_stored_is_unknown() -> None:
     assert (call.code, call.outcome) == ("outcome-unknown", "unknown")
 
 
-UNHEARD = b"\xff" * 28
+FORGED_BALLOT = b"\xff" * 28
 
 
-def stamp_with(world: World, sballot: bytes) -> bytes:
-    return b"\0" + sballot + (world.now_ms() << 16).to_bytes(8, "big") + bytes(8)
+def stamp_with(world: World, base_ballot: bytes) -> bytes:
+    return b"\0" + base_ballot + (world.now_ms() << 16).to_bytes(8, "big") + bytes(8)
 
 
 def test_a_forged_timestamp_is_rejected_before_anything_is_sent() -> None:
@@ -272,7 +272,7 @@ def test_a_forged_timestamp_is_rejected_before_anything_is_sent() -> None:
     world, a, b, _ = trio()
     put(world, b"old", a)
     sent = catch(world, m.Entry)
-    call = world.write("k", b"v", a, stamp=stamp_with(world, UNHEARD))
+    call = world.write("k", b"v", a, stamp=stamp_with(world, FORGED_BALLOT))
     world.run()
     assert (call.code, call.outcome) == ("invalid-request", "not applied")
     assert call.reply.is_final == 0, "an earlier sending of a true stamp may have been applied: nothing is settled"

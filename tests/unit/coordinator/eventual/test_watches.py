@@ -73,12 +73,12 @@ def test_an_eventual_write_is_reported_only_once_it_is_durable(is_there_before: 
 def test_a_delete_wakes_only_the_watches_that_saw_the_value() -> None:
     world, a, _, _ = trio()
     value = put(world, b"v", a)
-    nobody, somebody = watch(world, a, key="other"), watch(world, a, value)
+    unrelated, watcher = watch(world, a, key="other"), watch(world, a, value)
     world.delete("k", a)
     settle(world)
-    assert somebody.value is None
+    assert watcher.value is None
     assert watch(world, a).reply is None
-    assert nobody.reply is None
+    assert unrelated.reply is None
 
 
 def test_watches_do_not_count_as_in_flight_and_have_their_own_limit() -> None:
@@ -104,13 +104,13 @@ def test_many_watches_of_one_key_all_complete() -> None:
 def test_a_continuously_written_key_is_checked_once_per_iteration(monkeypatch: pytest.MonkeyPatch) -> None:
     """A watch that waits for a much later version does not get more expensive with each write."""
     world, a, _, _ = trio()
-    registers, looks = world.hosts[a].node.registers, 0
-    look_again = registers.when_written
+    registers, checks = world.hosts[a].node.registers, 0
+    when_written = registers.when_written
 
-    def counted(then: Any) -> None:
-        nonlocal looks
-        looks += 1
-        look_again(then)
+    def counted(callback: Any) -> None:
+        nonlocal checks
+        checks += 1
+        when_written(callback)
 
     monkeypatch.setattr(registers, "when_written", counted)
     assert world.request(a, m.Watch, name_of("k"), b"\xff" * VERSION_BYTES, 30_000).reply is None
@@ -118,7 +118,7 @@ def test_a_continuously_written_key_is_checked_once_per_iteration(monkeypatch: p
     for _ in range(100):
         world.write("k", b"v", a)
         world.run(0.0005)
-    assert 0 < looks <= 100
+    assert 0 < checks <= 100
 
 
 def test_a_key_can_be_watched_only_at_a_replica() -> None:

@@ -24,11 +24,11 @@ def hints(world: World, index: int) -> list[str]:
     return [name for name, _ in world.hosts[index].engine.scan_meta(store.PREFIX)]
 
 
-def owed(world: World, index: int) -> int:
+def pending(world: World, index: int) -> int:
     return int(world.hosts[index].node.hints.queues.total)
 
 
-def owing(keys: int, value: bytes = b"v") -> tuple[World, int, int]:
+def with_pending(keys: int, value: bytes = b"v") -> tuple[World, int, int]:
     """Return a world, a node with `keys` pending hints, and their target, which has just become reachable again."""
     world, a, _, c = trio()
     with isolated(world, c):
@@ -49,11 +49,11 @@ def test_a_missed_write_is_delivered_when_the_replica_returns(w: int) -> None:
     world, a, _, c = trio()
     with isolated(world, c):
         write(world, b"v", a, w=w)
-        assert owed(world, a) == 1
+        assert pending(world, a) == 1
         assert read_local(world, c) is None
     settle(world)
     assert read_local(world, c) == b"v"
-    assert owed(world, a) == 0
+    assert pending(world, a) == 0
     assert hints(world, a) == []
 
 
@@ -64,10 +64,10 @@ def test_a_missed_strong_write_is_delivered() -> None:
         put(world, b"v", a)
         world.run(0.5)
     settle(world)
-    image = world.register(c, "k").latest
-    assert image.committed.content == b"\0v"
-    assert not image.accepted_ballot
-    assert owed(world, a) == 0
+    key_state = world.register(c, "k").latest
+    assert key_state.committed.content == b"\0v"
+    assert not key_state.accepted_ballot
+    assert pending(world, a) == 0
 
 
 def test_a_lost_commit_notification_is_delivered() -> None:
@@ -91,7 +91,7 @@ def test_many_writes_of_one_key_create_one_hint() -> None:
     with isolated(world, c):
         for number in range(50):
             write(world, b"%d" % number, a)
-        assert owed(world, a) == 1
+        assert pending(world, a) == 1
         assert len(hints(world, a)) == 1
         sent = catch(world, m.Hints)
     sent.release()
@@ -108,11 +108,11 @@ def test_hints_survive_a_crash_of_the_node_that_holds_them() -> None:
         world.crash(a)
         world.restart(a)
         world.run(0.2)
-        assert owed(world, a) == 5
+        assert pending(world, a) == 5
     settle(world, 0.5)
     for number in range(5):
         assert read_local(world, c, f"key{number}") == b"v"
-    assert owed(world, a) == 0
+    assert pending(world, a) == 0
     assert hints(world, a) == []
     assert b not in (a, c)
 
@@ -125,11 +125,11 @@ def test_writes_in_flight_when_a_link_is_lost_become_hints() -> None:
     lost = catch(world, m.Entry, target=c)
     write(world, b"v", a)
     assert lost.messages
-    assert owed(world, a) == 0
+    assert pending(world, a) == 0
     lost.stop()
     world.cut(a, c)
     world.run(0.1)
-    assert owed(world, a) == 1
+    assert pending(world, a) == 1
     world.reconnect(a, c)
     settle(world)
     assert read_local(world, c) == b"v"
@@ -142,10 +142,10 @@ def test_acknowledged_writes_do_not_become_hints_when_a_link_is_lost() -> None:
         world.run(1.0)
         beat(world, a, b, c)
     world.run(0.1)
-    assert world.hosts[a].node.hints.unconfirmed.held == 0, "and takes no memory any more"
+    assert world.hosts[a].node.hints.unacked.held == 0, "and takes no memory any more"
     world.cut(a, c)
     world.run(0.1)
-    assert owed(world, a) == 0
+    assert pending(world, a) == 0
 
 
 def test_a_delivered_hint_is_not_recreated_when_the_link_is_lost() -> None:
@@ -154,16 +154,16 @@ def test_a_delivered_hint_is_not_recreated_when_the_link_is_lost() -> None:
     with isolated(world, c):
         write(world, b"v", a)
     world.run(0.2)
-    assert owed(world, a) == 0
+    assert pending(world, a) == 0
     world.cut(a, c)
     world.run(0.2)
-    assert owed(world, a) == 0
+    assert pending(world, a) == 0
 
 
 @pytest.mark.patches
 def test_no_hint_is_delivered_before_the_backfill_is_complete(monkeypatch: pytest.MonkeyPatch) -> None:
     """A key that is delivered before the backfill reaches it would be sent twice."""
-    monkeypatch.setattr(handoff, "_CLAIMED_TOGETHER", 2)
+    monkeypatch.setattr(handoff, "_KEYS_PER_TICK", 2)
     world, a, _, c = trio()
     for number in range(20):
         write(world, b"old", a, f"key{number}")
@@ -192,11 +192,11 @@ def test_writes_to_a_suspected_replica_create_hints() -> None:
             f"n{c + 1}": "silent",
         }
         write(world, b"late", a, "late")
-        assert owed(world, a) == 2
+        assert pending(world, a) == 2
         assert len(hints(world, a)) == 2
     beat(world, a, b, c)
     settle(world)
-    assert owed(world, a) == 0
+    assert pending(world, a) == 0
     assert read_local(world, c, "early") == b"early"
 
 
@@ -207,16 +207,16 @@ def test_a_replica_whose_disk_was_full_later_receives_the_rejected_write() -> No
     world.hosts[c].engine.writable = False
     write(world, b"v", a)
     world.run(0.2)
-    assert owed(world, a) == 1
+    assert pending(world, a) == 1
     for _ in range(5):
         beat(world, a, b, c)
         world.run(1.0)
-    assert owed(world, a) == 1, "it refuses the hint as well"
+    assert pending(world, a) == 1, "it refuses the hint as well"
     world.hosts[c].engine.writable = True
     beat(world, a, b, c)
     world.run(2.0)
     assert read_local(world, c) == b"v"
-    assert owed(world, a) == 0
+    assert pending(world, a) == 0
 
 
 def test_a_hint_never_carries_a_proposal() -> None:
@@ -227,7 +227,7 @@ def test_a_hint_never_carries_a_proposal() -> None:
         world.cut(a, b)
         world.cut(a, c)
         world.run(0.2)
-        assert owed(world, a) == 1
+        assert pending(world, a) == 1
         assert world.register(a, "k").latest.accepted_ballot
     hinted = catch(world, m.Hints)
     hinted.stop()
@@ -239,9 +239,9 @@ def test_a_hint_never_carries_a_proposal() -> None:
     world.run(3.0)
     world.invariants()
     for index in (b, c):
-        image = world.register(index, "k").latest
-        assert image.committed.content == b"\0v"
-    assert owed(world, a) == 0
+        key_state = world.register(index, "k").latest
+        assert key_state.committed.content == b"\0v"
+    assert pending(world, a) == 0
 
 
 def test_hints_do_not_count_towards_a_numeric_w() -> None:
@@ -258,7 +258,7 @@ def test_an_old_hint_does_not_resurrect_a_deleted_key() -> None:
     world, a, b, c = trio()
     with isolated(world, c):
         write(world, b"v", a)
-        assert owed(world, a) == 1
+        assert pending(world, a) == 1
         call = world.delete("k", b)
         world.run()
         assert call.kind is m.Applied
@@ -288,9 +288,9 @@ def test_hint_bytes_max_0_disables_hints() -> None:
     with isolated(world, c):
         write(world, b"v", a)
         world.run(0.2)
-        assert owed(world, a) == 0
+        assert pending(world, a) == 0
         assert hints(world, a) == []
-        assert not world.hosts[a].node.hints.unconfirmed.keys
+        assert not world.hosts[a].node.hints.unacked.keys
     settle(world)
     assert read_local(world, c) is None
 
@@ -301,9 +301,9 @@ def test_a_hint_expires_after_hint_age_s() -> None:
     with isolated(world, c):
         write(world, b"v", a)
         world.run(59.0)
-        assert owed(world, a) == 1
+        assert pending(world, a) == 1
         world.run(2.0)
-        assert owed(world, a) == 0
+        assert pending(world, a) == 0
         assert hints(world, a) == []
     assert world.hosts[a].node.stats()["hints_dropped"]["expired"] == 1
 
@@ -316,7 +316,7 @@ def test_a_hint_expires_after_the_gc_grace_of_its_store() -> None:
         write(world, b"v", a)
         world.run(61.0)
     settle(world)
-    assert owed(world, a) == 0
+    assert pending(world, a) == 0
     assert world.hosts[a].node.stats()["hints_dropped"]["expired"] == 1
     assert read_local(world, c) is None
 
@@ -325,32 +325,32 @@ def test_a_key_written_while_its_hint_is_in_flight_stays_pending() -> None:
     world, a, _, c = trio()
     with isolated(world, c):
         write(world, b"old", a)
-    answers = catch(world, m.HintsReply, source=c, target=a)
+    replies = catch(world, m.HintsReply, source=c, target=a)
     world.run(0.1)
-    assert answers.messages
+    assert replies.messages
     world.hosts[a].node.peers.suspected = 1 << c
     world.hosts[a].node.peers.degraded = 1 << c
     lost = catch(world, m.Entry, target=c)
     write(world, b"new", a)
     assert lost.messages
     lost.stop()
-    answers.release()
+    replies.release()
     settle(world, 1.0)
     assert read_local(world, c) == b"new"
-    assert owed(world, a) == 0
+    assert pending(world, a) == 0
 
 
 def test_hints_in_flight_are_requeued_when_the_link_is_lost() -> None:
-    world, a, c = owing(3)
+    world, a, c = with_pending(3)
     lost = catch(world, m.Hints, target=c)
     world.run(0.1)
     assert lost.messages
     lost.stop()
     with isolated(world, c):
         world.run(0.1)
-        assert owed(world, a) == 3
+        assert pending(world, a) == 3
     settle(world)
-    assert owed(world, a) == 0
+    assert pending(world, a) == 0
     assert read_local(world, c, "key2") == b"v"
 
 
@@ -359,15 +359,15 @@ def test_a_hint_is_resent_if_its_acknowledgement_is_lost() -> None:
     world, a, _, c = trio()
     with isolated(world, c):
         write(world, b"v", a)
-    answers = catch(world, m.HintsReply, source=c, target=a)
+    replies = catch(world, m.HintsReply, source=c, target=a)
     world.run(1.0)
-    assert answers.messages
-    answers.stop()
+    assert replies.messages
+    replies.stop()
     world.run(20.0)
-    assert owed(world, a) == 1
+    assert pending(world, a) == 1
     world.run(20.0)
-    assert owed(world, a) == 0
-    answers.release()  # a late acknowledgement is not counted again
+    assert pending(world, a) == 0
+    replies.release()  # a late acknowledgement is not counted again
     world.run()
     assert world.hosts[a].node.hints.stats()["hints_delivered"] == 1
 
@@ -375,61 +375,61 @@ def test_a_hint_is_resent_if_its_acknowledgement_is_lost() -> None:
 @pytest.mark.patches
 def test_the_repair_budget_limits_the_delivery_rate(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handoff, "BATCH_HINTS", 2)
-    world, a, _c = owing(6)
-    asked: list[int] = []
+    world, a, _c = with_pending(6)
+    polls: list[int] = []
     spent: list[tuple[int, int]] = []
 
     def one() -> float:
-        asked.append(1)
-        return 0.0 if len(asked) == 1 else 0.5
+        polls.append(1)
+        return 0.0 if len(polls) == 1 else 0.5
 
     node = world.hosts[a].node
     node.budget.wait_s, node.budget.charge = one, lambda *cost: spent.append(cost)
     world.run(0.2)
-    assert owed(world, a) == 4
+    assert pending(world, a) == 4
     assert [operations for _, operations in spent] == [2]
     assert all(size_bytes > 2 * HINT_BYTES for size_bytes, _ in spent)
     node.budget.wait_s = lambda: 0.0
     settle(world, 1.0)
-    assert owed(world, a) == 0
+    assert pending(world, a) == 0
 
 
 @pytest.mark.patches
 def test_a_receiver_can_request_a_pause() -> None:
     """The receiver has a repair budget too."""
-    world, a, c = owing(150)
+    world, a, c = with_pending(150)
     world.hosts[c].node.budget.charge_incoming = lambda size_bytes, operations: 1.0
     world.run(0.9)
-    assert owed(world, a) == 150 - handoff.BATCH_HINTS
+    assert pending(world, a) == 150 - handoff.BATCH_HINTS
     world.run(1.0)
-    assert owed(world, a) == 150 - 2 * handoff.BATCH_HINTS
+    assert pending(world, a) == 150 - 2 * handoff.BATCH_HINTS
 
 
 @pytest.mark.patches
 def test_the_pause_that_a_receiver_can_request_is_capped() -> None:
-    world, a, c = owing(40)
+    world, a, c = with_pending(40)
     world.hosts[c].node.budget.charge_incoming = lambda size_bytes, operations: 1e6
     world.run(0.5)
-    assert owed(world, a) == 40 - handoff.BATCH_HINTS
+    assert pending(world, a) == 40 - handoff.BATCH_HINTS
     world.run(10.0)
-    assert owed(world, a) == 0
+    assert pending(world, a) == 0
 
 
 @pytest.mark.patches
 def test_only_one_batch_is_in_flight_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handoff, "BATCH_HINTS", 3)
-    world, a, c = owing(10)
+    world, a, c = with_pending(10)
     held = catch(world, m.Hints, target=c)
     world.run(0.2)
     assert [len(message.fields) for _, _, message in held.messages] == [3 * m.RECORD_FIELDS]
     held.release()
     settle(world, 0.5)
-    assert owed(world, a) == 0
+    assert pending(world, a) == 0
     assert all(read_local(world, c, f"key{number}") == b"v" for number in range(10))
 
 
 def test_a_batch_is_also_limited_by_its_size_in_bytes() -> None:
-    world, _a, c = owing(8, bytes(20_000))
+    world, _a, c = with_pending(8, bytes(20_000))
     held = catch(world, m.Hints, target=c)
     world.run(0.2)
     assert [len(message.fields) for _, _, message in held.messages] == [2 * m.RECORD_FIELDS]
@@ -437,29 +437,29 @@ def test_a_batch_is_also_limited_by_its_size_in_bytes() -> None:
 
 def test_a_deferred_hint_is_resent_shortly_afterwards() -> None:
     """The other hints of its batch count as delivered."""
-    world, a, c = owing(3)
-    answers = catch(world, m.HintsReply, source=c, target=a)
+    world, a, c = with_pending(3)
+    replies = catch(world, m.HintsReply, source=c, target=a)
     world.run(0.1)
-    [(source, target, message)] = answers.messages
-    answers.messages = [(source, target, replace(message, outcomes=bytes([m.HINT_TAKEN, m.HINT_LATER, m.HINT_TAKEN])))]
-    answers.release()
+    [(source, target, message)] = replies.messages
+    replies.messages = [(source, target, replace(message, outcomes=bytes([m.HINT_TAKEN, m.HINT_LATER, m.HINT_TAKEN])))]
+    replies.release()
     world.run(0.5)
-    assert owed(world, a) == 1
+    assert pending(world, a) == 1
     settle(world, 1.0)
-    assert owed(world, a) == 0
+    assert pending(world, a) == 0
 
 
 @pytest.mark.parametrize(("wait_ms", "outcomes"), [(0, b""), (0, bytes(4)), (-1, bytes(3))])
 def test_a_reply_that_does_not_match_its_batch_closes_the_link_and_keeps_the_hints(
     wait_ms: int, outcomes: bytes
 ) -> None:
-    world, a, c = owing(3)
-    answers = catch(world, m.HintsReply, source=c, target=a)
+    world, a, c = with_pending(3)
+    replies = catch(world, m.HintsReply, source=c, target=a)
     world.run(0.1)
-    [(_, _, message)] = answers.messages
+    [(_, _, message)] = replies.messages
     with pytest.raises(m.MessageError):
         world.hosts[a].node.on_batch(WorldLink(world, a, c), [m.HintsReply(message.number, wait_ms, outcomes)])
-    assert owed(world, a) == 3
+    assert pending(world, a) == 3
     assert len(hints(world, a)) == 3
 
 
@@ -480,18 +480,18 @@ def test_a_recreated_hint_keeps_its_row() -> None:
 
 def test_a_hint_removed_during_loading_is_not_loaded() -> None:
     """The scan still returns its row. If it were queued without a row, a new hint for the key would not write one."""
-    engine = MemoryEngine(lambda then: then(), pytest.fail)
-    rows, ledgers = store.HintStore(["a", "b"], engine), HintQueues([1], 1 << 20, 1 << 10)
+    engine = MemoryEngine(lambda callback: callback(), pytest.fail)
+    rows, queues = store.HintStore(["a", "b"], engine), HintQueues([1], 1 << 20, 1 << 10)
     keys = [b"\0\0default\0%03d" % number for number in range(300)]
     for key in keys:
         rows.put(1, key, 1000)
     rows.begin_loading()
-    rows.load(ledgers, lambda key: True, lambda key, entry: None)
-    assert ledgers.total < len(keys)
+    rows.load(queues, lambda key: True, lambda key, entry: None)
+    assert queues.total < len(keys)
     rows.remove(1, keys[-1])
-    rows.load(ledgers, lambda key: True, lambda key, entry: None)
+    rows.load(queues, lambda key: True, lambda key, entry: None)
     assert not rows.is_loading
-    assert ledgers.total == len(keys) - 1
+    assert queues.total == len(keys) - 1
 
 
 def test_hints_for_a_node_that_is_no_longer_configured_are_removed() -> None:
@@ -501,7 +501,7 @@ def test_hints_for_a_node_that_is_no_longer_configured_are_removed() -> None:
     world.crash(a)
     world.restart(a)
     world.run(0.2)
-    assert owed(world, a) == 0
+    assert pending(world, a) == 0
     assert hints(world, a) == []
 
 
@@ -511,7 +511,7 @@ def test_writes_lost_with_a_link_become_hints_despite_an_immediate_reconnect() -
     lost = catch(world, m.Entry, target=c)
     write(world, b"v", a)
     world.run(4.0)
-    assert owed(world, a) == 0
+    assert pending(world, a) == 0
     lost.stop()
     world.cut(a, c)
     world.reconnect(a, c)
@@ -529,7 +529,7 @@ def test_after_hints_expired_a_restarted_node_recovers_keys_until_anti_entropy_r
     world.crash(c)
     write(world, b"new", a)
     world.run(100.0)
-    assert owed(world, a) == 0
+    assert pending(world, a) == 0
     world.restart(c)
     world.run(1.0)
     assert world.hosts[c].node.registers.behind & 1 << a

@@ -15,26 +15,26 @@ from kvnode.coordinator.strong import commits
 
 def test_notifications_are_delayed_and_batched() -> None:
     world, a, _, _ = trio()
-    marks = catch(world, m.Commits)
+    notifications = catch(world, m.Commits)
     for number in range(10):
         put(world, b"v", a, f"key{number}")
-    assert marks.messages == []
+    assert notifications.messages == []
     world.run(0.03)
-    assert len(marks.messages) == 2
-    assert all(len(message.commits) == 20 for _, _, message in marks.messages)
+    assert len(notifications.messages) == 2
+    assert all(len(message.commits) == 20 for _, _, message in notifications.messages)
 
 
 def test_a_notification_is_piggybacked_on_the_next_accept_of_its_key() -> None:
     world, a, b, c = trio()
     put(world, b"1", a)
     chosen = world.register(a, "k").latest.committed_ballot
-    marks, accepts = catch(world, m.Commits), catch(world, m.Accept)
+    notifications, accepts = catch(world, m.Commits), catch(world, m.Accept)
     world.put("k", b"2", a)
     world.run()
     assert {message.commit for _, _, message in accepts.messages} == {chosen}
     accepts.release()
     world.run()
-    assert marks.messages == []
+    assert notifications.messages == []
     assert all(world.register(index, "k").latest.committed_ballot == chosen for index in (b, c))
 
 
@@ -60,11 +60,11 @@ def test_an_unknown_ballot_is_repaired_with_the_latest_record() -> None:
     world, a, _, c = trio()
     lost = catch(world, m.Accept, target=c)
     put(world, b"1", a)
-    answers = catch(world, m.UnknownBallot)
+    replies = catch(world, m.UnknownBallot)
     world.run(0.03)
     put(world, b"2", a)
     lost.stop()
-    answers.release()
+    replies.release()
     settle(world)
     assert world.register(c, "k").latest.committed.content == b"\0002"
 
@@ -111,11 +111,11 @@ def test_notifications_for_an_unreachable_node_do_not_stay_pending() -> None:
 def test_pending_notifications_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(commits, "PENDING_MAX", 20)
     world, a, _, _ = trio()
-    marks = catch(world, m.Commits)
+    notifications = catch(world, m.Commits)
     for number in range(100):
         put(world, b"v", a, f"key{number}")
         assert len(world.hosts[a].node.commits._pending) <= 21
-    assert marks.messages
+    assert notifications.messages
 
 
 def test_flush_sends_pending_notifications_immediately() -> None:
@@ -126,11 +126,11 @@ def test_flush_sends_pending_notifications_immediately() -> None:
     assert all(world.register(index, "k").latest.committed.content == b"\0v" for index in (b, c))
 
 
-@pytest.mark.parametrize("marks", [[b"k"], [b"\0\0s\0k", b"short"], [b"", bytes(28)]])
-def test_malformed_notifications_close_the_link(marks: list[Any]) -> None:
+@pytest.mark.parametrize("notifications", [[b"k"], [b"\0\0s\0k", b"short"], [b"", bytes(28)]])
+def test_malformed_notifications_close_the_link(notifications: list[Any]) -> None:
     world, a, b, _ = trio()
     with pytest.raises(m.MessageError):
-        world.hosts[a].node.on_batch(WorldLink(world, a, b), [m.Commits(1, marks)])
+        world.hosts[a].node.on_batch(WorldLink(world, a, b), [m.Commits(1, notifications)])
 
 
 def test_notifications_from_another_epoch_are_ignored() -> None:

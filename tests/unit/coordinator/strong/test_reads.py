@@ -12,27 +12,27 @@ from kvnode.config import Limits, StoreConfig
 
 def test_reads_that_wait_together_share_one_quorum_read() -> None:
     world, a, _, _ = trio(old=b"v")
-    asked = watch(world, m.Read)
+    queries = watch(world, m.Read)
     calls = [world.get("k", a) for _ in range(20)]
     world.run()
     assert {call.value for call in calls} == {b"v"}
-    assert len(asked) == 2  # one quorum read for the first get, and one for the rest
+    assert len(queries) == 2  # one quorum read for the first get, and one for the rest
 
 
 def test_reads_that_arrive_later_share_the_next_quorum_read() -> None:
     """R14: a read never joins a quorum read whose requests were already sent."""
     world, a, _, _ = trio(old=b"v")
-    asked = watch(world, m.Read)
+    queries = watch(world, m.Read)
     digests = catch(world, m.Digest)
     first = world.get("k", a)
     world.run()
     later = [world.get("k", a) for _ in range(5)]
     world.run()
-    assert len(asked) == 1
+    assert len(queries) == 1
     digests.release()
     world.run()
     assert first.value == later[0].value == later[4].value == b"v"
-    assert len(asked) == 2
+    assert len(queries) == 2
 
 
 def test_a_silent_replica_costs_a_few_hedges_and_is_then_queried_last() -> None:
@@ -42,19 +42,19 @@ def test_a_silent_replica_costs_a_few_hedges_and_is_then_queried_last() -> None:
             call = world.get("k", a)
             world.run(0.25)
             assert call.value == b"v"
-        asked = watch(world, m.Read)
+        queries = watch(world, m.Read)
         for _ in range(5):
             assert world.read("k", a) == b"v"
-        assert [ends for *ends, _ in asked] == [[a, b]] * 5
+        assert [ends for *ends, _ in queries] == [[a, b]] * 5
 
 
 def test_a_suspected_replica_is_queried_last() -> None:
     world, a, b, c = trio(old=b"v")
     world.hosts[a].node.peers.suspected = 1 << c
-    asked = watch(world, m.Read)
+    queries = watch(world, m.Read)
     for _ in range(5):
         assert world.read("k", a) == b"v"
-    assert [ends for *ends, _ in asked] == [[a, b]] * 5
+    assert [ends for *ends, _ in queries] == [[a, b]] * 5
 
 
 @pytest.mark.parametrize("silent", [0, 1])
@@ -172,17 +172,17 @@ def test_each_read_in_a_batch_times_out_at_its_own_deadline() -> None:
     world, a, _, _ = trio(old=b"v")
     digests = catch(world, m.Digest)
     first = world.get("k", a)
-    hasty, patient = (world.get("k", a, timeout_ms=timeout_ms) for timeout_ms in (300, 3000))
+    short, long = (world.get("k", a, timeout_ms=timeout_ms) for timeout_ms in (300, 3000))
     world.run()
     later = catch(world, m.Digest)
     digests.release()
     world.run(0.4)
     assert first.value == b"v"
-    assert (hasty.code, hasty.outcome) == ("deadline-exceeded", "not applied")
-    assert patient.reply is None
+    assert (short.code, short.outcome) == ("deadline-exceeded", "not applied")
+    assert long.reply is None
     later.release()
     world.run()
-    assert patient.value == b"v"
+    assert long.value == b"v"
 
 
 def test_an_expired_value_is_deleted_by_a_round() -> None:
@@ -196,12 +196,12 @@ def test_an_expired_value_is_deleted_by_a_round() -> None:
     assert world.register(b, "k").latest.committed.is_tombstone
 
 
-@pytest.mark.parametrize("is_asked", [False, True])
-def test_a_read_without_a_connected_quorum_fails_immediately(is_asked: bool) -> None:
+@pytest.mark.parametrize("is_lost_late", [False, True])
+def test_a_read_without_a_connected_quorum_fails_immediately(is_lost_late: bool) -> None:
     world, a, b, c = trio(old=b"v")
     world.cut(a, c)
     catch(world, m.Read)
-    if not is_asked:
+    if not is_lost_late:
         world.cut(a, b)
     call = world.get("k", a)
     world.run()
@@ -240,7 +240,7 @@ def test_every_quorum_configuration_reads_its_writes(nodes: int, replicas: int, 
     settle(world)
 
 
-@pytest.mark.parametrize("full", ["nobody", "the coordinator", "who has it"])
+@pytest.mark.parametrize("full", ["none", "coordinator", "holder"])
 def test_a_lagging_coordinator_fetches_the_record_promptly_with_a_replica_down(full: str) -> None:
     """An unreachable replica does not count as a rejection, and a full disk does not block reads (R68)."""
     world = World(3, limits=Limits(hint_bytes_max=0))
@@ -252,7 +252,7 @@ def test_a_lagging_coordinator_fetches_the_record_promptly_with_a_replica_down(f
     put(world, b"new", a)
     settle(world)
     world.reconnect(c, a)
-    for name, index in (("the coordinator", c), ("who has it", a)):
+    for name, index in (("coordinator", c), ("holder", a)):
         world.hosts[index].engine.writable = name != full
     call = world.get("k", c)
     world.run(0.01)

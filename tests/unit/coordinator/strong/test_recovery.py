@@ -97,11 +97,11 @@ def test_an_eventual_write_is_not_undone_after_the_previous_coordinator_crashed(
 
 def test_hundreds_of_keys_are_recovered_in_one_query_per_replica() -> None:
     world = many_killed()
-    questions, others = watch(world, m.ReadMany), watch(world, m.Read, m.Prepare, m.Accept)
+    queries, others = watch(world, m.ReadMany), watch(world, m.Read, m.Prepare, m.Accept)
     calls = [world.get(key, 0, strong=False) for key in KEYS]
     world.run()
     assert [call.value for call in calls] == [b"v"] * len(KEYS)
-    assert len(questions) == 4, "two messages of up to 256 keys to each of two owners"
+    assert len(queries) == 4, "two messages of up to 256 keys to each of two owners"
     assert not others
 
 
@@ -109,9 +109,9 @@ def test_a_recovered_key_is_not_queried_again() -> None:
     world, a, b, c = trio(old=b"v")
     killed(world, a, b, c)
     read_local(world, a)
-    questions = watch(world, m.ReadMany)
+    queries = watch(world, m.ReadMany)
     assert read_local(world, a) == b"v"
-    assert not questions
+    assert not queries
 
 
 def test_commits_reach_the_disk_of_an_idle_node() -> None:
@@ -124,9 +124,9 @@ def test_commits_reach_the_disk_of_an_idle_node() -> None:
         world.hosts[index].engine.disk.lose(len(world.hosts[index].engine.disk.unsynced))
     killed(world, a, b, c)
     world.run(0.2)  # all nodes report that no hints are pending
-    questions = watch(world, m.ReadMany)
+    queries = watch(world, m.ReadMany)
     assert [read_local(world, index) for index in (a, b, c)] == [b"v"] * 3
-    assert not questions
+    assert not queries
 
 
 def test_a_scan_after_a_crash_returns_the_same_keys_and_values() -> None:
@@ -253,9 +253,9 @@ def test_a_restarted_node_stops_querying_once_its_hints_are_delivered() -> None:
     world.run(3.0)
     page = call.reply
     assert len(page.rows) == len(KEYS)
-    questions = watch(world, m.ReadMany)
+    queries = watch(world, m.ReadMany)
     assert {read_local(world, a, key) for key in KEYS} == {b"v"}
-    assert not questions
+    assert not queries
 
 
 def test_a_restarted_node_serves_local_data_while_the_others_stay_down() -> None:

@@ -378,8 +378,8 @@ def test_stalled_disks_do_not_let_key_queues_pile_up() -> None:
         world.hold_disk(index)
     world.run(10.0)
     calls = []
-    for turn in range(10):
-        calls += [world.put(f"key {turn}/{number}", b"v", a, timeout_ms=100) for number in range(8)]
+    for batch in range(10):
+        calls += [world.put(f"key {batch}/{number}", b"v", a, timeout_ms=100) for number in range(8)]
         world.run(1.0)
         assert len(world.hosts[a].node.strong._queues) <= 16
     assert not any(call.reply is None or call.kind is m.Applied for call in calls)

@@ -22,7 +22,7 @@ def key_at(world: World, primary: int, number: int = 0) -> str:
     return [key for key in map("k{}".format, range(200)) if world.owners(key)[0] == primary][number]
 
 
-def tails(world: World) -> list[tuple[int, str]]:
+def txn_state(world: World) -> list[tuple[int, str]]:
     """Return (node, key) for each intent or commit record that remains on a running node."""
     left = []
     for index, host in enumerate(world.hosts):
@@ -47,7 +47,7 @@ def test_a_transaction_changes_all_of_its_keys_and_leaves_nothing_behind(world: 
     assert call.kind is m.Committed
     assert [world.read("a"), world.read("b"), world.read("gone")] == [b"1", b"2", None]
     world.run(3.0)
-    assert not tails(world)
+    assert not txn_state(world)
 
 
 def test_the_returned_versions_are_the_current_versions(world: World) -> None:
@@ -73,7 +73,7 @@ def test_one_failed_check_aborts_the_transaction_and_reports_its_position(
     assert (call.reply.position, call.reply.body[-3:]) == (position, b"new")
     assert [world.read(key) for key in "abc"] == [b"new" if key == checked else None for key in "abc"]
     world.run(2.0)
-    assert not tails(world)
+    assert not txn_state(world)
 
 
 def test_two_conflicting_transactions_commit_one_after_the_other(world: World) -> None:
@@ -93,112 +93,112 @@ def test_many_conflicting_transactions_all_commit(world: World) -> None:
     ]
     world.run(5.0)
     assert {call.kind for call in calls} == {m.Committed}
-    assert not tails(world)
+    assert not txn_state(world)
 
 
 def test_explain_names_the_primary_only_to_users_who_may_read_it(world: World) -> None:
     """S6."""
-    decider, follower = key_at(world, 0), key_at(world, 1)
+    primary, secondary = key_at(world, 0), key_at(world, 1)
     world.on_post = lambda source, target, message: not isinstance(message, m.ForwardReply)
-    world.transact({decider: b"1", follower: b"1"})
+    world.transact({primary: b"1", secondary: b"1"})
     world.run()
-    for prefix, shown in (("", f"default/{decider}"), (follower, "another key")):
+    for prefix, expected in (("", f"default/{primary}"), (secondary, "another key")):
         call = Call(1, user=make_user("reader", [("read", "default", prefix)]))
-        world.hosts[1].node.on_batch(call, [m.Explain(1, name_of(follower))])
+        world.hosts[1].node.on_batch(call, [m.Explain(1, name_of(secondary))])
         world.run()
-        assert call.reply.stats["held_by"]["decided_at"] == shown
+        assert call.reply.stats["held_by"]["decided_at"] == expected
 
 
 def test_a_coordinator_crash_before_the_commit_point_changes_no_key(world: World) -> None:
     """R54: a read that meets the intent queries the primary, which fences the transaction permanently."""
-    decider, follower = key_at(world, 0), key_at(world, 1)
-    world.put(follower, b"old")
+    primary, secondary = key_at(world, 0), key_at(world, 1)
+    world.put(secondary, b"old")
     world.run()
     world.on_post = lambda source, target, message: not isinstance(message, m.ForwardReply)
-    call = world.transact({decider: b"1", follower: b"1"})
+    call = world.transact({primary: b"1", secondary: b"1"})
     world.run()
     world.on_post = lambda source, target, message: True
-    assert latest_intent(world.register(1, follower).latest) is not None
+    assert latest_intent(world.register(1, secondary).latest) is not None
     world.crash(0)
-    assert [world.read(follower, 1), world.read(decider, 1)] == [b"old", None]
+    assert [world.read(secondary, 1), world.read(primary, 1)] == [b"old", None]
     assert call.reply is None
 
 
 def test_a_coordinator_crash_after_the_commit_point_changes_all_keys(world: World) -> None:
     """R55: every replica of the primary finds the commit record."""
-    decider, follower = key_at(world, 0), key_at(world, 1)
+    primary, secondary = key_at(world, 0), key_at(world, 1)
     world.on_post = lambda source, target, message: not isinstance(message, m.ResolveIntent)
-    call = world.transact({decider: b"1", follower: b"1"})
+    call = world.transact({primary: b"1", secondary: b"1"})
     world.run()
     world.on_post = lambda source, target, message: True
     assert call.kind is m.Committed
     world.crash(0)
-    assert [world.read(follower, 1), world.read(decider, 1)] == [b"1", b"1"]
+    assert [world.read(secondary, 1), world.read(primary, 1)] == [b"1", b"1"]
 
 
 def test_a_strong_write_waits_for_the_transaction_that_locks_the_key(world: World) -> None:
     """R54."""
-    decider, follower = key_at(world, 0), key_at(world, 1)
+    primary, secondary = key_at(world, 0), key_at(world, 1)
     world.hold(1, 0)
-    call = world.transact({decider: b"1", follower: b"1"})
+    call = world.transact({primary: b"1", secondary: b"1"})
     world.run()
-    put = world.put(follower, b"2")
+    put = world.put(secondary, b"2")
     world.run(0.01)
     assert (call.reply, put.reply) == (None, None)
     world.release(1, 0)
     world.run(0.5)
     assert (call.kind, put.kind) == (m.Committed, m.Applied)
-    assert world.read(follower) == b"2"
+    assert world.read(secondary) == b"2"
 
 
 @pytest.mark.parametrize("r", [1, 2])
 def test_an_eventual_read_after_the_commit_sees_the_new_value(world: World, r: int) -> None:
     """R56: this holds although the secondary still has the intent."""
-    decider, follower = key_at(world, 0), key_at(world, 1)
-    world.put(follower, b"old")
+    primary, secondary = key_at(world, 0), key_at(world, 1)
+    world.put(secondary, b"old")
     world.run()
     world.on_post = lambda source, target, message: not isinstance(message, m.ResolveIntent)
-    call = world.transact({decider: b"1", follower: b"1"})
+    call = world.transact({primary: b"1", secondary: b"1"})
     world.run()
     assert call.kind is m.Committed
-    reads = [world.get(follower, at, strong=False, r=r) for at in (0, 1, 2)]
+    reads = [world.get(secondary, at, strong=False, r=r) for at in (0, 1, 2)]
     world.run(0.5)
     assert [read.value for read in reads] == [b"1"] * 3
 
 
 def test_a_session_that_received_no_version_sees_the_new_value(world: World) -> None:
     """R49, R56: a client that retries a transaction may learn that it was applied without getting the versions."""
-    decider, follower = key_at(world, 0), key_at(world, 1)
-    world.put(follower, b"old")
+    primary, secondary = key_at(world, 0), key_at(world, 1)
+    world.put(secondary, b"old")
     world.run(0.2)
     world.on_post = lambda source, target, message: not isinstance(message, m.ResolveIntent)
-    assert finished(world, world.transact({decider: b"1", follower: b"1"})).kind is m.Committed
-    reads = [world.request(at, m.SessionGet, name_of(follower), b"", 1000, 0) for at in range(3)]
+    assert finished(world, world.transact({primary: b"1", secondary: b"1"})).kind is m.Committed
+    reads = [world.request(at, m.SessionGet, name_of(secondary), b"", 1000, 0) for at in range(3)]
     world.run(0.5)
     assert [read.value for read in reads] == [b"1"] * 3
 
 
 def test_an_eventual_write_after_the_commit_is_not_superseded(world: World) -> None:
     """R56: it would lose to the transaction's version if it were based on the secondary's old value."""
-    decider, follower = key_at(world, 0), key_at(world, 1)
-    world.put(follower, b"old")
+    primary, secondary = key_at(world, 0), key_at(world, 1)
+    world.put(secondary, b"old")
     world.run()
     world.on_post = lambda source, target, message: not isinstance(message, m.ResolveIntent)
-    world.transact({decider: b"1", follower: b"1"})
+    world.transact({primary: b"1", secondary: b"1"})
     world.run()
-    write = world.write(follower, b"later")
+    write = world.write(secondary, b"later")
     world.run(0.5)
     assert write.kind is m.Applied
-    assert world.read(follower) == b"later"
+    assert world.read(secondary) == b"later"
 
 
 def test_an_intent_that_only_checks_a_key_does_not_block_reads(world: World) -> None:
     """R54: it blocks only writes."""
-    decider, checked = key_at(world, 0), key_at(world, 1)
+    primary, checked = key_at(world, 0), key_at(world, 1)
     put = world.put(checked, b"old")
     world.run()
     world.on_post = lambda source, target, message: not isinstance(message, m.ForwardReply)
-    world.transact({decider: b"1", checked: keep(put.etag)})
+    world.transact({primary: b"1", checked: keep(put.etag)})
     world.run(0.0)
     get, other = world.get(checked), world.put(checked, b"new")
     world.run()
@@ -217,12 +217,12 @@ def test_a_retried_transaction_returns_the_same_versions(world: World) -> None:
     world.run()
     assert again.reply.versions == first.reply.versions
     world.run(3.0)
-    assert not tails(world)
+    assert not txn_state(world)
 
 
 def test_a_slow_transaction_commits_although_waiters_query_another_node(world: World) -> None:
     """R54: the round-trip time is 100 ms, and the coordinator is not the primary key's first replica."""
-    _, *followers = keys = key_at(world, 0), key_at(world, 1), key_at(world, 2)
+    _, *secondaries = keys = key_at(world, 0), key_at(world, 1), key_at(world, 2)
     for key in keys:
         world.put(key, b"0")
     world.run(0.2)
@@ -235,7 +235,7 @@ def test_a_slow_transaction_commits_although_waiters_query_another_node(world: W
     world.on_post = travel
     call, writes = world.transact(dict.fromkeys(keys, b"1"), at=2), dict[str, Call]()
     for _ in range(600):
-        for key in followers:
+        for key in secondaries:
             if key not in writes or writes[key].reply is not None:
                 writes[key] = world.put(key, b"2")
         world.run(0.005)
@@ -247,40 +247,40 @@ def test_a_slow_transaction_commits_although_waiters_query_another_node(world: W
 def test_without_a_quorum_for_one_key_nothing_is_changed() -> None:
     world = World(5)
     keys = [f"k{number}" for number in range(500)]
-    decider = next(key for key in keys if set(world.owners(key)[:2]) == {0, 1})
-    follower = next(key for key in keys if set(world.owners(key)) == {2, 3, 4})
+    primary = next(key for key in keys if set(world.owners(key)[:2]) == {0, 1})
+    secondary = next(key for key in keys if set(world.owners(key)) == {2, 3, 4})
     world.crash(3)
     world.crash(4)
-    call = world.transact({decider: b"1", follower: b"1"})
+    call = world.transact({primary: b"1", secondary: b"1"})
     world.run(1.0)
     assert (call.code, call.outcome) == ("quorum-unreachable", "not applied")
-    assert world.read(decider) is None
+    assert world.read(primary) is None
 
 
 def test_a_crdt_in_a_transaction_keeps_concurrent_operations() -> None:
     """R56, R87: an add that arrives while the intent exists is applied after the transaction."""
     world = World(merging=("counter",))
     keys = [f"k{number}" for number in range(100)]
-    decider = next(key for key in keys if world.hosts[0].node.view.of(name_of(key, "counter")).owners[0] == 0)
-    follower = next(key for key in keys if world.hosts[0].node.view.of(name_of(key, "counter")).owners[0] == 1)
+    primary = next(key for key in keys if world.hosts[0].node.view.of(name_of(key, "counter")).owners[0] == 0)
+    secondary = next(key for key in keys if world.hosts[0].node.view.of(name_of(key, "counter")).owners[0] == 1)
     world.on_post = lambda source, target, message: not isinstance(message, m.ResolveIntent)
     five = [[m.PUT, m.CHECK_NONE, "", b"\x015", 0]]
-    call = world.transact({decider: five, follower: five}, at=0, store="counter")
+    call = world.transact({primary: five, secondary: five}, at=0, store="counter")
     world.run()
-    add = world.request(1, m.Merge, name_of(follower, "counter"), 1, 1000, m.ADD, b"\x012", 0, b"")
+    add = world.request(1, m.Merge, name_of(secondary, "counter"), 1, 1000, m.ADD, b"\x012", 0, b"")
     world.run(0.1)
     world.on_post = lambda source, target, message: True
     world.run(1.0)
     assert (call.kind, add.kind) == (m.Committed, m.ItemReply)
-    shown = [world.request(1, m.Get, name_of(key, "counter"), 1, 1, 1000, 0) for key in (decider, follower)]
+    expected = [world.request(1, m.Get, name_of(key, "counter"), 1, 1, 1000, 0) for key in (primary, secondary)]
     world.run()
-    assert [item_from_body("k", each.reply.body).value for each in shown] == [5, 7]  # type: ignore[union-attr]
+    assert [item_from_body("k", each.reply.body).value for each in expected] == [5, 7]  # type: ignore[union-attr]
 
 
 @pytest.mark.parametrize("attempt", [1, 2])
 def test_two_coordinators_of_one_transaction_do_not_livelock(world: World, attempt: int) -> None:
     """R53, R54: each run fences the other coordinator's waiting run, which then restarts."""
-    decider, follower = key_at(world, 0), key_at(world, 1)
+    primary, secondary = key_at(world, 0), key_at(world, 1)
     runs = set()
 
     def post(source: int, target: int, message: m.Message) -> bool:
@@ -289,41 +289,43 @@ def test_two_coordinators_of_one_transaction_do_not_livelock(world: World, attem
         return not (isinstance(message, m.ForwardReply) and target == 0)
 
     world.on_post = post
-    world.transact({key_at(world, 0, 1): b"0", follower: b"0"}, at=0, since_ms=1)
+    world.transact({key_at(world, 0, 1): b"0", secondary: b"0"}, at=0, since_ms=1)
     world.run()
     fields = {"sequence": 77, "issued_at_ms": world.now_ms()}
-    world.transact({decider: b"1", follower: b"1"}, at=2, **fields)
-    world.transact({decider: b"1", follower: b"1"}, at=1, attempt=attempt, **fields)
+    world.transact({primary: b"1", secondary: b"1"}, at=2, **fields)
+    world.transact({primary: b"1", secondary: b"1"}, at=1, attempt=attempt, **fields)
     world.run(0.4)
     assert 0 < len(runs) < 20
 
 
 def test_full_disks_leave_no_key_locked(world: World) -> None:
     """R54, R68: reads succeed, and an undecided transaction is aborted."""
-    decider, follower, other = key_at(world, 0), key_at(world, 1), key_at(world, 2)
-    for key in (follower, other):
+    primary, secondary, other = key_at(world, 0), key_at(world, 1), key_at(world, 2)
+    for key in (secondary, other):
         world.put(key, b"old")
     world.run(0.2)
     world.on_post = lambda source, target, message: not isinstance(message, m.ResolveIntent)
-    assert finished(world, world.transact({decider: b"1", follower: b"1"})).kind is m.Committed
+    assert finished(world, world.transact({primary: b"1", secondary: b"1"})).kind is m.Committed
     world.on_post = lambda source, target, message: not isinstance(message, m.ForwardReply)
-    world.transact({decider: b"2", other: b"2"})
+    world.transact({primary: b"2", other: b"2"})
     world.run()
     for host in world.hosts:
         host.engine.writable = False
     world.on_post = lambda source, target, message: True
-    reads = [world.get(follower), world.get(other)]
+    reads = [world.get(secondary), world.get(other)]
     world.run(5.0)
     assert [read.value for read in reads] == [b"1", b"old"]
     assert not [
-        key for index, key in tails(world) if latest_intent(world.hosts[index].node.registers.get(key.encode()).latest)
+        key
+        for index, key in txn_state(world)
+        if latest_intent(world.hosts[index].node.registers.get(key.encode()).latest)
     ]
 
 
 def test_a_removal_after_the_commit_removes_elements_that_the_transaction_added() -> None:
     """R56: this holds although the secondary still exposes the old value."""
     world = World(merging=("set",))
-    decider, follower = (
+    primary, secondary = (
         next(
             key
             for key in map("k{}".format, range(200))
@@ -333,8 +335,8 @@ def test_a_removal_after_the_commit_removes_elements_that_the_transaction_added(
     )
     world.on_post = lambda source, target, message: not isinstance(message, m.ResolveIntent)
     both = [[m.PUT, m.CHECK_NONE, "", b'\x01["a","b"]', 0]]
-    assert finished(world, world.transact({decider: both, follower: both}, at=0, store="set")).kind is m.Committed
-    removal = world.request(1, m.Merge, name_of(follower, "set"), 1, 1000, m.REMOVE, b'\x01["b"]', 0, b"")
+    assert finished(world, world.transact({primary: both, secondary: both}, at=0, store="set")).kind is m.Committed
+    removal = world.request(1, m.Merge, name_of(secondary, "set"), 1, 1000, m.REMOVE, b'\x01["b"]', 0, b"")
     assert item_from_body("k", finished(world, removal, 0.5).reply.body).value == ["a"]  # type: ignore[union-attr]
 
 
@@ -357,8 +359,8 @@ def test_an_isolated_coordinator_reports_that_nothing_was_applied(world: World, 
 
 def test_an_eventual_read_sees_the_new_value_while_the_intent_is_being_resolved(world: World) -> None:
     """R56: the accepted record no longer has the intent, but the committed record that reads use still does."""
-    decider, follower = key_at(world, 0), key_at(world, 1)
-    world.put(follower, b"old")
+    primary, secondary = key_at(world, 0), key_at(world, 1)
+    world.put(secondary, b"old")
     world.run(1.0)
     finishing: list[m.Message] = []
 
@@ -368,10 +370,10 @@ def test_an_eventual_read_sees_the_new_value_while_the_intent_is_being_resolved(
         return not (finishing and isinstance(message, m.Accepted))
 
     world.on_post = pass_on
-    call = world.transact({decider: b"1", follower: b"1"}, at=0)
+    call = world.transact({primary: b"1", secondary: b"1"}, at=0)
     world.run(0.02)
     assert call.kind is m.Committed
-    get = world.get(follower, 1, strong=False)
+    get = world.get(secondary, 1, strong=False)
     world.run(0.02)
     world.on_post = lambda source, target, message: True
     world.run(2.0)
