@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 LIST_STORES_TIMEOUT_S = 1.0
 """How long a command looks which stores there are, before it goes on without."""
-START_HINT = "`kvnode up --detach` starts a cluster here"
+START_HINT = "start a local cluster with `kvnode up --detach`"
 
 
 async def warn_if_unknown_store(kv: Kv, store: str, *, writes: bool = False) -> bool:
@@ -30,7 +30,7 @@ async def warn_if_unknown_store(kv: Kv, store: str, *, writes: bool = False) -> 
     if store in known:
         return False
     near = difflib.get_close_matches(store, known, 1)
-    what = f"store {store!r} is new with this" if writes else f"there is no store {store!r} yet"
-    meant = f"did you mean {near[0]!r}?" if near else "`kvnode stores` lists those that there are"
-    output.notice(f"{what}{'' if writes and not near else f': {meant}'}")
+    what = f"creating new store {store!r}" if writes else f"store {store!r} does not exist"
+    meant = f"did you mean {near[0]!r}?" if near else "list the stores with `kvnode stores`"
+    output.notice(f"{what}{'' if writes and not near else f'; {meant}'}")
     return True

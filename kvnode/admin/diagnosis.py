@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from kvclient.health import SERVING, UP, Health, evaluate
+from kvclient import Health
+from kvclient.health import SERVING, UP, evaluate
 from kvclient.net.routing import Table
 from kvnode.admin.advice import START_HINT
 from kvnode.admin.output import counted, duration, size
@@ -30,10 +31,10 @@ DISK_WARN_RESERVES = 4
 def healthy_summary(table: Table, nodes: Sequence[Stats]) -> str:
     """Return the sentence for a cluster without a problem: it also says what may still fail."""
     names = [str(node["node"]) for node in nodes]
-    subject = f"{names[0]} serves" if len(names) == 1 else f"all {len(names)} nodes serve"
+    subject = f"{names[0]} is serving" if len(names) == 1 else f"all {len(names)} nodes are serving"
     if any(_critical_nodes(table, nodes)):
-        return f"all is well: {subject}, as long as none of them fails (there are too few copies for that)"
-    return f"all is well: {subject}, and any one of them may fail"
+        return f"all is well: {subject}, but there are too few replicas to tolerate a node failure"
+    return f"all is well: {subject}, and the cluster can tolerate the failure of any one node"
 
 
 def problems(table: Table | None, nodes: Sequence[Stats], *, is_local: bool) -> list[str]:
@@ -42,7 +43,7 @@ def problems(table: Table | None, nodes: Sequence[Stats], *, is_local: bool) -> 
     `table` is what some node says of the cluster, None if none answers; `is_local`: `kvnode restart` works here.
     """
     if not is_local and all(node["state"] == "down" and _is_named_local_node(node) for node in nodes):
-        return [f"no node runs here: {START_HINT}"]
+        return [f"no node is running here; {START_HINT}"]
     return [
         *(_quorums(table, nodes) if table else ()),
         *(message for node in nodes for message in _state(node, is_local)),
@@ -82,11 +83,11 @@ def _quorums(table: Table, nodes: Sequence[Stats]) -> Iterator[str]:
     health = _health(table, nodes)
     unavailable = " and ".join(name for name, state in health.nodes.items() if state != SERVING)
     if not health.ok:
-        which = "any key" if health.without_quorum == health.partitions else "the keys there"
-        until = f"while {unavailable} cannot be reached" if unavailable else "until the nodes reach each other again"
+        which = "all keys" if health.without_quorum == health.partitions else "their keys"
+        until = f"while {unavailable} cannot be reached" if unavailable else "until the nodes reconnect"
         yield (
             f"no quorum for {health.without_quorum:,} of {counted(health.partitions, 'partition')}: strong operations"
-            f" on {which} are refused {until}"
+            f" on {which} are rejected {until}"
         )
 
 
@@ -94,8 +95,8 @@ def _fault_tolerance(table: Table, nodes: Sequence[Stats]) -> Iterator[str]:
     health = _health(table, nodes)
     unavailable = " and ".join(name for name, state in health.nodes.items() if state != SERVING)
     if unavailable and health.ok and (needed := list(_critical_nodes(table, nodes))):
-        subject = " and ".join(needed) if len(needed) <= _NAMED_MAX else f"each of {len(needed)} others"
-        yield f"without {unavailable} no further node may fail: strong operations need {subject} now"
+        subject = " and ".join(needed) if len(needed) <= _NAMED_MAX else f"each of {len(needed)} other nodes"
+        yield f"without {unavailable}, no further failure can be tolerated: strong operations now need {subject}"
 
 
 def _critical_nodes(table: Table, nodes: Sequence[Stats]) -> Iterator[str]:
@@ -119,16 +120,16 @@ def _state(node: Stats, is_local: bool) -> Iterator[str]:
     if name == node["address"]:  # it was asked for by its address: the error has that, and nobody knows its name
         yield str(node["error"])
     elif state == "paused":
-        yield f"{name} is paused: `kvnode resume {name}` lets it go on"
+        yield f"{name} is paused: resume it with `kvnode resume {name}`"
     elif state == "joining":
         missing = ", ".join(other for other, link in (node.get("peers") or {}).items() if link != UP)
-        yield f"{name} does not serve yet: it waits for {missing or 'the others'}"
+        yield f"{name} is not serving yet: it is waiting for {missing or 'the other nodes'}"
     elif state == "waiting":
-        yield f"{name} waits to be let in: `kvnode ring` says how"
+        yield f"{name} is waiting to be admitted: run `kvnode ring` to see the command for that"
     elif state in ("starting", "draining", "stopping"):
         yield f"{name} is {state}"
     elif state == "down" and is_local:
-        yield f"{name} is down: `kvnode restart {name}` starts it; its log says why it ended"
+        yield f"{name} is down: check its log, and start it with `kvnode restart {name}`"
     elif state == "down":
         yield f"{name} is down{why}: start it on its machine with `kvnode node {name}`"
     else:
@@ -140,11 +141,11 @@ def _disk(node: Stats) -> Iterator[str]:
     free, reserve = disk.get("free_bytes", -1), disk.get("reserve_bytes", 0)
     if disk.get("is_full"):
         yield (
-            f"the disk of {node['node']} is full: {size(free)} free, and {size(reserve)} are kept in reserve; it"
-            " refuses writes until there is room: free some, or delete keys"
+            f"the disk of {node['node']} is full: {size(free)} free, with a reserve of {size(reserve)}; it"
+            " rejects writes until you free some space or delete keys"
         )
     elif 0 <= free < DISK_WARN_RESERVES * reserve:
-        yield f"the disk of {node['node']} is nearly full: {size(free)} free; it refuses writes below {size(reserve)}"
+        yield f"the disk of {node['node']} is nearly full: {size(free)} free; it rejects writes below {size(reserve)}"
 
 
 def _links(nodes: Sequence[Stats], is_local: bool) -> Iterator[str]:
@@ -158,47 +159,48 @@ def _links(nodes: Sequence[Stats], is_local: bool) -> Iterator[str]:
     }
     if cut:
         pairs = ", ".join(f"{one} and {other}" for one, other in sorted(cut))
-        mend = " (`kvnode heal` ends a `kvnode partition`)" if is_local else ""
-        yield f"{pairs} do not reach each other, though they serve: look at the network between them{mend}"
+        hint = " (`kvnode heal` removes a `kvnode partition`)" if is_local else ""
+        yield f"{pairs} are serving but cannot reach each other: check the network between them{hint}"
 
 
 def _clocks(nodes: Sequence[Stats]) -> Iterator[str]:
     for node in nodes:
         off_ms = node.get("clock_offset_ms", 0)
         if abs(off_ms) > CLOCK_OFF_MS:
-            way = "ahead" if off_ms > 0 else "behind"
+            way = "ahead of" if off_ms > 0 else "behind"
             yield (
-                f"the clock of {node['node']} is {duration(abs(off_ms) / 1000)} {way} of most others: set it, and let"
-                " its machine keep it (NTP)"
+                f"the clock of {node['node']} is {duration(abs(off_ms) / 1000)} {way} the majority: correct it,"
+                " and keep it synchronized with NTP"
             )
     ahead_ms = max((node.get("time_ahead_ms", 0) for node in nodes), default=0)
     if ahead_ms > CLOCK_OFF_MS:
         yield (
-            f"most clocks were set back: the cluster's time is {duration(ahead_ms / 1000)} ahead of them, and goes"
-            " slower until they have caught up; there is nothing to do"
+            f"most clocks were set back: cluster time is {duration(ahead_ms / 1000)} ahead of them, and runs"
+            " slower until they catch up; no action is needed"
         )
 
 
 def _load(node: Stats) -> Iterator[str]:
     count, limit = node.get("connections", 0), node.get("connections_max", 0)
     if limit and count > CONNECTIONS_WARN_FRACTION * limit:
-        yield f"{node['node']} holds {count:,} of {limit:,} connections: close idle ones, or raise connections_max"
+        yield f"{node['node']} is using {count:,} of {limit:,} connections: close idle ones or raise connections_max"
     if node.get("defects"):
         failed = counted(node["defects"], "request")
-        yield f"{failed} failed at {node['node']} by a defect of kvnode: its log has the traceback"
+        yield f"{failed} failed on {node['node']} with an internal error: see its log for the traceback"
 
 
 def _security(nodes: Sequence[Stats]) -> Iterator[str]:
     if open_nodes := [str(node["node"]) for node in nodes if node.get("clients") == "open"]:
         yield (
-            f"whoever reaches {', '.join(open_nodes)} can read and change everything, for [security] clients is"
-            ' "open"; if nobody else guards this network, set it to "users"'
+            f"any client that reaches {', '.join(open_nodes)} can read and write all keys, because [security] clients"
+            ' is "open"; set it to "users" unless the network is protected by other means'
         )
     for node in nodes:
         if "certificate_days" in node:
             yield (
-                f"the certificate of {node['node']} ends in {node['certificate_days']:g} days: run `kvnode certs` where"
-                " ca.key is, and bring it the new one (if none is made, it is the CA that ends: docs/security.md)"
+                f"the certificate of {node['node']} expires in {node['certificate_days']:g} days: run `kvnode certs` on"
+                " the machine with ca.key and copy the new certificate to the node (if none is issued, the CA itself is"
+                " expiring; see docs/security.md)"
             )
 
 

@@ -5,24 +5,16 @@ Decides: which words change, and nothing else.  A word that is missing here is s
 
 from __future__ import annotations
 
-import re
+from kvclient import InvalidRequest, KvError, OutcomeUnknown
 
-from kvclient.errors import KvError
-
-_READ = "read the key with --consistency strong to see what stands there"
-_WORDS = (
-    (re.compile(r"\bcreate=True\b"), "--create"),
-    (re.compile(r"\betag=(?=[ :,]|$)"), "--etag"),
-    (re.compile(r"\betag must be\b"), "--etag must be"),
-    (re.compile(r"\b([rw])=(?=\S+ must be\b)"), r"-\1 "),
-    (re.compile(r"\b(ttl|timeout)=(?=\S+ must be\b)"), r"--\1 "),
-    (re.compile(r"\bask again with its operation id\b"), _READ),
-)
+_OPTIONS = {"create": "--create", "etag": "--etag", "r": "-r", "w": "-w", "ttl": "--ttl", "timeout": "--timeout"}
+"""The command-line option for each keyword argument of the client."""
 
 
 def format_error(error: KvError) -> str:
     """Return what an error says, for somebody who typed a command."""
-    message = str(error)
-    for said, shown in _WORDS:
-        message = said.sub(shown, message)
-    return message
+    if isinstance(error, InvalidRequest) and error.argument in _OPTIONS:
+        return f"{_OPTIONS[error.argument]} {error.detail}"
+    if isinstance(error, OutcomeUnknown) and error.reason:  # commands cannot retry with an operation id
+        return f"{error.reason}; read the key with --consistency strong to see its current value"
+    return str(error)

@@ -115,7 +115,11 @@ def _rich_table(headers: Sequence[str], rows: Rows, may_transpose: bool) -> str:
 
     console = Console(file=sys.stdout)
     made = rich_table(headers, rows)
-    if may_transpose and rows and console.measure(made, options=console.options.update(width=1000)).minimum > console.width:
+    if (
+        may_transpose
+        and rows
+        and console.measure(made, options=console.options.update(width=1000)).minimum > console.width
+    ):
         transposed = list(zip(headers, *rows, strict=True))
         made = rich_table([str(cell) for cell in transposed[0]], transposed[1:])
     with console.capture() as capture:
@@ -182,9 +186,9 @@ def duration(seconds: float) -> str:
 def describe_read(stats: Mapping[str, Any]) -> str:
     """Return who has answered a read, and how (`Item.explain`)."""
     path = {"eventual": "an eventual read", "digests": "a strong read in one round trip"}.get(stats["path"])
-    text = f"{path or 'a strong read, ' + str(stats['path'])}, answered by {', '.join(stats.get('answered', ()))}"
+    text = f"{path or 'a strong read, ' + str(stats['path'])}, served by {', '.join(stats.get('answered', ()))}"
     repaired = stats.get("repaired")
-    return f"{text}; {', '.join(repaired)} had less, and got it" if repaired else text
+    return f"{text}; read repair updated {', '.join(repaired)}" if repaired else text
 
 
 Advance = Callable[[int, str], None]

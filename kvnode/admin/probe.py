@@ -80,7 +80,9 @@ async def change(addresses: Iterable[tuple[str, int]], cluster: str, change_requ
 
 def _most_informative(errors: list[ProbeError]) -> ProbeError:
     """Return the last one; but a node that is down must not hide why the others refuse."""
-    return min(reversed(errors), key=lambda error: error.state == "down", default=ProbeError("no node was asked"))
+    return min(
+        reversed(errors), key=lambda error: error.state == "down", default=ProbeError("no node address to query")
+    )
 
 
 def has_requested_join(stats: Mapping[str, Any], name: str, started_s: float) -> bool:
@@ -119,23 +121,23 @@ async def request(host: str, port: int, cluster: str, query: m.Message | None, t
                 if context and (
                     problem := credentials.check_node_uri(certificate_uri(writer.get_extra_info("peercert")))
                 ):
-                    raise ProbeError(f"{address} cannot be asked: {problem}")
+                    raise ProbeError(f"cannot query {address}: {problem}")
                 return await _exchange(reader, writer, {"cluster": cluster, **identity.hello_fields}, query)
             finally:
                 writer.close()
     except TimeoutError as error:
-        raise ProbeError(f"{address} does not answer within {timeout_s:g} s") from error
+        raise ProbeError(f"{address} did not reply within {timeout_s:g} s") from error
     except FrameError as error:
-        raise ProbeError(f"what listens on {address} is not a kvnode: {error}") from error
+        raise ProbeError(f"the server at {address} is not a kvnode server: {error}") from error
     except ssl.SSLError as error:
-        raise ProbeError(f"{address} cannot be asked over TLS: {describe_error(error)}") from error
+        raise ProbeError(f"TLS connection to {address} failed: {describe_error(error)}") from error
     except socket.gaierror as error:
         raise ProbeError(f"the host of {address} does not resolve: {error.strerror}") from error
     except OSError as error:
         reason = os.strerror(error.errno) if error.errno else error
-        raise ProbeError(f"nobody listens on {address}: {reason}", "down") from error
+        raise ProbeError(f"cannot connect to {address}: {reason}", "down") from error
     except EOFError as error:
-        raise ProbeError(f"{address} closed the connection: it is not a kvnode, or it is stopping") from error
+        raise ProbeError(f"{address} closed the connection: it is not a kvnode server, or it is stopping") from error
 
 
 async def _exchange(
@@ -156,7 +158,9 @@ async def _exchange(
                     if query is None:
                         return Reply(welcome, message)
                     if type(query) is m.ChangeMembership and welcome.get("version", 1) < m.MIN_VERSION_MEMBERSHIP:
-                        raise ProbeError(f"{welcome['name']} runs an earlier version, which cannot do this: upgrade it")
+                        raise ProbeError(
+                            f"{welcome['name']} runs an older version that does not support this; upgrade it"
+                        )
                     writer.write(encode([query], FRAME_BYTES_MAX))
                 case m.Result() | m.ItemReply():
                     return Reply(welcome, message)

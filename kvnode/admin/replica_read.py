@@ -23,7 +23,7 @@ async def get(found: Target, node: str, store: str, key: str, timeout_s: float) 
     table = await probe.table(found.addresses, found.cluster)
     owners = [table.names[index] for index in table.preference[table.partition(name)]][: table.settings(store).replicas]
     if node not in owners:
-        raise InvalidRequest(f"--at {node} keeps no copy of this key: its replicas are {', '.join(owners)}")
+        raise InvalidRequest(f"--at {node} is not a replica of this key; the replicas are {', '.join(owners)}")
     host, port = dict(zip(found.names, found.addresses, strict=True)).get(
         node, table.addresses[table.names.index(node)]
     )

@@ -46,7 +46,7 @@ def find(addresses: tuple[str, ...] = (), config: Path | None = None, data_dir: 
     if addresses:
         if config is not None or data_dir is not None:
             other = "--config" if config is not None else "--data-dir"
-            raise InvalidRequest(f"--address and {other} both say which cluster is meant: give one of them")
+            raise InvalidRequest(f"--address and {other} both select a cluster; use only one of them")
         seeds = parse_seeds(addresses).addresses
         return Target(seeds, tuple(str(seed) for seed in seeds))
     found = from_file(find_config(config, data_dir))
@@ -73,14 +73,14 @@ def find_config(config: Path | None, data_dir: Path | None) -> Path:
         path = data_dir / statefile.CONFIG_FILE
         if not path.exists():
             raise LocalError(
-                f"no cluster was ever started on {data_dir}: start one with `kvnode up`, or give --address"
+                f"no cluster has been started in {data_dir}; start one with `kvnode up`, or pass --address"
             )
         return path
     path = config or plan.DEFAULT_CONFIG
     if config is None and not path.exists():
         path = plan.DEFAULT_DATA_DIR / statefile.CONFIG_FILE
         if not path.exists():
-            raise LocalError("which cluster? give --config or --address, or start one here with `kvnode up`")
+            raise LocalError("no cluster found; pass --config or --address, or start one here with `kvnode up`")
     return _effective(path)
 
 
@@ -95,7 +95,7 @@ def _check_one_cluster(config: Path | None, data_dir: Path | None) -> None:
     ]
     if configured.cluster != started.cluster or not shared or not all(shared):
         raise InvalidRequest(
-            f"--config {config} and --data-dir {data_dir} name different clusters: give the one that is meant"
+            f"--config {config} and --data-dir {data_dir} refer to different clusters; use only one of them"
         )
 
 

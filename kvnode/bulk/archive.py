@@ -92,8 +92,8 @@ class Summary(msgspec.Struct):
         """Return it for people."""
         stores = exporter.format_store_counts({name: tally.keys for name, tally in self.stores.items() if tally.keys})
         return (
-            f"{output.counted(self.keys, 'key')}{stores and f' ({stores})'}, taken from {self.since:%F %T} until"
-            f" {self.until:%F %T} UTC; writes of that time may be in it or not"
+            f"{output.counted(self.keys, 'key')}{stores and f' ({stores})'}, taken from {self.since:%F %T} to"
+            f" {self.until:%F %T} UTC; writes made during that time may or may not be included"
         )
 
 
@@ -132,27 +132,29 @@ def decompressed(file: IO[bytes]) -> IO[bytes]:
 def check(file: IO[bytes], name: str) -> Summary:
     """Read a backup to its end, and return its summary.  Raises InvalidRequest unless it is whole, or OSError."""
     if name == "-" or not file.seekable():
-        raise InvalidRequest(f"{name} cannot be read twice, and a backup is checked first: save it as a file")
+        raise InvalidRequest(
+            f"{name} is not seekable, and a backup is verified before it is restored: save it to a file"
+        )
     if file.read(2) != b"\x1f\x8b":
-        raise InvalidRequest(f"{name} is no backup: what `kvnode export` writes is for `kvnode import`")
+        raise InvalidRequest(f"{name} is not a backup; use `kvnode import` for the output of `kvnode export`")
     try:
         return _summary(iter(partial(decompressed(file).readline, LINE_BYTES_MAX), b""))
     except (EOFError, gzip.BadGzipFile, zlib.error, ValueError) as error:
-        why = "it is cut off" if isinstance(error, EOFError) else error
-        raise InvalidRequest(f"{name} cannot be restored ({why}); nothing was written: take another copy") from error
+        why = "the file is truncated" if isinstance(error, EOFError) else error
+        raise InvalidRequest(f"cannot restore {name} ({why}); nothing was written: use another copy") from error
 
 
 def _summary(found: Iterator[bytes]) -> Summary:
     checksum, last = hashlib.sha256(), next(found, b"")
     if last != _FIRST_LINE:
-        raise ValueError(f"it begins with {last[:40]!r}, and this kvnode reads backups of format {FORMAT}")
+        raise ValueError(f"unknown header {last[:40]!r}; this version reads backup format {FORMAT}")
     for line in found:
         checksum.update(last)
         last = line
     try:
         summary = msgspec.json.decode(last, type=dict[str, Summary])[jsonl.END]
     except (msgspec.DecodeError, KeyError) as error:
-        raise ValueError("its last line is missing or damaged") from error
+        raise ValueError("the summary line is missing or corrupt") from error
     if summary.sha256 != checksum.hexdigest():
-        raise ValueError("its lines do not have the SHA-256 that they had")
+        raise ValueError("SHA-256 checksum mismatch")
     return summary

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from kvclient import Item, Kv
 from kvclient.client import Partitions
-from kvnode.admin import output as show
+from kvnode.admin import output
 from kvnode.bulk import exporter
 from kvnode.bulk.archive import Summary, Tally, Writer
 
@@ -69,10 +69,10 @@ async def scan_all(kv: Kv, title: str, pace: float = 1.0, on_page: OnPage | None
                 await asyncio.sleep(min(PAUSE_S_MAX, (time.monotonic() - resumed_s) * (1 / pace - 1)))
                 resumed_s = time.monotonic()
             done += 1
-            advance(done, f"partitions, {show.counted(keys, 'key')}")
+            advance(done, f"partitions, {output.counted(keys, 'key')}")
 
     try:
-        with show.progress(title, table.partitions) as advance:
+        with output.progress(title, table.partitions) as advance:
             async with asyncio.TaskGroup() as group:
                 for _ in range(min(readers, READERS_MAX)):
                     group.create_task(read())

@@ -93,7 +93,7 @@ class Checkpoint:
             draft.replace(self.path)
         except OSError as error:
             raise ConfigError(
-                f"cannot note the import's progress in {self.path}: {error.strerror}; name another file with --progress"
+                f"cannot save progress to {self.path}: {error.strerror}; choose another file with --progress"
             ) from error
         self.close()
         self._locked_file = file
@@ -110,7 +110,7 @@ def _locked(path: Path, *, create: bool = False) -> IO[bytes]:
         except BlockingIOError as error:
             file.close()
             raise ConfigError(
-                f"another import keeps its progress in {path}: wait for it, or name another file with --progress"
+                f"another import is using the progress file {path}; wait for it or choose another file with --progress"
             ) from error
         except FileNotFoundError:
             pass
@@ -124,7 +124,7 @@ def load(path: Path) -> Checkpoint | None:
         fields: dict[str, Any] = json.loads(file.read().decode())
         if fields["format"] != FORMAT:
             raise ConfigError(
-                f"{path} has format {fields['format']}, this kvnode writes {FORMAT}: remove it to start again"
+                f"{path} has format {fields['format']}, but this version uses format {FORMAT}; remove it to start over"
             )
         checkpoint = Checkpoint(path, Source(**fields["source"]))
         checkpoint.done, checkpoint.bad = int(fields["done"]), int(fields["bad"])
@@ -132,11 +132,11 @@ def load(path: Path) -> Checkpoint | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise ConfigError(f"cannot read {path}: {error.strerror}; name another file with --progress") from error
+        raise ConfigError(f"cannot read {path}: {error.strerror}; choose another file with --progress") from error
     except ConfigError:
         raise
     except (ValueError, KeyError, TypeError) as error:
         raise ConfigError(
-            f"{path} does not hold an import's progress: remove it, or name another with --progress"
+            f"{path} is not a valid progress file; remove it or choose another with --progress"
         ) from error
     return checkpoint

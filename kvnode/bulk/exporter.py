@@ -24,7 +24,7 @@ import xxhash
 
 from kvclient import Kv
 from kvclient.errors import ConfigError
-from kvnode.admin import output as show
+from kvnode.admin import output
 from kvnode.bulk import jsonl
 from kvnode.util import files
 
@@ -66,11 +66,11 @@ class Exported:
 
     def describe(self, path: Path | None) -> str:
         """Say it to people."""
-        text = f"{show.counted(self.lines, 'key')} exported" + (f" to {path}" if path else "")
+        text = f"{output.counted(self.lines, 'key')} exported" + (f" to {path}" if path else "")
         if len(self.stores) > 1:
             text += f" ({format_store_counts(self.stores)})"
         if self.invalid_json:
-            text += f"; {show.counted(self.invalid_json, 'value')} marked as JSON and none went out as bytes"
+            text += f"; {output.counted(self.invalid_json, 'value')} with invalid JSON exported as bytes"
         return text
 
 
@@ -78,7 +78,7 @@ def format_store_counts(counts: Mapping[str, int]) -> str:
     """Return how many of something each store has, for people."""
     named = [f"{name!r} {count:,}" for name, count in islice(counts.items(), STORES_NAMED_MAX)]
     more = len(counts) - len(named)
-    return ", ".join(named) + (f" and {show.counted(more, 'more store')}" if more else "")
+    return ", ".join(named) + (f" and {output.counted(more, 'more store')}" if more else "")
 
 
 async def export(kv: Kv, job: ExportJob) -> Exported:
@@ -91,7 +91,7 @@ async def export(kv: Kv, job: ExportJob) -> Exported:
     with atomic_output(job.output, partial_path(job), "export") as file:
         last, count = _truncate_to_last_line(file)
         if last is not None:
-            show.notice(f"going on after the {show.counted(count, 'line')} of an export that was interrupted")
+            output.notice(f"resuming an interrupted export after {output.counted(count, 'line')}")
         return await _write(kv, job, lambda line: file.write(line.encode() + b"\n"), last, count)
 
 
@@ -100,7 +100,7 @@ def atomic_output(path: Path, draft: Path, command: str) -> Iterator[IO[bytes]]:
     """Open and lock `draft`, which becomes `output`, durably, if the block ends well.  Raises ConfigError."""
     try:
         if path.exists() and not path.is_file():  # a device would be replaced, not written to
-            raise ConfigError(f"{path} is no regular file: name another")
+            raise ConfigError(f"{path} is not a regular file; choose another path")
         with files.open_own(draft) as file:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             if not os.path.samestat(os.fstat(file.fileno()), draft.stat()):  # it has just become another's output
@@ -111,14 +111,14 @@ def atomic_output(path: Path, draft: Path, command: str) -> Iterator[IO[bytes]]:
             draft.replace(path)
         files.sync_folder(path.parent)
     except BlockingIOError as error:
-        raise ConfigError(f"another {command} is writing {path}: wait for it, or name another file") from error
+        raise ConfigError(f"another {command} is writing {path}; wait for it or choose another file") from error
     except OSError as error:
-        raise ConfigError(f"cannot write {path}: {error.strerror or error}; name another file") from error
+        raise ConfigError(f"cannot write {path}: {error.strerror or error}; choose another file") from error
 
 
 async def _to_stdout(kv: Kv, job: ExportJob) -> Exported:
-    if show.is_terminal(sys.stdout):
-        return await _write(kv, job, show.echo, None, 0)
+    if output.is_terminal(sys.stdout):
+        return await _write(kv, job, output.echo, None, 0)
     stream = sys.stdout.buffer
     try:
         return await _write(kv, job, lambda line: stream.write(line.encode() + b"\n"), None, 0)
@@ -126,14 +126,14 @@ async def _to_stdout(kv: Kv, job: ExportJob) -> Exported:
         raise
     except BaseException as error:  # whoever keeps these lines must not take them for all
         with suppress(OSError):
-            stream.write(show.as_json({jsonl.INCOMPLETE: str(error) or "interrupted"}).encode() + b"\n")
+            stream.write(output.as_json({jsonl.INCOMPLETE: str(error) or "interrupted"}).encode() + b"\n")
         raise
 
 
 def partial_path(job: ExportJob) -> Path:
     """Return where an export's lines stand until it is complete; an export of something else has another name."""
     assert job.output is not None
-    identity = show.as_json([FORMAT, job.cluster, job.store, job.prefix, job.is_complete])
+    identity = output.as_json([FORMAT, job.cluster, job.store, job.prefix, job.is_complete])
     return job.output.with_name(f"{job.output.name}.{xxhash.xxh3_64_hexdigest(identity.encode())}.partial")
 
 
@@ -157,7 +157,7 @@ async def _write(kv: Kv, job: ExportJob, write: Write, last: jsonl.Line | None, 
     names = [job.store] if job.store else list(stores)  # `has_keys` may miss a store with quorums of its own
     if last is not None:
         names = [name for name in names if name.encode() >= last.store.encode()]
-    with show.progress("export", None, count) as advance:
+    with output.progress("export", None, count) as advance:
         for name in names:
             after = last.key if last is not None and last.store in ("", name) else ""
             explicit_expiry = not job.store or stores.get(name, stores["default"])["ttl_s"] > 0

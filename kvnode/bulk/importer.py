@@ -28,11 +28,9 @@ from typing import IO, Any, NamedTuple
 import xxhash
 
 import kvclient
-from kvclient import Consistency, Kv, Store
+from kvclient import Consistency, Kv, OperationId, Store, Ttl
 from kvclient.client import CONNECT_TIMEOUT_S
 from kvclient.errors import InvalidRequest, KvError, OutcomeUnknown, QuorumUnreachable
-from kvclient.operation_ids import OperationId
-from kvclient.options import Ttl
 from kvnode.admin import error_text, output, probe
 from kvnode.admin.advice import warn_if_unknown_store
 from kvnode.admin.target import Target
@@ -112,18 +110,22 @@ class Report:
     def describe(self) -> str:
         """Return the counts for people."""
         rate = f" ({self.written / self.seconds:,.0f}/s)" if self.seconds > 0.1 and self.written else ""
-        where = f"stores ({exporter.format_store_counts(self.stores)})" if len(self.stores) > 1 else f"store {self._only_store!r}"
+        where = (
+            f"stores ({exporter.format_store_counts(self.stores)})"
+            if len(self.stores) > 1
+            else f"store {self._only_store!r}"
+        )
         text = f"{output.counted(self.written, 'line')} written to {where} in {self.seconds:.1f} s{rate}"
         counts = (
-            (self.before, "was imported before", "were imported before"),
-            (self.expired, "has expired meanwhile", "have expired meanwhile"),
-            (self.bad, "is bad", "are bad"),
-            (self.refused, "was refused (not applied)", "were refused (not applied)"),
+            (self.before, "was imported earlier", "were imported earlier"),
+            (self.expired, "had already expired", "had already expired"),
+            (self.bad, "is invalid", "are invalid"),
+            (self.refused, "was rejected (not applied)", "were rejected (not applied)"),
             (self.unknown, "has an unknown outcome", "have an unknown outcome"),
         )
         text += "".join(f"; {count:,} {one if count == 1 else more}" for count, one, more in counts if count)
         if not self.is_complete:
-            text += f"; not complete: {self.remedy}"
+            text += f"; incomplete: {self.remedy}"
         return text
 
     @property
@@ -159,7 +161,7 @@ async def _import(job: ImportJob, target: Target, file: IO[bytes]) -> Report:
                 await warn_if_unknown_store(kv, job.store, writes=True)
             progress.save()
             if progress.done:
-                output.notice(f"going on after line {progress.done:,}, where the import of {job.file} was interrupted")
+                output.notice(f"resuming the interrupted import of {job.file} after line {progress.done:,}")
             report = await Importer(job, kv, progress, file).run("import")
             progress.end(is_complete=report.is_complete)
             return report
@@ -168,7 +170,7 @@ async def _import(job: ImportJob, target: Target, file: IO[bytes]) -> Report:
 async def _open_checkpoint(job: ImportJob, target: Target, file: IO[bytes]) -> Checkpoint:
     """Return the journal of this file's import: the one that an interrupted run left, or a new one."""
     if job.file == STDIN and job.progress is not None:
-        raise InvalidRequest("--progress needs a FILE: what comes from stdin cannot be read again")
+        raise InvalidRequest("--progress requires a FILE, because an import from stdin cannot be resumed")
     if job.file == STDIN or not file.seekable():
         return Checkpoint(None, Source("", 0, job.store, job.consistency, {}))
     digest, count = await asyncio.to_thread(_digest, file)
@@ -239,7 +241,7 @@ class Importer:
             self._finish_report()
         except asyncio.CancelledError:
             if self._checkpoint.path is not None:
-                output.notice(f"stopped after line {self._checkpoint.done:,}; run the same command again to go on")
+                output.notice(f"stopped after line {self._checkpoint.done:,}; run the same command again to resume")
             raise
         finally:
             self.report.seconds = time.monotonic() - started
@@ -250,11 +252,11 @@ class Importer:
         is_read = self._is_stopping or next(self._lines, None) is not None
         self.report.is_complete = not (is_read or self._failed_at)
         if self._bad_at and self._bad_at == self._failed_at:
-            self.report.remedy = f"mend line {self._bad_at:,}, or use --keep-going"
+            self.report.remedy = f"fix line {self._bad_at:,}, or use --keep-going"
         elif self._checkpoint.path is None:
-            self.report.remedy = "give all lines again, which writes those that stand there once more"
+            self.report.remedy = "import the whole input again; lines that were already written will be rewritten"
         else:
-            self.report.remedy = "run the same command again to go on"
+            self.report.remedy = "run the same command again to resume"
 
     async def _work(self) -> None:
         while not self._is_stopping and (found := self._next()) is not None:
@@ -274,12 +276,12 @@ class Importer:
     def _parse(self, raw: bytes) -> jsonl.Line | None:
         if len(raw) > LINE_BYTES_MAX:
             self._is_stopping = True  # where its end is, nobody knows
-            raise InvalidRequest(f"it is longer than {LINE_BYTES_MAX} bytes")
+            raise InvalidRequest(f"the line is longer than {LINE_BYTES_MAX} bytes")
         line = jsonl.parse(raw)
         if line is None or line.store in ("", self._job.store):
             return line
         if not self._job.allows_other_stores:
-            raise InvalidRequest(f"it belongs to store {line.store!r}, not to {self._job.store!r}: leave --store out")
+            raise InvalidRequest(f"the line is for store {line.store!r}, not {self._job.store!r}; omit --store")
         return line
 
     async def _write_in_order(self, line: jsonl.Line) -> None:
@@ -299,7 +301,7 @@ class Importer:
     async def _write(self, line: jsonl.Line) -> None:
         store = self._store(line.store or self._job.store)
         if line.older and store.type != "siblings":
-            raise InvalidRequest(f"store {store.name!r} has no siblings: its type is set in the cluster file")
+            raise InvalidRequest(f"store {store.name!r} does not support siblings; set its type in the cluster file")
         # A sibling that is sent again would stand there twice.  So each try begins anew, and replaces what is there.
         shared_id = None if line.older else self._kv.new_operation_id(timeout=self._job.timeout)
         if await self._retry(partial(self._try, store, line, shared_id)):
@@ -376,9 +378,8 @@ class Importer:
     def _error_message(self, error: KvError) -> str:
         if not isinstance(error, OutcomeUnknown) or self._checkpoint.path is None:
             return error_text.format_error(error)
-        return (
-            f"it may or may not have been written ({error.__cause__ or error}): run the same command again to be sure"
-        )
+        cause = error.__cause__ or error
+        return f"the line may or may not have been written ({cause}); run the same command again to retry"
 
     def _report_problem(self, problem: str) -> None:
         problems = self.report.problems
@@ -386,13 +387,13 @@ class Importer:
             problems.append(problem)
             output.notice(problem)
         elif len(problems) == PROBLEMS_SHOWN_MAX:
-            problems.append("and more")
+            problems.append("further errors are not shown")
             output.notice(problems[-1])
 
     def _progress_text(self) -> str:
         report = self.report
         trouble = report.bad + report.refused + report.unknown
-        return f"{output.counted(trouble, 'line')} in trouble" if trouble else ""
+        return f"{output.counted(trouble, 'line')} failed" if trouble else ""
 
 
 def _ttl(line: jsonl.Line, now_ms: int) -> Ttl | None:

@@ -121,10 +121,10 @@ def _truncated_int(digits: str) -> int:
 
 def _check_fields(fields: dict[str, Any]) -> None:
     if INCOMPLETE in fields:
-        raise InvalidRequest(f"the export ended here before it was complete ({fields[INCOMPLETE]}): export again")
+        raise InvalidRequest(f"the export is incomplete ({fields[INCOMPLETE]}); run the export again")
     is_known = LINE_FIELDS.issuperset(fields) and sum(name in fields for name in (*CONTENTS, "siblings")) == 1
     if not is_known or not isinstance(fields.get("key"), str) or not isinstance(fields.get("store", ""), str):
-        names = ", ".join(map(json.dumps, fields)) or "nothing"
+        names = ", ".join(map(json.dumps, fields)) or "no fields"
         raise InvalidRequest(
             'a line must have "key" (text) and "value" (or "json", "base64" or "siblings"), may have "store" (text) and'
             f' "expires_at", and nothing else; it has {names}'
@@ -151,12 +151,12 @@ def parse_content(fields: dict[str, Any], text: str) -> bytes | RawJson:
         return _raw_member(text, "value")
     if "json" in fields:
         if not isinstance(fields["json"], str):
-            raise InvalidRequest('"json" must be JSON as a string; as it is it belongs into "value"')
+            raise InvalidRequest('"json" must be a string that contains JSON; use "value" for inline JSON')
         return RawJson(fields["json"])
     try:
         return base64.b64decode(fields["base64"], validate=True)
     except (TypeError, ValueError, binascii.Error) as error:
-        raise InvalidRequest(f'"base64" is not base64: {error}') from error
+        raise InvalidRequest(f'"base64" is not valid base64: {error}') from error
 
 
 def _raw_member(text: str, member: str) -> RawJson:
@@ -205,7 +205,9 @@ def dump(item: Item, text: RawJson | None, *, store: str = "", explicit_expiry: 
     """
     head = f'"store":{as_json(store)},' if store else ""
     expires = item.expires_at
-    expiry = f',"expires_at":{as_json(expires.isoformat()) if expires else "null"}' if expires or explicit_expiry else ""
+    expiry = (
+        f',"expires_at":{as_json(expires.isoformat()) if expires else "null"}' if expires or explicit_expiry else ""
+    )
     siblings = item.apart()
     content = _content(item, text) if len(siblings) < 2 else f'"siblings":[{",".join(map(_sibling, siblings))}]'
     return f'{{{head}"key":{as_json(item.key)},{content}{expiry}}}'

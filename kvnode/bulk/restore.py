@@ -44,12 +44,16 @@ async def run_restore(kv: Kv, target: Target, job: ImportJob, file: IO[bytes], s
     for name, tally in expected.items():
         if tally.keys and tally.type != kv.store(name).type:
             raise InvalidRequest(
-                f"store {name!r} has type {tally.type!r} in the backup and {kv.store(name).type!r} in this cluster:"
-                " start one with the [stores] of the old cluster file"
+                f"store {name!r} has type {tally.type!r} in the backup and {kv.store(name).type!r} in this cluster;"
+                " start the cluster with the [stores] settings of the old cluster file"
             )
     nodes = await importer.identities(target, job.timeout)
-    progress = await _open_checkpoint(kv, job, names, Source(summary.sha256, summary.keys + 2, "", job.consistency, nodes))
-    progress.step += 4 * job.concurrency  # a line that is written again changes nothing, and notes cost a tenth of the time
+    progress = await _open_checkpoint(
+        kv, job, names, Source(summary.sha256, summary.keys + 2, "", job.consistency, nodes)
+    )
+    progress.step += (
+        4 * job.concurrency
+    )  # a line that is written again changes nothing, and notes cost a tenth of the time
     with closing(progress):
         progress.save()
         # First, so that the old count never stands there: the key's own line will find it taken.
@@ -62,7 +66,7 @@ async def run_restore(kv: Kv, target: Target, job: ImportJob, file: IO[bytes], s
                 await _compare_expiring(kv, file, expected, job.timeout)
             await _raise_tokens(kv, expected)  # a store may have had its first lock after the backup
         elif report.bad:
-            report.remedy = "give the cluster the [limits] of the old one, and run the same command again to go on"
+            report.remedy = "configure the [limits] of the old cluster, then run the same command again to resume"
         progress.end(is_complete=report.is_complete)
     return report
 
@@ -77,10 +81,11 @@ async def _open_checkpoint(kv: Kv, job: ImportJob, stores: list[str], source: So
                 if old is not None:
                     old.close()
                 raise InvalidRequest(
-                    f"the cluster is not empty (store {store!r} holds {item.key!r:.80}), and {path} notes no restore"
-                    " of this backup into it: restore into a new cluster; docs/backup.md says how to import a backup"
+                    f"the cluster is not empty (store {store!r} has key {item.key!r:.80}), and {path} records no"
+                    " interrupted restore of this backup into it; restore into a new cluster, or see docs/backup.md for"
+                    " how to import a backup"
                 )
-            output.notice(f"going on after line {old.done:,}, where the restore was interrupted")
+            output.notice(f"resuming the interrupted restore after line {old.done:,}")
             return old
     if old is not None:
         old.close()
@@ -128,12 +133,14 @@ async def _compare(kv: Kv, expected: dict[str, Tally]) -> None:
     for name in sorted({*expected, *found}):
         was, now = expected.get(name, empty), found.get(name, empty)
         if (now.permanent, now.digest) != (was.permanent, was.digest):
-            keys = output.counted(now.permanent, "lasting key")
-            raise _differs(name, f"{keys} with digest {now.digest}, not {was.permanent:,} with {was.digest}")
+            keys = output.counted(now.permanent, "non-expiring key")
+            raise _differs(name, f"{keys} with digest {now.digest}, expected {was.permanent:,} with {was.digest}")
         if now.expiring > was.expiring:
-            raise _differs(name, f"{output.counted(now.expiring, 'key')} with an expiry, not {was.expiring:,}")
+            raise _differs(
+                name, f"{output.counted(now.expiring, 'key')} with an expiry time, expected {was.expiring:,}"
+            )
         if now.lock_tokens is not None and now.lock_tokens < _raised(was):
-            raise _differs(name, f"{TOKENS} {now.lock_tokens}, not {_raised(was)}")
+            raise _differs(name, f"{TOKENS} {now.lock_tokens}, expected {_raised(was)}")
 
 
 async def _compare_expiring(kv: Kv, file: IO[bytes], expected: dict[str, Tally], tolerance_s: float) -> None:
@@ -151,7 +158,9 @@ async def _compare_expiring(kv: Kv, file: IO[bytes], expected: dict[str, Tally],
             is_on_time = item.expires_at is not None and abs(item.expires_at.timestamp() - expires_s) <= tolerance_s
             is_right = is_on_time and _item_values(item) == _line_values(line)
         if not is_right:
-            raise _differs(line.store, f"{'another value or expiry' if item else 'nothing'} under {line.key!r:.80}")
+            raise _differs(
+                line.store, f"{'a different value or expiry time' if item else 'no value'} for key {line.key!r:.80}"
+            )
 
     expiring = (
         line
@@ -166,6 +175,6 @@ async def _compare_expiring(kv: Kv, file: IO[bytes], expected: dict[str, Tally],
 
 def _differs(store: str, what: str) -> InvalidRequest:
     return InvalidRequest(
-        f"the cluster differs from the backup: store {store!r} has {what}; keep clients away from a new cluster, and"
-        " restore into that"
+        f"the cluster differs from the backup: store {store!r} has {what}; restore into a new cluster, and keep"
+        " clients away until the restore finishes"
     )

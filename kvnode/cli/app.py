@@ -49,15 +49,17 @@ DONE, FAILED, USAGE, MISMATCH, REFUSED, UNKNOWN = range(6)
 
 
 SECTIONS = {
-    "A cluster": ("up", "down", "status", "hot", "repair", "init"),
-    "Its nodes": ("ring", "join", "leave", "replace", "plan", "apply", "abort"),
+    "Cluster": ("up", "down", "status", "hot", "repair", "init"),
+    "Membership": ("ring", "join", "leave", "replace", "plan", "apply", "abort"),
     "Keys": ("get", "watch", "put", "add", "remove", "delete", "transact", "scan", "lock", "explain"),
     "Stores": ("stores", "export", "import", "backup", "restore"),
-    "Who may use it": ("certs", "token", "reload"),
-    "Faults, on purpose": ("kill", "pause", "resume", "restart", "partition", "heal"),
+    "Security": ("certs", "token", "reload"),
+    "Fault injection": ("kill", "pause", "resume", "restart", "partition", "heal"),
     "Learning": ("lab",),
-    "Single processes": ("node", "gateway", "component"),
+    "Server processes": ("node", "gateway", "component"),
 }
+_SYNONYMS = {"set": "put"}
+"""Command names from other stores, and their equivalents here. By spelling alone, `set` would suggest `get`."""
 
 
 class _StdoutClosedError(Exception):
@@ -79,9 +81,10 @@ class _Commands(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Say what a word nearly is."""
-        near = difflib.get_close_matches(args[0], self.commands, 1)
-        if args[0] not in self.commands and near:
-            raise click.UsageError(f"there is no command {args[0]}; did you mean {near[0]}?", ctx)
+        name = args[0]
+        near = [_SYNONYMS[name]] if name in _SYNONYMS else difflib.get_close_matches(name, self.commands, 1)
+        if name not in self.commands and near:
+            raise click.UsageError(f"unknown command {name}; did you mean {near[0]}?", ctx)
         return super().resolve_command(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:
@@ -186,12 +189,12 @@ def _fail(message: str, code: int) -> int:
 accept_data_loss_option = click.option(
     "--accept-data-loss",
     is_flag=True,
-    help='Start after the machine was restarted under a store with durability "os", although acknowledged writes may be'
-    " lost (docs/protocol.md R48); what may be is printed to stderr.",
+    help='Start even though a store with durability "os" may have lost acknowledged writes when the machine rebooted.'
+    " The node logs what may be lost.",
 )
 
 
-@cli.command(short_help="Run one node, as an init system or a container does.")
+@cli.command(short_help="Run one node in the foreground.")
 @click.argument("node_id", metavar="ID")
 @click.option("--config", type=click.Path(path_type=Path), default=Path("cluster.toml"), help="The cluster file.")
 @accept_data_loss_option
@@ -214,23 +217,25 @@ def node(node_id: str, config: Path, accept_data_loss: bool) -> None:
     uvloop.run(run(loaded, node_id, lambda: configuration.load(config), accept_data_loss=accept_data_loss))
 
 
-@cli.command(short_help="Start one on this machine.")
+@cli.command(short_help="Start a cluster on this machine.")
 @click.option(
     "--nodes",
     type=NodeCount(),
     metavar="N|auto",
-    help="Number of nodes; auto: one for each core, 3 at least.  Default: as configured, else 3.",
+    help="Number of nodes; auto means one per core, and at least 3. Default: as configured, or 3.",
 )
-@click.option("--config", type=click.Path(path_type=Path), help="The cluster file to start; default: see above.")
+@click.option("--config", type=click.Path(path_type=Path), help="The cluster file to start. Default: see above.")
 @click.option(
     "--data-dir",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Where data, logs and the configuration of the last start are kept; default: as the cluster file says.",
+    help="Directory for data, logs and the last-used configuration. Default: from the cluster file.",
 )
-@click.option("--detach", is_flag=True, help="Return when every node serves; stop it with `kvnode down`.")
+@click.option(
+    "--detach", is_flag=True, help="Run in the background; stop with `kvnode down`. Returns once all nodes are serving."
+)
 @click.option("--no-gateway", is_flag=True, help="Do not start the Dapr-compatible API (HTTP on 3500, gRPC on 50001).")
-@click.option("--proxied", is_flag=True, help="Link the nodes through proxies, for `kvnode partition`.")
-@click.option("--owner", type=int, default=0, hidden=True, help="Stop when this parent process ends.")
+@click.option("--proxied", is_flag=True, help="Connect the nodes through proxies, as `kvnode partition` requires.")
+@click.option("--owner", type=int, default=0, hidden=True, help="Stop when this parent process exits.")
 @accept_data_loss_option
 def up(
     nodes: int | None,
@@ -257,16 +262,16 @@ def up(
     planned = plan.make(config, data_dir, nodes)
     if nodes == plan.AUTO and len(planned.nodes) < (cores := plan.cores()):
         output.notice(
-            f"{planned.data_dir} was begun with {len(planned.nodes)} nodes and keeps them on {cores} cores, too;"
-            " `kvnode join NODE` adds one"
+            f"{planned.data_dir} was created with {len(planned.nodes)} nodes and keeps that size, although there are"
+            f" {cores} cores; add a node with `kvnode join NODE`"
         )
     if not no_gateway and not gateway.is_installed():
-        output.notice(f"starting the nodes only: the gateway is not installed; {gateway.INSTALL_HINT}")
+        output.notice(f"starting only the nodes, because the gateway is not installed; {gateway.INSTALL_HINT}")
         no_gateway = True
     start_options = ["--accept-data-loss"] if accept_data_loss else []
     if accept_data_loss:
         log = planned.data_dir / statefile.LOGS
-        output.notice(f"a node that may have lost acknowledged writes says in its log in {log} which")
+        output.notice(f"nodes that may have lost acknowledged writes list them in their logs in {log}")
     if detach:
         extra_options = [*start_options, *(["--proxied"] if proxied else []), *(["--no-gateway"] if no_gateway else [])]
         _up_detached(planned, plan.find_source(config, data_dir), nodes, extra_options)
@@ -294,7 +299,7 @@ def _log_warning(message: str) -> None:
 
 def _announce(supervisor: Supervisor) -> None:
     if _print_processes(supervisor.directory, supervisor.stats(), _log_warning):
-        _echo("Ctrl-C stops it")
+        _echo("press Ctrl-C to stop")
 
 
 def _print_processes(directory: Path, reply: dict[str, Any], warn: Callable[[str], None]) -> bool:
@@ -309,12 +314,12 @@ def _print_processes(directory: Path, reply: dict[str, Any], warn: Callable[[str
         _echo(f"metrics of {name}: {url}")
     for child in children:
         if child.state != "serving":
-            reason = reply["last_words"].get(child.id) or " and said nothing"
-            warn(f"{child.id} does not serve{reason}")
+            reason = reply["last_words"].get(child.id) or " and logged nothing"
+            warn(f"{child.id} is not serving{reason}")
     if reply.get("page"):
         _echo(f"live page: {reply['page']}")
     running = any(child.pid for child in children)
-    _echo(f"cluster on {directory}" if running else f"no node of the cluster on {directory} could be started")
+    _echo(f"cluster in {directory}" if running else f"no node of the cluster in {directory} could be started")
     return running
 
 
@@ -332,7 +337,7 @@ def _up_detached(planned: Config, config: Path | None, nodes: int | None, extra_
         sys.exit(FAILED)
 
 
-@cli.command(short_help="Stop it.")
+@cli.command(short_help="Stop a local cluster.")
 @config_option
 @data_dir_option
 def down(config: Path | None, data_dir: Path | None) -> None:
@@ -342,4 +347,4 @@ def down(config: Path | None, data_dir: Path | None) -> None:
     directory = target.find_directory(config, data_dir)
     for message in daemon.stop(directory):
         output.notice(message)
-    _echo(f"the cluster on {directory} is stopped")
+    _echo(f"stopped the cluster in {directory}")

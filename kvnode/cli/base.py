@@ -28,13 +28,13 @@ class Command(click.Command):
                 ["--log-level"],
                 type=click.Choice(logs.LEVELS, case_sensitive=False),
                 envvar=logs.LEVEL_VARIABLE,
-                help=f"What is logged to stderr.  Default: {'info' if self.name in _PROCESSES else 'warning'}.",
+                help=f"Minimum level to log to stderr. Default: {'info' if self.name in _PROCESSES else 'warning'}.",
             ),
             click.Option(
                 ["--log-json"],
                 is_flag=True,
                 envvar=logs.JSON_VARIABLE,
-                help="Log one JSON object a line, for machines.",
+                help="Log one JSON object per line.",
             ),
         ]
 
@@ -47,8 +47,8 @@ class Command(click.Command):
                 raise
             value = next(arg for arg in args if arg.startswith(error.option_name))
             raise click.UsageError(
-                f"{value:.40} is no option; a value that begins with a dash stands after ` -- `, and options before"
-                f" that: `{ctx.command_path} ... -- {value:.40}`",
+                f"unknown option {value:.40}; to pass a value that starts with a dash, put it after ` -- ` and all"
+                f" options before that: `{ctx.command_path} ... -- {value:.40}`",
                 ctx,
             ) from error
 

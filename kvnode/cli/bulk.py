@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from kvnode.admin import output as show
 from kvnode.admin.advice import warn_if_unknown_store
+from kvnode.admin.output import as_json as to_json
+from kvnode.admin.output import echo, notice
 from kvnode.cli.base import command
 from kvnode.cli.options import (
     NOT_FOUND,
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from kvclient import Kv
 
 
-@command("import", short_help="Load JSON Lines.")
+@command("import", short_help="Import keys from JSON Lines.")
 @click.argument("file")
 @store_options
 @click.option(
@@ -33,14 +34,16 @@ if TYPE_CHECKING:
     type=click.Choice(["eventual", "quorum", "strong"]),
     default="strong",
     show_default=True,
-    help="How each line is written.",
+    help="Consistency level of the writes.",
 )
-@click.option("--concurrency", type=click.IntRange(1, 4096), default=64, show_default=True, help="Writes in flight.")
-@click.option("--keep-going", is_flag=True, help="Report bad lines and refused writes, and go on with the others.")
 @click.option(
-    "--progress", type=click.Path(path_type=Path), help="Where to note progress.  Default: FILE.kvnode-import."
+    "--concurrency", type=click.IntRange(1, 4096), default=64, show_default=True, help="Number of concurrent writes."
 )
-@click.option("--again", is_flag=True, help="Forget earlier progress: write every line once more.")
+@click.option("--keep-going", is_flag=True, help="Report invalid lines and rejected writes, and continue.")
+@click.option(
+    "--progress", type=click.Path(path_type=Path), help="File in which to save progress. Default: FILE.kvnode-import."
+)
+@click.option("--again", is_flag=True, help="Ignore saved progress and start from the first line.")
 @json_option
 def import_(file: str, cluster: ClusterOptions, as_json: bool, **choices: Any) -> None:
     """Load JSON Lines {"key": ..., "value": ...} from FILE, or from stdin if FILE is "-".
@@ -62,22 +65,22 @@ def import_(file: str, cluster: ClusterOptions, as_json: bool, **choices: Any) -
     others = not _is_given("store")
     job = importer.ImportJob(file=file, store=cluster.store, allows_other_stores=others, timeout=tried_s, **choices)
     report = importer.run_import(job, cluster.target)
-    show.echo(show.as_json(report.stats()) if as_json else report.describe())
+    echo(to_json(report.stats()) if as_json else report.describe())
     sys.exit(report.exit_code)
 
 
-@command(short_help="Write keys as JSON Lines.")
+@command(short_help="Export keys as JSON Lines.")
 @click.argument("prefix", default="")
 @store_options
-@click.option("--all", "every", is_flag=True, help="Every store; each line names its own.")
+@click.option("--all", "every", is_flag=True, help="Export all stores; each line includes its store.")
 @click.option(
     "--consistency",
     type=click.Choice(["eventual", "strong"]),
     default="strong",
     show_default=True,
-    help="eventual: what single replicas have, also without a quorum.",
+    help="With eventual, read from single replicas, which works without a quorum.",
 )
-@click.option("--output", type=click.Path(path_type=Path, dir_okay=False), help="Write to this file.  Default: stdout.")
+@click.option("--output", type=click.Path(path_type=Path, dir_okay=False), help="Write to this file. Default: stdout.")
 def export(prefix: str, cluster: ClusterOptions, every: bool, consistency: str, output: Path | None) -> None:
     """Print every key that begins with PREFIX as JSON Lines {"key": ..., "value": ...}, in the order of the keys.
 
@@ -94,8 +97,8 @@ def export(prefix: str, cluster: ClusterOptions, every: bool, consistency: str, 
     from kvnode.bulk import exporter
 
     if every and _is_given("store"):
-        raise click.UsageError("give either --all or --store")
-    show.notice("keys are read one after the other, while others may write: this is no snapshot")
+        raise click.UsageError("use either --all or --store, not both")
+    notice("an export is not a snapshot: other clients may write while the keys are being read")
     store = "" if every else cluster.store
     job = exporter.ExportJob(store, prefix, output, cluster.target.cluster, consistency == "strong")
 
@@ -107,10 +110,10 @@ def export(prefix: str, cluster: ClusterOptions, every: bool, consistency: str, 
     exported = cluster.run(work)
     if exported is None:
         sys.exit(NOT_FOUND)
-    show.echo(exported.describe(output), err=True)
+    echo(exported.describe(output), err=True)
 
 
-@command(short_help="Write everything into one file.")
+@command(short_help="Back up all stores to one file.")
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 @target_options
 @timeout_option
@@ -120,7 +123,7 @@ def export(prefix: str, cluster: ClusterOptions, every: bool, consistency: str, 
     default=50,
     show_default=True,
     metavar="PERCENT",
-    help="The part of the time in which it reads; 100 is as fast as it can, and clients will notice.",
+    help="Percentage of the time spent reading. 100 is the fastest, but slows down clients.",
 )
 @json_option
 def backup(file: Path, cluster: ClusterOptions, pace: int, as_json: bool) -> None:
@@ -136,20 +139,24 @@ def backup(file: Path, cluster: ClusterOptions, pace: int, as_json: bool) -> Non
     if str(file) == "-":
         raise click.UsageError("a backup needs a FILE; `kvnode export --all` writes to stdout")
     summary = cluster.run(lambda kv: take(kv, file, pace / 100))
-    show.echo(show.as_json(summary.stats()) if as_json else f"{file}: {summary.describe()}")
+    echo(to_json(summary.stats()) if as_json else f"{file}: {summary.describe()}")
 
 
-@command(short_help="Fill an empty cluster from a backup.")
+@command(short_help="Restore a backup into an empty cluster.")
 @click.argument("file", type=click.Path(dir_okay=False))
 @target_options
 @timeout_option
-@click.option("--check", is_flag=True, help="Only check FILE and say what it holds; needs no cluster.")
-@click.option("--concurrency", type=click.IntRange(1, 4096), default=512, show_default=True, help="Writes in flight.")
+@click.option("--check", is_flag=True, help="Only verify FILE and print a summary; no cluster is needed.")
 @click.option(
-    "--progress", type=click.Path(path_type=Path), help="Where to note progress.  Default: FILE.kvnode-restore."
+    "--concurrency", type=click.IntRange(1, 4096), default=512, show_default=True, help="Number of concurrent writes."
+)
+@click.option(
+    "--progress", type=click.Path(path_type=Path), help="File in which to save progress. Default: FILE.kvnode-restore."
 )
 @json_option
-def restore(file: str, cluster: ClusterOptions, check: bool, concurrency: int, progress: Path | None, as_json: bool) -> None:
+def restore(
+    file: str, cluster: ClusterOptions, check: bool, concurrency: int, progress: Path | None, as_json: bool
+) -> None:
     """Fill an empty cluster of any size from FILE, which `kvnode backup` wrote.  Keep clients away until it is done.
 
     Nothing is written if FILE is damaged or the cluster holds a key.  In the end everything is read back and compared
@@ -165,12 +172,12 @@ def restore(file: str, cluster: ClusterOptions, check: bool, concurrency: int, p
     with importer.opened(file) as opened:
         summary = archive.check(opened, file)
         if check:
-            show.echo(show.as_json(summary.stats()) if as_json else f"{file} is whole: {summary.describe()}")
+            echo(to_json(summary.stats()) if as_json else f"{file} is valid: {summary.describe()}")
             return
-        show.notice(f"{file}: {summary.describe()}")
+        notice(f"{file}: {summary.describe()}")
         report = cluster.run(lambda kv: run_restore(kv, cluster.target, job, opened, summary))
-    verdict = "; counts and digests are those of the backup" if report.is_complete else ""
-    show.echo(show.as_json(report.stats()) if as_json else report.describe() + verdict)
+    verdict = "; counts and digests match the backup" if report.is_complete else ""
+    echo(to_json(report.stats()) if as_json else report.describe() + verdict)
     sys.exit(report.exit_code)
 
 

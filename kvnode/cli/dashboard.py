@@ -46,7 +46,7 @@ class DashboardBackend:
         known = {node.id: node.state for node in state.nodes if node.state != "serving"} if state else {}
         nodes = [{**node, "state": known.get(node["node"], node["state"])} for node in nodes]
         roles = {node["name"]: node["state"] for node in self._ring.get("nodes", ())}
-        change = [f"{self._ring['what']}; `kvnode ring` says how far that is"] if self._ring.get("is_joint") else []
+        change = [f"{self._ring['what']}; run `kvnode ring` to see the progress"] if self._ring.get("is_joint") else []
         return {
             "cluster": self._config.cluster_name,
             # Its work grows with the square of the nodes, and requests must not wait for it.
@@ -66,17 +66,19 @@ class DashboardBackend:
         """Have the supervisor do one of `FAULTS`.  Raises kvclient.AccessDenied, kvclient.InvalidRequest."""
         state = self._supervised()
         if state is None or not self._allows_faults(state):
-            raise kvclient.AccessDenied("faults need `kvnode up --proxied`, and a gateway on the loopback address")
+            raise kvclient.AccessDenied(
+                "fault injection requires `kvnode up --proxied` and a gateway on a loopback address"
+            )
         await self._check_admin(kv)
         if not self._is_admin:
-            raise kvclient.AccessDenied('faults need a gateway whose user has a rule with do = "admin"')
+            raise kvclient.AccessDenied('fault injection requires a gateway user that has a rule with do = "admin"')
         names = [child.id for child in state.nodes]
         if what not in FAULTS:
-            raise kvclient.InvalidRequest(f"there is no fault {what!r:.80}; there are {', '.join(FAULTS)}")
+            raise kvclient.InvalidRequest(f"unknown fault {what!r:.80}; the faults are {', '.join(FAULTS)}")
         if what != "heal" and node not in names:
-            raise kvclient.InvalidRequest(f"there is no node {node!r:.80}; the nodes are {', '.join(names)}")
+            raise kvclient.InvalidRequest(f"unknown node {node!r:.80}; the nodes are {', '.join(names)}")
         if self._fault_lock.locked():
-            raise kvclient.InvalidRequest("another fault is under way: try again in a moment")
+            raise kvclient.InvalidRequest("another fault injection is in progress; try again in a moment")
         async with self._fault_lock:
             cuts = partition.links_to_cut(partition.parse_sides(node, names)) if what == "cut" else ()
             before = (await self._request(do="status"))["cuts"] if cuts else ()

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from kvnode.admin.output import as_json, paragraphs, table
 from kvnode.util.sanitize import sanitize_line
 
-HEADERS = ("replica", "holds", "ballot", "value", "promised")
+HEADERS = ("replica", "state", "ballot", "value", "promised")
 _BALLOT = re.compile(r"(up to )?(\d+)\.(\d+)(?:@([0-9a-f]{16})/(\d+)#(\d+))?")
 """See `kvnode.core.version.ballot_text`."""
 _VERSION = re.compile(r"(no strong change|\S+) \+ (\d+)\.\d+@.*")
@@ -43,7 +43,7 @@ def build_parts(stats: Stats) -> Parts:
     first, *others = stats["preference"]
     return Parts(
         f"key {sanitize_line(as_json(stats['key']))} of store {stats['store']!r} is in partition {stats['partition']}:"
-        f" {', '.join([f'{first} (its primary)', *others])}",
+        f" {', '.join([f'{first} (primary)', *others])}",
         [row for replica in stats["replicas"] for row in _rows(replica, names)],
         [
             *names.legend(),
@@ -75,7 +75,7 @@ class _BallotNames:
             assert match is not None
             at = _clock(int(match[2]))
             if match[1]:
-                yield f"{short}: every ballot until {at}, promised when the node started"
+                yield f"{short}: all ballots up to {at}, promised at node startup"
             else:
                 yield f"{short}: {at} by {self._nodes.get(match[4], f'node {match[4]}')}"
 
@@ -101,24 +101,24 @@ def _clock(at_ms: int) -> str:
 def _rows(replica: Stats, names: _BallotNames) -> Iterator[list[object]]:
     name = replica["node"]
     if "error" in replica:
-        yield [name, "no answer", "-", replica["error"], "-"]
+        yield [name, "no reply", "-", replica["error"], "-"]
         return
     promised = names.shorten(replica.get("promised") or "-")
     held = [(what, replica[what]) for what in ("accepted", "committed", "overlay") if replica.get(what)]
     for what, state in held:
-        yield [name, _HOLDS[what], names.shorten(_ballot(state)), _value(state), promised]
+        yield [name, _STATE_LABELS[what], names.shorten(_ballot(state)), _value(state), promised]
     if not held:
-        yield [name, "nothing", "-", "-", promised]
+        yield [name, "absent", "-", "-", promised]
 
 
-_HOLDS = {"accepted": "accepted", "committed": "committed", "overlay": "eventual"}
+_STATE_LABELS = {"accepted": "accepted", "committed": "committed", "overlay": "eventual"}
 
 
 def _ballot(state: Stats) -> str:
     if "ballot" in state:
         return str(state["ballot"])
     based = _VERSION.fullmatch(state.get("version", ""))
-    return f"over {based[1]}" if based and based[1] != "no strong change" else "-"
+    return f"based on {based[1]}" if based and based[1] != "no strong change" else "-"
 
 
 def _value(state: Stats) -> str:
@@ -138,22 +138,23 @@ def _operations(stats: Stats) -> Iterator[str]:
         if "error" in replica:
             continue
         operations = (replica["shows"] or {}).get("operations", {})
-        origins = ", ".join(f"{count:,} of {names.get(origin, origin)}" for origin, count in operations.items())
+        origins = ", ".join(f"{count:,} from {names.get(origin, origin)}" for origin, count in operations.items())
         lacks = everything - sum(operations.values())
-        has = f"{replica['node']} has operations: {origins}" if origins else f"{replica['node']} has no operation"
-        yield f"{has}; it lacks {lacks:,}" if lacks else has
-    yield f"a round would fold them into {_value(together)}"
+        has = f"{replica['node']} has operations: {origins}" if origins else f"{replica['node']} has no operations"
+        yield f"{has}; {lacks:,} missing" if lacks else has
+    yield f"merging all operations would give {_value(together)}"
 
 
 def _transactions(stats: Stats) -> Iterator[str]:
     if held := stats.get("held_by"):
-        what = "which only checks it" if held["only_checks"] else "which changes it"
+        what = "check only" if held["only_checks"] else "write"
         yield (
-            f"held by transaction {held['transaction']}, {what}, for {held['for_s']:.1f} s;"
-            f" decided at {sanitize_line(held['decided_at'])}"
+            f"locked by transaction {held['transaction']} ({what}) for {held['for_s']:.1f} s;"
+            f" its primary key is {sanitize_line(held['decided_at'])}"
         )
     if unresolved := stats.get("owes"):
-        yield f"decided a transaction that may not be finished yet at {', '.join(map(sanitize_line, unresolved))}"
+        keys = ", ".join(map(sanitize_line, unresolved))
+        yield f"this is the primary key of a committed transaction that may still have intents on {keys}"
 
 
 def _agreement(stats: Stats) -> str:
@@ -162,21 +163,23 @@ def _agreement(stats: Stats) -> str:
     agree = "differ" if stats["differ"] else "agree"
     if not unreachable:
         return f"the replicas {agree}"
-    return f"{', '.join(unreachable)} did not answer" + (f"; the others {agree}" if len(replicas) - len(unreachable) > 1 else "")
+    return f"{', '.join(unreachable)} did not reply" + (
+        f"; the others {agree}" if len(replicas) - len(unreachable) > 1 else ""
+    )
 
 
 def _read(stats: Stats, consistency: str) -> str:
     """Name a read: it is what a plain `get` does if the store says so."""
     is_plain = stats.get("consistency") == consistency
-    return f"a plain get ({consistency})" if is_plain else f"get --consistency {consistency}"
+    return f"get ({consistency} by default)" if is_plain else f"get --consistency {consistency}"
 
 
 def _eventual(stats: Stats) -> str:
     by, read = stats.get("eventual_read_by"), _read(stats, "eventual")
     if not by:
-        return f"{read}: no replica answers"
+        return f"{read}: no replica is reachable"
     visible = next((replica.get("shows") for replica in stats["replicas"] if replica["node"] == by), None)
-    return f"{read}: {by} answers with {_value(visible) if visible else 'nothing: the key is absent'}"
+    return f"{read}: {by} returns {_value(visible) if visible else 'nothing (the key is absent)'}"
 
 
 def _strong(stats: Stats, names: _BallotNames) -> str:

@@ -37,9 +37,9 @@ def _node_command(what: str, short_help: str, text: str, timeout_s: float = REQU
     return run
 
 
-@command(short_help="Cut the network between nodes.")
+@command(short_help="Partition the network between nodes.")
 @click.argument("sides", metavar="A,B/C")
-@click.option("--one-way", is_flag=True, help="Lose only what the first side says to the others.")
+@click.option("--one-way", is_flag=True, help="Drop only the traffic from the first side to the others.")
 @config_option
 @data_dir_option
 def partition(sides: str, one_way: bool, config: Path | None, data_dir: Path | None) -> None:
@@ -51,40 +51,40 @@ def partition(sides: str, one_way: bool, config: Path | None, data_dir: Path | N
     Two nodes reach each other iff some side has both.  It replaces an earlier partition; `kvnode heal` ends it.
     Clients still reach every node.
     """
-    from kvnode.local import partition as partitions
+    from kvnode.local.partition import describe, links_to_cut, parse_sides
 
     directory = target.find_directory(config, data_dir)
     names = [node.id for node in statefile.running(directory).nodes]
-    cuts = partitions.links_to_cut(partitions.parse_sides(sides, names), one_way=one_way)
+    cuts = links_to_cut(parse_sides(sides, names), one_way=one_way)
     reply = statefile.send_request(directory, REQUEST_TIMEOUT_S, do="cut", links=sorted(cuts))
-    output.echo(f"cut: {partitions.describe(map(tuple, reply['cuts'])) or 'nothing'}; `kvnode heal` mends it")
+    output.echo(f"cut: {describe(map(tuple, reply['cuts'])) or 'nothing'}; undo this with `kvnode heal`")
 
 
-@command(short_help="Mend it.")
+@command(short_help="Remove all injected network faults.")
 @config_option
 @data_dir_option
 def heal(config: Path | None, data_dir: Path | None) -> None:
     """Mend the network of a local cluster: every node reaches every other at full speed."""
     statefile.send_request(target.find_directory(config, data_dir), REQUEST_TIMEOUT_S, do="heal")
-    output.echo("every node reaches every other")
+    output.echo("removed all network faults")
 
 
 COMMANDS = (
     _node_command(
         "kill",
         "Kill a node.",
-        "Kill a node of a local cluster with SIGKILL; it stays down until `kvnode restart`.",
+        "Kill a node of a local cluster with SIGKILL. It stays down until `kvnode restart`.",
     ),
     _node_command(
         "pause",
-        "Stop a node in its tracks.",
-        "Stop a node of a local cluster in its tracks (SIGSTOP): it keeps its connections and answers nothing.",
+        "Pause a node.",
+        "Pause a node of a local cluster with SIGSTOP. It keeps its connections open but stops replying.",
     ),
-    _node_command("resume", "Let a paused node go on.", "Let a paused node of a local cluster go on (SIGCONT)."),
+    _node_command("resume", "Resume a paused node.", "Resume a paused node of a local cluster with SIGCONT."),
     _node_command(
         "restart",
-        "Start a node again.",
-        "Start a node of a local cluster again, after draining it if it runs; returns when it serves.",
+        "Restart a node.",
+        "Restart a node of a local cluster, draining it first if it is running. Returns once the node is serving.",
         RESTART_TIMEOUT_S,
     ),
     partition,

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 REQUIRED = ("google.protobuf", "google.rpc", "grpc", "grpc_reflection", "httptools", "starlette", "uvicorn", "yaml")
 """What the extra `gateway` of `pyproject.toml` brings, by the names that are imported."""
-INSTALL_HINT = "`pip install '.[gateway]'` in the checkout, or `pip install 'FILE.whl[gateway]'`, adds it"
+INSTALL_HINT = "install it with `pip install '.[gateway]'` in the checkout, or `pip install 'FILE.whl[gateway]'`"
 
 
 def is_installed() -> bool:
@@ -42,7 +42,7 @@ def is_installed() -> bool:
 
 def _require_extra() -> None:
     if not is_installed():
-        raise click.ClickException(f"Dapr's API is an extra that is not installed: {INSTALL_HINT}.")
+        raise click.ClickException(f"the Dapr API requires the gateway extra, which is not installed; {INSTALL_HINT}")
 
 
 def _validate_setting(context: click.Context, parameter: click.Parameter, text: str | None) -> str | None:
@@ -52,23 +52,31 @@ def _validate_setting(context: click.Context, parameter: click.Parameter, text: 
     return text
 
 
-@command(short_help="Serve Dapr's state API, HTTP and gRPC.")
+@command(short_help="Serve the Dapr state API over HTTP and gRPC.")
 @config_option
 @data_dir_option
-@click.option("--host", callback=_validate_setting, help="Address to listen on.  Default: [gateway] host, 127.0.0.1.")
-@click.option("--http-port", type=click.IntRange(0, 65535), help="Default: [gateway] http_port, 3500; 0: any.")
-@click.option("--grpc-port", type=click.IntRange(0, 65535), help="Default: [gateway] grpc_port, 50001; 0: any.")
+@click.option("--host", callback=_validate_setting, help="Address to listen on. Default: [gateway] host, or 127.0.0.1.")
+@click.option(
+    "--http-port",
+    type=click.IntRange(0, 65535),
+    help="HTTP port; 0 picks a free one. Default: [gateway] http_port, or 3500.",
+)
+@click.option(
+    "--grpc-port",
+    type=click.IntRange(0, 65535),
+    help="gRPC port; 0 picks a free one. Default: [gateway] grpc_port, or 50001.",
+)
 @click.option(
     "--app-id",
     callback=_validate_setting,
-    help="Its keys are prefixed with this, as Dapr does.  Default: [gateway] app_id, none.",
+    help="Dapr app id, used as a key prefix. Default: [gateway] app_id, or none.",
 )
 @click.option(
     "--resources-path",
     type=click.Path(file_okay=False),
-    help="A directory of Dapr component files: more stores, by their names.",
+    help="Directory of Dapr component files that define additional stores.",
 )
-@click.option("--allow-shutdown", is_flag=True, help="Let a request to /v1.0/shutdown stop the gateway.")
+@click.option("--allow-shutdown", is_flag=True, help="Allow a request to /v1.0/shutdown to stop the gateway.")
 def gateway(config: Path | None, data_dir: Path | None, allow_shutdown: bool, **overrides: str | int | None) -> None:
     """Serve Dapr's state API, HTTP and gRPC, from a cluster.
 
@@ -92,7 +100,7 @@ def gateway(config: Path | None, data_dir: Path | None, allow_shutdown: bool, **
     from kvnode.cli.dashboard import DashboardBackend
     from kvnode.dapr.gateway import run
 
-    logs.log_version(f"gateway of cluster {loaded.cluster_name}, whose nodes are at {', '.join(settings.seeds)}")
+    logs.log_version(f"gateway of cluster {loaded.cluster_name}, with nodes at {', '.join(settings.seeds)}")
     uvloop.run(run(settings, DashboardBackend(loaded) if table.live_pages_max else None))
 
 
@@ -149,17 +157,17 @@ def load_stores(config: Config, table: GatewayConfig) -> dict[str, DaprStore]:
     return stores
 
 
-@command(short_help="Be the state store of Dapr sidecars.")
+@command(short_help="Serve as a pluggable state store for Dapr sidecars.")
 @click.option(
     "--socket",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="Where sidecars connect; default: kvnode.sock in DAPR_COMPONENTS_SOCKETS_FOLDER or"
-    " /tmp/dapr-components-sockets.  The file's name is the component's: state.kvnode.",
+    help="Unix socket for sidecars. Default: kvnode.sock in DAPR_COMPONENTS_SOCKETS_FOLDER or"
+    " /tmp/dapr-components-sockets. The file name sets the component type: kvnode.sock is state.kvnode.",
 )
 @click.option(
     "--memory",
     type=click.Path(path_type=Path, file_okay=False),
-    help="A directory where it keeps what sidecars told it; default: component in the cluster's data directory.",
+    help="Directory for saving the settings that sidecars send. Default: component in the cluster's data directory.",
 )
 @config_option
 @data_dir_option
@@ -185,7 +193,7 @@ def component(socket: Path | None, memory: Path | None, config: Path | None, dat
         directory=memory or loaded.data_dir / "component",
         socket=socket,
     )
-    logs.log_version(f"component of cluster {loaded.cluster_name}, whose nodes are at {', '.join(settings.seeds)}")
+    logs.log_version(f"component of cluster {loaded.cluster_name}, with nodes at {', '.join(settings.seeds)}")
     uvloop.run(run(settings))
 
 

@@ -15,10 +15,10 @@ from kvnode.cli.options import ClusterOptions, json_option, target_options
 from kvnode.cli.status import Stats, fetch_status
 
 
-@command(short_help="Show the keys that are asked for most.")
+@command(short_help="Show the most requested keys.")
 @target_options
 @json_option
-@click.option("--limit", type=click.IntRange(1, 20), default=10, show_default=True, help="Show at most so many keys.")
+@click.option("--limit", type=click.IntRange(1, 20), default=10, show_default=True, help="Maximum number of keys.")
 def hot(cluster: ClusterOptions, as_json: bool, limit: int) -> None:
     """Show the keys with the most requests in the last 5 to 10 seconds, and the nodes that answered them.
 
@@ -27,11 +27,11 @@ def hot(cluster: ClusterOptions, as_json: bool, limit: int) -> None:
     from kvnode.admin.probe import ProbeError
 
     nodes = asyncio.run(fetch_status(cluster.target)).nodes
-    missing = {node["node"]: node.get("error", "it runs an earlier version") for node in nodes if "hot" not in node}
+    missing = {node["node"]: node.get("error", "it runs an older version") for node in nodes if "hot" not in node}
     for name, why in missing.items():
         output.notice(f"{name} is not counted: {why}")
     if len(missing) == len(nodes):
-        raise ProbeError("no node has told its hot keys; see `kvnode status`")
+        raise ProbeError("no node reported its hot keys; see `kvnode status`")
     keys = hottest(nodes)[:limit]
     if as_json:
         output.echo(json.dumps({"hot": keys, "not_counted": list(missing)}))
@@ -39,7 +39,7 @@ def hot(cluster: ClusterOptions, as_json: bool, limit: int) -> None:
         rows = [(key["store"], key["key"], key["per_s"], ", ".join(key["nodes"])) for key in keys]
         output.echo(output.table(("store", "key", "requests/s", "nodes"), rows))
     else:
-        output.echo("no key stands out in the last seconds")
+        output.echo("no hot keys in the last few seconds")
 
 
 def hottest(nodes: Sequence[Stats]) -> list[dict[str, Any]]:

@@ -16,16 +16,16 @@ from kvnode.cli.base import command
 from kvnode.config import Config
 from kvnode.local import plan
 
-_NODES = re.compile(r"\[\[nodes\]\].*(?=\n\n# Settings of every store)", re.DOTALL)
+_NODES = re.compile(r"^\[\[nodes\]\].*?(?=\n\n(?!\[\[nodes\]\]))", re.DOTALL | re.MULTILINE)
+"""Matches the template's consecutive [[nodes]] tables."""
 LOCAL_HOST = "127.0.0.1"
-_FIRST_LINE = "# A cluster of three nodes on one machine.  `kvnode up` starts it as it stands."
 _NODE = '[[nodes]]\nid = "{id}"\nhost = "{host}"\nport = {port}\nzone = "{host}"'
 
 
 _USERS = """
-# Who may use the cluster, and what of it; `kvnode certs` makes a certificate for each, `kvnode token NAME` a token.
+# Users and their access rules. `kvnode certs` creates a certificate for each user; `kvnode token NAME` creates a token.
 [users.admin]
-may = [{ do = "admin" }]            # the command line comes as admin
+may = [{ do = "admin" }]            # the command line authenticates as admin
 
 [users.gateway]
 may = [{ do = "write", store = "statestore" }]
@@ -45,11 +45,11 @@ class NodeCount(click.IntRange):
         return plan.AUTO if value == "auto" else super().convert(value, param, ctx)
 
 
-@command(short_help="Write a cluster file with every setting explained.")
+@command(short_help="Write a cluster file that documents every setting.")
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False), default="cluster.toml")
-@click.option("--hosts", metavar="A,B,C", help="Machines, by the names or addresses at which all others reach them.")
+@click.option("--hosts", metavar="A,B,C", help="Host names or addresses, each reachable from all the other hosts.")
 @click.option(
-    "--nodes", type=NodeCount(), metavar="N|auto", help="Nodes on each host; auto: one for each core of this machine."
+    "--nodes", type=NodeCount(), metavar="N|auto", help="Nodes per host; auto means one per core of this machine."
 )
 def init(file: Path, hosts: str | None, nodes: int | None) -> None:
     """Write a cluster file with every setting explained; FILE is ./cluster.toml unless given.
@@ -71,7 +71,7 @@ def init(file: Path, hosts: str | None, nodes: int | None) -> None:
             made.write(text)
         file.chmod(0o644)  # it holds no secrets, and the user who runs the nodes may be another
     except FileExistsError as error:
-        raise ConfigError(f"{file} is there already: name another FILE, or move it away") from error
+        raise ConfigError(f"{file} already exists; choose another FILE or move it away") from error
     except OSError as error:
         raise ConfigError(f"cannot write {file}: {error.strerror}") from error
     output.echo(_next_steps(file, config))
@@ -86,18 +86,19 @@ def _on_hosts(text: str, hosts: list[str], nodes: int) -> str:
     ]
     text = _NODES.sub(lambda _: "\n\n".join(tables), text)
     text = text.replace("partitions = 256 ", f"partitions = {configuration.partitions_for(len(tables)):<4}")
-    return text.replace(_FIRST_LINE, f"# A cluster of {len(tables)} nodes, {nodes} on each host.")
+    _, _, rest = text.partition("\n")  # the first line describes the sample cluster
+    return f"# A cluster of {len(tables)} nodes, {nodes} on each host.\n{rest}"
 
 
 def _next_steps(file: Path, config: Config) -> str:
     hosts, copies = len({node.host for node in config.nodes}), config.stores["default"].replicas
     first, described = config.nodes[0].id, f"{file} describes {len(config.nodes)} nodes on"
     if hosts == 1:
-        return f"{described} this machine: `kvnode up --config {file}` starts them"
-    few = f"\nwith {hosts} hosts some keys have two of {copies} copies on one host: take {copies} hosts"
+        return f"{described} this machine; start them with `kvnode up --config {file}`"
+    few = f"\nwith {hosts} hosts, some keys have two of their {copies} replicas on one host; use {copies} hosts"
     return (
-        f"{described} {hosts} hosts: `kvnode certs --config {file}` makes what they prove themselves with; copy that"
-        f" and {file} to each, where an init system runs its nodes, each as `kvnode node {first} --config {file}`"
+        f"{described} {hosts} hosts. Create certificates with `kvnode certs --config {file}`, copy them and {file} to"
+        f" each host, and have an init system run each node, as in `kvnode node {first} --config {file}`"
         f"{few if hosts < copies else ''}"
     )
 

@@ -24,8 +24,8 @@ from kvnode.cli.options import (
     NOT_FOUND,
     ClusterOptions,
     consistency_option,
-    specified,
     json_option,
+    specified,
     store_options,
     target_options,
     timeout_option,
@@ -58,9 +58,7 @@ def _print_bytes(value: bytes) -> None:
     try:
         output.echo(value.decode().removesuffix("\n"))
     except UnicodeDecodeError:
-        output.echo(
-            f"{output.size(len(value))} that are no text: --raw prints them as they are, `> FILE` keeps them", err=True
-        )
+        output.echo(f"{output.size(len(value))} of binary data; print it with --raw or save it with `> FILE`", err=True)
 
 
 # -- the commands
@@ -70,11 +68,13 @@ def _print_bytes(value: bytes) -> None:
 @click.argument("keys", nargs=-1, required=True, metavar="KEY")
 @store_options
 @consistency_option
-@click.option("-r", type=int, metavar="N", help="Replies that an eventual read waits for.")
-@click.option("--at", metavar="NODE", help="Let this replica answer alone, from its own copy.")
-@click.option("--explain", "explained", is_flag=True, help="Say on stderr who has answered, and how.")
-@click.option("--raw", is_flag=True, help="Print text and bytes as they are: no quotes, no line break.")
-@click.option("--snapshot", is_flag=True, help="Print several KEYs as they all stood at one moment: key, tab, value.")
+@click.option("-r", type=int, metavar="N", help="Number of replies that an eventual read waits for.")
+@click.option("--at", metavar="NODE", help="Read only this replica's local copy.")
+@click.option(
+    "--explain", "explained", is_flag=True, help="Print to stderr how the read was served, and by which replicas."
+)
+@click.option("--raw", is_flag=True, help="Print text and bytes unchanged, without quotes or a newline.")
+@click.option("--snapshot", is_flag=True, help="Read several KEYs atomically, and print each as key, tab, value.")
 @json_option
 def get(
     keys: tuple[str, ...],
@@ -92,16 +92,19 @@ def get(
     from kvnode.bulk import jsonl
 
     if raw and as_json:
-        raise click.UsageError("give either --raw or --json")
+        raise click.UsageError("use either --raw or --json, not both")
     given = specified(consistency=consistency, r=r)
     if snapshot and not (given or at or explained or raw):
         _print_snapshot(cluster, keys, as_json)
         return
     if snapshot or len(keys) > 1:
-        raise click.UsageError("give one KEY, or several with --snapshot, which is strong and goes with --json alone")
+        raise click.UsageError(
+            "pass one KEY, or several with --snapshot; --snapshot is always strong and cannot be combined with"
+            " --consistency, -r, --at, --explain or --raw"
+        )
     (key,) = keys
     store = cluster.store
-    absent = f"there is no key {output.as_json(key)} in store {store!r}"
+    absent = f"key {output.as_json(key)} not found in store {store!r}"
 
     async def work(kv: Kv) -> Item | None:
         found = await kv.store(store).get(key, explain=explained, **given)
@@ -112,11 +115,11 @@ def get(
     if at is None:
         item = cluster.run(work)
     elif given:
-        raise click.UsageError("--at lets one replica answer alone: leave out --consistency and -r")
+        raise click.UsageError("--at reads a single replica, so it cannot be combined with --consistency or -r")
     else:
         item = asyncio.run(replica_read.get(cluster.target, at, store, key, cluster.timeout or replica_read.TIMEOUT_S))
         if item is None:
-            output.notice(f"{absent} at {at}")
+            output.notice(f"{absent} on {at}")
     if item is None:
         sys.exit(NOT_FOUND)
     if explained and item.explain:
@@ -133,7 +136,7 @@ def _print_snapshot(cluster: ClusterOptions, keys: tuple[str, ...], as_json: boo
         if item is not None:
             output.echo(_scan_line(item, True, as_json))
     if absent := [key for key, item in found.items() if item is None]:
-        output.notice(f"there is no key {', '.join(map(output.as_json, absent))} in store {cluster.store!r}")
+        output.notice(f"key {', '.join(map(output.as_json, absent))} not found in store {cluster.store!r}")
         sys.exit(NOT_FOUND)
 
 
@@ -163,11 +166,11 @@ def watch(key: str, cluster: ClusterOptions, as_json: bool) -> None:
 @click.argument("key")
 @click.argument("value", required=False)
 @write_options
-@click.option("--create", is_flag=True, help="Only if the key does not exist; otherwise exit code 3.")
-@click.option("--ttl", type=float, metavar="SECONDS", help="How long the value lives.  Default: the store's.")
-@click.option("--file", type=click.File("rb"), help="Store this file's bytes.")
-@click.option("--as", "kind", type=click.Choice(["json", "text", "bytes"]), help="Store the value as this.")
-@click.option("--raw", "kind", flag_value="bytes", type=str, help="The same as --as bytes.")
+@click.option("--create", is_flag=True, help="Write only if the key does not exist; otherwise exit with code 3.")
+@click.option("--ttl", type=float, metavar="SECONDS", help="Time to live. Default: the store's setting.")
+@click.option("--file", type=click.File("rb"), help="Read the value from this file.")
+@click.option("--as", "kind", type=click.Choice(["json", "text", "bytes"]), help="Store the value as this type.")
+@click.option("--raw", "kind", flag_value="bytes", type=str, help="Same as --as bytes.")
 def put(
     key: str,
     value: str | None,
@@ -187,7 +190,7 @@ def put(
     from kvnode.bulk import jsonl
 
     if (value is None) == (file is None):
-        raise click.UsageError("give either VALUE or --file")
+        raise click.UsageError("pass exactly one of VALUE and --file")
     if value is None or value == "-":
         stored = jsonl.parse_value_bytes((file or sys.stdin.buffer).read(), kind)
     else:
@@ -195,16 +198,23 @@ def put(
     given = specified(w=_parse_w(w), **checks)
     item = cluster.use(lambda store: store.put(key, stored, **given), writes=True)
     if item.explain and item.explain.get("superseded"):
-        output.notice("the value is stored, but a later one stands over it (superseded)")
-    output.echo(output.as_json({"key": key, "etag": item.etag}) if as_json else item.etag)
+        output.notice("the write succeeded, but a newer write has already superseded it")
+    if as_json:
+        output.echo(output.as_json({"key": key, "etag": item.etag}))
+    else:  # scripts capture the bare ETag, so label it only on a terminal
+        output.echo(f"ETag: {item.etag}" if output.is_terminal(sys.stdout) else item.etag)
 
 
 @command(short_help="Add to an integer or a set.", context_settings={"ignore_unknown_options": True})  # `add stock -1`
 @click.argument("key")
 @click.argument("what", nargs=-1, required=True, metavar="AMOUNT|ELEMENT...")
 @store_options
-@click.option("--least", type=int, metavar="N", help="Only if the sum is at least N; otherwise exit code 3.")
-@click.option("--ttl", type=float, metavar="SECONDS", help="How long a new value lives.  Default: the store's.")
+@click.option(
+    "--least", type=int, metavar="N", help="Add only if the result is at least N; otherwise exit with code 3."
+)
+@click.option(
+    "--ttl", type=float, metavar="SECONDS", help="Time to live if the key is created. Default: the store's setting."
+)
 @json_option
 def add(key: str, what: tuple[str, ...], cluster: ClusterOptions, as_json: bool, **bounds: Any) -> None:
     """Add AMOUNT, which may be negative, to the integer under KEY and print the sum.  An absent key counts as 0.
@@ -222,9 +232,11 @@ def _operand(type_: str, what: tuple[str, ...]) -> int | list[str]:
         return list(what)
     for word in what:
         if not word.removeprefix("-").isdecimal():
-            raise InvalidRequest(f"{word!r:.80} is not a valid integer: elements are for --store sets")
+            raise InvalidRequest(
+                f"{word!r:.80} is not a valid integer; to add elements, use a set store such as --store sets"
+            )
     if len(what) > 1:
-        raise InvalidRequest(f"one integer can be added at a time, not {len(what)}")
+        raise InvalidRequest(f"expected one integer to add, got {len(what)}")
     return int(what[0])
 
 
@@ -234,7 +246,7 @@ def _print_updated(item: Item, as_json: bool) -> None:
     )
 
 
-@command(short_help="Remove elements of a set.")
+@command(short_help="Remove elements from a set.")
 @click.argument("key")
 @click.argument("elements", nargs=-1, required=True, metavar="ELEMENT...")
 @store_options
@@ -261,14 +273,14 @@ def _parse_w(text: str | None) -> int | str | None:
     try:
         return int(text)
     except ValueError as error:
-        raise InvalidRequest(f"-w {text} is neither a number of replicas nor any") from error
+        raise InvalidRequest(f"-w must be a number of replicas or 'any', not {text}") from error
 
 
 @command(short_help="List keys by prefix.")
 @click.argument("prefix", default="")
 @store_options
-@click.option("--limit", type=click.IntRange(1), metavar="N", help="Stop after so many keys.")
-@click.option("--values", is_flag=True, help="Print values too: key, tab, value.")
+@click.option("--limit", type=click.IntRange(1), metavar="N", help="Stop after N keys.")
+@click.option("--values", is_flag=True, help="Also print values, as key, tab, value.")
 @json_option
 def scan(prefix: str, cluster: ClusterOptions, limit: int | None, values: bool, as_json: bool) -> None:
     """List the keys that begin with PREFIX, in order.
@@ -286,7 +298,7 @@ def scan(prefix: str, cluster: ClusterOptions, limit: int | None, values: bool, 
             await warn_if_unknown_store(kv, cluster.store)
 
     if output.is_terminal(sys.stdout):
-        output.echo("an eventual view of the store:", err=True)
+        output.echo("keys (eventually consistent):", err=True)
     cluster.run(work)
 
 
@@ -299,7 +311,7 @@ def _scan_line(item: Item, values: bool, as_json: bool) -> str:
     return f"{key}\t{jsonl.dump_value(item)}" if values else key
 
 
-@command(short_help="Show what each replica holds of a key.")
+@command(short_help="Show each replica's state for a key.")
 @click.argument("key")
 @store_options
 @json_option
@@ -310,13 +322,13 @@ def explain(key: str, cluster: ClusterOptions, as_json: bool) -> None:
     which is, and an eventual write that no strong operation has taken in yet.  Ballots order the rounds of strong
     operations, b1 the oldest shown; a replica has promised to refuse lower ones.
     """
-    from kvnode.cli import explain as explanation
+    from kvnode.cli.explain import format_explanation
 
     stats = cluster.use(lambda store: store.explain(key))
-    output.echo(output.as_json(stats) if as_json else explanation.format_explanation(stats))
+    output.echo(output.as_json(stats) if as_json else format_explanation(stats))
 
 
-@command(short_help="List them.")
+@command(short_help="List the stores.")
 @target_options
 @timeout_option
 @json_option

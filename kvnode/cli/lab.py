@@ -22,13 +22,13 @@ from kvnode.util.sanitize import sanitize
 _COLOURS = {"seen": "green", "failed": "red", "guess": "yellow", "code": "cyan"}
 
 
-@command(short_help="See a pattern of replicated state, or a mistake, happen.")
+@command(short_help="Run guided experiments on replication and failures.")
 @click.argument("name", required=False)
-@click.option("--no-input", is_flag=True, help="Do not wait for guesses.")
+@click.option("--no-input", is_flag=True, help="Do not prompt for predictions.")
 @click.option(
     "--report", type=click.Path(dir_okay=False, path_type=Path), help="Also write the lesson as an HTML page."
 )
-@click.option("--seed", type=int, default=1, show_default=True, help="Of the experiment's random choices.")
+@click.option("--seed", type=int, default=1, show_default=True, help="Seed for the experiment's random choices.")
 def lab(name: str | None, no_input: bool, report: Path | None, seed: int) -> None:
     """Run the experiment NAME on a temporary cluster of real processes; without NAME, list the experiments.
 
@@ -42,16 +42,16 @@ def lab(name: str | None, no_input: bool, report: Path | None, seed: int) -> Non
         if report:
             raise click.UsageError(f"--report needs an experiment: kvnode lab stale-read --report {report}")
         output.echo(
-            output.table(("experiment", "what you see"), [(key, experiments.summary(found[key])) for key in found])
+            output.table(("experiment", "what it shows"), [(key, experiments.summary(found[key])) for key in found])
         )
         output.echo()
         output.echo(output.table(("pattern", "use it when", "see"), experiments.PATTERNS))
-        output.notice("begin with `kvnode lab stale-read`")
+        output.notice("start with `kvnode lab stale-read`")
         return
     if name not in found:
         near = difflib.get_close_matches(name, found, 1)
-        hint = f"did you mean {near[0]}?" if near else f"there are {', '.join(found)}"
-        raise click.UsageError(f'there is no experiment "{name}"; {hint}')
+        hint = f"did you mean {near[0]}?" if near else f"the experiments are {', '.join(found)}"
+        raise click.UsageError(f'unknown experiment "{name}"; {hint}')
     if report:
         report.touch()  # a wrong path should show before the lesson, not after it
     for variable in credentials.VARIABLES:  # another cluster's: the programs that a lesson starts would insist on TLS
@@ -67,11 +67,11 @@ def lab(name: str | None, no_input: bool, report: Path | None, seed: int) -> Non
     finally:
         if report:
             report.write_text(diagrams.page(f"kvnode lab {name}", run.html), "utf-8")
-            output.notice(f"the report is in {report}")
+            output.notice(f"wrote the report to {report}")
     output.echo()
     if following := dict(pairwise(found)).get(name):
         output.notice(f"next: `kvnode lab {following}`")
-    output.notice("`kvnode lab` says when to use which pattern")
+    output.notice("run `kvnode lab` to see when to use which pattern")
 
 
 def _interrupt(number: int, frame: Any) -> None:

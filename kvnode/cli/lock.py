@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from kvnode.admin import output
-from kvnode.cli.base import command as a_command
+from kvnode.cli import base
 from kvnode.cli.options import ClusterOptions, store_options
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ LOST: Final = 1
 TOKEN_VARIABLE: Final = "KVNODE_LOCK_TOKEN"
 
 
-@a_command(short_help="Run a command while holding a lock.")
+@base.command(short_help="Run a command while holding a lock.")
 @click.argument("name")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED, metavar="-- COMMAND...")
 @store_options
@@ -43,12 +43,12 @@ TOKEN_VARIABLE: Final = "KVNODE_LOCK_TOKEN"
     metavar="SECONDS",
     default=TTL_S,
     show_default=True,
-    help="How soon a holder that is cut off loses it.",
+    help="Lease duration: a holder that cannot renew the lock loses it after this time.",
 )
 @click.option(
-    "--wait", type=float, metavar="SECONDS", help="How long others may hold it.  Default: for ever; 0 tries once."
+    "--wait", type=float, metavar="SECONDS", help="How long to wait for the lock; 0 tries once. Default: no limit."
 )
-@click.option("--value", help="Who holds it, for those who `kvnode watch NAME`.  Default: host and process.")
+@click.option("--value", help="Holder name shown by `kvnode watch NAME`. Default: host name and pid.")
 def lock(
     name: str, command: tuple[str, ...], cluster: ClusterOptions, ttl: float, wait: float | None, value: str | None
 ) -> None:
@@ -79,7 +79,7 @@ async def _run(command: tuple[str, ...], lease: Lease) -> int:
         if ended.done():
             code = ended.result()
             return code if code >= 0 else 128 - code  # as shells tell of a signal
-        output.notice(f"the lock is lost, so {command[0]} is ended")
+        output.notice(f"lost the lock; terminating {command[0]}")
         return LOST
     finally:
         lost.cancel()

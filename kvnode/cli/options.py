@@ -27,15 +27,17 @@ TIMEOUT_S_MAX = 3600.0
 """The most that any cluster can allow."""
 
 config_option = click.option(
-    "--config", type=click.Path(path_type=Path), help="The cluster file.  Default: ./cluster.toml."
+    "--config", type=click.Path(path_type=Path), help="The cluster file. Default: ./cluster.toml."
 )
 data_dir_option = click.option(
-    "--data-dir", type=click.Path(path_type=Path, file_okay=False), help="Data directory of a cluster started by `up`."
+    "--data-dir",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="Data directory of a cluster started by `kvnode up`.",
 )
 address_option = click.option(
     "--address", multiple=True, metavar="HOST:PORT", help="A node to connect to; may be repeated."
 )
-json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON, for machines.")
+json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 
 
 @dataclass
@@ -84,8 +86,8 @@ class ClusterOptions:
         except NotConnected as error:
             addresses = self.target.addresses
             is_here = all(is_loopback(address.host) for address in addresses)
-            if is_here and str(error).count("nobody listens") == len(addresses):
-                raise NotConnected(f"nobody listens at {', '.join(map(str, addresses))}: {START_HINT}") from error
+            if is_here and error.all_refused:
+                raise NotConnected(f"connection refused by {', '.join(map(str, addresses))}; {START_HINT}") from error
             raise
 
 
@@ -120,21 +122,23 @@ timeout_option = click.option(
     type=float,
     metavar="SECONDS",
     callback=_checked_timeout,
-    help="How long to try.  Default: the cluster's.",
+    help="How long to keep trying. Default: the cluster's setting.",
 )
 store_options = _options(
     target_options,
-    click.option("--store", default="default", show_default=True, help="The store that holds the key."),
+    click.option("--store", default="default", show_default=True, help="The store to use."),
     timeout_option,
 )
 consistency_option = click.option(
-    "--consistency", type=click.Choice(["eventual", "quorum", "strong"]), help="Default: the store's."
+    "--consistency",
+    type=click.Choice(["eventual", "quorum", "strong"]),
+    help="Consistency level. Default: the store's setting.",
 )
 write_options = _options(
     store_options,
     consistency_option,
-    click.option("--etag", help="Only if this is the key's current ETag; otherwise exit code 3."),
-    click.option("-w", metavar="N|any", help="Acknowledgements that an eventual write waits for."),
+    click.option("--etag", help="Proceed only if this is the key's current ETag; otherwise exit with code 3."),
+    click.option("-w", metavar="N|any", help="Number of acknowledgements that an eventual write waits for."),
     json_option,
 )
 

@@ -30,8 +30,8 @@ HEADERS = ("node", "compared with", "not compared with", "ranges", "differing", 
 Stats = dict[str, Any]
 
 
-@command(short_help="Compare all copies now, and repair those that differ.")
-@click.option("--store", default="", help="Repair this store only; default: all stores.")
+@command(short_help="Compare all replicas now and repair differences.")
+@click.option("--store", default="", help="Repair only this store. Default: all stores.")
 @target_options
 @json_option
 def repair(cluster: ClusterOptions, as_json: bool) -> None:
@@ -74,10 +74,11 @@ def _summary(nodes: list[Stats], store: str, seconds: float, *, is_complete: boo
     differing = sum(stats.get("differing", 0) for stats in nodes)
     ranges = sum(stats.get("compared", 0) for stats in nodes)
     of_store = f" of store {store!r}" if store else ""
-    totals = f"{output.counted(repaired, 'key')}{of_store} repaired; {differing:,} of {output.counted(ranges, 'range')} differed"
+    totals = f"{output.counted(repaired, 'key')}{of_store} repaired"
+    totals += f"; {differing:,} of {output.counted(ranges, 'range')} differed"
     errors = [f"{stats['node']}: {stats['error']}" for stats in nodes if "error" in stats]
     if not is_complete:
-        totals += "; not all copies were compared"
+        totals += "; not all replicas were compared"
     return output.paragraphs([output.table(HEADERS, rows, may_transpose=True), *errors, f"{totals}; {seconds:g} s"])
 
 
@@ -103,7 +104,7 @@ def _progress_text(nodes: list[Stats]) -> str:
     ranges = sum(stats.get("ranges", 0) for stats in nodes)
     repaired = sum(stats.get("repaired", 0) for stats in nodes)
     unbuilt = [stats["node"] for stats in nodes if stats.get("trees", 1.0) < 1.0]
-    waiting = f", {', '.join(unbuilt)} still build their trees" if unbuilt else ""
+    waiting = f", still building hash trees on {', '.join(unbuilt)}" if unbuilt else ""
     return f"of {ranges} ranges, {repaired} keys repaired{waiting}"
 
 

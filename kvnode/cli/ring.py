@@ -24,8 +24,8 @@ from kvnode.admin import output, target
 from kvnode.admin.advice import START_HINT
 from kvnode.cli.base import command
 from kvnode.cli.options import ClusterOptions, json_option, target_options
-from kvnode.local import plan as planning
 from kvnode.local import statefile
+from kvnode.local.plan import DEFAULT_CONFIG, DEFAULT_DATA_DIR
 from kvnode.local.statefile import LocalError
 
 ABORTED, REFUSED = 1, 4
@@ -57,9 +57,9 @@ class ChangeRequest:
         return {
             "join": f"{self.node} has joined",
             "leave": f"{self.node} has left",
-            "replace": f"{self.by or self.node} has the place of {'' if self.by else 'the old '}{self.node}",
-            "apply": f"the ring is as {self.node} says",
-        }.get(self.what, "the change is given up")
+            "replace": f"{self.by or self.node} has replaced {'' if self.by else 'the old '}{self.node}",
+            "apply": f"the ring now matches {self.node}",
+        }.get(self.what, "the change was aborted")
 
     def message(self, extra: int = 0) -> m.ChangeMembership:
         """Return it as a request."""
@@ -84,10 +84,10 @@ def send_change(found: target.Target, request: ChangeRequest, extra: int = 0) ->
 # -- the commands
 
 
-@command("ring", short_help="Show the nodes, and who joins or leaves.")
+@command("ring", short_help="Show the nodes and any membership change in progress.")
 @target_options
 @json_option
-@click.option("--toml", "as_toml", is_flag=True, help="Print the nodes as a cluster file has them.")
+@click.option("--toml", "as_toml", is_flag=True, help="Print the nodes in cluster file format.")
 def ring(cluster: ClusterOptions, as_json: bool, as_toml: bool) -> None:
     """Show which nodes there are, what each has, and what a change that is under way waits for.
 
@@ -117,8 +117,10 @@ def format_ring(stats: Stats) -> str:
         for node in stats["nodes"]
     ]
     lines = [f"{head}; {stats['what']}", output.table(HEADERS, rows, may_transpose=True)]
-    lines += [f"it waits: {reason}" for reason in stats["waits_for"]]
-    return output.paragraphs([*lines, *(_candidate_note(name, candidate, stats) for name, candidate in stats["candidates"].items())])
+    lines += [f"waiting: {reason}" for reason in stats["waits_for"]]
+    return output.paragraphs(
+        [*lines, *(_candidate_note(name, candidate, stats) for name, candidate in stats["candidates"].items())]
+    )
 
 
 def _target_ring(stats: Stats) -> tuple[Any, ...]:
@@ -129,16 +131,16 @@ def _target_ring(stats: Stats) -> tuple[Any, ...]:
 
 def _candidate_note(name: str, candidate: Stats, stats: Stats) -> str:
     if any(node["name"] == name for node in stats["nodes"]):
-        return f"{name} runs with a new data directory: `kvnode replace {name}` gives it the place of the old one"
-    return f"{name} ({candidate['address']}) waits to join: `kvnode join {name}` lets it in"
+        return f"{name} is running with a new data directory: rebuild it with `kvnode replace {name}`"
+    return f"{name} ({candidate['address']}) is waiting to join: admit it with `kvnode join {name}`"
 
 
 def _change_options(command: Any) -> Any:
     """Give a command what all changes have."""
     for option in (
         json_option,
-        click.option("--yes", is_flag=True, help="Do not ask before it begins."),
-        click.option("--dry-run", is_flag=True, help="Say what would happen, and change nothing."),
+        click.option("--yes", is_flag=True, help="Do not ask for confirmation."),
+        click.option("--dry-run", is_flag=True, help="Show what would happen without changing anything."),
         target_options,
     ):
         command = option(command)
@@ -146,11 +148,11 @@ def _change_options(command: Any) -> Any:
 
 
 loss_option = click.option(
-    "--accept-data-loss", is_flag=True, help="Go on although acknowledged writes may have been on the lost disk only."
+    "--accept-data-loss", is_flag=True, help="Proceed even if acknowledged writes may exist only on the lost disk."
 )
 
 
-@command("join", short_help="Let a node in.")
+@command("join", short_help="Add a node to the cluster.")
 @click.argument("node")
 @_change_options
 def join(node: str, cluster: ClusterOptions, **flags: bool) -> None:
@@ -162,9 +164,9 @@ def join(node: str, cluster: ClusterOptions, **flags: bool) -> None:
     ChangeRunner(cluster.target, ChangeRequest("join", node), **flags).run(node)
 
 
-@command("leave", short_help="Let a node go.")
+@command("leave", short_help="Remove a node from the cluster.")
 @click.argument("node")
-@click.option("--dead", is_flag=True, help="It is gone for good, with its disk: the others have what it had.")
+@click.option("--dead", is_flag=True, help="The node and its disk are permanently lost; use the other replicas' data.")
 @loss_option
 @_change_options
 def leave(node: str, cluster: ClusterOptions, dead: bool, accept_data_loss: bool, **flags: bool) -> None:
@@ -173,7 +175,7 @@ def leave(node: str, cluster: ClusterOptions, dead: bool, accept_data_loss: bool
     ChangeRunner(cluster.target, ChangeRequest("leave", node, options=options), **flags).run()
 
 
-@command("replace", short_help="Give a node that has lost its disk a new one, or another machine.")
+@command("replace", short_help="Replace a node, or rebuild one that lost its disk.")
 @click.argument("old")
 @click.argument("new", required=False)
 @loss_option
@@ -188,14 +190,14 @@ def replace(old: str, new: str | None, cluster: ClusterOptions, accept_data_loss
     ChangeRunner(cluster.target, request, **flags).run(new or old)
 
 
-@command("abort", short_help="Go back to the ring before a change.")
+@command("abort", short_help="Abort the membership change in progress.")
 @_change_options
 def abort(cluster: ClusterOptions, **flags: bool) -> None:
     """End the change that is under way: the ring is again what it was before.  Nothing is lost by it."""
     ChangeRunner(cluster.target, ChangeRequest("abort"), **flags).run()
 
 
-@command("plan", short_help="Say what `apply` would change.")
+@command("plan", short_help="Show what `apply` would change.")
 @target_options
 @json_option
 def plan(cluster: ClusterOptions, as_json: bool) -> None:
@@ -203,7 +205,7 @@ def plan(cluster: ClusterOptions, as_json: bool) -> None:
     _apply(cluster, dry_run=True, yes=False, as_json=as_json)
 
 
-@command("apply", short_help="Let the ring follow an edited cluster file.")
+@command("apply", short_help="Update the ring from an edited cluster file.")
 @_change_options
 def apply(cluster: ClusterOptions, **flags: bool) -> None:
     """Let the ring follow the cluster file: zones, weights, copies and quorums of stores, and nodes that it adds.
@@ -218,10 +220,13 @@ def _apply(cluster: ClusterOptions, **flags: bool) -> None:
     from kvnode.cluster.view import ring_record
     from kvnode.core.membership import pack_ring
 
-    file = cluster.config or (cluster.data_dir / statefile.CONFIG_FILE if cluster.data_dir else planning.DEFAULT_CONFIG)
+    file = cluster.config or (cluster.data_dir / statefile.CONFIG_FILE if cluster.data_dir else DEFAULT_CONFIG)
     if not (cluster.config or cluster.data_dir or file.exists()):
-        file = planning.DEFAULT_DATA_DIR / statefile.CONFIG_FILE
-    desired, known = ring_record(configuration.load(file)), {node["name"] for node in send_change(cluster.target, QUERY)["nodes"]}
+        file = DEFAULT_DATA_DIR / statefile.CONFIG_FILE
+    desired, known = (
+        ring_record(configuration.load(file)),
+        {node["name"] for node in send_change(cluster.target, QUERY)["nodes"]},
+    )
     new = [node.id for node in desired.nodes if node.id not in known]
     ChangeRunner(cluster.target, ChangeRequest("apply", str(file), ring=pack_ring(desired)), **flags).run(*new)
 
@@ -235,7 +240,9 @@ COMMANDS = (ring, join, leave, replace, plan, apply, abort)
 class ChangeRunner:
     """One change that somebody has asked for on the command line."""
 
-    def __init__(self, found: target.Target, request: ChangeRequest, *, dry_run: bool, yes: bool, as_json: bool) -> None:
+    def __init__(
+        self, found: target.Target, request: ChangeRequest, *, dry_run: bool, yes: bool, as_json: bool
+    ) -> None:
         self._found, self._request = found, request
         self._dry_run, self._yes, self._as_json = dry_run, yes, as_json
         self._supervised = found.data_dir if found.data_dir and statefile.is_supervised(found.data_dir) else None
@@ -251,14 +258,14 @@ class ChangeRunner:
         if self._dry_run:
             return
         confirms = not self._yes and output.is_terminal(sys.stdin) and output.is_terminal(sys.stderr)
-        if confirms and not click.confirm("Go on?", err=True):
+        if confirms and not click.confirm("Continue?", err=True):
             output.notice("nothing was changed")
             sys.exit(ABORTED)
         begun = self._send()
         try:
             ended = self._follow(begun)
         except KeyboardInterrupt:
-            output.notice("the change goes on: `kvnode ring` says how far it is, `kvnode abort` ends it")
+            output.notice("the change continues in the cluster; follow it with `kvnode ring`, or run `kvnode abort`")
             raise
         self._print_outcome(begun, ended)
 
@@ -268,7 +275,7 @@ class ChangeRunner:
         if "refused" in stats:
             if self._as_json:
                 output.echo(output.as_json(stats))
-            output.notice(f"refused: {stats['refused']}")
+            output.notice(f"rejected: {stats['refused']}")
             sys.exit(REFUSED)
         return stats
 
@@ -280,7 +287,7 @@ class ChangeRunner:
         assert self._supervised is not None
         children = statefile.running(self._supervised).nodes
         if self._dry_run and not any(child.id == name and child.is_alive for child in children):
-            output.echo(f"{name} does not run: without --dry-run it is started here first, and asks to be let in")
+            output.echo(f"{name} is not running; without --dry-run it would be started here first")
             return False
         like = self._request.node if self._request.what == "replace" else ""
         reply = statefile.send_request(self._supervised, START_S, do="start", node=name, like=like)
@@ -291,7 +298,7 @@ class ChangeRunner:
             time.sleep(POLL_S)
             reply = statefile.send_request(self._supervised, START_S, do="status")
         if state != "serving":
-            raise LocalError(f"{name} was started, and does not ask to be let in: it is {state}, see its log")
+            raise LocalError(f"{name} was started but did not request to join (state: {state}); see its log")
         return True
 
     def _follow(self, stats: Stats) -> Stats:
@@ -307,7 +314,7 @@ class ChangeRunner:
                 moved_s = time.monotonic() if done != before else moved_s
                 if time.monotonic() - moved_s > STUCK_S and not is_reported and not output.is_terminal(sys.stderr):
                     is_reported = True
-                    output.notice(f"{title}; it waits: {reasons(stats)}")
+                    output.notice(f"{title}; waiting: {reasons(stats)}")
                 time.sleep(POLL_S)
                 try:
                     stats, replied_s = send_change(self._found, QUERY), time.monotonic()
@@ -349,11 +356,13 @@ def reasons(stats: Stats) -> str:
 def plan_text(planned: Stats) -> str:
     """Say what a change comes to: who gets how much."""
     if not planned["is_joint"]:
-        return f"ring {planned['epoch']}: {', '.join(node['name'] for node in planned['nodes'])} again, as before"
+        names = ", ".join(node["name"] for node in planned["nodes"])
+        return f"ring {planned['epoch']}: {names} (reverts to the previous ring)"
     total_bytes = sum(report["bytes"] for report in planned["progress"].values())
     copies = sum(node["owns"][0] for node in planned["nodes"]) or 1
     gets = [
-        f"{name} gets {count} of {planned['partitions']} partitions, about {output.size(total_bytes * count / copies)}"
+        f"{name} receives {count} of {planned['partitions']} partitions,"
+        f" about {output.size(total_bytes * count / copies)}"
         for name, count in sorted(planned["gets"].items())
     ]
     return "; ".join([f"ring {planned['epoch']}: {planned['what']}", *gets])

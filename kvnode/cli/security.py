@@ -25,13 +25,15 @@ from kvnode.util import files
 TOKEN_BYTES = 32
 
 
-@command(short_help="Make what nodes and users prove themselves with.")
+@command(short_help="Create TLS certificates for nodes and users.")
 @config_option
 @data_dir_option
-@click.option("--user", "users", multiple=True, metavar="NAME", help="A user who needs a certificate, too.")
-@click.option("--days", type=click.IntRange(1, 3650), default=365, show_default=True, help="How long they last.")
-@click.option("--new-ca", is_flag=True, help="Only begin another CA; the old one counts until --end-old-ca.")
-@click.option("--end-old-ca", is_flag=True, help="Only forget all CAs but the newest.")
+@click.option(
+    "--user", "users", multiple=True, metavar="NAME", help="Also issue a certificate for this user; may be repeated."
+)
+@click.option("--days", type=click.IntRange(1, 3650), default=365, show_default=True, help="Validity period in days.")
+@click.option("--new-ca", is_flag=True, help="Only create a new CA. The old one stays trusted until --end-old-ca.")
+@click.option("--end-old-ca", is_flag=True, help="Only remove all CAs except the newest.")
 def certs(
     config: Path | None, data_dir: Path | None, users: tuple[str, ...], days: int, new_ca: bool, end_old_ca: bool
 ) -> None:
@@ -43,7 +45,7 @@ def certs(
     from kvnode.security import certificates
 
     if new_ca + end_old_ca + bool(users) > 1:
-        raise click.UsageError("--new-ca, --end-old-ca and --user are steps of their own: give one of them")
+        raise click.UsageError("--new-ca, --end-old-ca and --user are separate steps; use one at a time")
     loaded = configuration.load(target.find_config(config, data_dir))
     if source := plan.find_source(config, data_dir):  # a cluster that runs does not know yet who was added there
         loaded = replace(loaded, users=configuration.load(source).users)
@@ -51,18 +53,21 @@ def certs(
         check_user_name(name)
     if new_ca or end_old_ca:
         (certificates.create_ca if new_ca else certificates.remove_old_cas)(loaded)
-        output.echo(f"copy {loaded.ca} to every host and client, and let nodes take it with `kvnode reload`")
+        output.echo(f"copy {loaded.ca} to every host and client, then run `kvnode reload`")
         if new_ca:
-            output.echo("when all have it, `kvnode certs` is the next step")
+            output.echo("once all of them have it, run `kvnode certs` to reissue the certificates")
         return
     if unknown := [name for name in users if name not in loaded.users]:
-        output.notice(f"no [users.{unknown[0]}] says what {unknown[0]} may do yet: until then nodes refuse it")
+        output.notice(f"the cluster file has no [users.{unknown[0]}] table; nodes reject this user until you add one")
     made = certificates.make(loaded, days, users)
     rows = [(name, _host_label(loaded, name), ", ".join(path.name for path in loaded.pair(name))) for name in made]
-    output.echo(output.table(("for", "host", "files"), rows) if rows else "every certificate is good for a while yet")
+    output.echo(
+        output.table(("name", "host", "files"), rows) if rows else "all certificates are still valid; none was issued"
+    )
     if rows and not loaded.is_local:
         output.echo(
-            f"copy them and {loaded.ca.name} from {loaded.ca.parent} to the same place there; ca.key stays here"
+            f"copy these files and {loaded.ca.name} from {loaded.ca.parent} to the same path on each host;"
+            " do not copy ca.key"
         )
 
 
@@ -70,9 +75,11 @@ def _host_label(config: Config, name: str) -> str:
     return next((node.host for node in config.nodes if node.id == name), "wherever it runs")
 
 
-@command(short_help="Make a token for a user.")
+@command(short_help="Create an access token for a user.")
 @click.argument("name")
-@click.option("--out", type=click.Path(path_type=Path, dir_okay=False), help="A new file for it, in place of stdout.")
+@click.option(
+    "--out", type=click.Path(path_type=Path, dir_okay=False), help="Write the token to this new file instead of stdout."
+)
 def token(name: str, out: Path | None) -> None:
     """Make a token, by which nodes know a user, and print it once.
 
@@ -83,14 +90,14 @@ def token(name: str, out: Path | None) -> None:
     if out is None:
         output.echo(made)
     elif out.exists():
-        raise ConfigError(f"{out} is there already: name another file, or move it away")
+        raise ConfigError(f"{out} already exists; choose another file or move it away")
     else:
         files.replace(out, made.encode() + b"\n")
     table = f'"{name}"' if "." in name else name  # in TOML a bare dot begins another table
     output.echo(f'[users.{table}]\ntoken_sha256 = ["{hash_token(made)}"]', err=True)
 
 
-@command(short_help="Let nodes read users and certificates again.")
+@command(short_help="Reload users and certificates.")
 @click.argument("node", default="", metavar="[NODE]")
 @config_option
 @data_dir_option
@@ -103,11 +110,11 @@ def reload(node: str, config: Path | None, data_dir: Path | None) -> None:
     file = plan.find_source(config, data_dir) or directory / statefile.CONFIG_FILE
     reply = statefile.send_request(directory, 10.0, do="reload", config=str(file.absolute()), node=node)
     output.echo(
-        f"{node or 'every node'} reads its certificates again, and the users of {file}; its log says how that went"
+        f"{node or 'every node'} is reloading its certificates and the users in {file}; see its log for the result"
     )
     for each in reply["nodes"]:
         if each["state"] in ("down", "paused") and node in ("", each["id"]):
-            output.notice(f"{each['id']} is {each['state']}, and does so when it runs again")
+            output.notice(f"{each['id']} is {each['state']} and will reload when it is running again")
 
 
 COMMANDS = (certs, token, reload)

@@ -36,17 +36,17 @@ _UNDECIDED_MAX = 1000
 Stats = Mapping[str, Any]
 
 
-@command(short_help="Say whether all is well; show every node.")
+@command(short_help="Show the health of the cluster and its nodes.")
 @target_options
 @json_option
-@click.option("--wide", is_flag=True, help="Show more of each node: latency, clock, what heals.")
-@click.option("--watch", is_flag=True, help="Show it again every second until Ctrl-C.")
+@click.option("--wide", is_flag=True, help="Show more columns: latency, clock offset, hints and repairs.")
+@click.option("--watch", is_flag=True, help="Refresh every second until Ctrl-C.")
 @click.option(
     "--wait",
     "wait_s",
     type=click.IntRange(1, 86_400),
     metavar="SECONDS",
-    help="First wait, at most so long, until all nodes serve, reach each other and have what they missed.",
+    help="First wait up to SECONDS until all nodes are serving, connected and caught up.",
 )
 def status(cluster: ClusterOptions, as_json: bool, wide: bool, watch: bool, wait_s: int | None) -> None:
     """Say whether all is well with the cluster, or what is not and what to do; then show every node.
@@ -82,7 +82,7 @@ def status(cluster: ClusterOptions, as_json: bool, wide: bool, watch: bool, wait
         raise
     if wait_s and not current.is_settled:
         raise click.ClickException(
-            f"the cluster has not settled within {wait_s} s: --wide shows links, and what is owed"
+            f"the cluster did not settle within {wait_s} s; use --wide to see peer connections and pending hints"
         )
     sys.exit(0 if current.is_up else 1)
 
@@ -108,14 +108,16 @@ class ClusterStatus:
         self._gateway = state.gateway if state else None
         self._problems = diagnosis.problems(table, nodes, is_local=state is not None)
         if self._gateway is not None and self._gateway.state != "serving":
-            self._problems.append(f"the gateway is {self._gateway.state}: `kvnode restart gateway` starts it")
+            self._problems.append(f"the gateway is {self._gateway.state}: start it with `kvnode restart gateway`")
         self.is_up = diagnosis.is_up(table, nodes)
         self.is_settled = diagnosis.is_settled(table, nodes)
         self._summary = [*self._problems] or ([diagnosis.healthy_summary(table, nodes)] if table else [])
         if ring is not None:
             if ring["is_joint"]:
-                self._summary.append(f"ring {ring['epoch']}: {ring['what']}; `kvnode ring` says how far that is")
-            self._summary += [f"{name} waits to join: `kvnode join {name}` lets it in" for name in new_candidates(ring)]
+                self._summary.append(f"ring {ring['epoch']}: {ring['what']}; run `kvnode ring` to see the progress")
+            self._summary += [
+                f"{name} is waiting to join: admit it with `kvnode join {name}`" for name in new_candidates(ring)
+            ]
             if ring["differs"]:
                 self._summary.append(ring["differs"])
 
@@ -197,7 +199,7 @@ WIDE: tuple[Column, ...] = (
     ("epoch", lambda node: node["epoch"]),
     ("clock", lambda node: f"{node.get('clock_offset_ms', 0):+d} ms"),
     ("peers", _peers),
-    ("late ms", lambda node: f"{(node.get('load') or {}).get('loop_ms', 0):.1f}"),
+    ("lag ms", lambda node: f"{(node.get('load') or {}).get('loop_ms', 0):.1f}"),
     ("hints", lambda node: node.get("hints", 0)),
     ("repairs", lambda node: node.get("repairs", 0)),
     ("compared", lambda node: (node.get("anti_entropy") or {}).get("comparisons", 0)),
@@ -212,14 +214,17 @@ def status_notes(nodes: Sequence[Stats]) -> list[str]:
     for node in nodes:
         deleted, proposals = node.get("tombstones") or {}, node.get("proposals") or {}
         for other, count in sorted((deleted.get("waits_for") or {}).items()):
-            notes.append(f"{node['node']}: {counted(count, 'deleted key')} to be purged once {other} takes part")
+            notes.append(f"{node['node']}: {counted(count, 'tombstone')} cannot be purged until {other} is available")
         if proposals.get("undecided", 0) > _UNDECIDED_MAX:
             undecided = counted(proposals["undecided"], "proposal")
-            notes.append(f"{node['node']}: {undecided} not known to be chosen yet; rounds settle them")
+            notes.append(f"{node['node']}: {undecided} still undecided; background Paxos rounds will resolve them")
         transactions = node.get("transactions") or {}
         if transactions.get("open") and transactions["oldest_s"] >= _STUCK_TXN_S:
             keys = counted(transactions["open"], "key")
-            notes.append(f"{node['node']}: {keys} held by transactions whose deciders lack a quorum; bring nodes back")
+            notes.append(
+                f"{node['node']}: {keys} locked by transactions whose primary key has no quorum;"
+                " restart the failed nodes"
+            )
         notes += _link_notes(node)
     return notes
 
@@ -228,11 +233,11 @@ def _link_notes(node: Stats) -> list[str]:
     notes = []
     for other, link in (node.get("links") or {}).items():
         if link["epoch"] not in (None, node.get("epoch")):
-            notes.append(f"{node['node']}: {other} goes by epoch {link['epoch']} of the ring, not {node.get('epoch')}")
+            notes.append(f"{node['node']}: {other} is at ring epoch {link['epoch']}, not {node.get('epoch')}")
         if link["busy"]:
             load = link["load"]
             notes.append(
-                f"{node['node']}: reads avoid {other}, whose loop is {load['loop_ms']:.1f} ms late"
+                f"{node['node']}: reads avoid {other}, whose event loop lags by {load['loop_ms']:.1f} ms"
                 f" ({counted(load['in_flight'], 'request')} in flight)"
             )
     return notes
@@ -243,14 +248,14 @@ def usage_lines(node: Stats) -> list[str]:
     ops, merging, lines = node.get("ops") or {}, node.get("merging") or {}, []
     alone, forwarded = ops.get("session get", 0), ops.get("session get, sent on", 0)
     if alone or forwarded:
-        lines.append(f"{node['node']} has answered {counted(alone, 'session read')} alone and sent {forwarded:,} on")
+        lines.append(f"{node['node']} has served {counted(alone, 'session read')} locally and forwarded {forwarded:,}")
     if node.get("watchers"):
         lines.append(f"{node['node']} has {counted(node['watchers'], 'watcher')}")
     if ops.get("merge") or merging.get("joined_by_reads"):
-        siblings = f" with {counted(merging['siblings_max'], 'sibling')} at most" if merging["siblings_max"] else ""
+        siblings = f", up to {counted(merging['siblings_max'], 'sibling')}" if merging["siblings_max"] else ""
         lines.append(
-            f"{node['node']} merges: {node['rates'].get('merge', 0):.0f} operations/s, the largest value"
-            f" {size(merging['bytes_max'])}{siblings}; {counted(merging['joined_by_reads'], 'read')} joined replicas"
+            f"{node['node']} CRDTs: {node['rates'].get('merge', 0):.0f} operations/s, largest value"
+            f" {size(merging['bytes_max'])}{siblings}; {counted(merging['joined_by_reads'], 'read')} merged states"
         )
     return lines
 
@@ -261,14 +266,13 @@ def hint_lines(node: Stats) -> list[str]:
     silent = [name for name, state in (node.get("peers") or {}).items() if state == "silent"]
     lines = []
     if pending:
-        lines.append(f"{node['node']} owes hints: {', '.join(f'{name} {count:,}' for name, count in pending.items())}")
+        queues = ", ".join(f"{counted(count, 'write')} queued for {name}" for name, count in pending.items())
+        lines.append(f"{node['node']} has {queues}")
     if any(dropped.values()):
         reasons = ", ".join(f"{count:,} {reason}" for reason, count in dropped.items() if count)
-        lines.append(
-            f"{node['node']} has dropped hints since its start: {reasons}; anti-entropy finds what they stood for"
-        )
+        lines.append(f"{node['node']} has dropped hints since startup: {reasons}; anti-entropy will repair those keys")
     if silent:
-        lines.append(f"{node['node']} hears nothing of {', '.join(silent)}, which is connected")
+        lines.append(f"{node['node']} is connected to {', '.join(silent)} but gets no heartbeat replies")
     return lines
 
 
@@ -298,12 +302,16 @@ async def _query_nodes(found: target.Target, state: statefile.State | None) -> l
     replies = await probe.statuses(found.addresses, found.cluster)
     supervised = {node.id: node for node in state.nodes} if state else {}
     return [
-        {**reply, "address": text} if isinstance(reply, dict) else _unreachable_node(name, text, reply, supervised.get(name))
+        {**reply, "address": text}
+        if isinstance(reply, dict)
+        else _unreachable_node(name, text, reply, supervised.get(name))
         for name, text, reply in zip(found.names, found.address_texts, replies, strict=True)
     ]
 
 
-def _unreachable_node(name: str, address: str, error: probe.ProbeError, supervised: statefile.NodeState | None) -> Stats:
+def _unreachable_node(
+    name: str, address: str, error: probe.ProbeError, supervised: statefile.NodeState | None
+) -> Stats:
     state = supervised.state if supervised and supervised.state != "serving" else error.state
     pid = supervised.pid if supervised and supervised.is_alive else None
     return {"node": name, "state": state, "pid": pid, "address": address, "error": str(error)}
@@ -339,7 +347,9 @@ def _difference(config: Config, ring: Stats) -> str:
     sizes = {
         name: dict(zip(("replicas", "q1", "q2"), numbers, strict=True)) for name, numbers in ring["stores"].items()
     }
-    nodes = tuple(node for node in config.nodes if node.id not in new_candidates(ring))  # of these it is said that they wait
+    nodes = tuple(
+        node for node in config.nodes if node.id not in new_candidates(ring)
+    )  # of these it is said that they wait
     return bootstrap.difference(replace(config, nodes=nodes), bootstrap.parse_ring({**ring, "stores": sizes}))
 
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from kvclient.transaction import Operation
 
 
-@command(short_help="Change several keys, all or nothing.")
+@command(short_help="Change several keys atomically.")
 @click.argument("file", type=click.File("rb"), default="-")
 @store_options
 @json_option
@@ -43,10 +43,10 @@ def transact(file: IO[bytes], cluster: ClusterOptions, as_json: bool) -> None:
             try:
                 key, operation = parse_operation(raw)
             except InvalidRequest as error:
-                raise InvalidRequest(f"line {number}: {error}; nothing was done") from error
+                raise InvalidRequest(f"line {number}: {error}; nothing was applied") from error
             steps.setdefault(key, []).append(operation)
     if not steps:
-        raise InvalidRequest("there is no line that says what to do; see kvnode transact --help")
+        raise InvalidRequest("the input has no operations; see `kvnode transact --help`")
     for key, item in cluster.use(lambda store: store.transact(steps), writes=True).items():
         store, name = key if isinstance(key, tuple) else (cluster.store, key)
         if as_json:
@@ -74,5 +74,5 @@ def parse_operation(raw: bytes) -> tuple[str | tuple[str, str], Operation]:
             return address, Put(jsonl.parse_content(fields, text), etag, create, ttl)
     raise InvalidRequest(
         'a line must have "key" and one of "value" (or "json", "base64"), "delete": true and "check": true; it may have'
-        ' "store" and "etag", beside a value also "create": true and "ttl", and nothing else'
+        ' "store" and "etag", with a value also "create": true and "ttl", and nothing else'
     )

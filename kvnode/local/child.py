@@ -120,7 +120,7 @@ class Child:
     def send(self, number: signal.Signals) -> int:
         """Send a signal and return the process id.  Raises LocalError if it does not run."""
         if self._process is None or not self.pid:
-            raise LocalError(f"{self.title} does not run: start it with `kvnode restart {self.name}`")
+            raise LocalError(f"{self.title} is not running; start it with `kvnode restart {self.name}`")
         with suppress(ProcessLookupError):  # it died a moment ago: the watcher will say so
             self._process.send_signal(number)
         return self._process.pid

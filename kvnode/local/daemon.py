@@ -82,7 +82,7 @@ def _startup_error(supervisor: subprocess.Popen[bytes], log: Path, log_from: int
     try:
         supervisor.wait(STOP_MARGIN_S)  # it answers for itself in its log, and stops the nodes that did begin
     except subprocess.TimeoutExpired:
-        return LocalError(f"the supervisor (pid {supervisor.pid}) does not answer, see {log}")
+        return LocalError(f"the supervisor (pid {supervisor.pid}) is not responding, see {log}")
     lines = [line.removeprefix("kvnode: ") for line in statefile.tail(log, 20, log_from)]
     return LocalError("\n".join(lines) or f"the supervisor exited with code {supervisor.returncode}, see {log}")
 
@@ -135,7 +135,7 @@ def cluster(
         idle = [child.id for child in statefile.parse_children(reply) if child.state != "serving"]
         if idle:
             tails = "".join(reply["last_words"].get(name, "") for name in idle)
-            raise LocalError(f"{', '.join(idle)} did not begin to serve{tails}")
+            raise LocalError(f"{', '.join(idle)} did not start serving{tails}")
         yield statefile.running(directory)
     finally:
         if statefile.is_supervised(directory):

@@ -78,7 +78,7 @@ class Network:
     @staticmethod
     def _check(count: int) -> None:
         if count > NODES_MAX:
-            raise LocalError(f"{count} nodes are too many for --proxied: at most {NODES_MAX} can have proxies")
+            raise LocalError(f"{count} nodes are too many for --proxied; the maximum is {NODES_MAX}")
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None

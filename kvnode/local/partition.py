@@ -29,13 +29,13 @@ def parse_sides(text: str, names: Sequence[str]) -> list[set[str]]:
     sides = [{name.strip() for name in side.split(",")} for side in text.split("/")]
     for name in sorted(set().union(*sides)):
         if name not in names:
-            what = f'there is no node "{name}"' if name else f'a side of "{text}" has no nodes'
+            what = f'unknown node "{name}"' if name else f'a side of "{text}" has no nodes'
             raise InvalidRequest(f"{what}; the nodes are {', '.join(names)}, and a partition is written n1,n2/n3")
     rest = set(names) - set().union(*sides)
     if rest:
         sides.append(rest)
     if len(sides) == 1:
-        raise InvalidRequest(f'"{text}" has all nodes on one side: name those that are to be cut off from the rest')
+        raise InvalidRequest(f'"{text}" has all nodes on one side: list only the nodes to isolate from the rest')
     return sides
 
 

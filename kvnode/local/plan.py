@@ -79,8 +79,8 @@ def _from_saved_ring(config: Config, before: Config | None, requested: int) -> C
     ring = bootstrap.parse_ring(note)
     if requested not in (AUTO, len(ring.nodes)):
         raise LocalError(
-            f"the cluster on {config.data_dir} has {len(ring.nodes)} nodes, not {requested}: start it without --nodes;"
-            " then `kvnode join NODE` adds one, and `kvnode leave NODE` takes one away"
+            f"the cluster in {config.data_dir} has {len(ring.nodes)} nodes, not {requested}: start it without --nodes,"
+            " then resize it with `kvnode join NODE` or `kvnode leave NODE`"
         )
     if difference := bootstrap.difference(config, ring):
         _log.warning("%s", difference)
@@ -129,7 +129,7 @@ def cores() -> int:
 def check_file_owner(path: Path) -> None:
     """Raise LocalError for a configuration that nobody named and a stranger wrote, as one may lie in /tmp."""
     if owner := files.foreign_owner(path):
-        raise LocalError(f"{path} belongs to another user ({owner}): name it with --config {path} if it is meant")
+        raise LocalError(f"{path} belongs to another user ({owner}): pass --config {path} to use it anyway")
 
 
 def checked(config: Config) -> Config:
@@ -194,7 +194,7 @@ def free_ports(count: int) -> list[int]:
         ports.append(port)
         if len(ports) == count:
             return ports
-    raise LocalError(f"{count} free ports between {FREE_PORTS.start} and {FREE_PORTS.stop} were not found")
+    raise LocalError(f"cannot find {count} free ports between {FREE_PORTS.start} and {FREE_PORTS.stop}")
 
 
 def claim_metrics_port(config: Config, host: str) -> socket.socket:
@@ -216,7 +216,7 @@ def claim_metrics_port(config: Config, host: str) -> socket.socket:
                 raise LocalError(f"cannot listen on {host}:{port}: {error.strerror}; change [metrics]") from error
         else:
             return claim
-    raise LocalError(f"no port from {first} on is free for metrics; lower [metrics] port")
+    raise LocalError(f"no free metrics port at or above {first}; lower [metrics] port")
 
 
 def _started_with(config: Config) -> Config | None:
@@ -228,7 +228,7 @@ def _started_with(config: Config) -> Config | None:
     try:
         before = configuration.load(path)
     except ConfigError as error:
-        raise LocalError(f"an earlier `kvnode up` left a configuration that cannot be read now: {error}") from error
+        raise LocalError(f"cannot read the configuration saved by an earlier `kvnode up`: {error}") from error
     if before.cluster_name != config.cluster_name:
         raise LocalError(
             f'{config.data_dir} belongs to the cluster "{before.cluster_name}", not to "{config.cluster_name}":'
@@ -257,18 +257,16 @@ def _check_gateway_addresses(gateway: GatewayConfig) -> None:
         try:
             listen_once(gateway.host, number)
         except OSError as error:
-            reason = "is taken by another process" if error.errno == errno.EADDRINUSE else error.strerror or str(error)
+            reason = "the port is in use" if error.errno == errno.EADDRINUSE else error.strerror or str(error)
             raise LocalError(
-                f"the gateway cannot listen on {gateway.host}:{number}: it {reason}; set [gateway] {key} in the cluster"
+                f"the gateway cannot listen on {gateway.host}:{number}: {reason}; set [gateway] {key} in the cluster"
                 " file, or start with --no-gateway"
             ) from error
 
 
 def _address_error(node: NodeConfig, error: OSError) -> str:
     if error.errno == errno.EADDRINUSE:
-        return (
-            f"port in use: {node.address} of node {node.id} is taken by another process; stop that or change the port"
-        )
+        return f"port in use: {node.address} of node {node.id}; stop the process that uses it or change the port"
     if error.errno == errno.EADDRNOTAVAIL or isinstance(error, socket.gaierror):
         return (
             f"{node.address} of node {node.id} is not an address of this machine: "

@@ -114,7 +114,8 @@ def load(directory: Path) -> State | None:
         fields = json.loads(path.read_text(encoding="utf-8"))
         if fields["version"] != STATE_VERSION:
             raise LocalError(
-                f"{path} has format {fields['version']}, this kvnode writes {STATE_VERSION}: use the other one"
+                f"{path} has format {fields['version']}, but this version uses format {STATE_VERSION}; use the kvnode"
+                " version that wrote it"
             )
         return msgspec.convert(fields, State)
     except FileNotFoundError:
@@ -122,7 +123,9 @@ def load(directory: Path) -> State | None:
     except OSError as error:
         raise LocalError(f"cannot read {path}: {error.strerror}") from error
     except (ValueError, KeyError, TypeError) as error:
-        raise LocalError(f"{path} is not a supervisor's state file: remove it if no node of it runs") from error
+        raise LocalError(
+            f"{path} is not a valid supervisor state file; remove it if none of its nodes is running"
+        ) from error
 
 
 @contextmanager
@@ -152,7 +155,7 @@ def already_running(directory: Path) -> str:
     """Return the sentence that refuses a second supervisor for `directory`."""
     state = load(directory)
     pid = f" (pid {state.pid})" if state else ""
-    return f"a cluster runs on {directory} already{pid}: stop it with `kvnode down --data-dir {directory}`"
+    return f"a cluster is already running in {directory}{pid}; stop it with `kvnode down --data-dir {directory}`"
 
 
 def check_not_running(directory: Path) -> None:
@@ -166,8 +169,8 @@ def check_not_running(directory: Path) -> None:
     if orphans:
         names = ", ".join(f"{node.id} (pid {node.pid})" for node in orphans)
         raise LocalError(
-            f"{names} of an earlier `kvnode up` still runs on {directory}, though its supervisor is gone: "
-            f"stop it with `kvnode down --data-dir {directory}`"
+            f"processes of an earlier `kvnode up` are still running in {directory} without a supervisor: {names}; "
+            f"stop them with `kvnode down --data-dir {directory}`"
         )
 
 
@@ -175,7 +178,9 @@ def load_trusted(directory: Path) -> State | None:
     """Do the same for somebody who is going to signal what it names.  Raises LocalError if a stranger wrote it."""
     path = directory / STATE_FILE
     if path.exists() and (owner := files.foreign_owner(path)):
-        raise LocalError(f"{path} was written by {owner}, and may name any process: run this command as that user")
+        raise LocalError(
+            f"{path} belongs to {owner}, so its process ids are not trusted; run this command as that user"
+        )
     return load(directory)
 
 
@@ -187,12 +192,12 @@ def running(directory: Path) -> State:
         if orphans:
             names = ", ".join(f"{node.id} (pid {node.pid})" for node in orphans)
             raise LocalError(
-                f"the supervisor of {directory} is gone, but {names} still runs:"
-                f" stop it with `kvnode down --data-dir {directory}`"
+                f"the supervisor of {directory} has exited, but these processes are still running: {names};"
+                f" stop them with `kvnode down --data-dir {directory}`"
             )
-        raise LocalError(f"no cluster runs on {directory}: start one with `kvnode up --data-dir {directory}`")
+        raise LocalError(f"no cluster is running in {directory}; start one with `kvnode up --data-dir {directory}`")
     if state is None:
-        raise LocalError(f"the supervisor of {directory} is just starting: try again in a moment")
+        raise LocalError(f"the supervisor of {directory} is still starting; try again in a moment")
     return state
 
 
@@ -209,11 +214,11 @@ def send_request(directory: Path, timeout_s: float, **request: Any) -> dict[str,
             connection.sendall(json.dumps(request).encode() + b"\n")
             line = connection.makefile("rb").readline()
             if not line:
-                raise ConnectionError("it hung up")
+                raise ConnectionError("the connection was closed")
             reply: dict[str, Any] = json.loads(line)
     except (OSError, ValueError) as error:
         raise LocalError(
-            f"the supervisor of {directory} (pid {state.pid}) does not answer on {state.socket}: {error}"
+            f"the supervisor of {directory} (pid {state.pid}) is not responding on {state.socket}: {error}"
         ) from error
     if "error" in reply:
         raise LocalError(reply["error"])

@@ -101,7 +101,7 @@ class Supervisor:
             for node in self.config.nodes:
                 self._plan_metrics(node)
             names = ", ".join(self.nodes)
-            logs.log_version(f"supervises {names} of cluster {self.config.cluster_name}, data in {self.directory}")
+            logs.log_version(f"supervising {names} of cluster {self.config.cluster_name}, data in {self.directory}")
             self._write_config()
             self._handle_signals()
             if owner:
@@ -179,7 +179,7 @@ class Supervisor:
     async def _add(self, name: str, like: str) -> Child:
         """Plan one more node, which the ring does not have yet; `like` is whose place it is to get, if anybody's."""
         if name == GATEWAY:
-            raise LocalError(f'"{GATEWAY}" is what the gateway is called: give the node another name')
+            raise LocalError(f'"{GATEWAY}" is reserved for the gateway; choose another node name')
         if like:
             self._child(like)  # else a slip in its name would add a node
         config = plan.with_node(self.config, name, like)
@@ -189,7 +189,7 @@ class Supervisor:
             await self.network.add(name, (node.host, node.port))
         self.config = config
         if aside := plan.retire_directory(self.directory / name):
-            self._report(f"there was a node {name} before, whose place is taken: its directory is {aside} now")
+            self._report(f"moved the data directory of the former node {name} to {aside}")
         self.nodes[name] = child = Child(name, f"node {name}", node.address, self.directory)
         child.phase = "starting"
         self._write_config()
@@ -244,7 +244,7 @@ class Supervisor:
 
     async def _kill_on_force(self) -> None:
         await self._force.wait()
-        self._report("killing what has not drained yet")
+        self._report("killing the processes that are still draining")
         await asyncio.gather(*(child.kill() for child in self.children))
 
     def _handle_signals(self) -> None:
@@ -257,7 +257,7 @@ class Supervisor:
         if os.getppid() == owner:
             asyncio.get_running_loop().call_later(OWNER_POLL_S, self._end_with, owner)
         else:
-            self._report(f"the program that started this cluster (pid {owner}) has ended: stopping")
+            self._report(f"the program that started this cluster (pid {owner}) has exited; stopping")
             self._stop.set()
 
     def save(self) -> None:
@@ -306,7 +306,7 @@ class Supervisor:
         except (LocalError, ConfigError) as error:
             reply = {"error": str(error)}
         except (ValueError, KeyError, TypeError, ConnectionError) as error:
-            reply = {"error": f"not a control request: {error!r}"}
+            reply = {"error": f"malformed control request: {error!r}"}
         writer.write(json.dumps(reply).encode() + b"\n")
         writer.close()
 
@@ -318,13 +318,13 @@ class Supervisor:
                 self._stop.set()
             case "kill":
                 child = self._child(request["node"])
-                self._send(child, signal.SIGKILL, "stopping", "is killed")
+                self._send(child, signal.SIGKILL, "stopping", "killed")
                 await child.gone.wait()
             case "pause":
-                self._send(self._child(request["node"]), signal.SIGSTOP, "paused", "is paused")
+                self._send(self._child(request["node"]), signal.SIGSTOP, "paused", "paused")
             case "resume":
                 child = self._child(request["node"])
-                self._send(child, signal.SIGCONT, "serving" if child.settled.is_set() else "starting", "goes on")
+                self._send(child, signal.SIGCONT, "serving" if child.settled.is_set() else "starting", "resumed")
             case "start":
                 await self._start_or_add(str(request["node"]), str(request["like"]))
             case "reload":
@@ -336,7 +336,9 @@ class Supervisor:
             case "status":
                 self._follow_ring()
             case other:
-                raise LocalError(f'the supervisor knows no request "{other}": it is another version of kvnode')
+                raise LocalError(
+                    f'the supervisor does not support the request "{other}"; it may be another version of kvnode'
+                )
         return self.stats()
 
     def stats(self) -> dict[str, Any]:
@@ -355,17 +357,17 @@ class Supervisor:
 
     def _child(self, name: str) -> Child:
         if self._stop.is_set():
-            raise LocalError(f"the cluster on {self.directory} is stopping")
+            raise LocalError(f"the cluster in {self.directory} is stopping")
         found = next((child for child in self.children if child.name == name), None)
         if found is None:
             names = ", ".join(child.name for child in self.children)
-            raise LocalError(f'there is no node "{name}"; the nodes are {names}')
+            raise LocalError(f'unknown node "{name}"; the nodes are {names}')
         return found
 
     def _proxied(self) -> Network:
         if self.network is None:
             raise LocalError(
-                f"the nodes of the cluster on {self.directory} are linked directly: stop it, and start it with"
+                f"the cluster in {self.directory} was started without proxies; stop it, and start it with"
                 " `kvnode up --proxied`"
             )
         return self.network
@@ -374,7 +376,7 @@ class Supervisor:
         pid = child.send(number)
         child.phase = phase
         self.save()
-        self._report(f"{child.title} (pid {pid}) {what}, as asked")
+        self._report(f"{what} {child.title} (pid {pid}) on request")
 
     def _reload(self, file: str, name: str) -> None:
         """Let a node, or all (""), read its certificates again, and the users of a cluster file ("": its own)."""
@@ -396,16 +398,16 @@ class Supervisor:
         child = self.nodes.get(name) or await self._add(name, like)
         if not child.pid:
             await self._start(child)
-            self._report(f"{child.title} is started (pid {child.pid}), as asked")
+            self._report(f"started {child.title} (pid {child.pid}) on request")
         await self._wait_settled([child])
         if not child.pid:
-            raise LocalError(f"{child.title} does not start, see {child.log}{child.log_tail()}")
+            raise LocalError(f"{child.title} failed to start, see {child.log}{child.log_tail()}")
 
     async def _restart(self, child: Child) -> None:
         await child.stop(self._grace_s, self._report)
         await child.gone.wait()
         await self._start(child)
-        self._report(f"{child.title} is started again (pid {child.pid}), as asked")
+        self._report(f"restarted {child.title} (pid {child.pid}) on request")
         await self._wait_settled([child])
         if child.phase != "serving":
-            raise LocalError(f"{child.title} does not serve, see {child.log}{child.log_tail()}")
+            raise LocalError(f"{child.title} is not serving, see {child.log}{child.log_tail()}")

@@ -37,7 +37,7 @@ async def startup_error(cluster: Any, copy: Path, kv: kvclient.Kv, last: int) ->
     """Start n1 on a copy of its directory and return what it says; it must not serve, and the others still do."""
     await asyncio.to_thread(cluster.control, "kill", "n1")
     restore_copy(cluster, copy)
-    with pytest.raises(LocalError, match="does not serve") as refused:
+    with pytest.raises(LocalError, match="is not serving") as refused:
         await asyncio.to_thread(cluster.control, "restart", "n1")
     item = await kv.get("k", consistency="strong")
     assert item is not None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import pty
 import shlex
 import signal
 import socket
@@ -102,6 +103,23 @@ def test_the_etag_that_put_prints_guards_the_next_write(shared_cluster: Any) -> 
     assert shared_cluster.kvnode("get", "guarded").stdout == "2\n"
 
 
+def test_put_labels_the_etag_only_on_a_terminal(shared_cluster: Any) -> None:
+    def current_etag() -> str:
+        return str(
+            json.loads(shared_cluster.kvnode("get", "label", "--consistency", "strong", "--json").stdout)["etag"]
+        )
+
+    put = ("put", "label", "1", "--consistency", "strong")
+    assert shared_cluster.kvnode(*put).stdout == f"{current_etag()}\n"
+    command = [sys.executable, "-m", "kvnode", *put, "--data-dir", str(shared_cluster.directory)]
+    controller, terminal = pty.openpty()
+    with open(controller, "rb") as screen, open(terminal, "wb") as stdout:
+        subprocess.run(command, stdout=stdout, timeout=120, check=True)
+        assert screen.readline().decode() == f"ETag: {current_etag()}\r\n"
+        subprocess.run([*command, "--json"], stdout=stdout, timeout=120, check=True)
+        assert json.loads(screen.readline()) == {"key": "label", "etag": current_etag()}
+
+
 def test_add_prints_the_sum_and_a_refused_one_ends_with_code_3(shared_cluster: Any) -> None:
     """R72."""
     assert shared_cluster.kvnode("add", "stock", "3").stdout == "3\n"
@@ -137,7 +155,7 @@ def test_a_lost_check_ends_with_code_3_and_changes_nothing(shared_cluster: Any) 
 
 def test_an_absent_key_ends_with_code_1(shared_cluster: Any) -> None:
     message = error_line(shared_cluster.kvnode("get", "absent"), 1)
-    assert message == "kvnode: there is no key \"absent\" in store 'default'"
+    assert message == "kvnode: key \"absent\" not found in store 'default'"
     shared_cluster.kvnode("put", "gone", "1", "--consistency", "strong")
     assert shared_cluster.kvnode("delete", "gone", "--consistency", "strong").returncode == 0
     assert shared_cluster.kvnode("delete", "gone", "--consistency", "strong").returncode == 0
@@ -151,27 +169,32 @@ def test_an_absent_key_ends_with_code_1(shared_cluster: Any) -> None:
         (("get", ""), "1 to 1024 bytes"),
         (("get", "k" * 1025), "1 to 1024 bytes"),
         (("get", os.fsdecode(b"\xff\xfe")), "not valid Unicode"),
-        (("get", "k", "-r", "4"), "1 to 3"),
+        (("get", "k", "-r", "4"), "between 1 and 3"),
         (("get", "k", "--timeout", "-1"), "timeout"),
-        (("get", "k", "--timeout", "100000"), "--timeout 100000.0 must"),
-        (("import", "-", "--timeout", "0"), "--timeout 0.0 must"),
+        (
+            ("get", "k", "--timeout", "100000"),
+            "--timeout must be greater than 0 and at most 3600 seconds, not 100000.0",
+        ),
+        (("import", "-", "--timeout", "0"), "--timeout must be greater than 0 and at most 3600 seconds, not 0.0"),
         (("get", "k", "--address", "127.0.0.1:1"), "--address and --data-dir"),
         (("get", "k", "--raw", "--json"), "--raw or --json"),
         (("get", "k", "--consistency", "maybe"), "consistency"),
         (("get", "k", "--store", ""), "store"),
-        (("put", "k", "v", "-w", "4"), "1 to 3"),
-        (("put", "k", "v", "-w", "some"), "nor any"),
+        (("put", "k", "v", "-w", "4"), "between 1 and 3"),
+        (("put", "k", "v", "-w", "some"), "-w must be a number of replicas or 'any'"),
         (("put", "k", "v", "--ttl", "-1"), "ttl"),
         (("put", "k", "{", "--as", "json"), "not JSON"),
         (("put", "k"), "VALUE"),
         (("add", "k", "1.5"), "not a valid integer"),
         (("add", "k", "--lesat", "1"), "'--lesat'"),
-        (("put", "k", "v", "--etag", "x", "--create"), "--create says that the key is absent, --etag that"),
+        (("put", "k", "v", "--etag", "x", "--create"), "--create cannot be combined with an ETag"),
         (("frobnicate",), "frobnicate"),
         (("kill", "n9"), "n1, n2, n3"),
     ],
 )
-def test_bad_arguments_are_refused_with_a_sentence(shared_cluster: Any, arguments: tuple[str, ...], message: str) -> None:
+def test_bad_arguments_are_refused_with_a_sentence(
+    shared_cluster: Any, arguments: tuple[str, ...], message: str
+) -> None:
     assert message in error_line(shared_cluster.kvnode(*arguments), 1 if arguments[0] == "kill" else 2)
 
 
@@ -223,7 +246,10 @@ def test_output_that_was_closed_is_missed_by_nobody(shared_cluster: Any) -> None
 def test_explain_shows_every_replica(shared_cluster: Any) -> None:
     shared_cluster.kvnode("put", "explained", "1", "--consistency", "strong")
     done = shared_cluster.kvnode("explain", "explained")
-    assert all(name in done.stdout for name in ("n1", "n2", "n3", "partition", "a plain get", "--consistency strong"))
+    assert all(
+        name in done.stdout
+        for name in ("n1", "n2", "n3", "partition", "get (eventual by default)", "--consistency strong")
+    )
     stats = json.loads(shared_cluster.kvnode("explain", "explained", "--json").stdout)
     assert sorted(stats["preference"]) == ["n1", "n2", "n3"]
     assert {replica["node"] for replica in stats["replicas"]} == {"n1", "n2", "n3"}
@@ -247,7 +273,7 @@ def test_a_transaction_does_what_its_lines_say_or_nothing(shared_cluster: Any, t
     assert "'tx/b' in store 'default' exists already" in error_line(shared_cluster.kvnode("transact", str(file)), 3)
     file.write_text('{"key":"tx/a","value":2}\n{"key":"tx/b","vlaue":2}')
     assert "line 2: a line must have" in error_line(shared_cluster.kvnode("transact", str(file)), 2)
-    assert "there is no line" in error_line(shared_cluster.kvnode("transact", stdin=b"\n"), 2)
+    assert "the input has no operations" in error_line(shared_cluster.kvnode("transact", stdin=b"\n"), 2)
     shown = shared_cluster.kvnode("get", "--snapshot", "tx/b", "tx/a")
     assert (shown.returncode, shown.stdout) == (0, 'tx/b\t{"b": 1.0}\ntx/a\t1\n')
 
@@ -256,7 +282,7 @@ def test_a_snapshot_without_one_of_its_keys_is_not_found(shared_cluster: Any) ->
     shared_cluster.kvnode("put", "there", "1", "--consistency", "strong")
     done = shared_cluster.kvnode("get", "--snapshot", "there", "nowhere", "--json")
     assert [json.loads(line)["key"] for line in done.stdout.splitlines()] == ["there"]
-    assert 'there is no key "nowhere"' in error_line(done, 1)
+    assert 'key "nowhere" not found' in error_line(done, 1)
     for wrong in (["there", "nowhere"], ["--snapshot", "--raw", "there"]):
         assert "--snapshot" in error_line(shared_cluster.kvnode("get", *wrong), 2)
 
@@ -274,12 +300,14 @@ def test_a_cluster_is_found_by_address_by_file_and_in_the_current_directory(
     (tmp_path / "cluster.toml").write_text(config.read_text())
     assert command("get", "found", cwd=tmp_path).stdout == "1\n"
     (tmp_path / "empty").mkdir()
-    assert "which cluster?" in error_line(command("get", "found", cwd=tmp_path / "empty"), 1)
+    assert "no cluster found" in error_line(command("get", "found", cwd=tmp_path / "empty"), 1)
 
 
 def test_nobody_listening_is_refused_with_code_4(command: Run) -> None:
     port = plan.free_ports(1)[0]
-    assert f"127.0.0.1:{port}" in error_line(command("get", "k", "--address", f"127.0.0.1:{port}"), 4)
+    assert f"connection refused by 127.0.0.1:{port}; start a local cluster" in error_line(
+        command("get", "k", "--address", f"127.0.0.1:{port}"), 4
+    )
 
 
 def test_the_timeout_bounds_a_command_that_finds_a_silent_port(command: Run) -> None:
@@ -293,14 +321,16 @@ def test_a_name_that_does_not_resolve_is_named_as_that(command: Run) -> None:
     assert "does not resolve" in error_line(command("get", "k", "--address", "nowhere.invalid:7401"), 4)
     done = command("status", "--address", "nowhere.invalid:7401")
     assert "does not resolve" in done.stdout
-    assert "nobody listens" not in done.stdout
+    assert "cannot connect to" not in done.stdout
 
 
 def test_status_by_address_knows_the_cluster_and_says_an_address_once(shared_cluster: Any, command: Run) -> None:
     done = command("status", "--address", shared_cluster.addresses[0], "--json")
     stats = json.loads(done.stdout)
     assert stats["cluster"] == shared_cluster.config.cluster_name
-    assert [node["state"] for node in stats["nodes"]] == ["serving"] * 3, "one that answers names the others"
+    assert [node["state"] for node in stats["nodes"]] == ["serving"] * 3, (
+        "one reachable node provides the addresses of the others"
+    )
     dead = f"127.0.0.1:{plan.free_ports(1)[0]}"
     first = command("status", "--address", dead).stdout.splitlines()[0]
     assert first.count(dead) == 1
@@ -409,7 +439,7 @@ def test_killed_nodes_are_refused_by_kill_and_come_back_by_restart_with_what_the
     assert cluster.kvnode("put", "k", "1", "--consistency", "strong").returncode == 0
     for name in names:
         assert cluster.kvnode("kill", name).returncode == 0
-    assert "does not run" in error_line(cluster.kvnode("kill", "n1"), 1)
+    assert "is not running" in error_line(cluster.kvnode("kill", "n1"), 1)
     for name in names:
         assert cluster.kvnode("restart", name).returncode == 0
     assert all(cluster.node(name).pid not in (0, *before) for name in names)
@@ -451,11 +481,11 @@ def test_up_detaches_and_down_stops_it(tmp_path: Path, command: Run) -> None:
     config = str(small_config(tmp_path))
     assert command("up", "--no-gateway", "--config", config, "--detach").returncode == 0
     try:
-        assert "runs on" in error_line(command("up", "--no-gateway", "--config", config, "--detach"), 1)
-        assert "runs on" in error_line(command("up", "--no-gateway", "--config", config), 1)
+        assert "already running in" in error_line(command("up", "--no-gateway", "--config", config, "--detach"), 1)
+        assert "already running in" in error_line(command("up", "--no-gateway", "--config", config), 1)
     finally:
         assert command("down", "--config", config).returncode == 0
-    assert "no cluster runs" in error_line(command("down", "--config", config), 1)
+    assert "no cluster is running" in error_line(command("down", "--config", config), 1)
 
 
 @pytest.mark.parametrize("detach", [(), ("--detach",)])
@@ -520,7 +550,7 @@ def test_a_cluster_that_started_in_part_says_how_to_stop_it(tmp_path: Path, comm
     done = command("up", "--no-gateway", "--config", config, "--nodes", "2", "--detach")
     try:
         assert done.returncode == 1
-        assert "n2 does not serve" in done.stderr
+        assert "n2 is not serving" in done.stderr
         assert f"stop it with `kvnode down --data-dir {tmp_path / 'data'}`" in done.stdout
     finally:
         command("down", "--config", config)
@@ -543,7 +573,7 @@ def test_up_with_more_nodes_than_the_file_adds_them(tmp_path: Path, command: Run
     finally:
         command("down", "--config", config)
     done = command("up", "--no-gateway", "--config", config, "--nodes", "1", "--detach")
-    assert "has 2 nodes, not 1: start it without --nodes; then `kvnode join NODE`" in error_line(done, 1)
+    assert "has 2 nodes, not 1: start it without --nodes, then resize it with `kvnode join NODE`" in error_line(done, 1)
 
 
 def test_a_wrong_configuration_is_refused_with_its_mend(tmp_path: Path, command: Run) -> None:

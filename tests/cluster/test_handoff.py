@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import re
 from typing import Any
 
 import kvclient
@@ -23,7 +24,7 @@ async def wait_for_delivery(kv: kvclient.Kv, *names: str) -> None:
     """Wait until these nodes owe nothing."""
     end_s = asyncio.get_running_loop().time() + TIMEOUT_S
     while any(left := await hints(kv, *names)) and set(left.values()) != {0}:
-        assert asyncio.get_running_loop().time() < end_s, f"still owed: {left}"
+        assert asyncio.get_running_loop().time() < end_s, f"hints still pending: {left}"
         await asyncio.sleep(0.1)
 
 
@@ -50,9 +51,9 @@ async def test_a_node_that_was_away_is_handed_what_it_missed(cluster: Any) -> No
     await asyncio.to_thread(control, "restart", "n1")
     async with kvclient.connect(cluster.addresses) as kv:
         pending = await hints(kv, "n1", "n2")
-        assert sum(pending.values()) >= KEYS, "one for each key, however often it was written"
+        assert sum(pending.values()) >= KEYS, "each key has a hint, however often it was written"
         shown = await asyncio.to_thread(cluster.kvnode, "status", "--wide")
-        assert "n1 owes hints: n3 " in shown.stdout
+        assert re.search(r"n1 has \d+ writes? queued for n3", shown.stdout)
         stats = json.loads((await asyncio.to_thread(cluster.kvnode, "status", "--json")).stdout)
         assert set(stats["nodes"][0]["hints_owed"]) == {"n3"}
         await asyncio.to_thread(control, "restart", "n3")

@@ -24,10 +24,10 @@ from kvnode.local.supervisor import Supervisor
 
 STUB_NODE = """
 import signal, sys, time
-name, mood = sys.argv[1], sys.argv[2]
-if mood == "stubborn":
+name, mode = sys.argv[1], sys.argv[2]
+if mode == "ignores-sigterm":
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-if mood == "broken":
+if mode == "broken":
     sys.exit("kvnode: its data directory belongs to another cluster")
 print("started with", *sys.argv[3:], file=sys.stderr, flush=True)
 print(f"kvnode {name} serves on nowhere", flush=True)
@@ -91,7 +91,7 @@ async def test_a_node_that_ignores_sigterm_is_killed_with_a_message(
     config: Config, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(supervision, "STOP_GRACE_S", 0.1)
-    async with supervised(config, n2="stubborn") as running:
+    async with supervised(config, n2="ignores-sigterm") as running:
         ignoring = running.node("n2")
     assert not ignoring.is_alive
     assert any("n2" in message and "was killed" in message for message in running.messages)
@@ -114,7 +114,7 @@ async def test_a_node_that_does_not_start_is_reported_with_its_last_words_and_th
         states = {node.id: node.state for node in statefile.running(config.data_dir).nodes}
         assert states == {"n1": "serving", "n2": "serving", "n3": "down"}
         assert "belongs to another cluster" in (await running.request(do="status"))["last_words"]["n3"]
-        with pytest.raises(LocalError, match=r"n3 does not serve.*\n.*another cluster"):
+        with pytest.raises(LocalError, match=r"n3 is not serving.*\n.*another cluster"):
             await running.request(do="restart", node="n3")
 
 
@@ -135,7 +135,7 @@ async def test_kill_pause_and_resume_reach_exactly_the_named_node(config: Config
         assert running.node("n1").state == "serving"
         await running.request(do="kill", node="n2")
         assert [running.node(name).state for name in ("n1", "n2", "n3")] == ["serving", "down", "serving"]
-        with pytest.raises(LocalError, match="n2 does not run"):
+        with pytest.raises(LocalError, match="n2 is not running"):
             await running.request(do="pause", node="n2")
 
 
@@ -147,11 +147,11 @@ async def test_a_paused_node_is_drained_like_any_other(config: Config) -> None:
 
 async def test_an_unknown_node_or_request_is_refused_with_what_there_is(config: Config) -> None:
     async with supervised(config) as running:
-        with pytest.raises(LocalError, match='no node "n9"; the nodes are n1, n2, n3'):
+        with pytest.raises(LocalError, match='unknown node "n9"; the nodes are n1, n2, n3'):
             await running.request(do="kill", node="n9")
         with pytest.raises(LocalError, match="another version"):
             await running.request(do="dance")
-        with pytest.raises(LocalError, match="not a control request"):
+        with pytest.raises(LocalError, match="malformed control request"):
             await running.request(node="n1")
 
 
@@ -183,7 +183,9 @@ async def test_a_taken_port_of_the_gateway_is_named_and_nothing_is_started(confi
     port = getattr(config.gateway, key)
     server = await asyncio.start_server(lambda reader, writer: None, "127.0.0.1", port)
     async with server:
-        with pytest.raises(LocalError, match=rf"127.0.0.1:{port}: it is taken .* \[gateway\] {key} .* --no-gateway"):
+        with pytest.raises(
+            LocalError, match=rf"127.0.0.1:{port}: the port is in use; .* \[gateway\] {key} .* --no-gateway"
+        ):
             await Supervisor(config, print, with_gateway=True).run(lambda supervisor: None)
         async with supervised(config):
             pass  # without a gateway nobody minds
@@ -191,7 +193,7 @@ async def test_a_taken_port_of_the_gateway_is_named_and_nothing_is_started(confi
 
 async def test_a_second_supervisor_on_one_data_directory_is_refused(config: Config) -> None:
     async with supervised(config):
-        with pytest.raises(LocalError, match=rf"runs on .* already \(pid {os.getpid()}\)"):
+        with pytest.raises(LocalError, match=rf"already running in .* \(pid {os.getpid()}\)"):
             await Supervisor(config, print).run(lambda supervisor: None)
 
 
@@ -210,7 +212,7 @@ async def test_nodes_whose_supervisor_was_killed_are_refused_by_up_and_stopped_b
     assert started is not None
     node = statefile.NodeState("n1", "127.0.0.1:1", orphan.pid, started, "serving", "n1.log")
     statefile.save(config.data_dir, statefile.State(1, "gone", "c.toml", "none.sock", (node,)))
-    with pytest.raises(LocalError, match=rf"n1 \(pid {orphan.pid}\) of an earlier"):
+    with pytest.raises(LocalError, match=rf"of an earlier .*: n1 \(pid {orphan.pid}\)"):
         await Supervisor(config, print).run(lambda supervisor: None)
     waiting = asyncio.ensure_future(orphan.wait())
     assert await asyncio.to_thread(statefile.stop_orphans, (node,), 10) == []

@@ -120,9 +120,9 @@ async def test_nodes_come_back_to_a_partition_that_stands(proxied: Any) -> None:
 def test_what_cannot_be_cut_is_refused_in_one_sentence(proxied: Any) -> None:
     unknown = proxied.kvnode("partition", "n1/n9")
     assert unknown.returncode == 2
-    assert 'no node "n9"; the nodes are n1, n2, n3' in unknown.stderr
+    assert 'unknown node "n9"; the nodes are n1, n2, n3' in unknown.stderr
     assert proxied.kvnode("partition", "n1,n2,n3").returncode == 2
-    with pytest.raises(LocalError, match="not a control request"):
+    with pytest.raises(LocalError, match="malformed control request"):
         statefile.send_request(proxied.directory, 10, do="slow", links=[])
 
 

@@ -59,8 +59,8 @@ def test_repair_says_whom_it_could_not_compare(cluster: Any) -> None:
     done = cluster.kvnode("repair")
     assert done.returncode == 1
     assert any(line.split()[:3] == ["n1", "n3", "n2"] for line in done.stdout.splitlines())
-    assert "n2: nobody listens on" in done.stdout
-    assert "; not all copies were compared; " in done.stdout
+    assert "n2: cannot connect to" in done.stdout
+    assert "; not all replicas were compared; " in done.stdout
     assert "Traceback" not in done.stderr
 
 

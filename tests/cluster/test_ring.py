@@ -63,7 +63,9 @@ def send_change(cluster: Any, *change: Any) -> Any:
         ("abort", "nothing is under way"),
     ],
 )
-def test_what_would_make_no_sense_is_refused_and_changes_nothing(shared_cluster: Any, command: str, message: str) -> None:
+def test_what_would_make_no_sense_is_refused_and_changes_nothing(
+    shared_cluster: Any, command: str, message: str
+) -> None:
     done = shared_cluster.kvnode(*command.split())
     assert (done.returncode, message in done.stderr) == (4, True), done.stderr
     stats = ring(shared_cluster)
@@ -73,10 +75,10 @@ def test_what_would_make_no_sense_is_refused_and_changes_nothing(shared_cluster:
 @pytest.mark.parametrize(
     ("command", "message"),
     [
-        ("replace n9", 'there is no node "n9"; the nodes are n1, n2, n3'),
-        ("replace n9 n8", 'there is no node "n9"'),
-        ("join gateway", "give the node another name"),
-        ("join a/b", 'kvnode: [[nodes]] id = "a/b" is not a name'),
+        ("replace n9", 'unknown node "n9"; the nodes are n1, n2, n3'),
+        ("replace n9 n8", 'unknown node "n9"'),
+        ("join gateway", "choose another node name"),
+        ("join a/b", 'kvnode: [[nodes]] id = "a/b" is not a valid name'),
     ],
 )
 def test_a_slip_in_a_name_starts_no_node(shared_cluster: Any, command: str, message: str) -> None:
@@ -102,7 +104,7 @@ def test_a_node_that_has_lost_its_disk_gets_everything_from_the_others(filled: A
     done = filled.kvnode("replace", "n3")
     assert (done.returncode, done.stdout.splitlines()[-1]) == (
         0,
-        "n3 has the place of the old n3: ring 3 has n1, n2, n3",
+        "n3 has replaced the old n3: ring 3 has n1, n2, n3",
     )
     assert filled.kvnode("status").returncode == 0
     assert [filled.kvnode("get", f"key/{number}", "--at", "n3").stdout for number in (0, 1)] == ["0\n", "1\n"]
@@ -113,7 +115,7 @@ def test_where_most_nodes_are_down_it_is_said_that_they_are_needed(filled: Any) 
     for name in ("n2", "n3"):
         filled.kvnode("kill", name)
     done = filled.kvnode("replace", "n2", "n4")
-    assert (done.returncode, "refused: 1 of 3 nodes can be reached" in done.stderr) == (4, True), done.stderr
+    assert (done.returncode, "rejected: 1 of 3 nodes can be reached" in done.stderr) == (4, True), done.stderr
     for name in ("n2", "n3"):
         assert filled.kvnode("restart", name).returncode == 0
     assert filled.kvnode("replace", "n2", "n4").returncode == 0
@@ -149,7 +151,7 @@ def test_a_newcomer_that_does_not_answer_is_named_and_the_change_can_be_given_up
     assert send_change(filled, "join", "n4", "", 0)["is_joint"]
     shown = filled.kvnode("ring").stdout
     assert "ring 2: 4 nodes, 256 partitions; n4 joins" in shown
-    assert "it waits: n4 does not answer" in shown
+    assert "waiting: n4 does not answer" in shown
     done = filled.kvnode("leave", "n1")
     assert (done.returncode, "ring 2 is under way (n4 joins): wait for it, or `kvnode abort`" in done.stderr) == (
         4,
@@ -236,6 +238,6 @@ def test_the_ring_follows_an_edited_file_when_it_is_told_to(filled: Any, tmp_pat
     assert "has 256 partitions for ever, not 8" in kvnode("apply", "--config", str(file)).stderr
     more = tuple(replace(config.nodes[0], id=name, port=port) for name, port in (("n4", 1), ("n5", 2)))
     file.write_text(replace(config, nodes=(heavy, *config.nodes[1:], *more)).to_toml())
-    assert "n4 does not run: without --dry-run it is started" in kvnode("plan", "--config", str(file)).stdout
+    assert "n4 is not running; without --dry-run it would be started" in kvnode("plan", "--config", str(file)).stdout
     done = kvnode("apply", "--config", str(file))
     assert (done.returncode, names(filled)) == (0, ["n1", "n2", "n3", "n4", "n5"]), done.stderr

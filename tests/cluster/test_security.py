@@ -277,7 +277,7 @@ def test_no_secret_is_anywhere_but_in_the_hands_of_who_has_it(guarded: RealClust
     processes = subprocess.run(["ps", "axeww"], capture_output=True, text=True, check=False).stdout
     written = [path.read_text("utf-8", "replace") for path in (guarded.directory / "logs").iterdir()]
     written.append((guarded.directory / "cluster.toml").read_text())
-    assert hash_token(TOKEN) in written[-1], "else nothing was looked for"
+    assert hash_token(TOKEN) in written[-1], "the search must cover the cluster file"
     for text in (result, processes, *written):
         assert TOKEN not in text
         assert "a marked value" not in text
@@ -363,7 +363,7 @@ async def test_who_keeps_his_hello_until_his_ca_has_ended_is_refused(tmp_path: P
 
         assert not Raw(cluster.addresses[0], old).receive()
         await until(lambda: audit_entries(cluster, "refused"))
-        assert audit_entries(cluster, "refused")[0]["address"] == "127.0.0.1", "S12: also who fails in the handshake"
+        assert audit_entries(cluster, "refused")[0]["address"] == "127.0.0.1", "S12: failed handshakes are audited too"
         waiting.send(m.Hello({"protocol": m.PROTOCOL_VERSION, "role": "client", "cluster": ""}))
         assert [message.code for message in waiting.receive()] == [m.DENIED]
 
@@ -392,7 +392,7 @@ async def test_certificates_and_their_ca_are_exchanged_under_load_and_nothing_fa
         async def go_on() -> None:
             """Return when both writers have written on every link that there is now."""
             before = list(done)
-            await until(lambda: all(now > then + 20 for now, then in zip(done, before, strict=True)))
+            await until(lambda: all(now > earlier + 20 for now, earlier in zip(done, before, strict=True)))
 
         async with (
             kvclient.connect(cluster.addresses, **credentials_for(config, "admin")) as kv,

@@ -39,16 +39,18 @@ def test_an_import_is_exported_line_by_line_as_it_was(shared_cluster: Any, tmp_p
     assert (done.returncode, stats["written"], stats["complete"]) == (0, 3002, True)
     out = tmp_path / "out.jsonl"
     assert shared_cluster.kvnode("export", "copy/", "--output", str(out)).returncode == 0
-    expected = sorted((json.loads(line) for line in file.read_text().splitlines() if line), key=lambda line: line["key"])
+    expected = sorted(
+        (json.loads(line) for line in file.read_text().splitlines() if line), key=lambda line: line["key"]
+    )
     assert [json.loads(line) for line in out.read_text().splitlines()] == expected
     piped = shared_cluster.kvnode("export", "copy/")
     assert piped.stdout == out.read_text()
-    assert "no snapshot" in piped.stderr
+    assert "not a snapshot" in piped.stderr
 
 
 async def fill(kv: kvclient.Kv) -> None:
     """Write every kind of value, in several stores."""
-    forever, expiring = kv.store("forever"), kv.store("mortal/é \x01", ttl=3600)
+    forever, expiring = kv.store("forever"), kv.store("expiring/é \x01", ttl=3600)
     texts = ("0.10000000000000000555", "9" * 5000, '{"a":\n1.0}', '"\\ud83d\x7f\u2028"', " null ", "-0.0")
     for number, text in enumerate(texts):
         await forever.put(f"json{number}\n\t\u202e", kvclient.RawJson(text), consistency="strong")
@@ -95,18 +97,18 @@ async def test_a_backup_gives_back_every_store_byte_for_byte_with_types_and_expi
             assert (len(expected), len(expected["siblings", "cart"][0])) == (13, 3)
             assert await everything(copy) == expected
         refused = await asyncio.to_thread(two.kvnode, "import", str(file), "--store", "other", "--again")
-        assert "it belongs to store 'forever', not to 'other': leave --store out" in refused.stderr
+        assert "the line is for store 'forever', not 'other'; omit --store" in refused.stderr
 
 
 def test_a_mistyped_store_is_said_to_be_none_and_the_right_one_is_named(shared_cluster: Any) -> None:
     put = shared_cluster.kvnode("put", "k", "1", "--store", "orders")
-    assert put.stderr == "kvnode: store 'orders' is new with this\n"
+    assert put.stderr == "kvnode: creating new store 'orders'\n"
     assert shared_cluster.kvnode("put", "k", "2", "--store", "orders").stderr == ""
     rows = json.loads(shared_cluster.kvnode("stores", "--json").stdout)
     assert {row["store"]: row["has_keys"] for row in rows}["orders"]
     for command in (["get", "k"], ["scan"], ["export"], ["explain", "k"], ["delete", "k"], ["repair"]):
         message = shared_cluster.kvnode(*command, "--store", "order").stderr
-        assert "there is no store 'order' yet: did you mean 'orders'?" in message
+        assert "store 'order' does not exist; did you mean 'orders'?" in message
     assert shared_cluster.kvnode("export", "--store", "order").returncode == 1
 
 
@@ -173,9 +175,9 @@ def test_an_import_without_a_majority_ends_with_counts_and_goes_on_later(cluster
         assert (done.returncode, stats["refused"], stats["unknown"]) == (4, 4, 0)
         assert (stats["written"], stats["complete"]) == (0, False)
         assert stats["seconds"] < 60
-        assert "going on after" not in done.stderr
+        assert "resuming" not in done.stderr
         assert "operation id" not in done.stderr
-    assert cluster.kvnode("import", str(file)).stdout.endswith("run the same command again to go on\n")
+    assert cluster.kvnode("import", str(file)).stdout.endswith("run the same command again to resume\n")
     cluster.control("restart", "n2")
     stats = parse_report(cluster.kvnode("import", str(file), "--json"))
     assert (stats["written"], stats["complete"]) == (300, True)
@@ -223,7 +225,7 @@ def test_a_bad_line_stops_an_import_otherwise(shared_cluster: Any, tmp_path: Pat
     assert "line 2: " in done.stderr
     message = shared_cluster.kvnode("import", str(file), "--concurrency", "1", "--again").stdout
     assert message.startswith("1 line written to store 'default' in ")
-    assert message.endswith("; 1 is bad; not complete: mend line 2, or use --keep-going\n")
+    assert message.endswith("; 1 is invalid; incomplete: fix line 2, or use --keep-going\n")
 
 
 @pytest.mark.parametrize("consistency", ["strong", "eventual"])
@@ -247,7 +249,7 @@ def test_stdin_from_a_file_leaves_no_journal_and_its_hints_fit(shared_cluster: A
             check=False,
         )
     assert (done.returncode, [path.name for path in tmp_path.iterdir()]) == (2, [file.name])
-    assert "mend line 2, or use --keep-going" in done.stdout
+    assert "fix line 2, or use --keep-going" in done.stdout
     refused = shared_cluster.kvnode("import", "-", "--progress", str(tmp_path / "p"))
     assert refused.returncode == 2
     assert "--progress" in refused.stderr
@@ -281,7 +283,7 @@ async def test_a_backup_is_restored_after_every_disk_is_deleted(
     shutil.rmtree(old.directory)
     cut.write_bytes(file.read_bytes()[:-1])
     with new_cluster("cluster", nodes=1, store={"ttl_s": 100}) as new:
-        assert "it is cut off" in new.kvnode("restore", str(cut)).stderr
+        assert "the file is truncated" in new.kvnode("restore", str(cut)).stderr
         restorer, journal = new.start("restore", str(file), "--concurrency", "2"), Path(f"{file}.kvnode-restore")
         while not journal.exists() or json.loads(journal.read_text())["done"] == 0:
             assert restorer.poll() is None
@@ -289,10 +291,10 @@ async def test_a_backup_is_restored_after_every_disk_is_deleted(
         restorer.kill()
         restorer.communicate()
         done = new.kvnode("restore", str(file), "--json")
-        assert (done.returncode, "going on after" in done.stderr) == (0, True), done.stderr
+        assert (done.returncode, "resuming the interrupted restore" in done.stderr) == (0, True), done.stderr
         assert parse_report(done)["before"] + parse_report(done)["written"] == len(expected)
         async with kvclient.connect(new.addresses) as kv:
-            for store, given in {"default": 7, "statestore": 0, "forever": 0, "mortal/é \x01": 0}.items():
+            for store, given in {"default": 7, "statestore": 0, "forever": 0, "expiring/é \x01": 0}.items():
                 expected[store, "lock-tokens"] = [(b"%d" % (given + 2**32), True)], None
             assert await everything(kv) == expected
         again = new.kvnode("restore", str(file))

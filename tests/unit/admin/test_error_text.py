@@ -21,10 +21,16 @@ PLAN = WritePlan(True, False, 1, 0)
 @pytest.mark.parametrize(
     ("call", "message"),
     [
-        (lambda: select_check(PLAN, "x", True), "--create says that the key is absent, --etag that it is there"),
-        (lambda: plan_read(StoreSettings(), Options(r=4)), "-r 4 must be 1 to 3"),
-        (lambda: plan_write(StoreSettings(), Options(w=0)), "-w 0 must be 1 to 3"),
-        (lambda: parse_ttl_ms(-1), "--ttl -1 must be above 0 and at most 3153600000 seconds"),
+        (lambda: select_check(PLAN, "x", True), "--create cannot be combined with an ETag"),
+        (
+            lambda: plan_read(StoreSettings(), Options(r=4)),
+            "-r must be between 1 and 3 (the store's replica count), not 4",
+        ),
+        (
+            lambda: plan_write(StoreSettings(), Options(w=0)),
+            "-w must be between 1 and 3 (the store's replica count), not 0",
+        ),
+        (lambda: parse_ttl_ms(-1), "--ttl must be greater than 0 and at most 3153600000 seconds, not -1"),
     ],
 )
 def test_a_refused_argument_is_named_as_it_was_typed(call: object, message: str) -> None:
@@ -32,6 +38,8 @@ def test_a_refused_argument_is_named_as_it_was_typed(call: object, message: str)
 
 
 def test_an_unknown_outcome_names_what_can_be_done_here() -> None:
-    error = OutcomeUnknown("it may or may not take effect (why): ask again with its operation id", "id")
+    error = OutcomeUnknown("it may or may not take effect (why); retry with its operation id", "id")
+    error.reason = "it may or may not take effect (why)"
+    assert error_text.format_error(error).startswith(error.reason)
     assert "operation id" not in error_text.format_error(error)
     assert "--consistency strong" in error_text.format_error(error)

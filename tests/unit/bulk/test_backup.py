@@ -94,7 +94,7 @@ async def test_a_backup_that_fails_leaves_the_one_before(cluster: Any, kv: kvcli
     with pytest.raises(kvclient.Overloaded):
         await take_backup(kv, file)
     assert [path.read_bytes() for path in file.parent.iterdir()] == [b"before"]
-    with pytest.raises(ConfigError, match="no regular file"):
+    with pytest.raises(ConfigError, match="not a regular file"):
         await take_backup(kv, file.parent)
 
 
@@ -109,7 +109,7 @@ async def test_a_file_that_is_cut_off_or_changed_anywhere_is_refused(kv: kvclien
     flipped = [whole[:at] + bytes([whole[at] ^ 255]) + whole[at + 1 :] for at in range(header_bytes, len(whole))]
     without_a_line = [gzip.compress(b"".join(text[:at] + text[at + 1 :])) for at in range(len(text))]
     for damaged in (*cut, *flipped, *without_a_line, whole + whole, whole + b"more"):
-        with pytest.raises(InvalidRequest, match=r"is no backup|nothing was written"):
+        with pytest.raises(InvalidRequest, match=r"is not a backup|nothing was written"):
             archive.check(io.BytesIO(damaged), "file")
 
 
@@ -119,11 +119,11 @@ async def test_lines_that_are_restored_twice_count_once(kv: kvclient.Kv, new: An
     for value in (1, 2, 3):
         await kv.store("siblings").put("cart", value, beside=True, w=3)
     await kv.add("lock-tokens", 5)
-    await kv.put("mortal", 1, ttl=3600, w=3)
+    await kv.put("expiring", 1, ttl=3600, w=3)
     before = await take_backup(kv, file)
     reject(new, m.Merge, b"cart")  # after its first sibling
     assert not (await restored(new, file)).is_complete
-    reject(new, m.Get, b"mortal")  # in the comparison
+    reject(new, m.Get, b"expiring")  # in the comparison
     with pytest.raises(InvalidRequest):
         await restored(new, file)
     new.everywhere(None)
@@ -137,13 +137,13 @@ async def test_lines_that_are_restored_twice_count_once(kv: kvclient.Kv, new: An
 
 
 @pytest.mark.parametrize(
-    ("key", "ttl"), [("lasting", None), ("mortal", 3600), ("more", None), ("more", 3600), ("lock-tokens", None)]
+    ("key", "ttl"), [("lasting", None), ("expiring", 3600), ("more", None), ("more", 3600), ("lock-tokens", None)]
 )
 async def test_what_a_stranger_wrote_meanwhile_is_found_and_not_overwritten(
     kv: kvclient.Kv, new: Any, file: Path, key: str, ttl: int | None
 ) -> None:
     await kv.put_many({"lasting": 1, "lock-tokens": 1}, w=3)
-    await kv.put("mortal", 1, ttl=3600, w=3)
+    await kv.put("expiring", 1, ttl=3600, w=3)
     await take_backup(kv, file)
     reject(new, m.Mutate, b"lasting")
     assert not (await restored(new, file)).is_complete

@@ -38,7 +38,7 @@ def test_it_is_written_after_so_many_lines_and_at_the_end(path: Path) -> None:
     again = loaded(path)
     assert (again.done, again.source) == (STEP + 1, SOURCE)
     again.end(is_complete=True)
-    assert not path.exists(), "there is nothing to go on with"
+    assert not path.exists(), "a complete import leaves no checkpoint"
 
 
 def test_two_imports_never_share_a_journal(path: Path) -> None:

@@ -50,7 +50,7 @@ async def test_what_was_interrupted_on_its_way_to_stdout_ends_with_a_line_that_n
     with pytest.raises(kvclient.Overloaded):
         await exporter.export(kv, job())
     last = capsysbinary.readouterr().out.splitlines()[-1]
-    with pytest.raises(InvalidRequest, match=r"ended here before it was complete .*: export again"):
+    with pytest.raises(InvalidRequest, match=r"the export is incomplete .*; run the export again"):
         jsonl.parse(last)
 
 

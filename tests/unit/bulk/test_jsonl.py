@@ -149,14 +149,14 @@ def test_a_blank_line_says_nothing(raw: bytes) -> None:
         (b"[" * 100_000, "not a JSON object"),
         (b"[1]", "not list"),
         (b"1", "not int"),
-        (b"{}", "nothing"),
+        (b"{}", "no fields"),
         (b'{"key": "k"}', '"value"'),
         (b'{"key": 1, "value": 1}', '"key"'),
         (b'{"key": "k", "value": 1, "base64": ""}', '"base64"'),
         (b'{"key": "k", "value": 1, "ttl": 1}', 'and nothing else; it has "key", "value", "ttl"'),
         (b'{"key": "k", "base64": "?"}', "base64"),
         (b'{"key": "k", "base64": 5}', "base64"),
-        (b'{"key": "k", "json": {}}', "as a string"),
+        (b'{"key": "k", "json": {}}', "must be a string"),
         (b'{"key": "k", "value": 1, "json": "1"}', "nothing else"),
         (b'{"key": "k", "value": 1, "store": 1}', "nothing else"),
         (b'{"key": "k", "value": 1, "siblings": [{"value": 1}]}', "nothing else"),
@@ -164,11 +164,11 @@ def test_a_blank_line_says_nothing(raw: bytes) -> None:
             (b'{"key": "k", "siblings": %s}' % siblings, "must be a list of")
             for siblings in (b"[]", b"{}", b"1", b"[1]", b"[{}]", b'[{"key": 1}]', b'[{"value": 1, "json": "1"}]')
         ),
-        (b'{"key": "k", "siblings": [{"value": 1}, {"base64": "?"}]}', "is not base64"),
+        (b'{"key": "k", "siblings": [{"value": 1}, {"base64": "?"}]}', "is not valid base64"),
         (b'{"key": "k", "value": 1e999}', "infinity"),
         (b'{"key": "k", "value": 1, "expires_at": 5}', '"expires_at" must be a time'),
         (b'{"key": "k", "value": 1, "expires_at": "2030-01-01T00:00:00"}', '"expires_at" must be a time'),
-        (b'{"incomplete": "interrupted"}', "ended here before it was complete .interrupted.: export again"),
+        (b'{"incomplete": "interrupted"}', "the export is incomplete .interrupted.; run the export again"),
     ],
 )
 def test_a_bad_line_is_refused_with_what_is_wrong(raw: bytes, message: str) -> None:

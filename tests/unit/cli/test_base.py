@@ -19,3 +19,9 @@ def test_a_mistyped_option_is_told_what_it_nearly_is() -> None:
     with pytest.raises(click.NoSuchOption) as refused:
         cli.main(["put", "t", "5", "--etga", "x"], standalone_mode=False)
     assert "--etag" in refused.value.format_message()
+
+
+@pytest.mark.parametrize(("typed", "suggested"), [("set", "put"), ("stauts", "status")])
+def test_an_unknown_command_gets_a_suggestion(typed: str, suggested: str) -> None:
+    with pytest.raises(click.UsageError, match=rf"unknown command {typed}; did you mean {suggested}\?"):
+        cli.main([typed, "k", "v"], standalone_mode=False)

@@ -37,9 +37,9 @@ def explain_lines(*replicas: dict[str, Any], **more: Any) -> list[str]:
 
 def test_ballots_have_short_names_in_their_order_and_a_legend() -> None:
     lines = explain_lines(replica("n1", record(OLD, "old"), NEW), replica("n2", record(NEW, "new"), NEW), differ=True)
-    assert lines[0] == "key \"k\" of store 's' is in partition 7: n1 (its primary), n2"
+    assert lines[0] == "key \"k\" of store 's' is in partition 7: n1 (primary), n2"
     assert [line.split() for line in lines[1:4]] == [
-        ["replica", "holds", "ballot", "value", "promised"],
+        ["replica", "state", "ballot", "value", "promised"],
         ["n1", "committed", "b1", "old", "(3", "bytes)", "b2"],
         ["n2", "committed", "b2", "new", "(3", "bytes)", "b2"],
     ]
@@ -47,25 +47,25 @@ def test_ballots_have_short_names_in_their_order_and_a_legend() -> None:
         "b1: 2026-11-22 06:11:33.439 by n1",
         "b2: 2026-11-22 06:11:33.500 by node 00000000000000bb",
         "the replicas differ",
-        "a plain get (eventual): n1 answers with old (3 bytes)",
+        "get (eventual by default): n1 returns old (3 bytes)",
         "get --consistency strong: n2 answers at once with ballot b2",
     ]
 
 
 def test_a_silent_replica_is_named_with_the_reason() -> None:
     silent = {"node": "n2", "error": "no connection"}
-    assert "n2 did not answer" in explain_lines(replica("n1", None), silent)
+    assert "n2 did not reply" in explain_lines(replica("n1", None), silent)
     lines = explain_lines(replica("n1", None), silent, replica("n3", None))
-    assert [line.split()[:4] for line in lines[2:4]] == [["n1", "nothing", "-", "-"], ["n2", "no", "answer", "-"]]
-    assert "n2 did not answer; the others agree" in lines
-    assert "a plain get (eventual): n1 answers with nothing: the key is absent" in lines
+    assert [line.split()[:4] for line in lines[2:4]] == [["n1", "absent", "-", "-"], ["n2", "no", "reply", "-"]]
+    assert "n2 did not reply; the others agree" in lines
+    assert "get (eventual by default): n1 returns nothing (the key is absent)" in lines
 
 
 def test_an_eventual_write_says_over_which_change_it_was_made() -> None:
     entry = {"version": f"{OLD} + 1795327893999.0@00000000000000aa", "value": "1 byte", "begins": "e"}
     over, alone = entry, {**entry, "version": "no strong change + 1795327893999.0@00000000000000aa"}
     lines = explain_lines(replica("n1", record(OLD, "old"), overlay=over), replica("n2", None, overlay=alone))
-    assert lines[3].split() == ["n1", "eventual", "over", "b1", "e", "(1", "byte)", "-"]
+    assert lines[3].split() == ["n1", "eventual", "based", "on", "b1", "e", "(1", "byte)", "-"]
     assert lines[4].split() == ["n2", "eventual", "-", "e", "(1", "byte)", "-"]
 
 
@@ -73,7 +73,7 @@ def test_a_value_that_expires_says_when_and_a_promise_of_a_restart_until_when_it
     expiring = record(OLD, "x", expires_ms=1795327893439)
     lines = explain_lines(replica("n1", expiring, "up to 1795327893600.65535"), strong_read="runs a round")
     assert "until 2026-11-22T06:11:33Z" in lines[2]
-    assert "b2: every ballot until 2026-11-22 06:11:33.600, promised when the node started" in lines
+    assert "b2: all ballots up to 2026-11-22 06:11:33.600, promised at node startup" in lines
 
 
 def test_a_value_that_merges_says_whose_operations_each_replica_has_and_what_a_round_makes_of_them() -> None:
@@ -81,17 +81,21 @@ def test_a_value_that_merges_says_whose_operations_each_replica_has_and_what_a_r
         return {"version": "-", "value": "1 byte", "begins": begins, "operations": operations}
 
     few, all_of_them = counted("5", rounds=1), {**counted("7"), "operations": {"0000000000": 1200, "rounds": 1}}
-    lines = explain_lines(replica("n1", few), replica("n2", None), {"node": "n3", "error": "down"}, together=all_of_them)
+    lines = explain_lines(
+        replica("n1", few), replica("n2", None), {"node": "n3", "error": "down"}, together=all_of_them
+    )
     assert lines[-6:-2] == [
-        "n1 has operations: 1 of rounds; it lacks 1,200",
-        "n2 has no operation; it lacks 1,201",
-        "a round would fold them into 7 (1 byte)",
-        "n3 did not answer; the others agree",
+        "n1 has operations: 1 from rounds; 1,200 missing",
+        "n2 has no operations; 1,201 missing",
+        "merging all operations would give 7 (1 byte)",
+        "n3 did not reply; the others agree",
     ]
 
 
 def test_a_key_that_a_transaction_holds_says_since_when_and_where_that_is_decided() -> None:
     held_by = {"transaction": "5f0c/17", "for_s": 0.84, "decided_at": "users/ada", "only_checks": False}
     lines = explain_lines(replica("n1", record(OLD, "old")), held_by=held_by, owes=["users/bob", "users/cy"])
-    assert "held by transaction 5f0c/17, which changes it, for 0.8 s; decided at users/ada" in lines
-    assert "decided a transaction that may not be finished yet at users/bob, users/cy" in lines
+    assert "locked by transaction 5f0c/17 (write) for 0.8 s; its primary key is users/ada" in lines
+    assert (
+        "this is the primary key of a committed transaction that may still have intents on users/bob, users/cy" in lines
+    )

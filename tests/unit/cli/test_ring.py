@@ -21,7 +21,7 @@ def node(name: str, state: str = "serving", *, stays: bool = True) -> dict[str, 
 
 def stats(*nodes: dict[str, Any], **more: Any) -> dict[str, Any]:
     made = {
-        "epoch": 7, "is_joint": False, "what": "nobody is joining or leaving", "partitions": 8, "nodes": list(nodes),
+        "epoch": 7, "is_joint": False, "what": "no change in progress", "partitions": 8, "nodes": list(nodes),
         "gets": {}, "progress": {}, "waits_for": [], "candidates": {},
     }  # fmt: skip
     return {**made, **more}
@@ -29,7 +29,7 @@ def stats(*nodes: dict[str, Any], **more: Any) -> dict[str, Any]:
 
 def test_a_ring_is_a_line_and_a_table() -> None:
     assert ring.format_ring(stats(node("n1"), node("n2"))).splitlines() == [
-        "ring 7: 2 nodes, 8 partitions; nobody is joining or leaving",
+        "ring 7: 2 nodes, 8 partitions; no change in progress",
         "node  state    address  zone  weight  partitions  primary",
         "n1    serving  n1:7401  a          1           4        2",
         "n2    serving  n2:7401  a          1           4        2",
@@ -40,13 +40,13 @@ def test_what_a_change_waits_for_is_named_and_so_is_who_waits_for_one() -> None:
     candidates = {"n2": {"address": "n2:7401"}, "n4": {"address": "n4:7401"}}
     joint = stats(
         node("n1"), node("n2", "dead", stays=False), node("n3", "joining"),
-        is_joint=True, what="n3 replaces n2", waits_for=["n3 does not answer"], candidates=candidates,
+        is_joint=True, what="n3 replaces n2", waits_for=["n3 is not responding"], candidates=candidates,
     )  # fmt: skip
     head, *_, waits, empty, new = ring.format_ring(joint).splitlines()
     assert head == "ring 7: 2 nodes, 8 partitions; n3 replaces n2"
-    assert waits == "it waits: n3 does not answer"
-    assert empty == "n2 runs with a new data directory: `kvnode replace n2` gives it the place of the old one"
-    assert new == "n4 (n4:7401) waits to join: `kvnode join n4` lets it in"
+    assert waits == "waiting: n3 is not responding"
+    assert empty == "n2 is running with a new data directory: rebuild it with `kvnode replace n2`"
+    assert new == "n4 (n4:7401) is waiting to join: admit it with `kvnode join n4`"
 
 
 def test_a_plan_says_who_gets_how_much() -> None:
@@ -54,8 +54,8 @@ def test_a_plan_says_who_gets_how_much() -> None:
     planned = stats(
         node("n1"), node("n2"), node("n3", "joining"), is_joint=True, what="n3 joins", gets={"n3": 4}, progress=held
     )
-    assert ring.plan_text(planned) == "ring 7: n3 joins; n3 gets 4 of 8 partitions, about 2.7 MiB"
-    assert ring.plan_text(stats(node("n1"), node("n2"))) == "ring 7: n1, n2 again, as before"
+    assert ring.plan_text(planned) == "ring 7: n3 joins; n3 receives 4 of 8 partitions, about 2.7 MiB"
+    assert ring.plan_text(stats(node("n1"), node("n2"))) == "ring 7: n1, n2 (reverts to the previous ring)"
 
 
 @pytest.mark.parametrize(
@@ -63,9 +63,9 @@ def test_a_plan_says_who_gets_how_much() -> None:
     [
         (ChangeRequest("join", "n4"), "n4 has joined"),
         (ChangeRequest("leave", "n4"), "n4 has left"),
-        (ChangeRequest("replace", "n4"), "n4 has the place of the old n4"),
-        (ChangeRequest("replace", "n4", "n5"), "n5 has the place of n4"),
-        (ChangeRequest("abort"), "the change is given up"),
+        (ChangeRequest("replace", "n4"), "n4 has replaced the old n4"),
+        (ChangeRequest("replace", "n4", "n5"), "n5 has replaced n4"),
+        (ChangeRequest("abort"), "the change was aborted"),
     ],
 )
 def test_each_change_has_a_sentence_for_its_end(change: ChangeRequest, done: str) -> None:
@@ -74,7 +74,8 @@ def test_each_change_has_a_sentence_for_its_end(change: ChangeRequest, done: str
 
 def test_a_trial_has_the_options_of_the_change_and_one_more() -> None:
     assert (
-        ChangeRequest("leave", "n1", options=m.CHANGE_DEAD).message(m.CHANGE_DRY_RUN).options == m.CHANGE_DEAD | m.CHANGE_DRY_RUN
+        ChangeRequest("leave", "n1", options=m.CHANGE_DEAD).message(m.CHANGE_DRY_RUN).options
+        == m.CHANGE_DEAD | m.CHANGE_DRY_RUN
     )
 
 
@@ -91,6 +92,6 @@ def test_who_is_new_is_told_from_a_member_with_a_new_disk() -> None:
 
 def test_progress_is_a_part_of_all_that_moves_and_the_first_reason_why_it_goes_on() -> None:
     progress = {"n1": {"have": 3, "wanted": 4}, "n2": {"have": 0, "wanted": 2}}
-    moving = stats(progress=progress, waits_for=["n1 does not answer", "n2 has 0 of 2 partitions"])
-    assert (ring.percent_done(moving), ring.reasons(moving)) == (50, "n1 does not answer, and 1 more")
+    moving = stats(progress=progress, waits_for=["n1 is not responding", "n2 has 0 of 2 partitions"])
+    assert (ring.percent_done(moving), ring.reasons(moving)) == (50, "n1 is not responding, and 1 more")
     assert (ring.percent_done(stats()), ring.reasons(stats())) == (0, "the next ring is being decided")

@@ -53,7 +53,7 @@ def test_a_token_is_shown_once_and_the_file_gets_its_digest(tmp_path: Path) -> N
     result = run(token, "shop", "--out", str(out))
     assert (result.stdout, out.stat().st_mode & 0o777) == ("", 0o600)
     assert hash_token(out.read_text().strip()) in result.stderr
-    with pytest.raises(ConfigError, match="is there already"):
+    with pytest.raises(ConfigError, match="already exists"):
         run(token, "shop", "--out", str(out))
 
 
@@ -68,9 +68,9 @@ def test_certs_say_which_files_belong_where_and_commands_find_the_admins(
     file.write_text(FILE)
     result = run(certs, "--config", str(file), "--user", "shop")
     assert "n1     10.0.0.1          n1.pem, n1.key" in result.stdout
-    assert "ca.key stays here" in result.stdout
-    assert "no [users.shop] says what shop may do yet" in result.stderr
-    assert "good for a while yet" in run(certs, "--config", str(file)).stdout
+    assert "do not copy ca.key" in result.stdout
+    assert "the cluster file has no [users.shop] table" in result.stderr
+    assert "all certificates are still valid" in run(certs, "--config", str(file)).stdout
     target.find(config=file)
     admin = [str(path) for path in configuration.load(file).pair("admin")]
     assert [os.environ[name] for name in VARIABLES[1:3]] == admin
@@ -80,7 +80,7 @@ def test_certs_say_which_files_belong_where_and_commands_find_the_admins(
 def test_nothing_is_made_for_what_cannot_be_a_user(tmp_path: Path, name: str) -> None:
     (file := tmp_path / "cluster.toml").write_text(FILE)
     for arguments in ((token, name), (certs, "--config", str(file), "--user", name)):
-        with pytest.raises(ConfigError, match="is not a name"):
+        with pytest.raises(ConfigError, match="is not a valid name"):
             run(*arguments)
 
 

@@ -50,11 +50,14 @@ def problems(nodes: list[dict[str, Any]], made: Table | None = None, *, is_local
 
 def test_a_cluster_without_a_problem_is_well_and_says_what_may_fail() -> None:
     assert problems(cluster()) == []
-    assert diagnosis.healthy_summary(table(), cluster()) == "all is well: all 3 nodes serve, and any one of them may fail"
+    assert (
+        diagnosis.healthy_summary(table(), cluster())
+        == "all is well: all 3 nodes are serving, and the cluster can tolerate the failure of any one node"
+    )
     for count in (1, 2):
         made = table(count, count)
         assert problems(cluster(count), made) == []
-        assert "as long as none of them fails" in diagnosis.healthy_summary(made, cluster(count))
+        assert "too few replicas to tolerate a node failure" in diagnosis.healthy_summary(made, cluster(count))
 
 
 @pytest.mark.parametrize("change", [{"hints": 1}, {"peers": {"n2": "down", "n3": "up"}}, {"state": "joining"}])
@@ -66,8 +69,8 @@ def test_the_next_node_may_go_only_when_all_are_linked_and_have_caught_up(change
 
 def test_a_node_that_is_down_is_named_with_what_to_do_and_what_may_no_more_fail() -> None:
     first, second = problems(cluster(n2="down"))
-    assert first.startswith("n2 is down: `kvnode restart n2`")
-    assert second == "without n2 no further node may fail: strong operations need n1 and n3 now"
+    assert first.startswith("n2 is down: check its log, and start it with `kvnode restart n2`")
+    assert second == "without n2, no further failure can be tolerated: strong operations now need n1 and n3"
     assert "`kvnode node n2`" in problems(cluster(n2="down"), is_local=False)[0]
     assert diagnosis.is_up(table(), cluster())
     assert not diagnosis.is_up(table(), cluster(n2="down"))
@@ -76,40 +79,40 @@ def test_a_node_that_is_down_is_named_with_what_to_do_and_what_may_no_more_fail(
 def test_a_lost_quorum_comes_first() -> None:
     first, *others = problems(cluster(n2="down", n3="paused"))
     assert first == (
-        "no quorum for 3 of 3 partitions: strong operations on any key are refused while n2 and n3 cannot be reached"
+        "no quorum for 3 of 3 partitions: strong operations on all keys are rejected while n2 and n3 cannot be reached"
     )
     assert [message.split(":")[0] for message in others] == ["n2 is down", "n3 is paused"]
 
 
 @pytest.mark.parametrize(
-    ("stats", "said"),
+    ("stats", "expected"),
     [
         (
             {"disk": {"free_bytes": MIB, "reserve_bytes": 64 * MIB, "is_full": True}},
             "the disk of n1 is full: 1.0 MiB free",
         ),
         ({"disk": {"free_bytes": 100 * MIB, "reserve_bytes": 64 * MIB, "is_full": False}}, "is nearly full: 100.0 MiB"),
-        ({"connections": 1000, "connections_max": 1024}, "n1 holds 1,000 of 1,024 connections"),
-        ({"time_ahead_ms": 90_000}, "the cluster's time is 90 s ahead of them"),
-        ({"defects": 2}, "2 requests failed at n1 by a defect"),
+        ({"connections": 1000, "connections_max": 1024}, "n1 is using 1,000 of 1,024 connections"),
+        ({"time_ahead_ms": 90_000}, "cluster time is 90 s ahead of them"),
+        ({"defects": 2}, "2 requests failed on n1 with an internal error"),
         ({"version": "2"}, "different versions (1 on n2, n3; 2 on n1)"),
-        ({"peers": {"n2": "up", "n3": "silent"}}, "n1 and n3 do not reach each other"),
+        ({"peers": {"n2": "up", "n3": "silent"}}, "n1 and n3 are serving but cannot reach each other"),
     ],
 )
-def test_what_is_wrong_with_one_node_is_said_with_its_name(stats: dict[str, Any], said: str) -> None:
+def test_what_is_wrong_with_one_node_is_said_with_its_name(stats: dict[str, Any], expected: str) -> None:
     nodes = cluster()
     nodes[0] |= stats
     (message,) = problems(nodes)
-    assert said in message
+    assert expected in message
 
 
-@pytest.mark.parametrize(("ahead_ms", "said"), [(5000, "5 s ahead"), (-60_000, "60 s behind"), (200, None)])
-def test_a_clock_that_is_off_is_named(ahead_ms: int, said: str | None) -> None:
+@pytest.mark.parametrize(("ahead_ms", "expected"), [(5000, "5 s ahead"), (-60_000, "60 s behind"), (200, None)])
+def test_a_clock_that_is_off_is_named(ahead_ms: int, expected: str | None) -> None:
     nodes = cluster()
     nodes[2]["clock_offset_ms"] = ahead_ms
     result = problems(nodes)
-    assert len(result) == (said is not None)
-    assert all(f"the clock of n3 is {said}" in message for message in result)
+    assert len(result) == (expected is not None)
+    assert all(f"the clock of n3 is {expected}" in message for message in result)
 
 
 def test_a_node_that_does_not_answer_has_only_its_name_state_and_address() -> None:
@@ -125,9 +128,9 @@ def test_status_says_for_whom_deleted_keys_wait() -> None:
     waiting = {"node": "n1", "tombstones": {"waits_for": {"n3": 1200, "n2": 1}}, "proposals": {"undecided": 5000}}
     assert status.status_notes([quiet, {"node": "n4", "state": "down"}]) == []
     assert status.status_notes([waiting]) == [
-        "n1: 1 deleted key to be purged once n2 takes part",
-        "n1: 1,200 deleted keys to be purged once n3 takes part",
-        "n1: 5,000 proposals not known to be chosen yet; rounds settle them",
+        "n1: 1 tombstone cannot be purged until n2 is available",
+        "n1: 1,200 tombstones cannot be purged until n3 is available",
+        "n1: 5,000 proposals still undecided; background Paxos rounds will resolve them",
     ]
 
 
@@ -136,7 +139,7 @@ def test_status_says_if_transactions_cannot_end() -> None:
     busy = {"node": "n1", "transactions": {"open": 300, "oldest_s": 0.4}}
     stuck = {"node": "n2", "transactions": {"open": 2, "oldest_s": 42.0}}
     assert status.status_notes([busy, stuck]) == [
-        "n2: 2 keys held by transactions whose deciders lack a quorum; bring nodes back"
+        "n2: 2 keys locked by transactions whose primary key has no quorum; restart the failed nodes"
     ]
 
 
@@ -148,9 +151,9 @@ def test_what_is_owed_is_said_below_the_table() -> None:
         "peers": {"n2": "up", "n3": "silent"},
     }
     assert status.hint_lines(stats) == [
-        "n1 owes hints: n3 1,200",
-        "n1 has dropped hints since its start: 5 full, 1 stale; anti-entropy finds what they stood for",
-        "n1 hears nothing of n3, which is connected",
+        "n1 has 1,200 writes queued for n3",
+        "n1 has dropped hints since startup: 5 full, 1 stale; anti-entropy will repair those keys",
+        "n1 is connected to n3 but gets no heartbeat replies",
     ]
     assert (
         status.hint_lines({"node": "n1", "hints_owed": {}, "hints_dropped": {"full": 0}, "peers": {"n2": "up"}}) == []
@@ -167,8 +170,8 @@ def test_a_node_of_another_epoch_and_one_that_reads_avoid_are_said_below_the_tab
         "n4": {"epoch": None, "busy": False, "load": None},
     }
     assert status.status_notes([{"node": "n1", "epoch": 1, "links": links}]) == [
-        "n1: n2 goes by epoch 2 of the ring, not 1",
-        "n1: reads avoid n3, whose loop is 31.2 ms late (1,200 requests in flight)",
+        "n1: n2 is at ring epoch 2, not 1",
+        "n1: reads avoid n3, whose event loop lags by 31.2 ms (1,200 requests in flight)",
     ]
 
 
@@ -182,7 +185,7 @@ def test_what_is_used_of_sessions_watches_and_merging_is_told_and_nothing_else()
         "merging": {"joined_by_reads": 1, "bytes_max": 2048, "siblings_max": 3},
     }
     assert status.usage_lines(node) == [
-        "n1 has answered 1,200 session reads alone and sent 3 on",
+        "n1 has served 1,200 session reads locally and forwarded 3",
         "n1 has 1 watcher",
-        "n1 merges: 2 operations/s, the largest value 2.0 KiB with 3 siblings at most; 1 read joined replicas",
+        "n1 CRDTs: 2 operations/s, largest value 2.0 KiB, up to 3 siblings; 1 read merged states",
     ]

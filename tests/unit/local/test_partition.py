@@ -34,7 +34,7 @@ def test_in_a_ring_each_node_reaches_its_two_neighbours() -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("n9/n1", 'no node "n9"; the nodes are n1, n2, n3'),
+        ("n9/n1", 'unknown node "n9"; the nodes are n1, n2, n3'),
         ("n1/", "has no nodes"),
         ("", "has no nodes"),
         ("n1,n2,n3", "all nodes on one side"),

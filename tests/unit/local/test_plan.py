@@ -138,7 +138,7 @@ def test_another_cluster_is_not_started_on_a_data_directory(tmp_path: Path) -> N
 def test_a_cluster_that_was_started_grows_by_joins_only(tmp_path: Path) -> None:
     """R39."""
     served(configuration.local(3, tmp_path / "data"))
-    with pytest.raises(LocalError, match=r"has 3 nodes, not 5: .* `kvnode join NODE` adds one"):
+    with pytest.raises(LocalError, match=r"has 3 nodes, not 5: .* resize it with `kvnode join NODE`"):
         plan.make(data_dir=tmp_path / "data", nodes=5)
 
 
@@ -161,7 +161,7 @@ def test_one_more_node_has_a_zone_of_its_own_where_all_have_and_else_the_empties
         three, nodes=tuple(replace(node, zone=zone) for node, zone in zip(three.nodes, "aab", strict=True))
     )
     assert plan.with_node(shared, "n4").nodes[3].zone == "b"
-    for name, message in (("n3", 'two .* have the id "n3"'), ("a b", "is not a name")):
+    for name, message in (("n3", 'two .* have the id "n3"'), ("a b", "is not a valid name")):
         with pytest.raises(ConfigError, match=message):
             plan.with_node(three, name)
 
@@ -197,7 +197,7 @@ def test_a_gateway_that_is_open_to_everybody_is_no_part_of_a_start(
     config = plan.on_free_ports(plan.make(None, tmp_path / "data", 1))
     config = replace(config, gateway=replace(config.gateway, host="0.0.0.0"))
     monkeypatch.delenv(configuration.TOKEN_VARIABLE, raising=False)
-    with pytest.raises(ConfigError, match="can be reached from other machines"):
+    with pytest.raises(ConfigError, match="is reachable from other machines"):
         plan.prepare(config, with_gateway=True)
     assert not config.data_dir.exists()
     monkeypatch.setenv(configuration.TOKEN_VARIABLE, "secret")

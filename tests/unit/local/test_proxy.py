@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from kvnode.local.proxy import CLEAR, BUFFER_BYTES_MAX, Condition, Connection, Link, Proxy
+from kvnode.local.proxy import BUFFER_BYTES_MAX, CLEAR, Condition, Connection, Link, Proxy
 
 CUT = Condition(is_cut=True)
 Ends = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -105,8 +105,8 @@ async def test_a_one_way_cut_lets_the_other_direction_through() -> None:
     async with proxy_setup() as it:
         (reader, _), (_, far_writer) = await it.connected()
         it.out.set(CUT)
-        far_writer.write(b"still heard")
-        assert await reader.readexactly(11) == b"still heard"
+        far_writer.write(b"still works")
+        assert await reader.readexactly(11) == b"still works"
 
 
 async def test_last_words_of_a_node_that_died_behind_a_cut_arrive_later() -> None:
@@ -114,11 +114,11 @@ async def test_last_words_of_a_node_that_died_behind_a_cut_arrive_later() -> Non
     async with proxy_setup() as it:
         (_, writer), (far_reader, _) = await it.connected()
         it.out.set(CUT)
-        writer.write(b"last words")
+        writer.write(b"final data")
         writer.close()
         await until(lambda: it.connection.near.out.buffered_bytes == 10)
         it.out.set(CLEAR)
-        assert await far_reader.read() == b"last words"
+        assert await far_reader.read() == b"final data"
 
 
 async def test_a_node_that_reset_its_end_unnoticed_is_spared_the_end_of_the_other() -> None:
@@ -140,7 +140,7 @@ async def test_a_node_that_reset_its_end_unnoticed_is_spared_the_end_of_the_othe
         await until(lambda: not it.proxy.connections)
 
 
-@pytest.mark.parametrize("direction", ["out", "home"])
+@pytest.mark.parametrize("direction", ["out", "back"])
 async def test_no_connection_is_completed_over_a_cut_link(direction: str) -> None:
     async with proxy_setup() as it:
         link: Link = getattr(it, direction)

@@ -1,5 +1,0 @@
-"""Exports and imports talk to a scripted cluster."""
-
-from scripted import cluster, kv
-
-__all__ = ["cluster", "kv"]
