@@ -152,7 +152,7 @@ class DedupTable:
             if result == FORGOTTEN:
                 table.forgot_until_ms, table.forgot_issued_ms = deadline_ms, sequence
                 continue
-            table._first_open[series] = max(first_incomplete, table._first_open.get(series, 0))
+            table._first_incomplete[series] = max(first_incomplete, table._first_incomplete.get(series, 0))
             table._series.setdefault(series, {})[sequence] = Completed(result, deadline_ms, stamped)
             table.size += 1
         return table
