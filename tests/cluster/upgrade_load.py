@@ -1,8 +1,7 @@
-"""A program that uses a cluster in every way until its input ends; any failed or lost operation ends it with an error.
+"""Runs every kind of operation against a cluster until stdin ends. A failed or lost operation ends it with an error.
 
-`test_upgrade.py` runs it with this version's client and with that of before: `upgrade_load.py CLUSTER.TOML`.  To each
-line of input it answers with the number of adds to counters whose outcome is unknown so far, once every kind of work
-has got further.
+`test_upgrade.py` runs `upgrade_load.py CLUSTER.TOML` with the current client and with the previous release's. For each
+line of input it prints a line once every kind of operation has made progress.
 """
 
 from __future__ import annotations
@@ -18,9 +17,7 @@ from kvclient import Kv, Put
 OWN = kvclient.__version__
 STEPS = 8
 KEYS = 16
-"""Enough for each node to be the primary of some."""
-
-unknown: list[int] = []
+"""Enough keys that every node is the primary of some."""
 
 
 async def strong(kv: Kv, step: int) -> None:
@@ -38,10 +35,7 @@ async def add(kv: Kv, step: int) -> None:
 
 
 async def merge(kv: Kv, step: int) -> None:
-    try:
-        await kv.store("counters").add(f"{OWN}/{step % KEYS}", 1)
-    except kvclient.OutcomeUnknown:  # 0.1 knows no GOODBYE `drained` (R21)
-        unknown.append(step)
+    await kv.store("counters").add(f"{OWN}/{step % KEYS}", 1)
 
 
 async def transact(kv: Kv, step: int) -> None:
@@ -71,13 +65,13 @@ async def main(cluster: str) -> None:
                 before = done.copy()
                 while any(done[kind] < before[kind] + STEPS for kind in kinds):
                     await asyncio.sleep(0.01)
-                print(len(unknown), flush=True)
+                print("progress", flush=True)
             is_over.set()
         for kind in (strong, eventual):
             items = await kv.get_many([f"{OWN}/{kind.__name__}/{step}" for step in range(done[kind])], r=3)
             assert [item.value for item in items.values()] == list(range(done[kind]))
         counted = sum([(await kv.store("counters").get(f"{OWN}/{key}", r=3)).value for key in range(KEYS)])
-        assert done[merge] - len(unknown) <= counted <= done[merge]
+        assert counted == done[merge]
 
 
 if __name__ == "__main__":

@@ -1,0 +1,205 @@
+"""Lists the public surface of the installed kvnode, one fact per line, using only interfaces that every release has.
+
+To record a release, run this with the release installed: `python surface.py tests/cluster/releases/VERSION`.
+`test_surface.py` checks that every recorded fact still holds.
+"""
+
+import dataclasses
+import inspect
+import json
+import pickle
+import re
+import subprocess
+import sys
+import tempfile
+import tomllib
+import urllib.request
+from importlib import import_module
+from pathlib import Path
+
+import click
+from prometheus_client.parser import text_string_to_metric_families
+
+import kvclient
+from kvnode import config
+from kvnode.local.plan import free_ports
+
+MODULES = ("kvclient", "kvclient.sync", "kvclient.testing", "kvclient.content", "kvnode.config")
+NOT_CONSTRUCTED_BY_USERS = {
+    "Cluster", "Connecting", "Faults", "Item", "Kv", "Lease", "Session", "SimulatedFaults", "Simulation", "Simulator",
+    "Store", "Transaction",
+}  # fmt: skip
+COMMANDS = (
+    "status --wait 60 --json",
+    "put a 1 --consistency strong --json",
+    "put a 2 --create",
+    "get a --consistency strong --json",
+    "get absent",
+    "put a",
+    "add n 1 --json",
+    "add n -5 --least 0",
+    "add s x y --store sets --json",
+    "remove s x --store sets --json",
+    "scan a --json",
+    "explain a --json",
+    "stores --json",
+    "ring --json",
+    "repair --json",
+    "export --all --output all.jsonl",
+    "import all.jsonl --json",
+    "backup all.backup --json",
+    "restore all.backup --check --json",
+    "delete a --json",
+    "kill n9",
+)
+DEPENDS_ON_TIMING = re.compile(
+    r"\.(accepted|committed|overlay|refusals|hints_\w+|problems|notes|rates|latency_ms|roots|since_s|\w*requests|hot)[.\[]"
+)
+"""JSON fields whose children exist only at some moments."""
+
+
+def signature_facts(name, function):
+    try:
+        parameters = [one for one in inspect.signature(function).parameters.values() if one.name != "self"]
+    except (TypeError, ValueError):
+        return
+    named = [one for one in parameters if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)]
+    yield f"python {name} requires ({', '.join(one.name for one in named if one.default is one.empty)})"
+    for position, one in enumerate(named):
+        if one.kind != one.KEYWORD_ONLY:
+            yield f"python {name} argument {position} is {one.name}"
+        if one.kind != one.POSITIONAL_ONLY:
+            yield f"python {name} accepts {one.name}="
+
+
+def object_facts(name, thing):
+    yield f"python {name}{' is async' if inspect.iscoroutinefunction(thing) else ''}"
+    if inspect.isfunction(thing):
+        yield from signature_facts(name, thing)
+    elif inspect.isclass(thing):
+        if issubclass(thing, Exception):
+            yield from (f"python {name} is caught as {base.__name__}" for base in thing.__mro__[1:-2])
+        if thing.__name__ not in NOT_CONSTRUCTED_BY_USERS:
+            yield from signature_facts(name, thing)
+        for member in dir(thing):
+            if not member.startswith("_") and not hasattr(Exception, member):
+                value = getattr(thing, member, None)
+                yield from object_facts(f"{name}.{member}", value if inspect.isfunction(value) else None)
+
+
+def python_facts():
+    for module in map(import_module, MODULES):
+        own = [name for name, value in vars(module).items() if str(getattr(value, "__module__", "")) == module.__name__]
+        for name in getattr(module, "__all__", own):
+            if not name.startswith("_"):
+                yield from object_facts(f"{module.__name__}.{name}", getattr(module, name))
+
+
+def command_facts():
+    group = sys.modules[import_module("kvnode.cli").main.__module__].cli
+    for name, command in {"": group, **group.commands}.items():
+        parameters = command.get_params(click.Context(command))
+        yield f"command kvnode {name} requires {sum(one.required for one in parameters)} parameters"
+        for option in parameters:
+            if isinstance(option, click.Option) and not option.hidden:
+                for flag in (*option.opts, *option.secondary_opts):
+                    yield f"command kvnode {name} {flag}{'' if option.is_flag else ' VALUE'}"
+                    yield from (f"command kvnode {name} {flag} {one}" for one in getattr(option.type, "choices", ()))
+
+
+def json_paths(value, path=""):
+    if isinstance(value, dict):
+        for key, child in value.items():
+            name = f"{path}.{re.sub(r'^n[0-9]$', 'NODE', key)}"
+            yield name
+            yield from json_paths(child, name)
+    elif isinstance(value, list):
+        for child in value:
+            yield from json_paths(child, f"{path}[]")
+
+
+def setting_facts():
+    settings = config.local(3)
+    settings = dataclasses.replace(settings, metrics=dataclasses.replace(settings.metrics, port=1, host="localhost"))
+    return (f"setting {path}" for path in json_paths(tomllib.loads(settings.to_toml())))
+
+
+def running_facts(directory, ports):
+    """Yield the exit codes, JSON fields, metrics and routes of a cluster that is started in `directory`."""
+
+    def run(line):
+        command = [sys.executable, "-m", "kvnode", *line.split()]
+        return subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=120, check=False)
+
+    def fetch(port, path):
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
+            f"http://127.0.0.1:{port}{path}"
+        ) as reply:
+            return reply.read().decode()
+
+    *node_ports, http, grpc = ports
+    (directory / "cluster.toml").write_text(
+        '[cluster]\nname = "surface"\n[stores.sets]\ntype = "set"\n'
+        f"[gateway]\nhttp_port = {http}\ngrpc_port = {grpc}\n"
+        + "".join(
+            f'[[nodes]]\nid = "n{n}"\nhost = "127.0.0.1"\nport = {port}\n' for n, port in enumerate(node_ports, 1)
+        )
+    )
+    try:
+        started = run("up --detach")
+        assert started.returncode == 0, started.stderr
+        for line in COMMANDS:
+            done = run(line)
+            yield f"exit kvnode {line}: {done.returncode}"
+            for text in [done.stdout] if "--json" in line else ():
+                paths = json_paths(json.loads(text))
+                yield from (
+                    f"json kvnode {line.split()[0]} {path}" for path in paths if not DEPENDS_ON_TIMING.search(path)
+                )
+        metrics = int(re.search(r"127\.0\.0\.1:(\d+)/metrics", started.stdout + started.stderr)[1])
+        for family in text_string_to_metric_families(fetch(metrics, "/metrics")):
+            yield f"metric {family.name} {family.type}"
+        for path in ("/livez", "/readyz"):
+            fetch(metrics, path)
+            yield f"route node GET {path}"
+        for path, methods in json.loads(fetch(http, "/openapi.json"))["paths"].items():
+            yield from (f"route gateway {method.upper()} {path}" for method in methods if method != "parameters")
+    finally:
+        run("down")
+
+
+def static_facts():
+    return {*python_facts(), *command_facts(), *setting_facts()}
+
+
+def picklable_objects(kv):
+    """Return one instance of each class that users may have pickled."""
+    item = kv.put("pickled", {"a": 1}, ttl=60, consistency="strong")
+    errors = [
+        error("text") for error in vars(kvclient).values() if inspect.isclass(error) and issubclass(error, Exception)
+    ]
+    operations = [kvclient.Put(1, etag="e"), kvclient.Delete("e"), kvclient.Add(1, least=0), kvclient.Check("e")]
+    others = [
+        kv.new_operation_id(),
+        kvclient.RawJson("[1]"),
+        kv.health(),
+        kvclient.EtagMismatch("text", item, "pickled"),
+    ]
+    return [item, *errors, *operations, *others]
+
+
+def record(target):
+    import kvclient.sync
+
+    with tempfile.TemporaryDirectory() as directory:
+        facts, ports = static_facts(), free_ports(5)
+        for fact in running_facts(Path(directory), ports):
+            facts.add(fact)
+            if fact == "route node GET /livez":  # the cluster is still running
+                with kvclient.sync.connect(f"127.0.0.1:{ports[0]}") as kv:
+                    (target / "objects.pickle").write_bytes(pickle.dumps(picklable_objects(kv)))
+    (target / "surface.txt").write_text("".join(f"{fact}\n" for fact in sorted(facts)))
+
+
+if __name__ == "__main__":
+    record(Path(sys.argv[1]))
