@@ -192,7 +192,7 @@ class Node:
         epoch = self.view.membership
         match address:
             case (str(), int()) if epoch.addresses.get(name, address) != address:
-                _log.info("node %s is at %s:%d now", name, *address)
+                _log.info("node %s moved to %s:%d", name, *address)
                 self.view.membership = epoch._replace(addresses={**epoch.addresses, name: address})
                 self.dialer.follow(self._addresses())
                 self._table_for_clients = table_for_clients(self.config, self.view)
@@ -340,7 +340,7 @@ class Node:
         self._votes = {kind: self._table[kind] for kind in _VOTES}
 
         def refuse(link: Any, message: Any) -> None:
-            text = "this node has just started and does not vote yet"
+            text = "this node has just started and is not voting yet"
             link.send(m.Refused(message.number, "not-connected", text))
 
         self._table.update(dict.fromkeys(_VOTES, refuse))
@@ -400,7 +400,7 @@ class Node:
             self.state = "left"
             number = self.view.membership.number
             self.on_left(
-                f"this node has left with ring {number}: the others have what it had, and its directory can be deleted"
+                f"this node has left with ring {number}; its data is transferred and its directory can be deleted"
             )
         self.clock.on_offsets(self.peers.offsets_ms(), 1 + len(self.view.others))
         self.runtime.timers.call_later(TICK_S, self._sweep)
@@ -550,7 +550,7 @@ class Node:
         As after a lost link, later heartbeats do not acknowledge messages sent on the old link (R32). RPCs, however,
         keep waiting for replies on the old link until it ends.
         """
-        _log.warning("node %s gets a new link, because certificates have changed", self.view.names[index])
+        _log.warning("replacing the link to node %s because certificates have changed", self.view.names[index])
         self.peers.on_lost(index)
         return partial(self.rpcs.on_lost, index, self.rpcs.last_number)
 
@@ -576,7 +576,7 @@ class Node:
                 self._waiting_reason = text
                 self.on_waiting(text)
             return
-        _log.error("node %s refuses this node: %s", self.view.names[index], text)
+        _log.error("node %s rejected this node: %s", self.view.names[index], text)
         if code == "identity":
             self.on_refusal(text)
 

@@ -42,7 +42,7 @@ def purge_world_at_step(kind: int) -> tuple[World, int, int, int, Caught]:
         if caught.messages:
             return world, a, b, c, caught
         world.run(0.1)
-    raise AssertionError("the purge never comes to that step")
+    raise AssertionError("the purge never reached that step")
 
 
 def removed_at(world: World, index: int, key: str = "k") -> bool:

@@ -247,9 +247,9 @@ class GatewayConfig:
         token = os.environ.get(TOKEN_VARIABLE) or token_in_file(f"{TOKEN_VARIABLE}_FILE")
         if not token and not is_loopback(self.host):
             raise ConfigError(
-                f'[gateway] host = "{self.host}" can be reached from other machines, and whoever does could read and'
-                f" change everything: set {TOKEN_VARIABLE} or {TOKEN_VARIABLE}_FILE, a token that callers then must"
-                ' send, or host = "127.0.0.1"'
+                f'[gateway] host = "{self.host}" is reachable from other machines, which could read and change all'
+                f" data without a token; set {TOKEN_VARIABLE} or {TOKEN_VARIABLE}_FILE to a token that callers must"
+                ' send, or set host = "127.0.0.1"'
             )
         return token
 
@@ -333,10 +333,10 @@ class Config:
     def check_reload(self, edited: Config) -> None:
         """Raise ConfigError unless nodes running with this configuration can reload their users from `edited`."""
         if edited.cluster_name != self.cluster_name:
-            raise ConfigError(f'the file is of cluster "{edited.cluster_name}", not of "{self.cluster_name}"')
+            raise ConfigError(f'the file is for cluster "{edited.cluster_name}", not "{self.cluster_name}"')
         if edited.security.clients != self.security.clients:
             raise ConfigError(
-                f'[security] clients = "{edited.security.clients}" counts only from a start on: start the nodes again,'
+                f'[security] clients = "{edited.security.clients}" cannot be applied by a reload; restart the nodes,'
                 f' or set it back to "{self.security.clients}"'
             )
 
@@ -344,7 +344,7 @@ class Config:
         """Raise ConfigError if the nodes require authentication and the gateway's user is not defined."""
         if self.security.clients == "users" and self.gateway.user not in self.users:
             raise ConfigError(
-                f'the gateway comes as user "{self.gateway.user}", whom the cluster file does not name: add'
+                f'the gateway connects as user "{self.gateway.user}", which the cluster file does not define; add'
                 f" [users.{self.gateway.user}], or start without a gateway"
             )
 
@@ -364,8 +364,8 @@ class Config:
                 return index
         names = ", ".join(node.id for node in self.nodes)
         raise ConfigError(
-            f'there is no node "{node_id}" in the cluster "{self.cluster_name}"; its nodes are {names}, and a new one'
-            " needs a table [[nodes]] of its own in the cluster file"
+            f'there is no node "{node_id}" in the cluster "{self.cluster_name}"; its nodes are {names}. To add a'
+            " node, add a [[nodes]] table to the cluster file"
         )
 
     def to_toml(self) -> str:
@@ -419,7 +419,7 @@ def local(nodes: int, data_dir: str | Path = ".kvnode", *, port: int = LOCAL_POR
     """
     limit = min(NODES_MAX, 65536 - port)
     if not 1 <= nodes <= limit:
-        raise ConfigError(f"{nodes} nodes from port {port} are not possible; 1 to {limit} are")
+        raise ConfigError(f"cannot configure {nodes} nodes starting at port {port}; expected 1 to {limit} nodes")
     members = tuple(NodeConfig(f"n{i}", "127.0.0.1", port + i - 1, zone=f"zone{i}") for i in range(1, nodes + 1))
     store = StoreConfig(replicas=min(StoreConfig.replicas, nodes))
     stores = {DEFAULT_STORE: store, DAPR_STORE: replace(store, name=DAPR_STORE)}
@@ -436,7 +436,7 @@ def _read_text(path: Path) -> str:
     try:
         return path.read_text("utf-8")
     except FileNotFoundError as error:
-        raise ConfigError("there is no such file; name a cluster file with --config") from error
+        raise ConfigError("no such file; specify a cluster file with --config") from error
     except OSError as error:
         raise ConfigError(f"the file cannot be read: {error.strerror}") from error
     except UnicodeDecodeError as error:
@@ -446,7 +446,7 @@ def _read_text(path: Path) -> str:
 def _from_tables(raw: Mapping[str, Any], folder: Path) -> Config:
     check_keys(raw, ("cluster", "nodes", "stores", "gateway", "security", "users", "limits", "metrics"), "top level")
     if "cluster" not in raw:
-        raise ConfigError("the table [cluster] with the cluster's name is missing")
+        raise ConfigError("the [cluster] table, which sets the cluster's name, is missing")
     cluster = _ClusterTable(**read_table(_ClusterTable, raw["cluster"], "[cluster]"))
     config = Config(
         cluster_name=cluster.name,
@@ -465,7 +465,7 @@ def _from_tables(raw: Mapping[str, Any], folder: Path) -> Config:
 
 def _nodes(raw: object) -> tuple[NodeConfig, ...]:
     if not isinstance(raw, list):
-        raise ConfigError("nodes is one table; write [[nodes]], with two brackets, before each node")
+        raise ConfigError("nodes must be an array of tables; write [[nodes]], with double brackets, before each node")
     return tuple(NodeConfig(**read_table(NodeConfig, table, f"[[nodes]] number {i}")) for i, table in enumerate(raw, 1))
 
 
@@ -510,36 +510,36 @@ def _check_loopback(nodes: tuple[NodeConfig, ...]) -> None:
         if not is_loopback(node.listens_on):
             key = "listen" if node.listen else "host"
             raise ConfigError(
-                f'[[nodes]] "{node.id}" {key} = "{node.listens_on}" can be reached from other machines, and [security]'
-                ' clients = "local" lets in everybody who can: set clients = "users" and run `kvnode certs` (or "open"'
-                " if others guard this network)"
+                f'[[nodes]] "{node.id}" {key} = "{node.listens_on}" is reachable from other machines, but [security]'
+                ' clients = "local" does not authenticate clients; set clients = "users" and run `kvnode certs`, or set'
+                ' clients = "open" if the network is trusted'
             )
 
 
 def _check_nodes(nodes: tuple[NodeConfig, ...]) -> None:
     if not 1 <= len(nodes) <= NODES_MAX:
-        raise ConfigError(f"the file names {len(nodes)} nodes; 1 to {NODES_MAX} tables [[nodes]] are expected")
+        raise ConfigError(f"the file defines {len(nodes)} nodes; expected 1 to {NODES_MAX} [[nodes]] tables")
     for node in nodes:
         if not NAME.fullmatch(node.id):
-            raise ConfigError(f'[[nodes]] id = "{node.id}" is not a name; use letters, digits, ".", "_" and "-"')
+            raise ConfigError(f'[[nodes]] id = "{node.id}" is not a valid name; use letters, digits, ".", "_" and "-"')
         _check_host(node)
     if (duplicate := first_duplicate(node.id for node in nodes)) is not None:
-        raise ConfigError(f'two [[nodes]] have the id "{duplicate}"; every node needs an id of its own')
+        raise ConfigError(f'two [[nodes]] have the id "{duplicate}"; node ids must be unique')
     if (duplicate := first_duplicate(_address(node.host, node.port) for node in nodes)) is not None:
         both = " and ".join(node.id for node in nodes if _address(node.host, node.port) == duplicate)
-        raise ConfigError(f"{both} have the same address {duplicate}; every node needs a port of its own on its host")
+        raise ConfigError(f"{both} have the same address {duplicate}; nodes on one host need different ports")
 
 
 def _check_host(node: NodeConfig) -> None:
     for key in ("host", "listen"):
         if any(c.isspace() for c in getattr(node, key)):
             raise ConfigError(
-                f'[[nodes]] "{node.id}" {key} = "{getattr(node, key)}" has spaces; a name or an address is expected'
+                f'[[nodes]] "{node.id}" {key} = "{getattr(node, key)}" contains whitespace; expected a name or address'
             )
     if node.host in _ANYWHERE:
         raise ConfigError(
-            f'[[nodes]] "{node.id}" host = "{node.host}" is no address that others can dial: write listen ='
-            f' "{node.host}", and as host the name or address by which clients and other nodes reach this one'
+            f'[[nodes]] "{node.id}" host = "{node.host}" is a wildcard address; set listen = "{node.host}",'
+            " and set host to the name or address that clients and other nodes connect to"
         )
 
 
@@ -550,22 +550,20 @@ def _address(host: str, port: int) -> str:
 def _check_store(store: StoreConfig, nodes: int) -> None:
     where, n = f"[stores.{store.name}]", store.replicas
     if not is_store(store.name):
-        raise ConfigError(f"{where}: a store's name has 1 to {STORE_BYTES_MAX} bytes of UTF-8 and no NUL")
+        raise ConfigError(f"{where}: a store name must be 1 to {STORE_BYTES_MAX} bytes of UTF-8 without NUL")
     if store.name == DEFAULT_STORE and store.type != StoreConfig.type:
         raise ConfigError(
-            f'{where} type = "{store.type}": only a store with a table of its own has another than "value"'
+            f'{where} type = "{store.type}": the default store must have type "value"; define a separate store'
         )
     if n > nodes:
-        raise ConfigError(f"{where} replicas = {n} is more than the {nodes} nodes; add nodes or keep fewer copies")
+        raise ConfigError(f"{where} replicas = {n} is more than the {nodes} nodes; add nodes or lower replicas")
     for key in ("q1", "q2", "r", "w"):
         if getattr(store, key) > n:
-            raise ConfigError(
-                f"{where} {key} = {getattr(store, key)} is more than replicas = {n}; 1 to {n} is expected"
-            )
+            raise ConfigError(f"{where} {key} = {getattr(store, key)} is more than replicas = {n}; expected 1 to {n}")
     if store.q1 + store.q2 <= n:
         raise ConfigError(
-            f"{where} q1 + q2 = {store.q1} + {store.q2} = {store.q1 + store.q2} <= replicas = {n}: two quorums could"
-            f" miss each other and lose a strong write; q1 + q2 must be at least {n + 1}"
+            f"{where} q1 + q2 = {store.q1} + {store.q2} = {store.q1 + store.q2} <= replicas = {n}: quorums that do not"
+            f" intersect can lose a strong write; q1 + q2 must be at least {n + 1}"
         )
 
 
@@ -577,8 +575,8 @@ def _check_grace(store: StoreConfig, limits: Limits) -> None:
     if limits.link_silence_s > store.gc_grace_s / 2:
         raise ConfigError(
             f"[stores.{store.name}] gc_grace = {store.gc_grace_s} is less than twice [limits] link_silence_s ="
-            f" {limits.link_silence_s:g}: what a stalled link still holds could bring a purged key back; raise gc_grace"
-            " or lower link_silence_s"
+            f" {limits.link_silence_s:g}: a write delayed on a stalled link could resurrect a purged key;"
+            " raise gc_grace or lower link_silence_s"
         )
 
 
@@ -603,20 +601,24 @@ def _check_gateway(gateway: GatewayConfig, nodes: tuple[NodeConfig, ...]) -> Non
     for key in ("http_port", "grpc_port"):
         address = _address(gateway.host, getattr(gateway, key))
         if address in taken:
-            raise ConfigError(f"[gateway] {key} = {getattr(gateway, key)} is {taken[address]} too; choose another")
+            raise ConfigError(
+                f"[gateway] {key} = {getattr(gateway, key)} is also {taken[address]}; choose another port"
+            )
         taken[address] = f"[gateway] {key}"
     for name in gateway.allowed_hosts:
         if not _HOST.fullmatch(name):
             raise ConfigError(
-                f'[gateway] allowed_hosts has "{name:.80}"; a name is expected, with a port if only that one is meant,'
+                f'[gateway] allowed_hosts contains "{name:.80}"; expected a host name with an optional port,'
                 ' such as "shop.example" or "localhost:5173"'
             )
     if bool(gateway.cert) != bool(gateway.key):
-        raise ConfigError("[gateway] has only one of cert and key; set both, or neither for those of `kvnode certs`")
+        raise ConfigError(
+            "[gateway] sets only one of cert and key; set both, or neither to use the files from `kvnode certs`"
+        )
     if gateway.bodies_bytes_max < gateway.body_bytes_max:
         raise ConfigError(
             f"[gateway] bodies_bytes_max = {gateway.bodies_bytes_max} is less than body_bytes_max ="
-            f" {gateway.body_bytes_max}; all bodies together must have room for one"
+            f" {gateway.body_bytes_max}; raise bodies_bytes_max"
         )
 
 
@@ -624,11 +626,11 @@ def _check_metrics(config: Config) -> None:
     metrics, gateway = config.metrics, config.gateway
     if config.security.clients == "local" and metrics.host and not is_loopback(metrics.host):
         raise ConfigError(
-            f'[metrics] host = "{metrics.host}" can be reached from other machines, and [security] clients = "local"'
-            ' asks nobody who he is: set clients = "users" (or "open" if others guard this network)'
+            f'[metrics] host = "{metrics.host}" is reachable from other machines, but [security] clients = "local"'
+            ' does not authenticate clients; set clients = "users", or "open" if the network is trusted'
         )
-    taken = {_address(node.host, node.port): f"that of node {node.id}" for node in config.nodes}
-    taken |= {_address(gateway.host, port): "the gateway's" for port in (gateway.http_port, gateway.grpc_port)}
+    taken = {_address(node.host, node.port): f"used by node {node.id}" for node in config.nodes}
+    taken |= {_address(gateway.host, port): "used by the gateway" for port in (gateway.http_port, gateway.grpc_port)}
     for node in config.nodes if metrics.port > 0 else ():
         _, port = config.metrics_address(node.id)
         if conflict := "above 65535" if port > 65535 else taken.get(_address(node.host, port)):

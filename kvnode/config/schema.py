@@ -40,11 +40,11 @@ class Spec:
             return " or ".join(f'"{choice}"' for choice in self.choices)
         if self.kind is tuple:
             return f"an array of at most {self.high:.16g} strings"
-        what = {int: "an integer", float: "a number", str: "a string"}[self.kind] + (
-            f" of {self.unit}" if self.unit else ""
-        )
-        unit = " characters" if self.kind is str else ""
-        return f"{what} from {self.low:.16g} to {self.high:.16g}{unit}"
+        bounds = f"{self.low:.16g} to {self.high:.16g}"
+        if self.kind is str:
+            return f"a string of {bounds} characters"
+        what = {int: "an integer", float: "a number"}[self.kind]
+        return f"{what} from {bounds} {self.unit}".rstrip()
 
     def accepts_type(self, value: object) -> bool:
         """Return whether `value` has the field's type. A boolean is not an integer, but an integer is a valid float."""
@@ -105,14 +105,14 @@ def check_keys(raw: Mapping[str, Any], known: Iterable[str], where: str) -> None
     for key in raw:
         if key not in known:
             near = difflib.get_close_matches(key, known, 1, 0.5)
-            hint = f'did you mean "{near[0]}"?' if near else "known are: " + ", ".join(known)
+            hint = f'did you mean "{near[0]}"?' if near else "valid keys: " + ", ".join(known)
             raise ConfigError(f'{where}: unknown key "{key}"; {hint}')
 
 
 def check_mapping(raw: object, where: str) -> Mapping[str, Any]:
     """Return `raw` if it is a table; raise ConfigError otherwise."""
     if not isinstance(raw, Mapping):
-        raise ConfigError(f"{where} is {_describe_value(raw)}; a table is expected")
+        raise ConfigError(f"{where} is {_describe_value(raw)}; expected a table")
     return raw
 
 
@@ -129,16 +129,16 @@ def read_table(table: type, raw: object, where: str) -> dict[str, Any]:
         if key in raw:
             values[item.name] = _checked(raw[key], spec, f"{where} {key}")
         elif item.default is MISSING:
-            raise ConfigError(f"{where}: the key {key} is missing; {spec.expected()} is expected")
+            raise ConfigError(f"{where}: the key {key} is missing; expected {spec.expected()}")
     return values
 
 
 def _checked(value: Any, spec: Spec, where: str) -> Any:
     if not spec.accepts_type(value):
-        raise ConfigError(f"{where} = {_describe_value(value)}; {spec.expected()} is expected")
+        raise ConfigError(f"{where} = {_describe_value(value)}; expected {spec.expected()}")
     if not spec.accepts(value):
         verb = "is not one of the choices" if spec.choices else "is out of bounds"
-        raise ConfigError(f"{where} = {_describe_value(value)} {verb}; {spec.expected()} is expected")
+        raise ConfigError(f"{where} = {_describe_value(value)} {verb}; expected {spec.expected()}")
     return spec.kind(value)
 
 

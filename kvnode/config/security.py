@@ -74,7 +74,7 @@ def read_user(name: str, raw: object) -> UserConfig:
     check_keys(table, ("token_sha256", "may"), where)
     rules = table.pop("may", [])
     if not isinstance(rules, list):
-        raise ConfigError(f"{where} may is one rule; write a list of them, in [ ]")
+        raise ConfigError(f"{where} may must be an array of rules; enclose them in [ ]")
     may = tuple(Rule(**read_table(Rule, rule, f"{where} may, rule {i},")) for i, rule in enumerate(rules, 1))
     return UserConfig(**read_table(UserConfig, table, where), may=may)
 
@@ -84,13 +84,13 @@ def check_users(security: SecurityConfig, users: Mapping[str, UserConfig]) -> No
     if security.clients != "users":
         if users:
             raise ConfigError(
-                f'[users.{next(iter(users))}] counts for nothing with [security] clients = "{security.clients}", which'
-                ' asks nobody who he is: set it to "users"'
+                f'[users.{next(iter(users))}] has no effect with [security] clients = "{security.clients}", which'
+                ' does not authenticate clients; set clients = "users"'
             )
         return
     if not any(rule.do == "admin" for user in users.values() for rule in user.may):
         raise ConfigError(
-            '[security] clients = "users" needs somebody who may do everything: add [users.admin] with may ='
+            '[security] clients = "users" requires at least one admin user; add [users.admin] with may ='
             ' [{ do = "admin" }]'
         )
     for name, user in users.items():
@@ -98,27 +98,29 @@ def check_users(security: SecurityConfig, users: Mapping[str, UserConfig]) -> No
         for digest in user.token_sha256:
             if not _DIGEST.fullmatch(digest):
                 raise ConfigError(
-                    f"[users.{name}] token_sha256 has no SHA-256 in hex: `kvnode token {name}` prints one"
+                    f"[users.{name}] token_sha256 is not a SHA-256 hash in hex; `kvnode token {name}` prints one"
                 )
         for rule in user.may:
             _check_rule(name, rule)
     if (duplicate := first_duplicate(digest for user in users.values() for digest in user.token_sha256)) is not None:
         both = " and ".join(name for name, user in users.items() if duplicate in user.token_sha256)
-        raise ConfigError(f"{both} have the same token: `kvnode token NAME` makes one for each")
+        raise ConfigError(f"{both} have the same token; create one for each user with `kvnode token NAME`")
 
 
 def check_user_name(name: str) -> None:
     """Raise ConfigError unless `name` is a valid user name. It must be usable in file names and in a certificate."""
     if not NAME.fullmatch(name) or len(name) > _NAME_MAX:
-        raise ConfigError(f'[users."{name}"] is not a name; use letters, digits, ".", "_" and "-", {_NAME_MAX} at most')
+        raise ConfigError(
+            f'[users."{name}"] is not a valid name; use up to {_NAME_MAX} letters, digits, ".", "_" and "-"'
+        )
 
 
 def _check_rule(user: str, rule: Rule) -> None:
     if rule.do == "admin":
         if rule.store or rule.prefix:
-            raise ConfigError(f"[users.{user}] may: an admin may do everything in all stores; take the store out")
+            raise ConfigError(f"[users.{user}] may: an admin rule applies to all stores; remove store and prefix")
     elif not is_store(rule.store):
         raise ConfigError(
-            f'[users.{user}] may: "{rule.store}" is no store; its name has 1 to {STORE_BYTES_MAX} bytes of UTF-8 and no'
-            " NUL"
+            f'[users.{user}] may: "{rule.store}" is not a valid store name; expected 1 to {STORE_BYTES_MAX} bytes of'
+            " UTF-8 without NUL"
         )

@@ -21,44 +21,92 @@ from kvnode.metrics import BOUNDS_S, Histogram
 from kvnode.node import Node
 
 _METRICS: Final = (
-    ("kvnode_ready", "is_ready", "1 while /readyz answers 200."),
-    ("kvnode_partitions_without_quorum", "without_quorum", "Own partitions with too few owners in reach."),
-    ("kvnode_requests_in_flight", "in_flight", "Requests accepted and not yet answered."),
-    ("kvnode_refusals_total reason", "refusals", "Requests that were not applied."),
-    ("kvnode_rounds_total", "rounds.begun", "Consensus rounds begun."),
-    ("kvnode_round_retries_total", "rounds.retried", "Rounds that were beaten or timed out."),
-    ("kvnode_prepares_avoided_total", "rounds.prepares_avoided", "Rounds that used a cached promise."),
-    ("kvnode_round_duration_seconds", "rounds.takes_ms", "Moving average of the time of a round."),
-    ("kvnode_connections", "connections", "Open connections."),
-    ("kvnode_connections_max", "connections_max", "Limit of client connections."),
-    ("kvnode_connections_turned_away_total", "turned_away", "Connections closed for lack of room."),
-    ("kvnode_watchers", "watchers", "Watches that wait for a change."),
-    ("kvnode_transactions_open", "transactions.open", "Transactions that are not finished."),
-    ("kvnode_hints", "hints", "Keys owed to other nodes."),
-    ("kvnode_hints_delivered_total", "hints_delivered", "Hints delivered."),
-    ("kvnode_hints_dropped_total reason", "hints_dropped", "Hints given up and left to comparisons."),
-    ("kvnode_repairs_total", "repairs", "Copies repaired by reads and comparisons."),
-    ("kvnode_comparisons_total", "anti_entropy.comparisons", "Comparisons of hash trees begun."),
-    ("kvnode_repair_budget_used_ratio", "repair_budget.used", "Part of the repair budget in use."),
-    ("kvnode_tombstones", "tombstones.waiting", "Deletes known to wait for their purge."),
-    ("kvnode_tombstones_blocked", "tombstones.blocked", "Deletes whose purge waits for another node."),
-    ("kvnode_tombstones_purged_total", "tombstones.purged", "Deletes purged."),
-    ("kvnode_ring_epoch", "epoch", "Number of the ring in use."),
-    ("kvnode_ring_changing", "change.is_joint", "1 while the set of nodes changes."),
-    ("kvnode_ring_partitions_wanted", "change.wanted", "Partitions that this change hands to the node."),
-    ("kvnode_ring_partitions_received", "change.have", "Partitions that it has received completely."),
-    ("kvnode_keys", "keys", "Keys with a value; absent until they are counted after a start."),
-    ("kvnode_storage_bytes", "bytes", "Size of the data files."),
-    ("kvnode_disk_free_bytes", "disk.free_bytes", "Free space on the data disk."),
-    ("kvnode_disk_reserve_bytes", "disk.reserve_bytes", "Free space below which writes are refused."),
-    ("kvnode_syncs_total", "syncs", "Syncs of the write-ahead log."),
-    ("kvnode_sync_duration_seconds", "load.commit_ms", "Time that the latest periodic write took to reach the disk."),
-    ("kvnode_clock_offset_seconds", "clock_offset_ms", "How far the clock is ahead of the median node's."),
-    ("kvnode_certificate_expiry_timestamp_seconds", "certificate_ends_s", "When the certificate or its CA expires."),
-    ("kvnode_defects_total", "defects", "Unforeseen exceptions that ended a request."),
-    ("kvnode_uptime_seconds", "uptime_s", "Time since the node started."),
-    ("process_cpu_seconds_total", "cpu_s", "User and system CPU time."),
-    ("process_resident_memory_bytes", "rss_bytes", "Resident memory."),
+    ("kvnode_ready", "is_ready", "1 if the node is serving and all its partitions have a quorum, else 0."),
+    (
+        "kvnode_partitions_without_quorum",
+        "without_quorum",
+        "Partitions on this node with too few reachable replicas for a quorum.",
+    ),
+    ("kvnode_requests_in_flight", "in_flight", "Client requests accepted and not yet completed."),
+    ("kvnode_refusals_total reason", "refusals", "Client requests that failed without being applied, by reason."),
+    ("kvnode_rounds_total", "rounds.begun", "Paxos rounds started by this node."),
+    ("kvnode_round_retries_total", "rounds.retried", "Paxos rounds retried after being preempted or timing out."),
+    (
+        "kvnode_prepares_avoided_total",
+        "rounds.prepares_avoided",
+        "Paxos rounds that skipped the prepare phase by using a cached promise.",
+    ),
+    (
+        "kvnode_round_duration_seconds",
+        "rounds.takes_ms",
+        "Moving average of the duration of a Paxos round, in seconds.",
+    ),
+    ("kvnode_connections", "connections", "Open inbound connections from clients and other nodes."),
+    ("kvnode_connections_max", "connections_max", "Maximum number of client connections."),
+    (
+        "kvnode_connections_turned_away_total",
+        "turned_away",
+        "Connections rejected or evicted because of a connection limit.",
+    ),
+    ("kvnode_watchers", "watchers", "Watch requests waiting for a key to change."),
+    ("kvnode_transactions_open", "transactions.open", "Keys on this node with an unfinished multi-key transaction."),
+    ("kvnode_hints", "hints", "Hints (missed writes, one per key and node) queued for other nodes."),
+    ("kvnode_hints_delivered_total", "hints_delivered", "Hints (missed writes) delivered to other nodes."),
+    (
+        "kvnode_hints_dropped_total reason",
+        "hints_dropped",
+        "Hints discarded and left for anti-entropy to repair, by reason.",
+    ),
+    ("kvnode_repairs_total", "repairs", "Key replicas repaired by read repair or anti-entropy."),
+    (
+        "kvnode_comparisons_total",
+        "anti_entropy.comparisons",
+        "Anti-entropy sessions initiated and completed by this node.",
+    ),
+    (
+        "kvnode_repair_budget_used_ratio",
+        "repair_budget.used",
+        "Fraction of the rate limit for background repair that is in use.",
+    ),
+    ("kvnode_tombstones", "tombstones.waiting", "Deleted or expiring keys that this node is tracking for purging."),
+    ("kvnode_tombstones_blocked", "tombstones.blocked", "Tombstones whose purge is waiting for another replica."),
+    ("kvnode_tombstones_purged_total", "tombstones.purged", "Tombstones that this node has purged from all replicas."),
+    ("kvnode_ring_epoch", "epoch", "Epoch of the ring in use, which increases with each membership change."),
+    ("kvnode_ring_changing", "change.is_joint", "1 while a membership change is in progress, else 0."),
+    (
+        "kvnode_ring_partitions_wanted",
+        "change.wanted",
+        "Partitions that this node must receive in the current membership change.",
+    ),
+    (
+        "kvnode_ring_partitions_received",
+        "change.have",
+        "Partitions that this node has fully received in the current membership change.",
+    ),
+    ("kvnode_keys", "keys", "Keys with a value on this node. Absent after startup until they are counted."),
+    ("kvnode_storage_bytes", "bytes", "Size of the node's data files, in bytes."),
+    ("kvnode_disk_free_bytes", "disk.free_bytes", "Free space on the data disk, in bytes."),
+    ("kvnode_disk_reserve_bytes", "disk.reserve_bytes", "Free disk space below which writes are rejected, in bytes."),
+    ("kvnode_syncs_total", "syncs", "Syncs of the write-ahead log to disk."),
+    (
+        "kvnode_sync_duration_seconds",
+        "load.commit_ms",
+        "Time that the latest periodic write took to reach the disk, in seconds.",
+    ),
+    (
+        "kvnode_clock_offset_seconds",
+        "clock_offset_ms",
+        "Offset of this machine's clock from the cluster median, in seconds; positive if ahead.",
+    ),
+    (
+        "kvnode_certificate_expiry_timestamp_seconds",
+        "certificate_ends_s",
+        "Unix time at which the node's certificate or its CA expires, whichever is first.",
+    ),
+    ("kvnode_defects_total", "defects", "Requests that failed with an internal error (an unexpected exception)."),
+    ("kvnode_uptime_seconds", "uptime_s", "Time since the node started, in seconds."),
+    ("process_cpu_seconds_total", "cpu_s", "User and system CPU time of the node process, in seconds."),
+    ("process_resident_memory_bytes", "rss_bytes", "Resident memory of the node process, in bytes."),
 )
 """For each metric: its name (followed by a label name if the value is a mapping), its path in STATUS, and its help
 text.
@@ -77,20 +125,45 @@ class _NodeCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         stats, statistics = self._node.stats(), self._node.statistics
         identity = (self._node.config.cluster_name, stats["node"], stats["version"])
-        yield _family("kvnode_build_info cluster node version", "Who this is; always 1.", {identity: 1})
+        yield _family(
+            "kvnode_build_info cluster node version",
+            "Always 1; the labels give the cluster, node and version.",
+            {identity: 1},
+        )
         for name, path, text in _METRICS:
             value: Any = reduce(getitem, path.split("."), stats)
             values = {(label,): each for label, each in value.items()} if isinstance(value, dict) else {(): value}
             yield _family(name, text, values, 1000 if path.endswith("_ms") else 1)
         up = {(peer,): state == "up" for peer, state in stats["peers"].items()}
-        yield _family("kvnode_peer_up peer", "1 while another node is linked and not silent.", up)
+        yield _family("kvnode_peer_up peer", "1 if the peer is connected and replies to heartbeats, else 0.", up)
         trips = {(peer,): link["rtt_ms"] for peer, link in stats["links"].items()}
-        yield _family("kvnode_peer_round_trip_seconds peer", "Time of the last heartbeat.", trips, 1000)
-        yield _family("kvnode_requests_total kind store_class outcome", "Requests answered.", statistics.requests())
+        yield _family(
+            "kvnode_peer_round_trip_seconds peer",
+            "Round-trip time of the latest heartbeat to the peer, in seconds.",
+            trips,
+            1000,
+        )
+        yield _family(
+            "kvnode_requests_total kind store_class outcome",
+            "Client requests completed, by kind, store class and outcome.",
+            statistics.requests(),
+        )
         took = {(kind,): histogram for kind, histogram in statistics.durations.items()}
-        yield _histograms("kvnode_request_duration_seconds kind", "From arrival to answer; sampled.", took)
-        yield _histograms("kvnode_request_queue_seconds", "From arrival to start; sampled.", {(): statistics.queued})
-        yield _histograms("kvnode_loop_lateness_seconds", "How late a periodic timer fires.", {(): statistics.lateness})
+        yield _histograms(
+            "kvnode_request_duration_seconds kind",
+            "Time from a request's arrival to its reply, in seconds; sampled under load.",
+            took,
+        )
+        yield _histograms(
+            "kvnode_request_queue_seconds",
+            "Time from a request's arrival until processing starts, in seconds; sampled under load.",
+            {(): statistics.queued},
+        )
+        yield _histograms(
+            "kvnode_loop_lateness_seconds",
+            "Event-loop lag, measured as the delay of a periodic timer, in seconds.",
+            {(): statistics.lateness},
+        )
 
 
 def _family(names: str, text: str, values: Mapping[Any, float | None], per_unit: int = 1) -> Metric:

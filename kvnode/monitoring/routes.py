@@ -38,7 +38,7 @@ class Routes:
                 return Response(HTTPStatus.SERVICE_UNAVAILABLE if why_not else HTTPStatus.OK, f"{why_not or 'ok'}\n")
             case "/metrics":
                 return self._check_access(request) or self._metrics()
-        return Response(HTTPStatus.NOT_FOUND, "there are /metrics, /livez and /readyz\n")
+        return Response(HTTPStatus.NOT_FOUND, "not found; valid paths are /metrics, /livez and /readyz\n")
 
     def _check_access(self, request: Request) -> Response | None:
         if self._node.config.security.clients == "users":
@@ -46,13 +46,13 @@ class Routes:
             token = token.strip() if scheme.lower() == "bearer" else ""
             if self._node.authenticator.may_scrape(request.address, request.certificate, token, request.is_tls):
                 return None
-            text = "metrics are for users of the cluster: use https, with a user's Bearer token or certificate\n"
+            text = "authentication required; use https with a cluster user's Bearer token or certificate\n"
             return Response(HTTPStatus.UNAUTHORIZED, text)
         # Check the Host header against DNS rebinding: a web page can point its name at this machine, but not hide it.
         host = re.sub(r":[0-9]{1,5}$", "", request.headers.get("host", "").lower())
         if host in ("localhost", self._host, self._node.config.metrics.host.lower()) or _ADDRESS.fullmatch(host):
             return None
-        text = f"{host!r:.80} is no name of this node: use its address, or its host in the cluster file\n"
+        text = f"host {host!r:.80} is not allowed; use the node's IP address or its host from the cluster file\n"
         return Response(HTTPStatus.FORBIDDEN, text)
 
     def _metrics(self) -> Response:

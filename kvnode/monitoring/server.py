@@ -112,7 +112,7 @@ class Server:
                 connection.feed(self._waiting[connection])
         except Exception:
             if not self._has_failed:  # log only once, so that callers cannot flood the log
-                _log.exception("a request at the metrics port has failed; later failures are not logged")
+                _log.exception("a request to the metrics port failed; later failures are not logged")
             self._has_failed = True
             self.end(connection)
         self._waiting.pop(connection, None)
@@ -183,7 +183,7 @@ class _Exchange(asyncio.Protocol):
 
     def _response(self, first: str, *lines: str) -> Response:
         if not (match := _LINE.fullmatch(first)):
-            return Response(HTTPStatus.BAD_REQUEST, "this port speaks HTTP/1.1\n")
+            return Response(HTTPStatus.BAD_REQUEST, "expected an HTTP/1.1 request\n")
         if match[1] not in ("GET", "HEAD"):
             return Response(HTTPStatus.METHOD_NOT_ALLOWED, "use GET or HEAD\n")
         headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}

@@ -29,6 +29,4 @@ class BufferBudget:
         while self.total_bytes > self._bytes_max:
             largest = max(self._links, key=self._links.__getitem__)
             self.total_bytes -= self._links.pop(largest)
-            largest.abort(
-                "overloaded", f"the clients of this node hold more than {self._bytes_max} bytes of its memory"
-            )
+            largest.abort("overloaded", f"client buffers on this node exceed clients_bytes_max = {self._bytes_max}")

@@ -284,7 +284,7 @@ class Link(asyncio.Protocol):
         except FrameError as error:
             del self._outbox[-1]
             self._outbox_bytes -= packed_bytes
-            _log.error("a message for the %s at the other end was dropped: %s", self.kind or "stranger", error)
+            _log.error("dropped a message to a %s: %s", self.kind or "peer", error)
             return False
         self.flush()
         self._owner.on_buffered(self)
@@ -442,10 +442,10 @@ class Link(asyncio.Protocol):
     def _fail(self, error: Exception) -> None:
         """Close the link after a protocol error. For any other exception, abort it and call the loop's handler."""
         if isinstance(error, FrameError | MessageError):
-            hint = "" if self.is_admitted else f" (this port speaks the kvnode protocol {m.PROTOCOL_VERSION})"
+            hint = "" if self.is_admitted else f" (this port uses kvnode protocol {m.PROTOCOL_VERSION})"
             self.close("protocol", f"{str(error)[: REASON_CHARACTERS_MAX - len(hint)]}{hint}")
             return
-        self.abort("internal", "the node failed while it handled a message")
+        self.abort("internal", "internal error while handling a message")
         # Report the error explicitly, because asyncio would swallow an OSError.
         context = {"message": f"the handler of a {self.kind} link failed", "exception": error, "protocol": self}
         self._loop.call_exception_handler(context)
@@ -515,7 +515,7 @@ class Link(asyncio.Protocol):
         elif self.is_admitted and isinstance(message, m.Ping):
             self._pings += 1
             if self._pings > PINGS_MAX:
-                raise MessageError(f"more than {PINGS_MAX} PINGs came at once")
+                raise MessageError(f"more than {PINGS_MAX} PINGs received at once")
             self.send(self._owner.reply_to_ping(self, message.sent_ns))
         elif self.is_admitted and self.is_dialled and isinstance(message, m.HeartbeatReply):
             self._owner.on_heartbeat_reply(self, message)
@@ -523,8 +523,8 @@ class Link(asyncio.Protocol):
             self._is_greeted = True
             self._owner.on_greeting(self, message.fields)
         else:
-            when = f"on a link of a {self.kind}" if self.is_admitted else "before the handshake was through"
-            raise MessageError(f"{type(message).__name__.upper()} came {when}")
+            when = f"from a {self.kind}" if self.is_admitted else "before the handshake was complete"
+            raise MessageError(f"unexpected {type(message).__name__.upper()} {when}")
 
     # -- timeouts
 
@@ -556,7 +556,7 @@ class Link(asyncio.Protocol):
         if self._frame_s >= limits.frame_timeout_s:
             return Refusal("protocol", f"a frame was not completed within {limits.frame_timeout_s:g} s")
         if self._full_s >= limits.frame_timeout_s and not self.is_dialled:
-            return Refusal("overloaded", f"answers were not read for {limits.frame_timeout_s:g} s")
+            return Refusal("overloaded", f"replies were not read for {limits.frame_timeout_s:g} s")
         if self._silence_s_max and self.quiet_s >= self._silence_s_max:
-            return Refusal("silent", f"nothing was heard for {self._silence_s_max:g} s")
+            return Refusal("silent", f"no data received for {self._silence_s_max:g} s")
         return None

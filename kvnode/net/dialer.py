@@ -159,7 +159,7 @@ class Dialer:
             if index not in addresses and not peer.is_gone:
                 peer.is_gone = True
                 if peer.connection is not None:
-                    peer.connection.close("left", "the ring has changed, and this node is asked for nothing any more")
+                    peer.connection.close("left", "the ring has changed and this link is no longer needed")
 
     def _move(self, peer: _Peer, host: str, port: int) -> None:
         """Update a peer's address, and dial it immediately if it is not connected."""
@@ -168,7 +168,7 @@ class Dialer:
             peer.samples_ms.clear()
             peer.rough_ms.clear()
             if peer.connection is not None:
-                peer.connection.close("left", "the node has another address now")
+                peer.connection.close("left", "the node's address has changed")
         was_gone, peer.is_gone = peer.is_gone, False
         if peer.timer is not None:
             self.nudge(peer.index)
@@ -247,7 +247,7 @@ class Dialer:
         if link is peer.successor and not self._is_closing:
             link.send(Hello(self._handler.hello()))
         elif self._is_closing or peer.is_gone or peer.connection is not None:
-            link.close("shutdown", "the node is shutting down" if self._is_closing else "there is another connection")
+            link.close("shutdown", "the node is shutting down" if self._is_closing else "duplicate connection")
         else:
             peer.connection, peer.is_stale = link, False
             link.send(Hello(self._handler.hello()))
@@ -277,7 +277,7 @@ class Dialer:
         """
         latest_ms = max(reply.time_ms, reply.majority_time_ms)
         if latest_ms > _MS_MAX:
-            raise MessageError(f"a clock that says {latest_ms} ms")
+            raise MessageError(f"clock value {latest_ms} ms is out of range")
         clock = self._runtime.clock
         now_s = clock.monotonic_s()
         rtt_s = now_s - reply.sent_ns / 1e9
@@ -350,7 +350,7 @@ class Dialer:
         nodes = 1 + sum(not peer.is_gone for peer in self._peers.values())
         if silent and 2 * (1 + len(linked) - len(silent)) <= nodes:
             for link in silent:
-                link.close("silent", f"nothing was heard from most nodes for {link.quiet_s:g} s")
+                link.close("silent", f"no data received from most nodes for {link.quiet_s:g} s")
         for link in linked:
             self._ping(link)
             self._dial_successor(self._peers[link.index])
@@ -362,7 +362,7 @@ class Dialer:
         if self.links[peer.index] is not None:
             self._dial_successor(peer)
         elif peer.connection is not None:
-            peer.connection.close("shutdown", "there are new certificates")
+            peer.connection.close("shutdown", "certificates have changed")
 
     def _dial_successor(self, peer: _Peer) -> None:
         if peer.is_stale and peer.successor is None and peer.attempt is None and not self._is_closing:
@@ -375,7 +375,7 @@ class Dialer:
         certificates.
         """
         if peer.successor is not None and (peer.successor.is_open or peer.connection is None):
-            peer.successor.close("shutdown", "another connection is made")
+            peer.successor.close("shutdown", "replaced by another connection")
             peer.successor = None
 
     def _ping(self, link: Link) -> None:
@@ -407,7 +407,7 @@ class Dialer:
             if link is peer.successor:  # keep the current link; the next heartbeat retries
                 peer.successor = None
                 return
-            self._retry(peer, str(error) or "no answer")
+            self._retry(peer, str(error) or "connection timed out")
             self._handler.on_unreachable(peer.index)
         finally:
             peer.attempt = None

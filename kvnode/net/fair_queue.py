@@ -138,7 +138,7 @@ class FairQueue:
         waiting = self._waiting | self._full
         largest = max(waiting, key=lambda link: waiting[link].count)
         self.forget(largest)
-        largest.abort("overloaded", f"{WAITING_MAX} requests of clients wait for their turn already")
+        largest.abort("overloaded", f"more than {WAITING_MAX} client requests are queued on this node")
 
     def _arm(self) -> None:
         if not self._is_armed:

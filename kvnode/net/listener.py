@@ -118,7 +118,7 @@ class Listener:
         except (OSError, OverflowError, UnicodeError) as error:
             raise AddressError(f"cannot listen on {self.host}:{self.port}: {_describe_bind_error(error)}") from error
         self.port = self._server.sockets[0].getsockname()[1]
-        _log.info("listens on %s, port %d", ", ".join(self.addresses), self.port)
+        _log.info("listening on %s, port %d", ", ".join(self.addresses), self.port)
         self._ticker.start()
 
     def stop_accepting(self) -> None:
@@ -152,7 +152,7 @@ class Listener:
         if len(links) > self.connections + limits.handshakes_max:
             first = next(other for other in links if not (other.is_admitted and other.is_open))
             self.turned_away += 1
-            first.abort("overloaded", "others came while it had not said hello")
+            first.abort("overloaded", "too many pending handshakes; dropped the oldest")
 
     def on_greeting(self, link: Link, hello: dict[str, Any]) -> None:
         """Validate the format of a HELLO and pass it to the handler."""
@@ -198,7 +198,7 @@ class Listener:
             if link.code == "tls" and not link.closed_by_peer:
                 self.on_tls_failure(link)
             if not link.closed_by_peer and link.code != "lost":
-                self._log(f"turned a connection away: {link.code}: {link.reason}")
+                self._log(f"rejected a connection: {link.code}: {link.reason}")
             return
         self.connections -= 1
         if link.kind == "client":
@@ -206,7 +206,7 @@ class Listener:
             self._queue.forget(link)
             self._buffers.update(link)
         if link.code == "protocol":
-            self._log(f"closed the link of a {link.kind}: {link.reason}")
+            self._log(f"closed a {link.kind} connection: {link.reason}")
         self._handler.on_lost(link)
 
     def on_disconnected(self, link: Link) -> None:
@@ -225,7 +225,7 @@ class Listener:
         if idle.idle_s < _IDLE_S_MIN:
             return False
         self.turned_away += 1
-        idle.close(IDLE, "another client needs the place; connect again when there is something to ask")
+        idle.close(IDLE, "idle connection closed at the connection limit; reconnect when needed")
         return True
 
     def _finish_handshake(self, link: Link, result: dict[str, Any] | Refusal) -> None:
@@ -238,13 +238,15 @@ class Listener:
         own = [other for other in self.clients if other.user == link.user] if link.user else ()
         if 2 * len(own) >= limits.connections_max and not self._evict_idle(own):
             self.turned_away += 1
-            link.close("overloaded", f"this user has {len(own)} connections here, half of all that there may be")
+            link.close(
+                "overloaded", f"this user has {len(own)} connections to this node; the limit is half of connections_max"
+            )
             return
         is_full = link.kind == "client" and self._clients >= limits.connections_max
         # checked last, so that no client is evicted for one that is then rejected
         if is_full and not self._evict_idle(self._ticker.links):
             self.turned_away += 1
-            link.close("overloaded", f"this node serves {self._clients} clients, its limit; try another node")
+            link.close("overloaded", f"this node is at its limit of {self._clients} clients; try another node")
             return
         self.connections += 1
         if link.kind == "client":
@@ -277,7 +279,7 @@ def greeting_check(kind: str, fields: dict[str, Any], expected: dict[str, type])
     protocol = fields.get("protocol")
     if type(protocol) is int and protocol != PROTOCOL_VERSION:
         raise MessageError(
-            f"the other side speaks protocol {protocol}, this node speaks {PROTOCOL_VERSION}; run one version on both"
+            f"the peer uses protocol {protocol}, this node uses {PROTOCOL_VERSION}; run compatible versions on both"
         )
     check_fields(kind, {"version": 1, **fields}, {"version": int, **expected})
 
@@ -287,7 +289,9 @@ def node_fields_check(kind: str, fields: dict[str, Any]) -> None:
     check_fields(kind, fields, NODE_FIELDS)
     for name, expected_type in NODE_FIELDS.items():
         if expected_type is int and not 0 <= fields[name] <= _UINT64_MAX:
-            raise MessageError(f"{kind} has {name} = {short_repr(fields[name])}, expected a number of 0 to 2^64 - 1")
+            raise MessageError(f"{kind} has {name} = {short_repr(fields[name])}, expected a number from 0 to 2^64 - 1")
     host, port = fields.get("host", ""), fields.get("port", 0)  # older versions send neither
     if not (type(host) is str and host.isprintable() and type(port) is int and 0 <= port <= _PORT_MAX):
-        raise MessageError(f"{kind} has host = {short_repr(host)} and port = {short_repr(port)}, which nobody can dial")
+        raise MessageError(
+            f"{kind} has host = {short_repr(host)} and port = {short_repr(port)}, which is not a valid address"
+        )

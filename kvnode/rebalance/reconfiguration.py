@@ -143,7 +143,7 @@ class Reconfiguration:
         if not voters.can_complete_round(up):
             count, nodes = (up & voters.members).bit_count(), voters.members.bit_count()
             raise ChangeRejected(
-                f"{count} of {nodes} nodes can be reached, and more than half must agree on a ring: start others first,"
+                f"{count} of {nodes} nodes are reachable, but a membership change needs a majority; start more nodes,"
                 ' or see "A machine is dead" in docs/operations.md'
             )
         if change.what == "abort":
@@ -163,13 +163,11 @@ class Reconfiguration:
         if change.what == "leave":
             is_dead = bool(change.options & m.CHANGE_DEAD)
             if is_dead and is_up:
-                raise ChangeRejected(
-                    f"{change.node} is up: it can hand over what it has, so let it leave without --dead"
-                )
+                raise ChangeRejected(f"{change.node} is up and can transfer its data; remove it without --dead")
             if not is_dead and not is_up and epoch.member(change.node):
                 raise ChangeRejected(
-                    f"{change.node} does not answer: start it, so that it can hand over what it has; if it is gone for"
-                    f" good, `kvnode leave {change.node} --dead`"
+                    f"{change.node} is not responding; start it so that it can transfer its data, or if it is"
+                    f" permanently lost, run `kvnode leave {change.node} --dead`"
                 )
             return membership.begin_leave(epoch, change.node, is_dead=is_dead, accepts_loss=loses)
         if change.what == "replace":
@@ -177,15 +175,15 @@ class Reconfiguration:
             membership.check_replaceable(epoch, change.node, by)
             if by == change.node and is_up:
                 raise ChangeRejected(
-                    f"{by} is up, with all that it has: there is nothing to replace; `kvnode replace {by} NEW` gives"
-                    " its place to another node"
+                    f"{by} is up and has its data, so there is nothing to replace; to replace it with another node,"
+                    f" run `kvnode replace {by} NEW`"
                 )
             if by not in waiting:
                 raise _no_candidate_error(by)
             return membership.begin_replace(epoch, change.node, waiting[by], is_dead=not is_up, accepts_loss=loses)
         if change.what == "apply":
             return membership.begin_apply(epoch, _parse_ring(change.ring), waiting)
-        raise ChangeRejected(f"there is no change {change.what!r}")
+        raise ChangeRejected(f"unknown membership change {change.what!r}")
 
     def _check_ready(self, epoch: Epoch, reports: Reports, *, waits: bool) -> None:
         """Raise Refusal if a node is too old for membership changes or, with `waits`, is still finishing the previous
@@ -193,12 +191,12 @@ class Reconfiguration:
         """
         if outdated := self._outdated():
             raise ChangeRejected(
-                f"upgrade {' and '.join(outdated)} first: an earlier version runs there, which cannot follow a change"
+                f"upgrade {' and '.join(outdated)} first: the version running there does not support membership changes"
             )
         busy = [name for name, report in reports.items() if report["leaving"] or report["epoch"] != epoch.number]
         if busy and waits:
             names = " and ".join(sorted(busy))
-            raise ChangeRejected(f"what {names} owned before ring {epoch.number} is still being let go: wait a moment")
+            raise ChangeRejected(f"cleanup after ring {epoch.number} is still running on {names}; try again shortly")
 
     def _ids(self, reports: Reports) -> dict[str, int]:
         """Return the id of each node by name, or 0 if it is unknown.
@@ -273,8 +271,12 @@ class Reconfiguration:
         if epoch.number != self._view.membership.number:
             return []
         if not epoch.is_joint:
-            return [f"{name} lets go of what others own now" for name, report in reports.items() if report["leaving"]]
-        reasons = [f"{node.id} does not answer" for node in epoch.live_nodes if node.id not in reports]
+            return [
+                f"{name} is dropping data that it no longer replicates"
+                for name, report in reports.items()
+                if report["leaving"]
+            ]
+        reasons = [f"{node.id} is not responding" for node in epoch.live_nodes if node.id not in reports]
         for name, report in reports.items():
             if report["epoch"] != epoch.number:
                 reasons.append(f"{name} has not adopted ring {epoch.number}")
@@ -302,8 +304,10 @@ class Reconfiguration:
         if result.kind == CONFLICT:
             other = parse_decision(result.body)
             self._epochs.take(other)
-            return "" if other == epoch else f"ring {other.number} was decided meanwhile: {membership.describe(other)}"
-        return f"it is not known whether that was decided ({result.code}): `kvnode ring` says what became of it"
+            return (
+                "" if other == epoch else f"ring {other.number} was decided concurrently: {membership.describe(other)}"
+            )
+        return f"the outcome of the change is unknown ({result.code}); check it with `kvnode ring`"
 
     # -- driving a change
 
@@ -374,8 +378,8 @@ class Reconfiguration:
 
 def _no_candidate_error(name: str) -> ChangeRejected:
     return ChangeRejected(
-        f"{name} does not ask to join: start it with `kvnode node {name}`, an empty data directory, and a certificate"
-        " of this cluster, which `kvnode certs` makes once the cluster file names it"
+        f"{name} has not asked to join; add it to the cluster file, issue its certificate with `kvnode certs`, and"
+        f" start it with `kvnode node {name}` on an empty data directory"
     )
 
 
@@ -394,9 +398,9 @@ def _checked(stats: dict[str, Any]) -> dict[str, Any]:
     """Validate and return a peer's progress report. Raises MessageError if it is malformed."""
     numbers = [stats.get(field) for field in ("epoch", "have", "wanted", "leaving")]
     if any(type(number) is not int for number in numbers) or type(stats.get("ids")) is not dict:
-        raise m.MessageError("a report without its numbers")
+        raise m.MessageError("progress report has missing or invalid counters or node ids")
     if type(promised := stats.get("promised")) is not bytes or (promised and not is_ballot(promised)):
-        raise m.MessageError("a report without a ballot")
+        raise m.MessageError("progress report has no valid ballot")
     if type(stats.get("waiting")) is not list:
-        raise m.MessageError("a report without those who wait to be let in")
+        raise m.MessageError("progress report has no list of waiting nodes")
     return stats

@@ -274,10 +274,10 @@ class Streaming:
         if not self._acceptor.takes(link, number, message.epoch):
             return
         if not 0 <= partition < self._view.partitions:
-            raise m.MessageError(f"partition {partition} was handed over; there are {self._view.partitions}")
+            raise m.MessageError(f"streamed partition {partition} is out of range; there are {self._view.partitions}")
         if message.promised and not is_ballot(message.promised):
             raise m.MessageError(
-                f"partition {partition} was handed over with {m.short_repr(message.promised)} for a ballot"
+                f"partition {partition} was streamed with invalid ballot {m.short_repr(message.promised)}"
             )
         received = {**self._heard.get(partition, {}), self._view.names[link.index]: message.promised}
         self._heard[partition] = received

@@ -21,7 +21,7 @@ from kvnode.core.acl import User, make_user
 from kvnode.net.connection import Link
 from kvnode.security.audit import Anonymous, Audit
 
-_REMEDY = "give ca=... with cert=... and key=..., or token=... (docs/security.md)"
+_REMEDY = "pass ca=... with cert=... and key=..., or token=... (docs/security.md)"
 
 
 class DeniedError(Exception):
@@ -99,12 +99,12 @@ class Authenticator:
 
     def _check_issuer(self, link: Link) -> None:
         if not self._trusts(link.certificate):
-            raise DeniedError("the CA that has signed this certificate is not in the node's file of CAs: get a new one")
+            raise DeniedError("the node does not trust the CA that signed this certificate; get a new certificate")
 
     def _check_node(self, link: Link, name: str) -> None:
         uri = certificate_uri(link.certificate)
         if uri != make_uri(self._cluster, "node", name):
-            raise DeniedError(f"who says that he is node {name!r:.80} has to prove it, and shows {uri or 'nothing'}")
+            raise DeniedError(f"node {name!r:.80} must present its own certificate, but presented {uri or 'none'}")
 
     def _identify(self, link: Link) -> None:
         """Authenticate a client and set `link.user`, which is None (unrestricted) if authentication is disabled."""
@@ -116,21 +116,23 @@ class Authenticator:
         DeniedError.
         """
         if not is_tls:
-            raise DeniedError(f"this cluster is used over TLS only: {_REMEDY}")
+            raise DeniedError(f"this cluster requires TLS; {_REMEDY}")
         if not (uri or digest):
-            raise DeniedError(f"this cluster asks who its clients are: {_REMEDY}")
+            raise DeniedError(f"this cluster requires authentication; {_REMEDY}")
         users = {self._by_uri.get(uri)} if uri else set()
         users |= {self._by_digest.get(digest)} if digest else set()
         if len(users) > 1:
-            raise DeniedError("the certificate and the token are not of the same user: show one of them")
+            raise DeniedError("the certificate and the token do not belong to the same user; send only one of them")
         if (user := users.pop()) is None:
-            raise DeniedError(f"no [users.*] of the cluster file has {f'the name of {uri}' if uri else 'this token'}")
+            raise DeniedError(
+                f"no user in the cluster file matches {f'the certificate {uri}' if uri else 'this token'}"
+            )
         return user
 
 
 def _check_time(certificate: Mapping[str, Any], now_s: float) -> None:
     if certificate and ssl.cert_time_to_seconds(certificate["notAfter"]) < now_s:
-        raise DeniedError(f"this certificate has expired on {certificate['notAfter']}: `kvnode certs` makes a new one")
+        raise DeniedError(f"this certificate expired on {certificate['notAfter']}; renew it with `kvnode certs`")
 
 
 def hash_token(token: str) -> str:

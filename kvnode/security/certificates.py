@@ -85,7 +85,7 @@ def _subjects(config: Config, users: Iterable[str]) -> list[_Subject]:
     if config.gateway.has_tls and not config.gateway.cert:
         owners.append(owner("gateway", GATEWAY_SERVER, config.gateway_hosts))
     if path := first_duplicate([str(config.ca), *(str(file) for each in owners for file in config.pair(each.name))]):
-        raise ConfigError(f"two certificates would be {path}: give nodes and users names of their own")
+        raise ConfigError(f"two certificates would share the file {path}; give every node and user a unique name")
     return owners
 
 
@@ -95,27 +95,27 @@ def _host_name(host: str) -> x509.GeneralName:
     try:
         return x509.DNSName(host.encode("idna").decode())
     except UnicodeError as error:
-        raise ConfigError(f'the host "{host}" is neither an address nor a name: mend it in the cluster file') from error
+        raise ConfigError(
+            f'host "{host}" is not a valid IP address or host name; fix it in the cluster file'
+        ) from error
 
 
 def _load_ca(config: Config) -> tuple[Key, x509.Certificate]:
     """Return the CA's private key and its certificate, which is the first in the CA file."""
     path = config.ca.with_suffix(".key")
     if not path.exists() and config.ca.exists():
-        raise ConfigError(f"{path} is missing: run this where the CA was made, for only that key makes certificates")
+        raise ConfigError(f"the CA key {path} is missing; run this command on the machine where the CA was created")
     if not path.exists():
         create_ca(config)
     try:
         key = serialization.load_pem_private_key(path.read_bytes(), None)
         ca = x509.load_pem_x509_certificates(config.ca.read_bytes())[0]
     except (TypeError, ValueError) as error:
-        raise ConfigError(
-            f"{config.ca} or {path.name} is broken, or has a password: put both back as they were"
-        ) from error
+        raise ConfigError(f"{config.ca} or {path.name} is corrupt or password-protected; restore both files") from error
     if not isinstance(key, Key) or key.public_key() != ca.public_key():
-        raise ConfigError(f"{path} is not the key of the first certificate in {config.ca}: put both back as they were")
+        raise ConfigError(f"{path} does not match the first certificate in {config.ca}; restore both files")
     if ca.not_valid_after_utc < datetime.now(UTC):
-        raise ConfigError(f"the CA in {config.ca} has expired: begin another with `kvnode certs --new-ca`")
+        raise ConfigError(f"the CA in {config.ca} has expired; create a new one with `kvnode certs --new-ca`")
     return key, ca
 
 
@@ -141,8 +141,8 @@ def remove_old_cas(config: Config) -> None:
     _, ca = _load_ca(config)
     if old := [node.id for node in config.nodes if not _signed_by(ca, config.pair(node.id)[0])]:
         raise ConfigError(
-            f"without the old CA {', '.join(old)} would be locked out: run `kvnode certs` first, and let the nodes take"
-            " what it makes"
+            f"cannot remove the old CA: {', '.join(old)} would be locked out; run `kvnode certs` first, and let the"
+            " nodes load their new certificates"
         )
     files.replace(config.ca, ca.public_bytes(serialization.Encoding.PEM))
 

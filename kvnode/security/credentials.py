@@ -59,8 +59,8 @@ class Credentials:
         for path in self._paths:
             if not path.exists():
                 raise ConfigError(
-                    f"{path} is missing: run `kvnode certs` where ca.key is, and copy {ca.name}, {cert.name} and"
-                    f" {key.name} to {ca.parent} here"
+                    f"{path} is missing; run `kvnode certs` on the machine that has ca.key, and copy {ca.name},"
+                    f" {cert.name} and {key.name} to {ca.parent} on this machine"
                 )
         read = [ca.read_bytes(), cert.read_bytes(), files.read_key(key)]
         if read == self._read:
@@ -76,10 +76,12 @@ class Credentials:
             why = getattr(error, "verify_message", "") or error.reason or error
             raise ConfigError(f"{cert} with {key.name} and {ca.name} cannot be used: {why}") from error
         if (uri := certificate_uri(certificate)) != self._uri_of(self._name):
-            raise ConfigError(f"{cert} is the certificate of {uri or 'nobody'}, not of {self._uri_of(self._name)}")
+            raise ConfigError(
+                f"{cert} was issued for {uri or 'an unknown identity'}, not for {self._uri_of(self._name)}"
+            )
         issuers: dict[Any, Any] = {each["subject"]: each for each in dialling.get_ca_certs()}
         if certificate["issuer"] not in issuers:  # otherwise `trusts` could not detect the issuer's removal
-            raise ConfigError(f"{cert} is signed by an intermediate CA that is not in {ca}: add it there")
+            raise ConfigError(f"{cert} is signed by an intermediate CA that is not in {ca}; add it to that file")
         self.accepting, self._dialling, self._read, self._issuers = accepting, dialling, read, issuers
         self._begins_s = ssl.cert_time_to_seconds(certificate["notBefore"])
         self.ends_s = min(
@@ -98,7 +100,7 @@ class Credentials:
         def check_uri(uri: str) -> str:
             if uri == expected:
                 return ""
-            return f"the certificate there is that of {uri}, not of {name}: are the files of two hosts exchanged?"
+            return f"the peer's certificate is for {uri}, not {name}; check that each host has its own certificate"
 
         return Channel(link, self._dialling, check_uri)
 

@@ -86,8 +86,10 @@ def difference(config: Config, ring: RingRecord) -> str:
     found = ring.difference(ring_record(config))
     if found is None:
         return ""
-    remedy = "`kvnode ring --toml` prints its nodes" if found.field == "[[nodes]]" else "`kvnode apply` lets it follow"
-    return f"the cluster file has {found.field} = {found.now}, and the ring {found.was}, which counts; {remedy}"
+    remedy = (
+        "`kvnode ring --toml` prints its nodes" if found.field == "[[nodes]]" else "`kvnode apply` updates the ring"
+    )
+    return f"the cluster file has {found.field} = {found.now}, but the ring in use has {found.was}; {remedy}"
 
 
 def _read_snapshot(path: Path, cluster: str, started_with: Config | None = None) -> Snapshot | None:
@@ -111,9 +113,9 @@ def check_store_types(config: Config, engine: Engine) -> None:
         before, after = (types.get(store, StoreConfig.type) for types in (was, now))
         if before != after and _has_rows(engine, config.partitions, store):
             raise StorageError(
-                f'store "{store}" holds data of type = "{before}", and the configuration now says "{after}": put'
-                f' "{before}" back, or take another store for the new type (`kvnode export` and `kvnode import` carry'
-                " values over)"
+                f'store "{store}" holds data of type = "{before}", but the configuration now has "{after}"; restore'
+                f' "{before}", or use a new store for the new type (`kvnode export` and `kvnode import` can copy the'
+                " values)"
             )
     if was != now:
         engine.put_meta(_TYPES, json.dumps(now).encode(), sync=True, callback=None)

@@ -43,7 +43,7 @@ class Faults:
 
 HEALTHY = Faults()
 _EXPECTED: dict[str, tuple[str, Callable[[Any], bool]]] = {
-    "clock_offset_ms": ("an integer of milliseconds", lambda value: type(value) is int),
+    "clock_offset_ms": ("an integer number of milliseconds", lambda value: type(value) is int),
     "sync_delay_s": (
         f"a number of seconds from 0 to {SYNC_DELAY_S_MAX:g}",
         lambda value: type(value) in (int, float) and 0 <= value <= SYNC_DELAY_S_MAX,
@@ -68,13 +68,13 @@ def load(path: Path) -> Faults:
     except ValueError as error:
         raise ConfigError(f"{path} is not JSON: {error}") from error
     if not isinstance(fields, dict):
-        raise ConfigError(f"{path} holds {_format(fields)}; an object with what is wrong with a node is expected")
+        raise ConfigError(f"{path} contains {_format(fields)}; expected a JSON object of faults")
     for name, value in fields.items():
         if name not in _EXPECTED:
-            raise ConfigError(f'{path}: there is no fault "{name}"; there are {", ".join(_EXPECTED)}')
+            raise ConfigError(f'{path}: unknown fault "{name}"; valid faults: {", ".join(_EXPECTED)}')
         expected, is_valid = _EXPECTED[name]
         if not is_valid(value):
-            raise ConfigError(f"{path}: {name} = {_format(value)}; {expected} is expected")
+            raise ConfigError(f"{path}: {name} = {_format(value)}; expected {expected}")
     return Faults(**fields)
 
 
@@ -113,7 +113,7 @@ class FaultyDatabase:
         """Sync the write-ahead log, applying any injected failure or delay."""
         faults = self._engine.faults
         if faults.sync_failure:
-            raise OSError(5, "Input/output error (made on purpose)")
+            raise OSError(5, "Input/output error (injected fault)")
         self._database.flush_wal(sync)
         if faults.sync_delay_s:
             time.sleep(faults.sync_delay_s)

@@ -77,6 +77,6 @@ def gateway_connections(connections_max: int, nodes: int) -> int:
 
 def _warning(process: str, available: int, needed: int, fitting: int, configured: int) -> str:
     return (
-        f"{process} may have {available} files and connections open, so it takes {fitting} clients, not the"
-        f" {configured} of connections_max; allow it {needed} (ulimit -Hn, LimitNOFILE= of systemd)"
+        f"{process} is limited to {available} open files, so it accepts {fitting} clients instead of connections_max ="
+        f" {configured}; raise the limit to {needed} (ulimit -Hn, or LimitNOFILE= in systemd)"
     )

@@ -46,7 +46,7 @@ SWITCH_INTERVAL_S = 0.0005
 """The GIL switch interval. The storage thread needs the GIL briefly after each sync; with the default of 5 ms, a busy
 event loop would delay every acknowledgement by that long.
 """
-RELOADED = "goes by what the files hold now"
+RELOADED = "reloaded from disk"
 RELOAD_S = 60.0
 """Interval between checks for changed or expired certificates."""
 CLOCK_OFFSET_VARIABLE = "KVNODE_CLOCK_OFFSET_MS"
@@ -112,7 +112,7 @@ async def run(config: Config, node_id: str, reread: Callable[[], Config], *, acc
         engine = open_engine(
             directory.rows_path,
             config.limits,
-            lambda error: die(f"a write to disk failed, and a failed sync is never retried: {error}"),
+            lambda error: die(f"a write to disk failed and cannot be retried safely: {error}"),
             loop,
             create=not directory.identity.has_rows,
         )
@@ -130,7 +130,7 @@ async def run(config: Config, node_id: str, reread: Callable[[], Config], *, acc
             _log.warning("%s", difference)
         node.on_refusal = die
         node.process_stats = lambda: process_stats() | _security_stats(config, credentials)
-        node.on_waiting = lambda text: _report_state(f"kvnode {node_id} waits to be let in: {text}")
+        node.on_waiting = lambda text: _report_state(f"kvnode {node_id} is waiting to join: {text}")
         node.on_serving = lambda: _announce(node, directory)
         node.on_ring = lambda: directory.save_ring(bootstrap.make_snapshot(node.view.membership))
         async with _monitored(node, credentials, *metrics_address):
@@ -145,7 +145,7 @@ def _metrics_address(config: Config, node_id: str) -> tuple[str, int]:
     host, port = config.metrics_address(node_id)
     text = os.environ.get(METRICS_VARIABLE) or str(port)
     if not text.isdecimal() or int(text) > 65535:
-        raise ConfigError(f"{METRICS_VARIABLE} is {text!r}; a port from 1 to 65535 is expected, or 0 for none")
+        raise ConfigError(f"{METRICS_VARIABLE} is {text!r}; expected a port from 1 to 65535, or 0 to disable metrics")
     return host, int(text)
 
 
@@ -157,7 +157,7 @@ async def _monitored(node: Node, credentials: Credentials, host: str, port: int)
         return
     server = Server(Routes(node).handle, lambda: credentials.accepting, node.config.limits.handshake_timeout_s)
     with closing(await server.listen(host, port)):
-        _log.info("answers /metrics, /livez and /readyz on %s, port %d", host, port)
+        _log.info("serving /metrics, /livez and /readyz on %s, port %d", host, port)
         yield
 
 
@@ -165,7 +165,7 @@ def _warn_of_faults() -> None:
     """Warn if fault injection is enabled, because the variable may be left over from a test."""
     for variable in (CLOCK_OFFSET_VARIABLE, FAULTS_VARIABLE):
         if value := os.environ.get(variable):
-            _log.warning("%s=%s: this node goes wrong on purpose, for tests; unset it in production", variable, value)
+            _log.warning("%s=%s: fault injection is enabled on this node; unset it in production", variable, value)
 
 
 def _credentials(config: Config, node_id: str) -> Credentials:
@@ -175,7 +175,9 @@ def _credentials(config: Config, node_id: str) -> Credentials:
         return Credentials(config, node_id)
     from kvnode.server.message_trace import TracingCredentials
 
-    _log.warning("%s=%s: this node records keys and values there; unset it in production", TRACE_VARIABLE, trace_path)
+    _log.warning(
+        "%s=%s: this node records keys and values in that file; unset it in production", TRACE_VARIABLE, trace_path
+    )
     return TracingCredentials(config, node_id, Path(trace_path))
 
 
@@ -198,14 +200,14 @@ def _peers(file: str, name: str) -> dict[str, tuple[str, int]]:
         overrides = json.loads(Path(file).read_bytes())[name]
         return {other: (str(host), int(port)) for other, (host, port) in overrides.items()}
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-        raise ConfigError(f"{PEERS_VARIABLE} is {file}, which does not say where {name} dials others") from error
+        raise ConfigError(f"{PEERS_VARIABLE} is {file}, which has no valid peer addresses for {name}") from error
 
 
 def _loss_text(directory: DataDirectory) -> str:
     return (
-        f"started with --accept-data-loss after the machine was restarted while {directory.path} was in use: what this"
-        ' node acknowledged in the last moments before, for stores with durability "os", may be lost or undone here,'
-        " promises of strong operations included, and if that befell several nodes, for good (docs/protocol.md R48)"
+        f"started with --accept-data-loss after the machine restarted while {directory.path} was in use: in stores with"
+        ' durability "os", the last writes and Paxos promises that this node acknowledged may be lost; if several nodes'
+        " were affected, the loss may be permanent"
     )
 
 
@@ -236,7 +238,7 @@ def _keep_previous_on_error() -> Iterator[None]:
     try:
         yield
     except (ConfigError, OSError) as error:
-        _log.error("what stands in the files now is not used, and what stood there before is: %s", error)
+        _log.error("reload failed, keeping the previous settings: %s", error)
 
 
 async def _serve(
@@ -252,7 +254,7 @@ async def _serve(
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopped.set)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    systemd.notify(STATUS="waits for the other nodes")
+    systemd.notify(STATUS="waiting for the other nodes")
     await node.start()
     loop.add_signal_handler(signal.SIGHUP, reload, reread)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])  # the CLI has blocked it until now
@@ -281,16 +283,16 @@ def _warn_of_exposure(node: Node) -> None:
     exposed = [address for address in listens_on if not is_loopback(address)]
     if exposed and node.config.security.clients != "users":
         _log.warning(
-            'whoever reaches %s port %d can read and change everything, for [security] clients = "%s": let the network'
-            ' pass only what uses this cluster, or set it to "users" (docs/security.md)',
+            'anyone who can reach %s port %d can read and change all data, because [security] clients = "%s"; restrict'
+            ' network access, or set clients = "users" (docs/security.md)',
             ", ".join(exposed),
             own.port,
             node.config.security.clients,
         )
     if not exposed and not all(is_loopback(other.host) for other in node.config.nodes):
         _log.warning(
-            "other machines cannot reach this node: its host %s is %s on this machine, which is all that it listens on;"
-            ' set listen = "0.0.0.0" beside host in its [[nodes]]',
+            "other machines cannot reach this node: its host %s resolves to %s here, so it listens only on loopback;"
+            ' set listen = "0.0.0.0" in its [[nodes]] table',
             own.host,
             ", ".join(listens_on),
         )
@@ -302,7 +304,7 @@ def _announce(node: Node, directory: DataDirectory) -> None:
     )  # first, so that a directory that has served always has a ring snapshot
     directory.mark_bound()
     address = node.config.nodes[node.view.local]
-    _report_state(f"kvnode {address.id} serves on {address.address}")
+    _report_state(f"kvnode {address.id} is serving on {address.address}")
 
 
 def _report_state(state: str) -> None:
@@ -331,7 +333,7 @@ def _security_stats(config: Config, credentials: Credentials) -> dict[str, Any]:
 
 def die(reason: str) -> NoReturn:
     """Log `reason` and exit immediately, without flushing data or marking the directory clean (R45-R47)."""
-    _log.critical("this node stops: %s", reason)
+    _log.critical("fatal error, stopping this node: %s", reason)
     logging.shutdown()
     sys.stderr.flush()
     os._exit(1)

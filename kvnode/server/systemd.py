@@ -30,4 +30,4 @@ def notify(**fields: object) -> None:
             manager.connect("\0" + address[1:] if address.startswith("@") else address)
             manager.send("\n".join(lines).encode())
     except OSError as error:
-        _log.warning("cannot tell systemd at NOTIFY_SOCKET=%s how this node is: %s", address, error)
+        _log.warning("cannot notify systemd at NOTIFY_SOCKET=%s: %s", address, error)

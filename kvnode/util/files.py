@@ -51,12 +51,12 @@ def open_found(path: Path, *, append: bool = False) -> IO[bytes]:
     found = os.fstat(descriptor)
     if not stat.S_ISREG(found.st_mode) or found.st_uid not in _trusted() or found.st_nlink > 1:
         os.close(descriptor)
-        raise _unsafe_file_error(path, "it is another user's, or has a second name")
+        raise _unsafe_file_error(path, "it is owned by another user, hard-linked or not a regular file")
     return os.fdopen(descriptor, "ab" if append else "r+b")
 
 
 def _unsafe_file_error(path: Path, problem: str) -> OSError:
-    return PermissionError(errno.EPERM, f"{problem}, and may be there to lead a write astray: remove {path}")
+    return PermissionError(errno.EPERM, f"{problem}, so writing to it is unsafe; remove {path}")
 
 
 def replace(path: Path, data: bytes) -> None:
@@ -110,7 +110,7 @@ def _narrow(path: Path) -> None:
         path.chmod(stat.S_IMODE(mode) & ~UMASK)
     except PermissionError:
         _log.warning(
-            "other users of this machine can enter %s (mode %o), and it is another user's: close it with chmod 700",
+            "%s is accessible to other users (mode %o) and is owned by another user; restrict it with chmod 700",
             path,
             stat.S_IMODE(mode),
         )
@@ -143,5 +143,5 @@ def read_key(path: Path) -> bytes:
     is_root_owned = found.st_uid == _ROOT != os.geteuid()
     if found.st_mode & UMASK & ~(stat.S_IRGRP if is_root_owned else 0):
         remedy = f"chgrp {os.getegid()} and chmod 640" if is_root_owned else "chmod 600"
-        raise ConfigError(f"other users of this machine can read {path}, and pass for its owner: {remedy} {path}")
+        raise ConfigError(f"other users can read the private key {path} and impersonate its owner; run {remedy} {path}")
     return path.read_bytes()

@@ -1,4 +1,4 @@
-# Alert rules for Prometheus, which is to scrape the nodes as job "kvnode".  docs/monitoring.md has a section for each.
+# Prometheus alert rules.  They expect the nodes to be scraped as job "kvnode".  docs/monitoring.md has a runbook for each.
 groups:
   - name: kvnode
     rules:
@@ -8,15 +8,15 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} {{ with $labels.peer }}cannot reach {{ . }}{{ else }}cannot be scraped{{ end }}"
-          description: Run `kvnode status`. Start the node or mend the network; if its disk is lost, use `kvnode replace`.
+          description: Run `kvnode status`. Start the node or fix the network; if its disk is lost, use `kvnode replace`.
           runbook: docs/monitoring.md#kvnodedown
       - alert: KvnodeNoQuorum
         expr: kvnode_partitions_without_quorum > 0 or max by (job) (up{job="kvnode"}) == 0 or absent(up{job="kvnode"})
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Strong operations fail at {{ or $labels.instance \"every node\" }}"
-          description: Bring back the nodes that `kvnode status` names, with their data directories.
+          summary: "Strong operations are failing on {{ or $labels.instance \"every node\" }}"
+          description: Restart the nodes that `kvnode status` reports as down, with their existing data directories.
           runbook: docs/monitoring.md#kvnodenoquorum
       - alert: KvnodeRequestsFailing
         expr: >
@@ -25,8 +25,8 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.instance }} fail"
-          description: Look at kvnode_refusals_total by reason.
+          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.instance }} are failing"
+          description: Check kvnode_refusals_total by reason.
           runbook: docs/monitoring.md#kvnoderequestsfailing
       - alert: KvnodeSlow
         expr: >
@@ -35,8 +35,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The p99 of {{ $labels.instance }} is {{ $value | humanizeDuration }}"
-          description: Compare queue time, sync time and round trips, and run `kvnode hot`.
+          summary: "The p99 latency of {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+          description: Compare queue time, sync time and peer round-trip times, and run `kvnode hot` to find hot keys.
           runbook: docs/monitoring.md#kvnodeslow
       - alert: KvnodeDiskFilling
         expr: >
@@ -45,7 +45,7 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: "The disk of {{ $labels.instance }} is nearly full, or will be in four hours"
+          summary: "The disk of {{ $labels.instance }} is nearly full, or will be full within four hours"
           description: Enlarge the disk, or add a node with `kvnode join`.
           runbook: docs/monitoring.md#kvnodediskfilling
       - alert: KvnodeHealingStuck
@@ -53,22 +53,22 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has waited an hour to deliver hints, purge deletes or change the ring"
-          description: "`kvnode status --wide` and `kvnode ring` say which node it waits for."
+          summary: "{{ $labels.instance }} has waited an hour to deliver hints, purge tombstones or complete a membership change"
+          description: "`kvnode status --wide` and `kvnode ring` show which node it is waiting for."
           runbook: docs/monitoring.md#kvnodehealingstuck
       - alert: KvnodeClockSkew
         expr: abs(kvnode_clock_offset_seconds) > 0.25
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The clock of {{ $labels.instance }} is {{ $value | humanizeDuration }} from the others"
-          description: Mend time synchronization on that host.
+          summary: "The clock of {{ $labels.instance }} differs from the cluster median by {{ $value | humanizeDuration }}"
+          description: Fix time synchronization on that host.
           runbook: docs/monitoring.md#kvnodeclockskew
       - alert: KvnodeCertificateExpiring
         expr: (kvnode_certificate_expiry_timestamp_seconds - time()) / 86400 < 14
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of {{ $labels.instance }} has {{ $value | humanize }} days left"
-          description: Run `kvnode certs` where the CA's key is, and copy the new files to the node.
+          summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanize }} days"
+          description: Run `kvnode certs` on the machine that has the CA's key, and copy the new files to the node.
           runbook: docs/monitoring.md#kvnodecertificateexpiring

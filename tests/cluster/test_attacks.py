@@ -145,7 +145,7 @@ def test_other_client_is_served_during_a_frame_of_scans(dial: Dial) -> None:
     assert any(page.rows[0][0] == "a" for page in pages)
 
 
-@pytest.mark.parametrize("what", ["unread answers", "unfinished frames"])
+@pytest.mark.parametrize("what", ["unread replies", "unfinished frames"])
 def test_memory_buffered_for_all_clients_is_bounded(attacked: RealCluster, dial: Dial, what: str) -> None:
     """S11 (b): the clients try to make the node buffer at least four times the limit."""
     size, process = 8 * MIB - 64, psutil.Process(attacked.node("n1").pid)
@@ -154,7 +154,7 @@ def test_memory_buffered_for_all_clients_is_bounded(attacked: RealCluster, dial:
     for _ in range(64):
         client = dial()
         with suppress(ConnectionError):
-            if what == "unread answers":
+            if what == "unread replies":
                 client.send(*(m.Get(n, b"large\0k", 0, 1, 30_000, 0) for n in range(8)))
                 client.socket.recv(1)
             else:

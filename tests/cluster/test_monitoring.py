@@ -122,7 +122,7 @@ def test_prometheus_fires_exactly_the_expected_alert_for_each_problem(
     text = max((get(url).text for url in urls(shared_cluster)), key=len)
     subprocess.run(["promtool", "check", "metrics"], input=text, text=True, check=True)
     well = {
-        f"{name}{{{','.join(f'{label}={json.dumps(text_value)}' for label, text_value in labels.items())}}}": f"{value:f}x70"
+        f"{name}{{{','.join(f'{label}={json.dumps(each)}' for label, each in labels.items())}}}": f"{value:f}x70"
         for name, labels, value, *_ in samples
     } | {'kvnode_requests_total{outcome="unknown"}': "0x70", 'up{job="kvnode"}': "1x70"}
     firing = {"expr": 'group by (alertname) (ALERTS{alertstate="firing"})', "eval_time": "70m"}

@@ -43,7 +43,7 @@ def unpack_roots(packed: bytes) -> list[tuple[int, int, int]]:
     """Decode the output of `pack_roots`. Raises MessageError if it is malformed."""
     _check(packed, _ROOT.size)
     if len(packed) > _NUMBERS * _ROOT.size:
-        raise MessageError(f"{len(packed) // _ROOT.size} roots, where {_NUMBERS} can be told apart")
+        raise MessageError(f"{len(packed) // _ROOT.size} roots exceed the limit of {_NUMBERS}")
     return list(_ROOT.iter_unpack(packed))
 
 
@@ -57,7 +57,7 @@ def unpack_numbers(packed: bytes, count: int = _NUMBERS) -> list[int]:
     _check(packed, 2)
     numbers = list(struct.unpack(f">{len(packed) // 2}H", packed))
     if numbers and max(numbers) >= count:
-        raise MessageError(f"number {max(numbers)} of {count}")
+        raise MessageError(f"index {max(numbers)} is out of range; expected less than {count}")
     return numbers
 
 
@@ -96,7 +96,7 @@ def unpack_keys(packed: bytes) -> dict[int, KeySummary]:
 
 def _check(packed: bytes, size: int) -> None:
     if len(packed) % size:
-        raise MessageError(f"{len(packed)} bytes are no list of {size} bytes each")
+        raise MessageError(f"list length {len(packed)} is not a multiple of the item size {size}")
 
 
 def version_times(image: KeyState) -> tuple[int, int]:

@@ -266,7 +266,7 @@ class AntiEntropy:
         if not isinstance(reply, m.TreeDiff) or not reply.bits:
             return None
         if not LEVELS[0] <= reply.bits <= BITS_MAX:
-            raise m.MessageError(f"trees of 2 ** {reply.bits} leaves")
+            raise m.MessageError(f"unsupported hash tree size: 2 ** {reply.bits} leaves")
         self._partners[delivery.index].bits = reply.bits
         return [ranges[number] for number in codec.unpack_numbers(reply.numbers, len(ranges))]
 

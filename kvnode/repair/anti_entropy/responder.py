@@ -127,7 +127,7 @@ class Responder:
                 differing.append(at)
         now_s = self._clock.monotonic_s()
         if differing and link.index != self._initiator and now_s < self._initiator_until_s:
-            link.send(m.Refused(number, "busy", "another node is being compared with this one"))
+            link.send(m.Refused(number, "busy", "this node is in an anti-entropy session with another node"))
             return
         if differing:
             self._initiator, self._initiator_until_s = link.index, now_s + _SESSION_IDLE_S
@@ -148,9 +148,9 @@ class Responder:
         numbers: list[int] = []
         if tree is not None:
             if not 0 <= level < below <= tree.bits or len(shortened) != len(parents) << (below - level):
-                raise m.MessageError(f"a walk from level {level} to {below} with {len(shortened)} nodes")
+                raise m.MessageError(f"invalid tree query from level {level} to {below} with {len(shortened)} nodes")
             if any(parent >> level for parent in parents):
-                raise m.MessageError(f"a walk below a node that level {level} does not have")
+                raise m.MessageError(f"tree query for a node that does not exist at level {level}")
             numbers = tree.differing(below, children(level, below, parents), shortened, walk.salt)
         self._send_reply(link, m.TreeDiff(walk.number, self._trees.bits, codec.pack_numbers(numbers)))
 
@@ -163,9 +163,9 @@ class Responder:
         if not self._acceptor.takes(link, number, message.epoch):
             return
         if not 0 <= level <= 16 or not 0 <= partition < self._view.partitions:
-            raise m.MessageError(f"keys of partition {partition} were asked for at level {level}")
+            raise m.MessageError(f"invalid key list for partition {partition} at level {level}")
         if link.index in self._listing or link.index < 0:
-            link.send(m.Refused(number, "busy", "a list for this node is being made already"))
+            link.send(m.Refused(number, "busy", "a key list from the same node is already being processed"))
             return
         self._listing.add(link.index)
         rpc = self._rpcs.begin()
@@ -206,7 +206,7 @@ class Responder:
                 packed = codec.pack_positions(lacked)
                 self._send_reply(link, m.TreeKeysReply(message.number, delivery.sent, delivery.changed, packed))
                 return
-        link.send(m.Refused(message.number, "not-connected", "the node that asked does not answer"))
+        link.send(m.Refused(message.number, "not-connected", "the initiating node did not acknowledge the records"))
 
     def read(
         self, copies: int, partition: int, level: int, tree_nodes: frozenset[int], store: str
@@ -281,7 +281,7 @@ class Responder:
             return None
         lacking = codec.unpack_numbers(reply.lacking, len(notified))
         if len(set(lacking)) < len(lacking):
-            raise m.MessageError(f"{len(lacking)} numbers of {len(notified)} marks, some of them twice")
+            raise m.MessageError(f"reply to {len(notified)} commits has duplicates among its {len(lacking)} indexes")
         if 2 * len(lacking) > len(notified):
             delivery.skip_commits = delivery.skip_commits_next
             delivery.skip_commits_next = min(2 * delivery.skip_commits_next + 1, _SKIPPED_BATCHES_MAX)
@@ -332,7 +332,7 @@ class Responder:
         """
         fields = message.commits
         if len(fields) % 2:
-            raise m.MessageError(f"{len(fields)} fields are not keys, each with a ballot")
+            raise m.MessageError(f"expected pairs of key and ballot, got {len(fields)} fields")
         if not self._acceptor.takes(link, message.number, message.epoch):
             return
         lacking: list[int] = []

@@ -224,7 +224,7 @@ class Trees:
             for copies, tree in trees.items():
                 if tree.root != known[copies].root or tree.count != known[copies].count:
                     self.drifted += 1
-                    _log.error("the hash tree of partition %d was not what its rows say; it is built anew", partition)
+                    _log.error("the hash tree of partition %d did not match its rows and was rebuilt", partition)
         self._trees[partition] = trees
 
     # -- reading a partition

@@ -109,7 +109,7 @@ def test_missing_or_empty_token_file_is_rejected(tmp_path: Path, monkeypatch: py
         GatewayConfig().token()
     for content in (b"\n", b"\xff\xfe"):
         file.write_bytes(content)
-        with pytest.raises(ConfigError, match="holds no token"):
+        with pytest.raises(ConfigError, match="contains no token"):
             GatewayConfig().token()
     file.write_text("secret\n")
     assert GatewayConfig().token() == "secret"
@@ -158,7 +158,9 @@ def test_listen_address_overrides_host_only_for_listening(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("nodes", [0, -1, 257])
 def test_local_cluster_with_invalid_node_count_is_rejected(nodes: int) -> None:
-    with pytest.raises(ConfigError, match=f"{nodes} nodes from port 7401 are not possible; 1 to 256 are"):
+    with pytest.raises(
+        ConfigError, match=f"cannot configure {nodes} nodes starting at port 7401; expected 1 to 256 nodes"
+    ):
         config.local(nodes)
 
 
@@ -176,22 +178,22 @@ def test_users_round_trip_through_toml(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("[users.shop]\nmay = []\n", '[users.shop] counts for nothing with [security] clients = "local"'),
-        ('[security]\nclients = "users"\n', "needs somebody who may do everything: add [users.admin]"),
-        (USERS + '[users."a/b"]\n', '[users."a/b"] is not a name'),
+        ("[users.shop]\nmay = []\n", '[users.shop] has no effect with [security] clients = "local"'),
+        ('[security]\nclients = "users"\n', "requires at least one admin user; add [users.admin]"),
+        (USERS + '[users."a/b"]\n', '[users."a/b"] is not a valid name'),
         (USERS + '[users.x]\ntoken_sha256 = ["secret"]\n', "`kvnode token x` prints one"),
         (
             USERS + f'[users.x]\ntoken_sha256 = ["{"a" * 64}"]\n[users.y]\ntoken_sha256 = ["{"a" * 64}"]\n',
             "x and y have the",
         ),
         (USERS + f"[users.x]\ntoken_sha256 = {['a' * 64, 'b' * 64, 'c' * 64]}\n", "an array of at most 2 strings"),
-        (USERS + '[users.x]\nmay = { do = "read" }\n', "write a list of them"),
-        (USERS + '[users.x]\nmay = [{ do = "read" }]\n', '[users.x] may: "" is no store'),
-        (USERS + '[users.x]\nmay = [{ do = "read", store = "a\\u0000b" }]\n', "is no store"),
-        (USERS + '[users.x]\nmay = [{ do = "admin", store = "a" }]\n', "take the store out"),
-        (USERS + '[users.x]\nmay = [{ do = "all" }]\n', '"read" or "write" or "admin" is expected'),
+        (USERS + '[users.x]\nmay = { do = "read" }\n', "must be an array of rules"),
+        (USERS + '[users.x]\nmay = [{ do = "read" }]\n', '[users.x] may: "" is not a valid store name'),
+        (USERS + '[users.x]\nmay = [{ do = "read", store = "a\\u0000b" }]\n', "is not a valid store name"),
+        (USERS + '[users.x]\nmay = [{ do = "admin", store = "a" }]\n', "remove store and prefix"),
+        (USERS + '[users.x]\nmay = [{ do = "all" }]\n', 'expected "read" or "write" or "admin"'),
         (USERS + "[users.x]\nmy = []\n", 'did you mean "may"?'),
-        (GOOD_LISTEN, '"n1" listen = "0.0.0.0" can be reached from other machines, and [security] clients = "local"'),
+        (GOOD_LISTEN, '"n1" listen = "0.0.0.0" is reachable from other machines, but [security] clients = "local"'),
     ],
 )
 def test_unsafe_or_invalid_security_settings_are_rejected(tmp_path: Path, text: str, expected: str) -> None:
@@ -200,7 +202,7 @@ def test_unsafe_or_invalid_security_settings_are_rejected(tmp_path: Path, text: 
 
 
 def test_local_cluster_beyond_the_last_port_is_rejected() -> None:
-    with pytest.raises(ConfigError, match="3 nodes from port 65534 are not possible; 1 to 2 are"):
+    with pytest.raises(ConfigError, match="cannot configure 3 nodes starting at port 65534; expected 1 to 2 nodes"):
         config.local(3, port=65534)
 
 
@@ -214,7 +216,7 @@ def test_local_cluster_beyond_the_last_port_is_rejected() -> None:
         (GOOD.replace("port", "prt"), '[[nodes]] number 1: unknown key "prt"; did you mean "port"?'),
         (
             "[cluster]\nname = 'c'\nzzz = 1\n",
-            '[cluster]: unknown key "zzz"; known are: name, partitions, data_dir',
+            '[cluster]: unknown key "zzz"; valid keys: name, partitions, data_dir',
         ),
     ],
 )
@@ -225,31 +227,31 @@ def test_unknown_key_is_rejected_with_a_suggestion(tmp_path: Path, text: str, ex
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("[cluster]\nname = 3\n", "[cluster] name = 3 (an integer); a string from 1 to 64 characters is expected"),
+        ("[cluster]\nname = 3\n", "[cluster] name = 3 (an integer); expected a string of 1 to 64 characters"),
         (
             GOOD + "[stores.default]\nreplicas = '3'\n",
-            '[stores.default] replicas = "3" (a string); an integer from 1 to 7 is expected',
+            '[stores.default] replicas = "3" (a string); expected an integer from 1 to 7',
         ),
         (
             GOOD + "[stores.default]\nreplicas = true\n",
-            "[stores.default] replicas = true (a boolean); an integer from 1 to 7 is expected",
+            "[stores.default] replicas = true (a boolean); expected an integer from 1 to 7",
         ),
         (
             GOOD + "[limits]\ntimeout_s = '5'\n",
-            '[limits] timeout_s = "5" (a string); a number of seconds from 0.01 to 3600 is expected',
+            '[limits] timeout_s = "5" (a string); expected a number from 0.01 to 3600 seconds',
         ),
         (
             GOOD + "[limits]\nscan_page_max = 1.5\n",
-            "[limits] scan_page_max = 1.5 (a number); an integer from 1 to 100000 is expected",
+            "[limits] scan_page_max = 1.5 (a number); expected an integer from 1 to 100000",
         ),
-        ("cluster = 3\n", "[cluster] is 3 (an integer); a table is expected"),
-        (GOOD + "[stores]\nx = 3\n", "[stores.x] is 3 (an integer); a table is expected"),
-        ("limits = []\n" + GOOD, "[limits] is [] (an array); a table is expected"),
+        ("cluster = 3\n", "[cluster] is 3 (an integer); expected a table"),
+        (GOOD + "[stores]\nx = 3\n", "[stores.x] is 3 (an integer); expected a table"),
+        ("limits = []\n" + GOOD, "[limits] is [] (an array); expected a table"),
         (
             "[cluster]\nname = 'c'\n[nodes]\nid = 'n1'\n",
-            "nodes is one table; write [[nodes]], with two brackets, before each node",
+            "nodes must be an array of tables; write [[nodes]], with double brackets, before each node",
         ),
-        ("nodes = [1]\n[cluster]\nname='c'\n", "[[nodes]] number 1 is 1 (an integer); a table is expected"),
+        ("nodes = [1]\n[cluster]\nname='c'\n", "[[nodes]] number 1 is 1 (an integer); expected a table"),
     ],
 )
 def test_wrong_type_is_rejected_with_the_value_and_the_expected_type(tmp_path: Path, text: str, expected: str) -> None:
@@ -259,22 +261,25 @@ def test_wrong_type_is_rejected_with_the_value_and_the_expected_type(tmp_path: P
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("[cluster]\nname = ''\n", '[cluster] name = "" (a string) is out of bounds; a string from 1 to 64 characters'),
+        (
+            "[cluster]\nname = ''\n",
+            '[cluster] name = "" (a string) is out of bounds; expected a string of 1 to 64 characters',
+        ),
         (
             GOOD.replace("7401", "0"),
-            "[[nodes]] number 1 port = 0 (an integer) is out of bounds; an integer from 1 to 65535",
+            "[[nodes]] number 1 port = 0 (an integer) is out of bounds; expected an integer from 1 to 65535",
         ),
         (GOOD.replace("7401", "65536"), "[[nodes]] number 1 port = 65536 (an integer) is out of bounds"),
         (GOOD.replace('"c"', '"c"\npartitions = 0'), "[cluster] partitions = 0 (an integer) is out of bounds"),
         (
             GOOD + "[stores.default]\nreplicas = 8\n",
-            "replicas = 8 (an integer) is out of bounds; an integer from 1 to 7",
+            "replicas = 8 (an integer) is out of bounds; expected an integer from 1 to 7",
         ),
-        (GOOD + "[stores.default]\nr = 0\n", "r = 0 (an integer) is out of bounds; an integer from 1 to 7"),
-        (GOOD + "[stores.default]\nw = -1\n", "w = -1 (an integer) is out of bounds; an integer from 1 to 7"),
+        (GOOD + "[stores.default]\nr = 0\n", "r = 0 (an integer) is out of bounds; expected an integer from 1 to 7"),
+        (GOOD + "[stores.default]\nw = -1\n", "w = -1 (an integer) is out of bounds; expected an integer from 1 to 7"),
         (
             GOOD + "[stores.default]\nttl = -1\n",
-            "ttl = -1 (an integer) is out of bounds; an integer of seconds from 0 to",
+            "ttl = -1 (an integer) is out of bounds; expected an integer from 0 to 3153600000 seconds",
         ),
         (GOOD + "[stores.default]\nttl = 99999999999\n", "ttl = 99999999999 (an integer) is out of bounds"),
         (GOOD + "[stores.default]\ngc_grace = 1\n", "gc_grace = 1 (an integer) is out of bounds"),
@@ -282,17 +287,17 @@ def test_wrong_type_is_rejected_with_the_value_and_the_expected_type(tmp_path: P
         (GOOD + "[limits]\ntimeout_s = inf\n", "timeout_s = inf (a number) is out of bounds"),
         (
             GOOD + "[limits]\ntimeout_s = 0\n",
-            "timeout_s = 0 (an integer) is out of bounds; a number of seconds from 0.01",
+            "timeout_s = 0 (an integer) is out of bounds; expected a number from 0.01 to 3600 seconds",
         ),
         (
             GOOD + "[stores.default]\nconsistency = 'weak'\n",
             '[stores.default] consistency = "weak" (a string) is not one of the choices;'
-            ' "eventual" or "quorum" or "strong" is expected',
+            ' expected "eventual" or "quorum" or "strong"',
         ),
-        (GOOD + "[stores.default]\nconcurrency = ''\n", '"last-write" or "first-write" is expected'),
-        (GOOD + "[stores.default]\ndurability = 'none'\n", '"fsync" or "os" is expected'),
-        (GOOD + "[stores.default]\nmix = 'yes'\n", '"allow" or "strong-only" is expected'),
-        (f"[cluster]\nname = '{'x' * 65}'\n", "is out of bounds; a string from 1 to 64 characters is expected"),
+        (GOOD + "[stores.default]\nconcurrency = ''\n", 'expected "last-write" or "first-write"'),
+        (GOOD + "[stores.default]\ndurability = 'none'\n", 'expected "fsync" or "os"'),
+        (GOOD + "[stores.default]\nmix = 'yes'\n", 'expected "allow" or "strong-only"'),
+        (f"[cluster]\nname = '{'x' * 65}'\n", "is out of bounds; expected a string of 1 to 64 characters"),
     ],
 )
 def test_out_of_range_value_is_rejected_with_the_bounds(tmp_path: Path, text: str, expected: str) -> None:
@@ -304,59 +309,59 @@ def test_out_of_range_value_is_rejected_with_the_bounds(tmp_path: Path, text: st
     [
         (
             GOOD + "[stores.default]\nq1 = 1\nq2 = 2\n",
-            "[stores.default] q1 + q2 = 1 + 2 = 3 <= replicas = 3: two quorums could miss each other and lose a strong"
+            "[stores.default] q1 + q2 = 1 + 2 = 3 <= replicas = 3: quorums that do not intersect can lose a strong"
             " write; q1 + q2 must be at least 4",
         ),
         (
             GOOD + "[stores.default]\nreplicas = 5\n",
-            "[stores.default] replicas = 5 is more than the 3 nodes; add nodes or keep fewer copies",
+            "[stores.default] replicas = 5 is more than the 3 nodes; add nodes or lower replicas",
         ),
         (
             GOOD + "[stores.default]\nr = 4\n",
-            "[stores.default] r = 4 is more than replicas = 3; 1 to 3 is expected",
+            "[stores.default] r = 4 is more than replicas = 3; expected 1 to 3",
         ),
         (
             GOOD + "[stores.x]\nreplicas = 1\nw = 2\n",
-            "[stores.x] w = 2 is more than replicas = 1; 1 to 1 is expected",
+            "[stores.x] w = 2 is more than replicas = 1; expected 1 to 1",
         ),
         (
             GOOD.replace("n2", "n1"),
-            'two [[nodes]] have the id "n1"; every node needs an id of its own',
+            'two [[nodes]] have the id "n1"; node ids must be unique',
         ),
         (
             GOOD.replace("7402", "7401"),
-            "n1 and n2 have the same address 127.0.0.1:7401; every node needs a port of its own on its host",
+            "n1 and n2 have the same address 127.0.0.1:7401; nodes on one host need different ports",
         ),
         (
             GOOD.replace("7402", "7401").replace('"127.0.0.1"', '"localhost"', 1),
-            "n1 and n2 have the same address 127.0.0.1:7401; every node needs a port of its own on its host",
+            "n1 and n2 have the same address 127.0.0.1:7401; nodes on one host need different ports",
         ),
-        ("[cluster]\nname = 'c'\n", "the file names 0 nodes; 1 to 256 tables [[nodes]] are expected"),
+        ("[cluster]\nname = 'c'\n", "the file defines 0 nodes; expected 1 to 256 [[nodes]] tables"),
         (
             GOOD.replace('"n1"', '"n 1"'),
-            '[[nodes]] id = "n 1" is not a name; use letters, digits, ".", "_" and "-"',
+            '[[nodes]] id = "n 1" is not a valid name; use letters, digits, ".", "_" and "-"',
         ),
         (
             OPEN + GOOD.replace('"127.0.0.1"', '"a b"', 1),
-            '[[nodes]] "n1" host = "a b" has spaces; a name or an address is expected',
+            '[[nodes]] "n1" host = "a b" contains whitespace; expected a name or address',
         ),
         (
             OPEN + GOOD.replace('"127.0.0.1"', '"0.0.0.0"', 1),
-            '[[nodes]] "n1" host = "0.0.0.0" is no address that others can dial: write listen = "0.0.0.0", and as host'
-            " the name or address by which clients and other nodes reach this one",
+            '[[nodes]] "n1" host = "0.0.0.0" is a wildcard address; set listen = "0.0.0.0", and set host to'
+            " the name or address that clients and other nodes connect to",
         ),
         (
             GOOD.replace("port = 7401", ""),
-            "[[nodes]] number 1: the key port is missing; an integer from 1 to 65535 is expected",
+            "[[nodes]] number 1: the key port is missing; expected an integer from 1 to 65535",
         ),
-        (THREE, "the table [cluster] with the cluster's name is missing"),
+        (THREE, "the [cluster] table, which sets the cluster's name, is missing"),
         (
             "[cluster]\n" + THREE,
-            "[cluster]: the key name is missing; a string from 1 to 64 characters is expected",
+            "[cluster]: the key name is missing; expected a string of 1 to 64 characters",
         ),
         (
             GOOD + '[stores.""]\n',
-            "[stores.]: a store's name has 1 to 128 bytes of UTF-8 and no NUL",
+            "[stores.]: a store name must be 1 to 128 bytes of UTF-8 without NUL",
         ),
         (
             GOOD + "[limits]\ntimeout_s = 10\ntimeout_s_max = 5\n",
@@ -390,7 +395,7 @@ def test_syntax_error_is_reported_with_its_line(tmp_path: Path) -> None:
 
 
 def test_missing_file_is_reported_with_its_name(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"nothing\.toml: there is no such file; name a cluster file with --config"):
+    with pytest.raises(ConfigError, match=r"nothing\.toml: no such file; specify a cluster file with --config"):
         config.load(tmp_path / "nothing.toml")
 
 
@@ -420,8 +425,8 @@ def test_gc_grace_below_twice_the_link_timeout_is_rejected(tmp_path: Path) -> No
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        (GOOD + "[gateway]\nhttp_port = 50001\n", "[gateway] grpc_port = 50001 is [gateway] http_port too"),
-        (GOOD + "[gateway]\ngrpc_port = 7401\n", "[gateway] grpc_port = 7401 is the port of node n1 too"),
+        (GOOD + "[gateway]\nhttp_port = 50001\n", "[gateway] grpc_port = 50001 is also [gateway] http_port"),
+        (GOOD + "[gateway]\ngrpc_port = 7401\n", "[gateway] grpc_port = 7401 is also the port of node n1"),
         (
             GOOD + "[gateway]\nbody_bytes_max = 2097152\nbodies_bytes_max = 1048576\n",
             "bodies_bytes_max = 1048576 is less than body_bytes_max = 2097152",

@@ -21,7 +21,7 @@ Address = tuple[str, int]
 
 
 def handler(request: Request) -> Response:
-    if request.path == "/defect":
+    if request.path == "/error":
         raise RuntimeError
     return Response(HTTPStatus.OK, request.path)
 
@@ -63,7 +63,7 @@ def run_client(client: Callable[[Address], object], timeout_s: float = 600) -> o
         (GET + GET, b"200", b"/a"),
         (b"HEAD /a HTTP/1.0\r\n\r\n", b"200", b""),
         (b"POST /a HTTP/1.1\r\n\r\n", b"405", b"use GET or HEAD\n"),
-        (b"\xff\0\r\n\r\n", b"400", b"this port speaks HTTP/1.1\n"),
+        (b"\xff\0\r\n\r\n", b"400", b"expected an HTTP/1.1 request\n"),
         (b"GET /" + b"a" * BYTES_MAX, b"", b""),
     ],
     ids=["get", "two", "head", "post", "noise", "endless"],
@@ -78,13 +78,13 @@ def test_incomplete_request_times_out() -> None:
 
 
 def test_handler_error_closes_only_its_connection_and_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
-    broken = b"GET /defect HTTP/1.1\r\n\r\n"
+    broken = b"GET /error HTTP/1.1\r\n\r\n"
     assert run_client(lambda address: [request(address, data)[-2:] for data in (broken, broken, GET)]) == [
         b"",
         b"",
         b"/a",
     ]
-    assert caplog.text.count("metrics port has failed") == 1
+    assert caplog.text.count("metrics port failed") == 1
 
 
 def test_idle_connections_are_evicted_for_a_probe() -> None:

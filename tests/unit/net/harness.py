@@ -75,7 +75,7 @@ async def run_until(is_true: Callable[[], bool], each_iteration: Callable[[], ob
             return
         each_iteration()
         await asyncio.sleep(0)
-    raise AssertionError("it never came true")
+    raise AssertionError("the condition never became true")
 
 
 @contextlib.asynccontextmanager

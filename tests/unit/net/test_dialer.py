@@ -502,7 +502,7 @@ async def test_welcome_rejected_by_the_handler_gets_a_goodbye_with_the_reason() 
 @pytest.mark.parametrize(
     ("welcome", "text"),
     [
-        ({**WELCOME_FIELDS, "protocol": PROTOCOL_VERSION + 1}, "speaks protocol 2, this node speaks 1"),
+        ({**WELCOME_FIELDS, "protocol": PROTOCOL_VERSION + 1}, "uses protocol 2, this node uses 1"),
         ({}, "WELCOME lacks the field 'protocol'"),
         ({**WELCOME_FIELDS, "time_ms": "now"}, "WELCOME has time_ms = 'now', expected int"),
         ({**WELCOME_FIELDS, "epoch": -5}, "WELCOME has epoch = -5"),

@@ -101,7 +101,7 @@ async def send_partial_frame(client: RawPeer, size: int) -> None:
     await client.write(size.to_bytes(HEADER_BYTES, "big") + bytes(size - 1))
 
 
-@pytest.mark.parametrize("kind", ["unfinished frames", "unread answers"])
+@pytest.mark.parametrize("kind", ["unfinished frames", "unread replies"])
 async def test_largest_consumers_are_disconnected_when_buffers_exceed_the_limit(kind: str) -> None:
     async with open_listener(clients_bytes_max=8 * MIB) as server:
         reply_to_requests(server, 3 * MIB)

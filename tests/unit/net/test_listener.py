@@ -106,8 +106,8 @@ async def test_admission_after_the_link_ended_is_ignored(server: ListenerFixture
 @pytest.mark.parametrize(
     ("hello", "text"),
     [
-        ({**CLIENT_HELLO, "protocol": 2}, "the other side speaks protocol 2, this node speaks 1"),
-        ({"protocol": 99, "unheard": "of"}, "the other side speaks protocol 99, this node speaks 1"),
+        ({**CLIENT_HELLO, "protocol": 2}, "the peer uses protocol 2, this node uses 1"),
+        ({"protocol": 99, "unheard": "of"}, "the peer uses protocol 99, this node uses 1"),
         ({**CLIENT_HELLO, "protocol": "1"}, "HELLO has protocol = '1', expected int"),
         ({"cluster": "", "role": "client"}, "HELLO lacks the field 'protocol'"),
         ({"protocol": 1, "role": "client"}, "HELLO lacks the field 'cluster'"),
@@ -115,12 +115,12 @@ async def test_admission_after_the_link_ended_is_ignored(server: ListenerFixture
         ({**CLIENT_HELLO, "role": "king"}, "HELLO has role = 'king'"),
         ({**CLIENT_HELLO, "role": "node"}, "HELLO lacks the field 'name'"),
         ({**NODE_HELLO, "node_id": "x"}, "HELLO has node_id = 'x', expected int"),
-        ({**NODE_HELLO, "node_id": -1}, "HELLO has node_id = -1, expected a number of 0 to"),
+        ({**NODE_HELLO, "node_id": -1}, "HELLO has node_id = -1, expected a number from 0 to"),
         ({**NODE_HELLO, "name": "x" * 60_000, "epoch": None}, "HELLO has epoch = None"),
         ({**CLIENT_HELLO, "cluster": "malformed"}, "HELLO names a malformed cluster"),
         ({**CLIENT_HELLO, "version": "4"}, "HELLO has version = '4', expected int"),
-        ({**NODE_HELLO, "host": "h", "port": 1 << 16}, "port = 65536, which nobody can dial"),
-        ({**NODE_HELLO, "host": "h\0", "port": 1}, "which nobody can dial"),
+        ({**NODE_HELLO, "host": "h", "port": 1 << 16}, "port = 65536, which is not a valid address"),
+        ({**NODE_HELLO, "host": "h\0", "port": 1}, "which is not a valid address"),
         ({}, "HELLO lacks the field 'protocol'"),
     ],
 )
@@ -187,7 +187,7 @@ async def test_foreign_protocol_is_closed_with_a_goodbye(server: ListenerFixture
     await remote.write(NOT_OURS[name])
     code, reason = await goodbye(remote)
     assert code == "protocol"
-    assert "this port speaks the kvnode protocol 1" in reason
+    assert "this port uses kvnode protocol 1" in reason
 
 
 async def test_rejections_are_logged_at_most_once_per_second(
@@ -196,7 +196,7 @@ async def test_rejections_are_logged_at_most_once_per_second(
     caplog.set_level(logging.INFO)
     for number in range(6):
         if number == 5:
-            assert len([one for one in caplog.records if "turned a connection away" in one.message]) == 1
+            assert len([one for one in caplog.records if "rejected a connection" in one.message]) == 1
             server.timers.advance(1.5)
         remote = await server.remote()
         await remote.write(b"GET / HTTP/1.1\r\n\r\n")
@@ -215,13 +215,13 @@ async def test_rejections_are_logged_at_most_once_per_second(
         ((15, 1, 2), "at most length"),
         ((), "at least length"),
         (([], 1), "Expected `int`, got `array`"),
-        (Prepare(1, 1, b"k", b"b" * 28), "does not belong here: Invalid value 30"),  # type: ignore[arg-type]
-        (Forward(1, Status(1)), "does not belong here: Invalid value 44"),  # type: ignore[arg-type]
-        (ItemReply(1, b"", {}), "does not belong here: Invalid value 20"),
-        (Pong(1, 1), "PONG came on a link of a client"),
-        (HeartbeatReply(1, 1, 1, 0, 0, 0, 0), "PULSE came on a link of a client"),
-        (Welcome({}), "does not belong here: Invalid value 1"),
-        (Hello(CLIENT_HELLO), "does not belong here: Invalid value 0"),
+        (Prepare(1, 1, b"k", b"b" * 28), "an unexpected type: Invalid value 30"),  # type: ignore[arg-type]
+        (Forward(1, Status(1)), "an unexpected type: Invalid value 44"),  # type: ignore[arg-type]
+        (ItemReply(1, b"", {}), "an unexpected type: Invalid value 20"),
+        (Pong(1, 1), "unexpected PONG from a client"),
+        (HeartbeatReply(1, 1, 1, 0, 0, 0, 0), "unexpected HEARTBEATREPLY from a client"),
+        (Welcome({}), "an unexpected type: Invalid value 1"),
+        (Hello(CLIENT_HELLO), "an unexpected type: Invalid value 0"),
     ],
     ids=repr,
 )
@@ -395,7 +395,7 @@ async def test_idle_client_stays_connected(server: ListenerFixture) -> None:
 async def test_silent_node_is_disconnected(server: ListenerFixture) -> None:
     client = await server.client(NODE_HELLO)
     server.timers.advance(Limits().link_silence_s + 2)
-    assert await goodbye(client) == ("silent", "nothing was heard for 5 s")
+    assert await goodbye(client) == ("silent", "no data received for 5 s")
 
 
 async def test_late_tick_counts_as_one_period(server: ListenerFixture) -> None:
@@ -424,7 +424,7 @@ async def test_clients_over_the_limit_are_rejected_but_nodes_are_admitted() -> N
         await late.send(Hello(CLIENT_HELLO))
         code, text = await goodbye(late)
         assert code == "overloaded"
-        assert "serves 8 clients" in text
+        assert "limit of 8 clients" in text
         await server.client(NODE_HELLO)
         clients[0].hang_up()
         await server.handler.until(lambda: bool(server.handler.lost))
@@ -442,7 +442,9 @@ async def test_longest_idle_client_is_evicted_for_a_new_one() -> None:
             count = len(server.handler.batches)
             await server.handler.until(lambda count=count: len(server.handler.batches) > count)  # type: ignore[misc]
         await server.client()
-        assert (await goodbye(clients[2]))[0] == "idle", "the first has a request under way, the second has just asked"
+        assert (await goodbye(clients[2]))[0] == "idle", (
+            "the first has a request in flight and the second was just active"
+        )
         assert server.listener.turned_away == 1
 
 
@@ -454,7 +456,9 @@ async def test_one_user_gets_at_most_half_of_the_connections() -> None:
             await server.client()
         late = await server.remote()
         await late.send(Hello(CLIENT_HELLO))
-        assert (await goodbye(late))[1] == "this user has 4 connections here, half of all that there may be"
+        assert (await goodbye(late))[
+            1
+        ] == "this user has 4 connections to this node; the limit is half of connections_max"
         server.handler.user = "other"
         await server.client()
         server.timers.advance(6.0)
@@ -505,7 +509,7 @@ async def test_client_that_never_reads_is_paused_and_then_closed() -> None:
         assert all(answered)
         server.timers.advance(Limits().frame_timeout_s + 3)
         await server.handler.until(lambda: bool(server.handler.lost))
-        assert (link.code, link.reason) == ("overloaded", "answers were not read for 30 s")
+        assert (link.code, link.reason) == ("overloaded", "replies were not read for 30 s")
 
 
 async def test_rejected_flood_still_receives_the_goodbye(server: ListenerFixture) -> None:

@@ -122,7 +122,7 @@ def test_resolver_backs_off_in_a_minority_partition() -> None:
     before = next(steps)
     world.run(60.0)
     timers = next(steps) - before
-    assert timers < 3 * 60 * 20 * 2, "it tries again and again"
+    assert timers < 3 * 60 * 20 * 2, "the resolver retries too often"
     assert undecided(world) == [c]
     assert proposals(world, c)["undecided"] == 1
     for other in (a, b):

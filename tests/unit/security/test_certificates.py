@@ -50,7 +50,7 @@ def test_expiring_certificate_is_reissued(config: Config) -> None:
     certificates.make(config, days=0)
     with pytest.raises(ConfigError, match="certificate has expired"):
         credentials.renew()
-    assert not credentials.is_expiring, "the one before still counts"
+    assert not credentials.is_expiring, "the previous certificate stays in use"
     assert certificates.make(config) == ["n1"]
     assert credentials.renew()
 
@@ -69,7 +69,7 @@ def test_ca_rotation_keeps_all_nodes_trusted_through_its_three_steps(config: Con
     certificates.remove_old_cas(config)
     assert [node.renew() for node in nodes] == [True, True]
     assert not nodes[0].trusts(old)
-    assert nodes[0].trusts({}), "who showed none is judged by other things"
+    assert nodes[0].trusts({}), "a peer without a certificate is authenticated by its token"
 
 
 def test_local_node_that_missed_a_ca_rotation_gets_a_new_certificate(config: Config) -> None:
@@ -87,13 +87,15 @@ def test_nothing_is_issued_without_the_ca_key(config: Config) -> None:
     certificates.make(config)
     config.ca.with_suffix(".key").unlink()
     config.pair("n1")[0].unlink()
-    with pytest.raises(ConfigError, match=r"ca\.key is missing: run this where the CA was made"):
+    with pytest.raises(
+        ConfigError, match=r"ca\.key is missing; run this command on the machine where the CA was created"
+    ):
         certificates.make(config)
 
 
 def test_certificate_is_not_issued_automatically_for_a_non_loopback_node(config: Config) -> None:
     config = replace(config, nodes=(NodeConfig("n1", "10.0.0.1", 7401),))
-    with pytest.raises(ConfigError, match=r"where ca\.key is, and copy ca\.pem, n1\.pem and n1\.key"):
+    with pytest.raises(ConfigError, match=r"that has ca\.key, and copy ca\.pem, n1\.pem and n1\.key"):
         Credentials(config, "n1")
 
 
@@ -113,7 +115,7 @@ def test_key_and_certificate_mismatched_by_a_crash_are_reissued(config: Config) 
 def test_corrupt_ca_is_reported_with_its_file_names(config: Config) -> None:
     certificates.create_ca(config)
     config.ca.write_text("broken")
-    with pytest.raises(ConfigError, match=r"ca\.pem or ca\.key is broken"):
+    with pytest.raises(ConfigError, match=r"ca\.pem or ca\.key is corrupt"):
         certificates.make(config)
 
 

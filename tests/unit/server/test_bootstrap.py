@@ -65,15 +65,15 @@ def names(epoch: Epoch) -> list[str]:
 @pytest.mark.parametrize(
     ("change", "expected"),
     [
-        (lambda config: replace(config, partitions=128), "[cluster] partitions = 128, and the ring 256,"),
+        (lambda config: replace(config, partitions=128), "[cluster] partitions = 128, but the ring in use has 256;"),
         (
             lambda config: replace(config, nodes=(*config.nodes, NodeConfig("n4", "127.0.0.1", 9000))),
-            "[[nodes]] = n1, n2, n3, n4, and the ring n1, n2, n3,",
+            "[[nodes]] = n1, n2, n3, n4, but the ring in use has n1, n2, n3;",
         ),
-        (renamed, "[[nodes]] = an1, an2, an3, and the ring n1, n2, n3,"),
+        (renamed, "[[nodes]] = an1, an2, an3, but the ring in use has n1, n2, n3;"),
         (
             lambda config: with_store(config, StoreConfig("new", replicas=1)),
-            "[stores.new] replicas = 1, and the ring 3,",
+            "[stores.new] replicas = 1, but the ring in use has 3;",
         ),
     ],
 )
@@ -150,7 +150,7 @@ def test_store_type_cannot_change_while_it_has_rows() -> None:
     engine.put(b"\0\7likes\0k", EMPTY_KEY_STATE._replace(overlay=Entry(b"\3" + bytes(61))), sync=True, callback=None)
     bootstrap.check_store_types(typed, engine)
     with pytest.raises(
-        StorageError, match=r'"likes" holds data of type = "counter", .* says "value": put "counter" back'
+        StorageError, match=r'"likes" holds data of type = "counter", .* has "value"; restore "counter"'
     ):
         bootstrap.check_store_types(plain, engine)
 

@@ -77,7 +77,7 @@ async def test_sync_failure_is_permanent(bench: Bench, failure: str, stays: bool
     """R45: the engine reports the failure and acknowledges nothing more. The row may or may not be on disk."""
     await bench.become(sync_failure=failure)
     await bench.put()
-    assert "made on purpose" in str(bench.failures)
+    assert "injected fault" in str(bench.failures)
     assert (bench.engine.load(KEY) is not None) is stays
 
 
@@ -104,18 +104,18 @@ def test_missing_file_means_no_faults(tmp_path: Path) -> None:
     [
         ("", "is not JSON: Expecting value"),
         ("\xff", "is not JSON"),
-        ("[]", "holds []; an object with what is wrong with a node is expected"),
-        ('{"clock": 1}', 'there is no fault "clock"; there are clock_offset_ms, sync_delay_s, sync_failure, is_full'),
-        ('{"sync_failure": "perhaps"}', 'sync_failure = "perhaps"; "" or "lost" or "kept" is expected'),
+        ("[]", "contains []; expected a JSON object of faults"),
+        ('{"clock": 1}', 'unknown fault "clock"; valid faults: clock_offset_ms, sync_delay_s, sync_failure, is_full'),
+        ('{"sync_failure": "perhaps"}', 'sync_failure = "perhaps"; expected "" or "lost" or "kept"'),
         ('{"sync_failure": []}', "sync_failure = []"),
-        ('{"clock_offset_ms": "5"}', 'clock_offset_ms = "5"; an integer of milliseconds is expected'),
+        ('{"clock_offset_ms": "5"}', 'clock_offset_ms = "5"; expected an integer number of milliseconds'),
         ('{"clock_offset_ms": 0.5}', "clock_offset_ms = 0.5"),
         ('{"clock_offset_ms": true}', "clock_offset_ms = true"),
-        ('{"sync_delay_s": "long"}', 'sync_delay_s = "long"; a number of seconds from 0 to 60 is expected'),
+        ('{"sync_delay_s": "long"}', 'sync_delay_s = "long"; expected a number of seconds from 0 to 60'),
         ('{"sync_delay_s": -1}', "sync_delay_s = -1"),
         ('{"sync_delay_s": NaN}', "sync_delay_s = NaN"),
         ('{"sync_delay_s": null}', "sync_delay_s = null"),
-        ('{"is_full": 1}', "is_full = 1; true or false is expected"),
+        ('{"is_full": 1}', "is_full = 1; expected true or false"),
     ],
 )
 def test_invalid_file_is_rejected_with_a_one_line_message(tmp_path: Path, text: str, expected: str) -> None:

@@ -35,7 +35,7 @@ def test_low_hard_limit_reduces_connections_and_logs_a_warning(
     with caplog.at_level(logging.WARNING):
         fitting = fd_limits.fit_limits(Limits(), 3)
     assert fitting.sockets_max + fitting.files_open_max + 40 <= allowed
-    assert f"takes {fitting.connections_max} clients, not the 1024 of connections_max" in caplog.text
+    assert f"accepts {fitting.connections_max} clients instead of connections_max = 1024" in caplog.text
 
 
 def test_sufficient_limit_is_not_changed(system: dict[str, tuple[int, int]]) -> None:

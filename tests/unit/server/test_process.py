@@ -17,8 +17,12 @@ from kvnode.server import process
     [
         (["127.0.0.1"], "127.0.0.1", ""),
         (["::1", "127.0.0.1"], "localhost", ""),
-        (["0.0.0.0"], "192.0.2.2", "whoever reaches 0.0.0.0 port 7401 can read and change everything"),
-        (["127.0.0.1", "192.0.2.1"], "127.0.0.1", "whoever reaches 192.0.2.1 port 7401 can read and change everything"),
+        (["0.0.0.0"], "192.0.2.2", "anyone who can reach 0.0.0.0 port 7401 can read and change all data"),
+        (
+            ["127.0.0.1", "192.0.2.1"],
+            "127.0.0.1",
+            "anyone who can reach 192.0.2.1 port 7401 can read and change all data",
+        ),
         (["127.0.1.1"], "192.0.2.2", "other machines cannot reach this node"),
     ],
 )

@@ -67,7 +67,7 @@ def test_new_file_is_trusted_regardless_of_its_reported_owner(tmp_path: Path, mo
     monkeypatch.setattr(files, "_trusted", set)
     with files.open_own(tmp_path / "new") as file:
         file.write(b"data")
-    with pytest.raises(PermissionError, match="another user's"):
+    with pytest.raises(PermissionError, match="owned by another user"):
         files.open_own(tmp_path / "new")
 
 
@@ -112,9 +112,9 @@ def test_state_and_config_files_of_another_user_are_rejected(tmp_path: Path, mon
         os.chown(path, OTHER_UID, -1)
     with pytest.raises(LocalError, match="run this command as that user"):
         statefile.load_trusted(tmp_path)
-    with pytest.raises(LocalError, match=r"name it with --config cluster\.toml"):
+    with pytest.raises(LocalError, match=r"pass --config cluster\.toml"):
         plan.make()
-    with pytest.raises(PermissionError, match="another user's"):
+    with pytest.raises(PermissionError, match="owned by another user"):
         files.open_own(tmp_path / statefile.STATE_FILE)
     monkeypatch.setenv("SUDO_UID", str(OTHER_UID))  # the user who invoked sudo is trusted
     assert statefile.load_trusted(tmp_path) == state

@@ -291,7 +291,7 @@ def test_write_over_a_settled_tombstone_is_fetched(is_strong: bool) -> None:
     There are no hints for that node.
     """
     world, a, b, c, removals = purge_world_at_step(m.Remove)
-    assert b == 2, "of two nodes the first asks: this must be the one that is asked"
+    assert b == 2, "this node must be the responder, and the first of a pair initiates"
     start_anti_entropy(world)
     for host in world.hosts:
         host.node.hints.is_on = False
@@ -435,7 +435,7 @@ def test_killed_node_gets_only_commit_notifications_for_accepted_records() -> No
     assert sum(sent) - sum(before) < 60_000, "records of 200,000 bytes"
     marked = sum(host.node.repair.responder.commits_sent for host in world.hosts)
     assert marked == world.hosts[2].node.repair.responder.repaired
-    assert marked > 100, "the resolver of the killed node was not sooner"
+    assert marked > 100, "the killed node's resolver committed most records first"
     assert trees_are_right(world)
     world.invariants()
 
@@ -446,7 +446,7 @@ def test_missing_records_are_sent_and_later_batches_skip_notifications() -> None
     behind(world, 2, 600, strong=True)
     world.run(20.0)
     assert differing(world, 600) == []
-    assert 0 < len(marks) <= 6, "most batches go without marks that are in vain"
+    assert 0 < len(marks) <= 6, "most batches should skip useless commit notifications"
     assert sum(host.node.repair.responder.commits_sent for host in world.hosts) == 0
     assert trees_are_right(world)
 
