@@ -48,7 +48,7 @@ def packages_by_prefix(modules: Iterable[Path]) -> dict[str, str]:
     mypyc identifies a module by the shortest unique suffix of its dotted name. `modules` are relative paths, such as
     `kvnode/core/paxos/register.so`, whose package is "core".
     """
-    packages = {}
+    packages: dict[str, str] = {}
     for module in modules:
         names = [name.partition(".")[0] for name in module.parts if not name.startswith("__init__.")]
         packages |= {"___".join(names[start:]): names[1] for start in range(len(names))}

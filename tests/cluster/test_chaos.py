@@ -29,7 +29,7 @@ def test_replicas_that_do_not_converge_without_reads_are_a_violation() -> None:
     done = chaos("--seed", "3", "--faults", "kill-one", "--heal-within", "3", mutant=HERE / "no_repair")
     assert done.returncode == 1, done.stdout + done.stderr
     held = r"n\d holds .+; n\d holds .+; n\d holds .+"
-    violation = rf"VIOLATION convergence: \S+: after the last fault, its replicas did not converge: {held}\n"
+    violation = rf"VIOLATION repair: \S+: after the last fault, its replicas did not converge: {held}\n"
     assert re.search(violation + r"  at \d+\.\d+ s  process", done.stdout), done.stdout
 
 

@@ -326,14 +326,14 @@ def _convergence(run_log: RunLog) -> CheckResult:
     checked = ", ".join(
         f"{converged.keys} keys {moment}: {converged.after}" for moment, converged in run_log.converged.items()
     )
-    return _result("convergence", guarantee, checked, found)
+    return _result("repair", guarantee, checked, found)
 
 
 def _differing(operations: Sequence[Operation], moment: str, state: KeyReplicas) -> Violation:
     """Return the violation for a divergent key, with its replica states and its most recent operations."""
     message = f"{moment}, its replicas did not converge: {state}"
     last = [operation for operation in operations if operation.key == state.key and not operation.is_final]
-    return Violation(state.key, message, Finding("convergence", state.key, message, last[-EVIDENCE_MAX:]))
+    return Violation(state.key, message, Finding("repair", state.key, message, last[-EVIDENCE_MAX:]))
 
 
 def _pending_work(run_log: RunLog) -> CheckResult:

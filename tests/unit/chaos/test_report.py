@@ -111,10 +111,10 @@ def test_divergent_replicas_are_reported_with_states_and_recent_operations(run_l
     }
     result = verdict.check_run(run_log)
     assert result.violations == [
-        "convergence: k: at the end, its replicas did not converge: n1 holds 1 byte (5); n2 holds 1 byte (4)",
+        "repair: k: at the end, its replicas did not converge: n1 holds 1 byte (5); n2 holds 1 byte (4)",
         "pending work: n1: at the end, n1 has 3 pending hints for n2",
     ]
-    finding = next(j for j in result.checks if j.name == "convergence").violations[0].finding
+    finding = next(j for j in result.checks if j.name == "repair").violations[0].finding
     assert finding is not None
     assert [operation.index for operation in finding.evidence] == list(range(28, 40))
     page = report.page(run_log, result)
@@ -127,7 +127,7 @@ def test_converged_replicas_are_reported_with_their_timings(run_log: RunLog) -> 
     result = verdict.check_run(run_log)
     assert result.is_ok
     results = {check.name: (check.verdict, check.checked) for check in result.checks}
-    assert results["convergence"] == ("holds", "40 keys after the last fault: 1.2 s, 41 keys at the end: 0.0 s")
+    assert results["repair"] == ("holds", "40 keys after the last fault: 1.2 s, 41 keys at the end: 0.0 s")
     assert results["pending work"] == ("holds", "3 nodes")
 
 
@@ -149,13 +149,13 @@ def test_too_many_unchecked_keys_are_a_violation(
     [
         (["applied", "unknown", "not applied"], 1, [5, 5], ""),
         (["applied", "unknown", "not applied"], 1, [1, 1], ""),
-        (["applied", "applied"], 1, [5, 4], "final value on n2: operation 0 (applied) counts 0 times in 4"),
-        (["applied"], 1, [2, 2], "final value on n1: operation 0 (applied) counts 2 times in 2"),
-        (["applied", "unknown"], 1, [9, 9], "final value on n1: operation 1 (unknown) counts 2 times in 9"),
-        (["applied", "not applied"], 5, [1, 1], "a reply: operation 1 (not applied) counts 1 times in 5"),
-        (["applied"], None, [1, 1], "a reply: operation 0 (applied) counts 0 times in None"),
+        (["applied", "applied"], 1, [5, 4], "final value on n2: operation 0 (applied) is counted 0 times in 4"),
+        (["applied"], 1, [2, 2], "final value on n1: operation 0 (applied) is counted 2 times in 2"),
+        (["applied", "unknown"], 1, [9, 9], "final value on n1: operation 1 (unknown) is counted 2 times in 9"),
+        (["applied", "not applied"], 5, [1, 1], "a reply: operation 1 (not applied) is counted 1 times in 5"),
+        (["applied"], None, [1, 1], "a reply: operation 0 (applied) is counted 0 times in None"),
         (["applied", "unknown"], 1, [5, 1], "the nodes have different final values: {'n1': 5, 'n2': 1}"),
-        (["applied"], ["0"], [["0"], None], "final value on n2: operation 0 (applied) counts 0 times in None"),
+        (["applied"], ["0"], [["0"], None], "final value on n2: operation 0 (applied) is counted 0 times in None"),
     ],
 )
 def test_crdt_operations_must_count_according_to_their_outcomes(

@@ -103,7 +103,7 @@ async def slow_sync(ctx: FaultContext) -> None:
 async def failing_sync(ctx: FaultContext) -> None:
     """Make one fsync of one node fail, with the written rows either lost or silently kept."""
     victim, failure = ctx.victim(), ctx.rng.choice(["lost", "kept"])
-    ctx.cluster.expect_exit(victim, "made on purpose")
+    ctx.cluster.expect_exit(victim, "Input/output error")
     ctx.log(f"the next fsync on {victim} fails, and its rows are {failure}")
     ctx.cluster.set_disk(victim, sync_failure=failure)
     try:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from scripts.harness.chaos.nemeses import certificates, disk, general, membership
+# The import order is the registration order, which determines the schedule that a seed produces.
+from scripts.harness.chaos.nemeses import general, certificates, disk, membership  # isort: skip
 from scripts.harness.chaos.nemeses.base import NEMESES
 
 __all__ = ["NEMESES", "certificates", "disk", "general", "membership"]
