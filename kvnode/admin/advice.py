@@ -12,20 +12,20 @@ if TYPE_CHECKING:
     from kvclient import Kv
 
 LIST_STORES_TIMEOUT_S = 1.0
-"""How long a command looks which stores there are, before it goes on without."""
+"""Timeout for the advisory listing of stores. The command continues without the list after this time."""
 START_HINT = "start a local cluster with `kvnode up --detach`"
 
 
 async def warn_if_unknown_store(kv: Kv, store: str, *, writes: bool = False) -> bool:
-    """Say that no store of this name holds a key, and which one may be meant; return whether it is so.
+    """Warn if a store is neither configured nor has keys, and suggest a similar name. Return whether it warned.
 
-    `writes`: it will hold one now.
+    `writes` means that the command is about to create the store by writing to it.
     """
     if kv.store(store).is_configured:
         return False
     try:
         known = await kv.stores(timeout=LIST_STORES_TIMEOUT_S)
-    except KvError:  # this is advice, and must not stand in the way
+    except KvError:  # the warning is advisory and must not fail the command
         return False
     if store in known:
         return False

@@ -1,7 +1,6 @@
-"""Whether all is well with a cluster, and if not: what, where, and what to do about it.
+"""Diagnose a cluster from the nodes' STATUS replies, and describe each problem with its remedy.
 
-Decides: what is worth a sentence, the gravest first.  Leaves to others: asking the nodes (`probe`), tables (`status`).
-It sees what the nodes say of themselves and of each other (STATUS), as `kvclient.health` does.
+The most severe problems come first. The functions do no I/O; `probe` fetches the replies.
 """
 
 from __future__ import annotations
@@ -19,17 +18,17 @@ from kvnode.config import is_loopback
 Stats = Mapping[str, Any]
 
 CLOCK_OFF_MS = 250
-"""Half of what nodes tolerate unless told otherwise (`max_offset_ms`)."""
+"""Clock offset that is reported as a problem: half of the default `max_offset_ms`."""
 _NAMED_MAX = 8
-"""Nodes in a list; of a large cluster it would hide what is wrong."""
+"""Maximum number of nodes listed by name in a message. A longer list would obscure the problem."""
 CONNECTIONS_WARN_FRACTION = 0.95
-"""Part of the places for connections."""
+"""Fraction of the connection limit above which a node is reported."""
 DISK_WARN_RESERVES = 4
-"""A disk is nearly full when so many times the reserve is free."""
+"""A disk is reported as nearly full when its free space is below this multiple of the reserve."""
 
 
 def healthy_summary(table: Table, nodes: Sequence[Stats]) -> str:
-    """Return the sentence for a cluster without a problem: it also says what may still fail."""
+    """Return the summary line for a healthy cluster, including whether it can tolerate a node failure."""
     names = [str(node["node"]) for node in nodes]
     subject = f"{names[0]} is serving" if len(names) == 1 else f"all {len(names)} nodes are serving"
     if any(_critical_nodes(table, nodes)):
@@ -38,9 +37,10 @@ def healthy_summary(table: Table, nodes: Sequence[Stats]) -> str:
 
 
 def problems(table: Table | None, nodes: Sequence[Stats], *, is_local: bool) -> list[str]:
-    """Return one sentence for each problem, with a name and what to do.
+    """Return one message per problem, naming the affected node and the remedy.
 
-    `table` is what some node says of the cluster, None if none answers; `is_local`: `kvnode restart` works here.
+    `table` is the routing table from any node, or None if no node replied. `is_local` means that a local supervisor
+    runs the cluster, so `kvnode restart` is available.
     """
     if not is_local and all(node["state"] == "down" and _is_named_local_node(node) for node in nodes):
         return [f"no node is running here; {START_HINT}"]
@@ -58,18 +58,18 @@ def problems(table: Table | None, nodes: Sequence[Stats], *, is_local: bool) -> 
 
 
 def _is_named_local_node(node: Stats) -> bool:
-    """Return whether a node belongs to a cluster of this machine, and was not asked for by its address."""
+    """Return whether a node has a loopback address and is known by name, not only through `--address`."""
     address = str(node["address"])
     return node["node"] != address and is_loopback(address.rpartition(":")[0])
 
 
 def is_up(table: Table | None, nodes: Sequence[Stats]) -> bool:
-    """Return whether every node serves and every key has its quorum."""
+    """Return whether every node is serving and every key has a quorum."""
     return table is not None and all(node["state"] == SERVING for node in nodes) and _health(table, nodes).ok
 
 
 def is_settled(table: Table | None, nodes: Sequence[Stats]) -> bool:
-    """Return whether the next node may be stopped: all are up and linked, and none is owed writes that it missed."""
+    """Return whether it is safe to stop the next node: all nodes are up and connected, and no hints are pending."""
     return is_up(table, nodes) and all(
         not node.get("hints") and all(link == UP for link in node["peers"].values()) for node in nodes
     )
@@ -100,7 +100,7 @@ def _fault_tolerance(table: Table, nodes: Sequence[Stats]) -> Iterator[str]:
 
 
 def _critical_nodes(table: Table, nodes: Sequence[Stats]) -> Iterator[str]:
-    """Yield the serving nodes without which some key would have no quorum."""
+    """Yield each serving node whose failure would leave some key without a quorum."""
     stores = [name for name in table.stores if table.settings(name).replicas > 1] or list(table.stores)
     for lost in (str(node["node"]) for node in nodes if node["state"] == SERVING):
         left = {str(node["node"]): _without(node, lost) for node in nodes if node["node"] != lost}
@@ -117,7 +117,7 @@ def _state(node: Stats, is_local: bool) -> Iterator[str]:
     why = f" ({node['error']})" if "error" in node else ""
     if state == SERVING:
         return
-    if name == node["address"]:  # it was asked for by its address: the error has that, and nobody knows its name
+    if name == node["address"]:  # given by --address, so its name is unknown; the error includes the address
         yield str(node["error"])
     elif state == "paused":
         yield f"{name} is paused: resume it with `kvnode resume {name}`"

@@ -1,7 +1,4 @@
-"""The client's sentences in the words of the command line: `--create` where Python says `create=True`.
-
-Decides: which words change, and nothing else.  A word that is missing here is shown as the client wrote it.
-"""
+"""Phrase client errors for the command line, such as `--create` where Python has `create=True`."""
 
 from __future__ import annotations
 
@@ -12,7 +9,7 @@ _OPTIONS = {"create": "--create", "etag": "--etag", "r": "-r", "w": "-w", "ttl":
 
 
 def format_error(error: KvError) -> str:
-    """Return what an error says, for somebody who typed a command."""
+    """Return the message for an error, in terms of command-line options where the error refers to an argument."""
     if isinstance(error, InvalidRequest) and error.argument in _OPTIONS:
         return f"{_OPTIONS[error.argument]} {error.detail}"
     if isinstance(error, OutcomeUnknown) and error.reason:  # commands cannot retry with an operation id

@@ -1,7 +1,7 @@
-"""How results look: tables and colour on a terminal, plain aligned text when piped, one JSON document for machines.
+"""Format and print command output: coloured tables on a terminal, aligned text in a pipe, or JSON.
 
-Decides: every layout and wording of results.  Leaves to others: the facts themselves.  Results go to stdout; progress
-and errors go to stderr, so that a pipe carries results only.  `rich` is imported only where a terminal looks on.
+Results go to stdout, and progress and errors go to stderr, so a pipe carries only results. `rich` is imported only when
+writing to a terminal.
 """
 
 from __future__ import annotations
@@ -40,21 +40,21 @@ _UNITS = ((1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")
 
 
 def is_terminal(stream: IO[str] | None) -> bool:
-    """Return whether a person looks at this stream; nobody does if it was closed before the start (None)."""
+    """Return whether `stream` is a terminal. It is None if it was closed before the process started."""
     return stream is not None and stream.isatty()
 
 
 class SafeText(str):
-    """Text that may hold colours of ours: all that it shows of others went through `visible`."""
+    """Text that is already sanitized and may contain our own colour codes, so `echo` does not escape it."""
 
     __slots__ = ()
 
 
 def echo(text: str = "", *, err: bool = False) -> None:
-    """Print a line: the only way to a terminal.
+    """Print a line to stdout, or to stderr with `err`. All text for a terminal must go through this function.
 
-    What others wrote gives no orders there (`visible`); a pipe gets results as they are.  Characters that the terminal
-    has no code for are escaped too.
+    On a terminal and on stderr, control characters are escaped so that untrusted text cannot inject escape sequences.
+    Piped stdout is left unchanged. Characters that the terminal cannot encode are escaped too.
     """
     stream = sys.stderr if err else sys.stdout
     if not isinstance(text, SafeText) and (err or is_terminal(stream)):
@@ -66,12 +66,12 @@ def echo(text: str = "", *, err: bool = False) -> None:
 
 
 def notice(message: str) -> None:
-    """Say something about the results, or why there are none, on stderr."""
+    """Print a warning, error or other notice to stderr, prefixed with "kvnode: "."""
     echo(f"kvnode: {message}", err=True)
 
 
 def paragraphs(parts: Iterable[str]) -> SafeText:
-    """Return texts one below the other, for `say`; those that are not drawn are made harmless."""
+    """Join texts with newlines for `echo`, sanitizing those that are not sanitized yet."""
     return SafeText("\n".join(part if isinstance(part, SafeText) else sanitize(part) for part in parts))
 
 
@@ -79,14 +79,14 @@ _to_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 
 
 def as_json(stats: Any) -> str:
-    """Return facts as one line of JSON."""
+    """Serialize a value as compact, single-line JSON."""
     return _to_json(stats)
 
 
 def table(headers: Sequence[str], rows: Rows, *, may_transpose: bool = False) -> SafeText:
-    """Return a table in the form that stdout deserves: boxes and colour on a terminal, aligned columns when piped.
+    """Format a table for stdout: with borders and colour on a terminal, or as aligned columns in a pipe.
 
-    `turns`: where the terminal is too narrow, rows become columns.
+    With `may_transpose`, rows become columns if the terminal is too narrow.
     """
     if not is_terminal(sys.stdout):
         return SafeText(plain_table(headers, rows))
@@ -94,7 +94,7 @@ def table(headers: Sequence[str], rows: Rows, *, may_transpose: bool = False) ->
 
 
 def plain_table(headers: Sequence[str], rows: Rows) -> str:
-    """Return a table as aligned columns, two spaces apart; columns of numbers are aligned right."""
+    """Format a table as aligned columns, two spaces apart. Numeric columns are right-aligned."""
     headers = [sanitize_line(header) for header in headers]
     cells = [[sanitize_line(str(cell)) for cell in row] for row in rows]
     widths = [max(len(line[i]) for line in (headers, *cells)) for i in range(len(headers))]
@@ -128,7 +128,7 @@ def _rich_table(headers: Sequence[str], rows: Rows, may_transpose: bool) -> str:
 
 
 def rich_table(headers: Sequence[str], rows: Rows) -> Any:
-    """Return a `rich` table; states are coloured."""
+    """Build a `rich` table with coloured node states."""
     from rich.box import ROUNDED
     from rich.table import Table
     from rich.text import Text
@@ -148,7 +148,7 @@ STORE_HEADERS = ("store", "type", "keys", "replicas", "consistency", "concurrenc
 
 
 def store_rows(stores: Mapping[str, Mapping[str, Any]]) -> Rows:
-    """Return the rows of `kvnode stores`."""
+    """Return the table rows for `kvnode stores`."""
     return [
         (
             name if name.isprintable() else as_json(name),
@@ -164,12 +164,12 @@ def store_rows(stores: Mapping[str, Mapping[str, Any]]) -> Rows:
 
 
 def counted(count: int, noun: str) -> str:
-    """Return a number with its noun: 1 line, 2 lines."""
+    """Format a count with a singular or plural noun: "1 line", "2 lines"."""
     return f"{count:,} {noun}" if count == 1 else f"{count:,} {noun}s"
 
 
 def size(count: float) -> str:
-    """Return a number of bytes for people, with a binary unit."""
+    """Format a byte count with a binary unit, such as "1.5 MiB"."""
     for unit, name in _UNITS:
         if count >= unit:
             return f"{count / unit:.1f} {name}"
@@ -177,14 +177,14 @@ def size(count: float) -> str:
 
 
 def duration(seconds: float) -> str:
-    """Return a time span for people: 3 s, 4 min, 5.1 h."""
+    """Format a duration in a suitable unit: "3 s", "4 min", "5.1 h"."""
     if seconds < 100:
         return f"{seconds:.0f} s"
     return f"{seconds / 60:.0f} min" if seconds < 6000 else f"{seconds / 3600:.1f} h"
 
 
 def describe_read(stats: Mapping[str, Any]) -> str:
-    """Return who has answered a read, and how (`Item.explain`)."""
+    """Describe how a read was served and by which replicas, given `Item.explain`."""
     path = {"eventual": "an eventual read", "digests": "a strong read in one round trip"}.get(stats["path"])
     text = f"{path or 'a strong read, ' + str(stats['path'])}, served by {', '.join(stats.get('answered', ()))}"
     repaired = stats.get("repaired")
@@ -192,14 +192,14 @@ def describe_read(stats: Mapping[str, Any]) -> str:
 
 
 Advance = Callable[[int, str], None]
-"""Say how much is done now, and a few words about it."""
+"""Callback that updates a progress bar with the completed count and a short status text."""
 
 
 @contextmanager
 def progress(title: str, total: int | None, done: int = 0) -> Iterator[Advance]:
-    """Show a progress bar on stderr while the block runs, if stderr is a terminal; else nothing.
+    """Show a progress bar on stderr while the block runs. Shows nothing if stderr is not a terminal.
 
-    Without a total the words stand right after the count: `768` `of 768 ranges`.
+    Without a total, the status text directly follows the count: `768` `of 768 ranges`.
     """
     if not is_terminal(sys.stderr):
         yield lambda done, words: None

@@ -1,6 +1,7 @@
-"""One question to one node, past the client's routing: what `status` needs to say about each node itself.
+"""Send a single request to a specific node, bypassing the client's routing.
 
-A node that is dead, paused or no node at all gives a `ProbeError` with one sentence; so does a wrong cluster.
+Administrative commands such as `status` use this. `ProbeError` is raised if the node is down, is paused, belongs to
+another cluster or is not a kvnode server.
 """
 
 from __future__ import annotations
@@ -23,15 +24,15 @@ FRAME_BYTES_MAX = 16 << 20
 _read = m.reader(m.HANDSHAKES, m.CLIENT_REPLIES)
 TIMEOUT_S = 2.0
 CHANGE_TIMEOUT_S = 10.0
-"""A ring is decided within 5 seconds, or not at all, and a node that is silent is waited for before that."""
+"""A ring change is decided within 5 seconds or not at all, and the node may first wait for an unresponsive peer."""
 Stats = dict[str, Any]
 
 
 class ProbeError(Exception):
-    """A node did not answer the question; the text is one sentence with its address.
+    """A node did not reply to a request. The message includes its address.
 
-    `state` is "down" if nobody listens there, "other cluster" if a node of another one answers, else "unreachable": it
-    may be paused, cut off, or no node at all.
+    `state` is "down" if nothing is listening there, "other cluster" if the node belongs to a different cluster, and
+    otherwise "unreachable" (paused, partitioned or not a kvnode server).
     """
 
     def __init__(self, text: str, state: str = "unreachable") -> None:
@@ -40,19 +41,19 @@ class ProbeError(Exception):
 
 
 class Reply(NamedTuple):
-    """What a node said: its WELCOME, and the answer to the question if there was one."""
+    """A node's WELCOME fields and its reply. If no request was sent, `message` is the WELCOME itself."""
 
     welcome: Stats
     message: Any
 
 
 async def welcome(host: str, port: int, cluster: str = "", timeout_s: float = TIMEOUT_S) -> Stats:
-    """Return what a node says of itself and its cluster when a client connects.  Raises ProbeError."""
+    """Connect to a node and return its WELCOME fields, which describe the node and its cluster. Raises ProbeError."""
     return (await request(host, port, cluster, None, timeout_s)).welcome
 
 
 async def table(addresses: Iterable[tuple[str, int]], cluster: str = "") -> Table:
-    """Return who owns what, as the first of these nodes says that answers.  Raises ProbeError."""
+    """Return the routing table from the first of these nodes that replies. Raises ProbeError."""
     errors = []
     for host, port in addresses:
         try:
@@ -63,12 +64,12 @@ async def table(addresses: Iterable[tuple[str, int]], cluster: str = "") -> Tabl
 
 
 async def repair(host: str, port: int, cluster: str, begin: int, store: str, timeout_s: float = TIMEOUT_S) -> Stats:
-    """Let a node begin to compare its copies, or just return how far it is.  Raises ProbeError."""
+    """Return a node's anti-entropy progress, after starting a repair if `begin` is 1. Raises ProbeError."""
     return dict((await request(host, port, cluster, m.AntiEntropyRequest(1, begin, store), timeout_s)).message.stats)
 
 
 async def change(addresses: Iterable[tuple[str, int]], cluster: str, change_request: m.ChangeMembership) -> Stats:
-    """Change the set of nodes, or ask how things are, at the first of these nodes that serves.  Raises ProbeError."""
+    """Send a membership change or query to the first of these nodes that is serving. Raises ProbeError."""
     errors = []
     for host, port in addresses:
         try:
@@ -79,27 +80,29 @@ async def change(addresses: Iterable[tuple[str, int]], cluster: str, change_requ
 
 
 def _most_informative(errors: list[ProbeError]) -> ProbeError:
-    """Return the last one; but a node that is down must not hide why the others refuse."""
+    """Return the last error, preferring any other to "down" so that a dead node does not hide a rejection."""
     return min(
         reversed(errors), key=lambda error: error.state == "down", default=ProbeError("no node address to query")
     )
 
 
 def has_requested_join(stats: Mapping[str, Any], name: str, started_s: float) -> bool:
-    """Return whether a node that was started so many seconds ago has asked to be let in since: this process, not one
-    before it."""
+    """Return whether node `name` has requested to join within the last `started_s` seconds.
+
+    Pass the age of the node's process, so that a request from an earlier process is not counted.
+    """
     candidate = stats["candidates"].get(name)
     return candidate is not None and bool(candidate["silent_s"] < started_s)
 
 
 async def status(host: str, port: int, cluster: str = "", timeout_s: float = TIMEOUT_S) -> Stats:
-    """Return a node's STATUS facts, and the name of its cluster as `cluster`.  Raises ProbeError."""
+    """Return a node's STATUS fields, with its cluster name added as `cluster`. Raises ProbeError."""
     reply = await request(host, port, cluster, m.Status(1), timeout_s)
     return {"cluster": reply.welcome["cluster"], **reply.message.stats}
 
 
 async def statuses(addresses: Iterable[tuple[str, int]], cluster: str = "") -> list[Stats | ProbeError]:
-    """Return the STATUS facts of every node, or why it has none, in the order of the addresses."""
+    """Query all nodes concurrently, and return each one's STATUS fields or error, in the order of `addresses`."""
 
     async def one(host: str, port: int) -> Stats | ProbeError:
         try:
@@ -111,7 +114,7 @@ async def statuses(addresses: Iterable[tuple[str, int]], cluster: str = "") -> l
 
 
 async def request(host: str, port: int, cluster: str, query: m.Message | None, timeout_s: float) -> Reply:
-    """Ask one node one question, a client's request; None: only connect.  Raises ProbeError."""
+    """Connect to a node, send one client request and return the reply. With None, only connect. Raises ProbeError."""
     address = f"{host}:{port}"
     try:
         async with asyncio.timeout(timeout_s):
@@ -166,7 +169,7 @@ async def _exchange(
                     return Reply(welcome, message)
                 case m.Goodbye():
                     raise ProbeError(message.reason, "other cluster" if message.code == "cluster" else "unreachable")
-                case m.Failed(code=m.DENIED):  # every other node would say the same
+                case m.Failed(code=m.DENIED):  # every other node would deny it too
                     raise AccessDenied(message.text)
                 case m.Failed():
                     raise ProbeError(message.text)

@@ -1,7 +1,7 @@
-"""One replica's own answer: `kvnode get --at n3`.
+"""Read a key from one specific replica (`kvnode get --at n3`).
 
-Decides: how a node is found by its name, and that one which keeps no copy is refused: it would ask another.  An
-eventual read with r=1 is answered by the replica that it is sent to, from its own copy.
+A replica serves an eventual read with r=1 from its local copy. A node that is not a replica of the key would forward
+the read, so such a node is rejected.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ TIMEOUT_S = 5.0
 
 
 async def get(found: Target, node: str, store: str, key: str, timeout_s: float) -> Item | None:
-    """Return what a node's own copy shows of a key.  Raises InvalidRequest if it has none, and ProbeError."""
+    """Return the item in `node`'s local copy, or None if the key is absent there.
+
+    Raises InvalidRequest if `node` is not a replica of the key, and ProbeError if it does not reply.
+    """
     name = store_prefix(store) + key_bytes(key)
     table = await probe.table(found.addresses, found.cluster)
     owners = [table.names[index] for index in table.preference[table.partition(name)]][: table.settings(store).replicas]

@@ -1,9 +1,8 @@
-"""Which cluster a command means: `--address`, `--config`, `--data-dir`, or what is found in the current directory.  And
-as whom it comes, if that cluster asks.
+"""Determine which cluster a command addresses, and which credentials it uses.
 
-Decides: the order of these, that two which contradict each other are refused, and that the cluster that runs on a data
-directory is described by the configuration that it was started with (`up --nodes 5` adds nodes that no file names).
-Leaves to others: connecting.
+The cluster comes from `--address`, `--config`, `--data-dir` or the current directory. Conflicting options are rejected.
+A running local cluster is described by the configuration that it was started with, because `up --nodes 5` adds nodes
+that are in no user-edited file.
 """
 
 from __future__ import annotations
@@ -21,28 +20,28 @@ from kvnode.local import plan, statefile
 from kvnode.local.statefile import LocalError
 
 ADMIN = "admin"
-"""As whom commands come; `kvnode certs` makes a certificate for every user of the cluster file."""
+"""The user that commands authenticate as. `kvnode certs` creates a certificate for every user in the cluster file."""
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A cluster: its addresses, and its name and nodes' names as far as they are known."""
+    """The addresses of a cluster's nodes, with the cluster name and node names where known."""
 
     addresses: tuple[Address, ...]
     names: tuple[str, ...]
     cluster: str = ""
     data_dir: Path | None = None
     config: Config | None = None
-    """What the cluster file says, if the cluster was found in one."""
+    """The parsed cluster file, if the cluster was found through one."""
 
     @property
     def address_texts(self) -> tuple[str, ...]:
-        """The addresses as people write them."""
+        """The addresses as "host:port" strings."""
         return tuple(map(str, self.addresses))
 
 
 def find(addresses: tuple[str, ...] = (), config: Path | None = None, data_dir: Path | None = None) -> Target:
-    """Return the cluster that these options name.  Raises InvalidRequest, ConfigError or LocalError."""
+    """Return the cluster that these options select. Raises InvalidRequest, ConfigError or LocalError."""
     if addresses:
         if config is not None or data_dir is not None:
             other = "--config" if config is not None else "--data-dir"
@@ -56,8 +55,7 @@ def find(addresses: tuple[str, ...] = (), config: Path | None = None, data_dir: 
 
 
 def use_credentials(config: Config, user: str) -> None:
-    """Let this process use a cluster as a user, by the certificate that lies beside the nodes', unless its environment
-    says as whom."""
+    """Set the credential environment variables to `user`'s certificate, unless they already specify an identity."""
     if config.security.clients != "users":
         return
     os.environ.setdefault(VARIABLES[0], str(config.ca))
@@ -67,7 +65,10 @@ def use_credentials(config: Config, user: str) -> None:
 
 
 def find_config(config: Path | None, data_dir: Path | None) -> Path:
-    """Return the configuration file that counts.  Raises LocalError if there is none, InvalidRequest for two."""
+    """Return the path of the cluster file to use.
+
+    Raises LocalError if there is none, and InvalidRequest if the two options refer to different clusters.
+    """
     _check_one_cluster(config, data_dir)
     if data_dir is not None:
         path = data_dir / statefile.CONFIG_FILE
@@ -85,7 +86,7 @@ def find_config(config: Path | None, data_dir: Path | None) -> Path:
 
 
 def _check_one_cluster(config: Path | None, data_dir: Path | None) -> None:
-    """Raise InvalidRequest if a file and a data directory name different clusters; `up` may have joined the two."""
+    """Raise InvalidRequest if the cluster file and the data directory belong to different clusters."""
     if config is None or data_dir is None or not (data_dir / statefile.CONFIG_FILE).exists():
         return
     configured, started = from_file(config), from_file(data_dir / statefile.CONFIG_FILE)
@@ -100,21 +101,21 @@ def _check_one_cluster(config: Path | None, data_dir: Path | None) -> None:
 
 
 def _effective(path: Path) -> Path:
-    """Return what the cluster that runs on this configuration's data directory was started with, if one runs there."""
+    """Return the configuration of the cluster running in this file's data directory, or `path` if none is running."""
     directory = configuration.load(path).data_dir
     effective = directory / statefile.CONFIG_FILE
     return effective if statefile.is_supervised(directory) and effective.exists() else path
 
 
 def from_file(path: Path) -> Target:
-    """Return the cluster that a configuration file describes.  Raises ConfigError."""
+    """Return the cluster that a cluster file describes. Raises ConfigError."""
     config = configuration.load(path)
     addresses = tuple(Address(node.host, node.port) for node in config.nodes)
     return Target(addresses, tuple(node.id for node in config.nodes), config.cluster_name, config.data_dir, config)
 
 
 def find_directory(config: Path | None, data_dir: Path | None) -> Path:
-    """Return the data directory of the local cluster that these options name.  Raises ConfigError, InvalidRequest."""
+    """Return the data directory of the selected local cluster. Raises ConfigError or InvalidRequest."""
     _check_one_cluster(config, data_dir)
     if data_dir is not None:
         return data_dir.absolute()

@@ -1,7 +1,7 @@
-"""The file of a backup: the lines of `export --all` between a first and a last one, in gzip (docs/backup.md).
+"""The backup file format: a header line, the lines of `export --all` and a summary line, compressed with gzip.
 
-Decides: what those two say, what a store's digest is, and when a file is whole.  Leaves to others: the line of a key
-(`lines`), where keys come from (`backup`) and where they go (`restore`).
+The summary holds a key count and a digest for each store, and a SHA-256 checksum that detects a truncated or corrupt
+file. See docs/backup.md.
 """
 
 from __future__ import annotations
@@ -27,30 +27,30 @@ from kvnode.bulk.importer import LINE_BYTES_MAX
 FORMAT = 1
 _FIRST_LINE = msgspec.json.encode({jsonl.BEGIN: FORMAT}) + b"\n"
 _LEVEL = 1
-"""Of gzip: the fastest, for compression shares its core with all else that a backup does."""
+"""The fastest gzip level, because compression shares one core with the rest of the backup."""
 _TOKEN_DIGITS_MAX = 18
-"""A number with more could not be raised and stay within 64 bits."""
+"""A longer lock token counter could overflow 64 bits when a restore increases it."""
 
 
 class Tally(msgspec.Struct):
-    """What one store holds, whatever the order of its keys and the shape of its cluster."""
+    """Key counts and a content digest for one store, independent of key order and cluster size."""
 
     type: str
     keys: int = 0
     expiring: int = 0
-    """Keys with an expiry.  They are not in the digest, which would change with time."""
+    """Number of keys with an expiry time. They are left out of the digest, which would otherwise change over time."""
     lock_tokens: int | None = None
-    """The count of its locks' tokens.  It is not in the digest, for a restore raises it."""
+    """The store's fencing token counter, if it has one. It is left out of the digest because a restore increases it."""
     digest: str = "0" * 16
-    """Of the other keys: the sum of XXH3-64 over their lines, modulo 2^64, in hexadecimal."""
+    """Sum modulo 2^64 of the XXH3-64 hashes of the other keys' lines, in hexadecimal."""
 
     @property
     def permanent(self) -> int:
-        """The keys that are in the digest."""
+        """The number of keys that the digest covers."""
         return self.keys - self.expiring - (self.lock_tokens is not None)
 
     def add(self, store: str, items: list[Item]) -> list[bytes]:
-        """Count some items, and return their lines as `export --all` has them."""
+        """Add `items` to the counts and the digest, and return their lines in the format of `export --all`."""
         found = [jsonl.dump(item, jsonl.json_text(item), store=store, explicit_expiry=True).encode() for item in items]
         digest = int(self.digest, 16)
         for item, line in zip(items, found, strict=True):
@@ -71,25 +71,25 @@ def _is_count(item: Item) -> bool:
 
 
 class Summary(msgspec.Struct):
-    """What the last line says."""
+    """The last line of a backup: when it was taken, what each store holds, and a checksum."""
 
     since: datetime
     until: datetime
     stores: dict[str, Tally]
     sha256: str
-    """Of all lines before it."""
+    """Checksum of all preceding lines."""
 
     @property
     def keys(self) -> int:
-        """Those of all stores."""
+        """The total number of keys in all stores."""
         return sum(tally.keys for tally in self.stores.values())
 
     def stats(self) -> dict[str, Any]:
-        """Return it for machines."""
+        """Return the summary as a dictionary for `--json` output."""
         return {"keys": self.keys, **msgspec.to_builtins(self)}
 
     def describe(self) -> str:
-        """Return it for people."""
+        """Return the summary as one human-readable line."""
         stores = exporter.format_store_counts({name: tally.keys for name, tally in self.stores.items() if tally.keys})
         return (
             f"{output.counted(self.keys, 'key')}{stores and f' ({stores})'}, taken from {self.since:%F %T} to"
@@ -98,7 +98,7 @@ class Summary(msgspec.Struct):
 
 
 class Writer:
-    """Writes one backup into an empty file; that is whole after `end`.  Every call may raise OSError."""
+    """Writes a backup to an empty file. The file is complete after `end`. Every method may raise OSError."""
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
@@ -107,12 +107,12 @@ class Writer:
         self._write(_FIRST_LINE)
 
     def add(self, items: list[Item], exported: list[bytes]) -> None:
-        """Write the lines of some items, each with the time when its value was written."""
+        """Write the `exported` line of each item, extended with the item's creation time."""
         pairs, encode = zip(items, exported, strict=True), msgspec.json.encode
         self._write(b"".join([b'%b,"created_at":%b}\n' % (line[:-1], encode(item.created_at)) for item, line in pairs]))
 
     def end(self, since: datetime, until: datetime, stores: dict[str, Tally]) -> Summary:
-        """Write the last line, and return what it says."""
+        """Write the summary line, flush the compressor and return the summary."""
         summary = Summary(since, until, stores, self._checksum.hexdigest())
         self._write(msgspec.json.encode({jsonl.END: summary}) + b"\n")
         self._file.write(self._gzip.flush())
@@ -124,13 +124,16 @@ class Writer:
 
 
 def decompressed(file: IO[bytes]) -> IO[bytes]:
-    """Return the text of a backup, from its beginning."""
+    """Rewind a backup file and return a stream of its decompressed content."""
     file.seek(0)
     return cast(IO[bytes], gzip.GzipFile(fileobj=file, mode="rb"))
 
 
 def check(file: IO[bytes], name: str) -> Summary:
-    """Read a backup to its end, and return its summary.  Raises InvalidRequest unless it is whole, or OSError."""
+    """Verify a backup's checksum and return its summary.
+
+    Raises InvalidRequest if the file is not a complete backup, and OSError if it cannot be read.
+    """
     if name == "-" or not file.seekable():
         raise InvalidRequest(
             f"{name} is not seekable, and a backup is verified before it is restored: save it to a file"

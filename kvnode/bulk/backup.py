@@ -1,9 +1,7 @@
-"""`kvnode backup`: everything out, partitions side by side.
+"""Take a backup by scanning all partitions in parallel.
 
-Decides: how much is read at once, and how long it rests in between.  Leaves to others: that a partition is read
-completely (`kvclient.scan`, R71), and the file (`archive`).
-
-The pace is a part of the time, not a number of keys: a busy cluster answers later, and so is left alone for longer.
+Each partition is read with a complete scan (`kvclient.ops.scan`, R71). The scan is throttled by a duty cycle instead of
+a key rate: a busy cluster replies more slowly, so the pauses grow with its load.
 """
 
 from __future__ import annotations
@@ -22,17 +20,22 @@ from kvnode.bulk.archive import Summary, Tally, Writer
 
 PAGE_KEYS = 1000
 PACED_PAGE_KEYS = 64
-"""A node does nothing else while it makes a page: so many keys take it about as long as a strong write takes."""
+"""Page size when throttled. A node is blocked while it builds a page, and this many keys take about as long as one
+strong write.
+"""
 READERS_MAX = 16
 PAUSE_S_MAX = 1.0
-"""A page that has waited for a dead node has cost the others nothing."""
+"""Longest pause between pages. A page that was slow because it waited for a dead node put no load on the others."""
 
 OnPage = Callable[[list[Item], list[bytes]], None]
-"""Is called with some items and their lines."""
+"""Callback that receives each page of items and their exported lines."""
 
 
 async def take(kv: Kv, path: Path, pace: float) -> Summary:
-    """Write a backup; `pace` as for `survey`.  Raises ConfigError or what a scan does, and leaves `output` as it is."""
+    """Write a backup to `output` and return its summary. See `scan_all` for `pace`.
+
+    Raises ConfigError or any scan error; `output` is then left unchanged.
+    """
     draft = path.with_name(path.name + ".partial")
     with exporter.atomic_output(path, draft, "backup") as file:
         try:
@@ -46,15 +49,17 @@ async def take(kv: Kv, path: Path, pace: float) -> Summary:
 
 
 async def scan_all(kv: Kv, title: str, pace: float = 1.0, on_page: OnPage | None = None) -> dict[str, Tally]:
-    """Read every key, and return the tally of each store that holds one or is configured, by name.
+    """Read every key, and return a tally for each store that is configured or has keys, by store name.
 
-    `pace`: the part of its time in which a reader works, above 0 and up to 1.  Raises what a scan or `on_page` does.
+    `pace` is the fraction of the time that each reader spends working, in (0, 1]. Errors from the scan and from
+    `on_page` propagate.
     """
     partitions = Partitions(kv)
     table = partitions.table
     tallies = {name: Tally(table.settings(name).type) for name in table.stores}
     todo, done, keys = iter(range(table.partitions)), 0, 0
-    # A reader asks two nodes of three: with a pace, a node has one page to make at most; without, it never waits.
+    # Each reader queries two of three nodes. When throttled, a node has at most one page to build; unthrottled, it is
+    # never idle.
     readers, page_keys = (len(table.names) // 3 or 1, PACED_PAGE_KEYS) if pace < 1 else (len(table.names), PAGE_KEYS)
 
     async def read() -> None:

@@ -1,10 +1,8 @@
-"""How far an import has come: a small file that lets it be interrupted and go on.
+"""The checkpoint file that lets an interrupted import or restore resume.
 
-Decides: which import a journal belongs to.  Leaves to others: the writes themselves (`transfer`).
-
-It notes after every `step` lines that all before are done.  Whoever goes on after a crash writes those once more, and
-what was under way; an import that ended by itself goes on where it was.  A journal is locked for as long as its import
-runs.
+Every `step` lines, the checkpoint records that all earlier lines are done. After a crash, the lines since the last
+checkpoint and those that were in flight are written again. After an orderly stop, the import resumes exactly where it
+stopped. The file is locked while its import runs.
 """
 
 from __future__ import annotations
@@ -25,17 +23,17 @@ STEP = 64
 
 @dataclass(slots=True)
 class Source:
-    """What is imported and whereto: a journal serves one of these and no other."""
+    """Identifies an import by its input and its destination. A checkpoint is valid for only one source."""
 
     digest: str
     lines: int
     store: str
     consistency: str
     nodes: dict[str, int]
-    """The identities of the cluster's nodes, as far as they could be asked: an emptied cluster is another one."""
+    """Ids of the reachable nodes, by name. A wiped cluster has new ids and counts as a different destination."""
 
     def is_same(self, other: Source) -> bool:
-        """Return whether `other` is this file going to this store of this cluster."""
+        """Return whether `other` describes the same file, store, consistency level and cluster."""
         shared = self.nodes.keys() & other.nodes.keys()
         same_cluster = bool(shared) and all(self.nodes[name] == other.nodes[name] for name in shared)
         mine = (self.digest, self.lines, self.store, self.consistency)
@@ -43,29 +41,28 @@ class Source:
 
 
 class Checkpoint:
-    """The progress of one import.  Without a path it is kept nowhere: what cannot be read twice cannot be resumed."""
+    """The progress of one import. With `path=None` nothing is saved, for input that cannot be read twice."""
 
     def __init__(self, path: Path | None, source: Source) -> None:
         self.path = path
         self.source = source
         self.done = 0
-        """All lines up to this one are done."""
+        """All lines up to and including this line number are done."""
         self.bad = 0
-        """So many of them were left out."""
+        """Number of those lines that were skipped as invalid."""
         self.step = STEP
-        """After so many lines it is put on disk."""
+        """Number of lines between saves."""
         self._saved = 0
-        self._locked_file: IO[bytes] | None = None  # the locked file
+        self._locked_file: IO[bytes] | None = None  # the open file that holds the lock
 
     def advance(self, done: int) -> None:
-        """Note that all lines up to this one are done.  Raises ConfigError."""
+        """Record that all lines up to `done` are done, saving every `step` lines. Raises ConfigError."""
         self.done = done
         if done - self._saved >= self.step:
             self.save()
 
     def end(self, *, is_complete: bool) -> None:
-        """Put the journal on disk at the end of a run, or remove it if there is nothing to go on with.  Raises
-        ConfigError."""
+        """Finish a run: delete the checkpoint if the import is complete, otherwise save it. Raises ConfigError."""
         if not is_complete:
             self.save()
         elif self.path is not None:
@@ -73,13 +70,13 @@ class Checkpoint:
             self.close()
 
     def close(self) -> None:
-        """Let another import have the file."""
+        """Release the lock on the checkpoint file."""
         file, self._locked_file = self._locked_file, None
         if file is not None:
             file.close()
 
     def save(self) -> None:
-        """Put the journal on disk.  Raises ConfigError if it cannot be written."""
+        """Replace the checkpoint file atomically. Raises ConfigError if it cannot be written."""
         self._saved = self.done
         if self.path is None:
             return
@@ -100,7 +97,7 @@ class Checkpoint:
 
 
 def _locked(path: Path, *, create: bool = False) -> IO[bytes]:
-    """Open a file that no other import has locked, and lock it until it is closed.  Raises OSError or ConfigError."""
+    """Open a file and lock it until it is closed. Raises OSError, or ConfigError if another import holds the lock."""
     while True:
         file = files.open_own(path) if create else files.open_found(path)
         try:
@@ -114,11 +111,11 @@ def _locked(path: Path, *, create: bool = False) -> IO[bytes]:
             ) from error
         except FileNotFoundError:
             pass
-        file.close()  # it was replaced before we had the lock
+        file.close()  # the file was replaced before it was locked; retry
 
 
 def load(path: Path) -> Checkpoint | None:
-    """Return the journal in `path`, locked; None if there is no such file.  Raises ConfigError."""
+    """Lock and load the checkpoint at `path`. Return None if the file does not exist. Raises ConfigError."""
     try:
         file = _locked(path)
         fields: dict[str, Any] = json.loads(file.read().decode())

@@ -1,10 +1,7 @@
-"""`kvnode export`: whole stores out.
+"""Export stores as JSON Lines (`kvnode export`).
 
-Decides: what an export is made of, how an interrupted one is told from a whole one, and when it goes on.  Leaves to
-others: the text of a line (`lines`), the scan (`kvclient`).
-
-Lines are UTF-8, whatever the terminal's encoding is.  With a file, that appears when it is complete, and not before; a
-stream gets a last line that no import takes.
+The output is UTF-8 regardless of the terminal's encoding. An interrupted export cannot be mistaken for a complete one:
+an output file appears only when it is complete, and a stream ends with a marker line that `kvnode import` rejects.
 """
 
 from __future__ import annotations
@@ -30,42 +27,44 @@ from kvnode.util import files
 
 FORMAT = 2
 RESUME_S = 600.0
-"""An interrupted export goes on if its last line is no older: else one file would hold the values of two days."""
+"""An interrupted export is resumed only if its last line is at most this old, so that one file never mixes values read
+far apart in time.
+"""
 STORES_NAMED_MAX = 10
 
 Write = Callable[[str], object]
 
 
 class ExportJob(NamedTuple):
-    """What the options of `kvnode export` say."""
+    """The options of `kvnode export`."""
 
     store: str
-    """Empty: all of them."""
+    """The store to export; empty means all stores."""
     prefix: str
     output: Path | None
     cluster: str
     is_complete: bool = True
-    """False: take what single replicas have, without a quorum."""
+    """If False, read from single replicas without requiring a quorum."""
 
 
 @dataclass(slots=True)
 class Exported:
-    """What became of an export."""
+    """The result of an export."""
 
     before: int = 0
-    """Lines of an interrupted run, on which this one went on."""
+    """Number of lines kept from the interrupted run that this one resumed."""
     stores: dict[str, int] = field(default_factory=dict)
-    """The lines that were written of each store."""
+    """Number of lines written, by store."""
     invalid_json: int = 0
-    """Values that were marked as JSON and are none, so that they went out as bytes."""
+    """Number of values that were tagged as JSON but are invalid, and were therefore exported as bytes."""
 
     @property
     def lines(self) -> int:
-        """All lines that there are."""
+        """The total number of lines in the output."""
         return self.before + sum(self.stores.values())
 
     def describe(self, path: Path | None) -> str:
-        """Say it to people."""
+        """Return a human-readable summary."""
         text = f"{output.counted(self.lines, 'key')} exported" + (f" to {path}" if path else "")
         if len(self.stores) > 1:
             text += f" ({format_store_counts(self.stores)})"
@@ -75,16 +74,16 @@ class Exported:
 
 
 def format_store_counts(counts: Mapping[str, int]) -> str:
-    """Return how many of something each store has, for people."""
+    """Format per-store counts as a list, naming at most `STORES_NAMED_MAX` stores."""
     named = [f"{name!r} {count:,}" for name, count in islice(counts.items(), STORES_NAMED_MAX)]
     more = len(counts) - len(named)
     return ", ".join(named) + (f" and {output.counted(more, 'more store')}" if more else "")
 
 
 async def export(kv: Kv, job: ExportJob) -> Exported:
-    """Write every key of one store or all that begins with the prefix, by store and key, and return how many.
+    """Export all keys with the job's prefix, ordered by store and key, and return the counts.
 
-    Raises ConfigError if the file cannot be written.
+    Raises ConfigError if the output file cannot be written.
     """
     if job.output is None:
         return await _to_stdout(kv, job)
@@ -97,13 +96,14 @@ async def export(kv: Kv, job: ExportJob) -> Exported:
 
 @contextmanager
 def atomic_output(path: Path, draft: Path, command: str) -> Iterator[IO[bytes]]:
-    """Open and lock `draft`, which becomes `output`, durably, if the block ends well.  Raises ConfigError."""
+    """Open and lock `draft`. If the block succeeds, sync the file and rename it to `output`. Raises ConfigError."""
     try:
-        if path.exists() and not path.is_file():  # a device would be replaced, not written to
+        if path.exists() and not path.is_file():  # the rename would replace a device instead of writing to it
             raise ConfigError(f"{path} is not a regular file; choose another path")
         with files.open_own(draft) as file:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            if not os.path.samestat(os.fstat(file.fileno()), draft.stat()):  # it has just become another's output
+            # Another process has just renamed the draft to its output.
+            if not os.path.samestat(os.fstat(file.fileno()), draft.stat()):
                 raise BlockingIOError
             yield file
             file.flush()
@@ -124,21 +124,21 @@ async def _to_stdout(kv: Kv, job: ExportJob) -> Exported:
         return await _write(kv, job, lambda line: stream.write(line.encode() + b"\n"), None, 0)
     except BrokenPipeError:
         raise
-    except BaseException as error:  # whoever keeps these lines must not take them for all
+    except BaseException as error:  # mark the output as incomplete
         with suppress(OSError):
             stream.write(output.as_json({jsonl.INCOMPLETE: str(error) or "interrupted"}).encode() + b"\n")
         raise
 
 
 def partial_path(job: ExportJob) -> Path:
-    """Return where an export's lines stand until it is complete; an export of something else has another name."""
+    """Return the path of an export's temporary file. The name depends on the job, so only the same job resumes it."""
     assert job.output is not None
     identity = output.as_json([FORMAT, job.cluster, job.store, job.prefix, job.is_complete])
     return job.output.with_name(f"{job.output.name}.{xxhash.xxh3_64_hexdigest(identity.encode())}.partial")
 
 
 def _truncate_to_last_line(file: IO[bytes]) -> tuple[jsonl.Line | None, int]:
-    """Cut off half a line at the end, or everything if it is old; return the last line and the number of lines."""
+    """Truncate a trailing partial line, or the whole file if it is stale. Return the last line and the line count."""
     last, count, end = b"", 0, 0
     file.seek(0)
     if time.time() - os.fstat(file.fileno()).st_mtime < RESUME_S:
@@ -151,10 +151,11 @@ def _truncate_to_last_line(file: IO[bytes]) -> tuple[jsonl.Line | None, int]:
 
 
 async def _write(kv: Kv, job: ExportJob, write: Write, last: jsonl.Line | None, count: int) -> Exported:
-    """Write the lines behind `last`, of which `count` are there already: stores and keys come in order."""
+    """Write the keys that sort after `last`, by store and key. `count` is the number of lines already written."""
     exported = Exported(before=count)
     stores = await kv.stores(complete=job.is_complete)
-    names = [job.store] if job.store else list(stores)  # `has_keys` may miss a store with quorums of its own
+    # Do not filter by `has_keys`: it may miss a store that has its own quorum settings.
+    names = [job.store] if job.store else list(stores)
     if last is not None:
         names = [name for name in names if name.encode() >= last.store.encode()]
     with output.progress("export", None, count) as advance:

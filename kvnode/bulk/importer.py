@@ -1,16 +1,13 @@
-"""`kvnode import`: whole files in.
+"""Import a JSON Lines file with concurrent writes, retries and resumable progress (`kvnode import`).
 
-Decides: the order and number of writes in flight, what stops an import, and what is reported.
-Leaves to others: the progress that is kept (`journal`), the text of a line (`lines`), each write (`kvclient`).
+A line that names a store goes to that store, and other lines go to the job's store. Values keep their original expiry
+time (to within milliseconds for siblings and other eventual writes). Lines that have already expired are skipped.
 
-A line that names a store goes there, the others to the store that the import is for.  What was to expire expires at the
-same moment (of siblings and other eventual writes: within milliseconds); what has expired meanwhile is left out.
-
-Lines are read in the order of the file; `concurrency` of them are in flight.  Two lines with a key
-never are: the later waits, so that it also wins.  A write that fails for a reason that may pass (a node died) is tried
-again, with the same id, for as long as `timeout` says; a definite "too few replicas" is believed after BELIEVED_S.
-Then it counts as refused or unknown, and the import stops, or with `keep_going` goes on; the journal stays where that
-line is, so that the next run tries it again.
+Lines are read in file order, with up to `concurrency` writes in flight. Lines with the same key are written one after
+another, so the last one wins. A write that fails with a transient error, such as a node dying, is retried with the same
+operation id until `timeout`, or for only `NO_QUORUM_RETRY_S` if there is definitely no quorum. The line then counts as
+rejected or unknown, and the import stops unless `keep_going` is set. The checkpoint does not advance past that line, so
+the next run retries it.
 """
 
 from __future__ import annotations
@@ -38,29 +35,30 @@ from kvnode.bulk import checkpoint, exporter, jsonl
 from kvnode.bulk.checkpoint import Checkpoint, Source
 
 TIMEOUT_S = 30.0
-"""How long one line is tried: longer than the restart of a node takes."""
+"""Default time for which one line is retried. It is longer than a node takes to restart."""
 PAUSE_S = 0.2
 NO_QUORUM_RETRY_S = 3.0
-"""How long a definite "too few replicas" is tried again: links come back within it, and what lasts longer is believed,
-because the next run can go on from there."""
+"""How long to retry after a definite "no quorum" error. Connections recover within this time; after a longer outage the
+next run can resume.
+"""
 LINE_BYTES_MAX = 512 << 20
-"""A value of 64 MiB (the most that a cluster can allow) with every byte escaped, and its key."""
+"""Enough for a key and a 64 MiB value (the largest that a cluster can allow) with every byte escaped."""
 PROBLEMS_SHOWN_MAX = 20
 STORES_MAX = 1024
-"""Stores that are kept at hand: a file may name any number."""
+"""Number of store handles to cache, because a file may name any number of stores."""
 EXPIRED = 0.0
 DONE, USAGE, REFUSED, UNKNOWN = 0, 2, 4, 5
 STDIN = "-"
 
 
 class ImportJob(NamedTuple):
-    """What the options of `kvnode import` say."""
+    """The options of `kvnode import`."""
 
     file: str
     store: str
-    """Where the lines go that name no store."""
+    """The store for lines that do not name one."""
     allows_other_stores: bool
-    """False: a line that names another store is bad."""
+    """If False, a line that names a different store is invalid."""
     timeout: float
     consistency: Consistency
     concurrency: int
@@ -71,44 +69,44 @@ class ImportJob(NamedTuple):
 
 @dataclass(slots=True)
 class Report:
-    """What became of an import, line by line: each is counted once."""
+    """The result of an import. Each line is counted in exactly one category."""
 
     store: str
     stores: dict[str, int] = field(default_factory=dict)
-    """The lines that were written of each store."""
+    """Number of lines written, by store."""
     expired: int = 0
-    """Lines whose time had passed."""
+    """Number of lines skipped because their expiry time had passed."""
     before: int = 0
-    """Lines that an earlier run had done."""
+    """Number of lines completed by an earlier run."""
     bad: int = 0
     refused: int = 0
     unknown: int = 0
     seconds: float = 0.0
     is_complete: bool = False
     remedy: str = ""
-    """What to do if it is not complete."""
+    """What the user should do if the import is incomplete."""
     problems: list[str] = field(default_factory=list)
 
     @property
     def written(self) -> int:
-        """The lines that were written."""
+        """The total number of lines written."""
         return sum(self.stores.values())
 
     @property
     def exit_code(self) -> int:
-        """The worst of what happened: unknown, then refused, then bad lines."""
+        """The exit code for the worst result: unknown outcomes, then rejected writes, then invalid lines."""
         if self.unknown:
             return UNKNOWN
         return REFUSED if self.refused else USAGE if self.bad else DONE
 
     def stats(self) -> dict[str, Any]:
-        """Return the counts for machines."""
+        """Return the counts as a dictionary for `--json` output."""
         names = ("store", "written", "stores", "before", "expired", "bad", "refused", "unknown")
         counts = {name: getattr(self, name) for name in names}
         return {**counts, "seconds": round(self.seconds, 3), "complete": self.is_complete, "problems": self.problems}
 
     def describe(self) -> str:
-        """Return the counts for people."""
+        """Return the counts as one human-readable line."""
         rate = f" ({self.written / self.seconds:,.0f}/s)" if self.seconds > 0.1 and self.written else ""
         where = (
             f"stores ({exporter.format_store_counts(self.stores)})"
@@ -134,14 +132,14 @@ class Report:
 
 
 def run_import(job: ImportJob, target: Target) -> Report:
-    """Import a file and return what became of it.  Raises InvalidRequest, ConfigError or NotConnected at the start."""
+    """Import a file and return the report. Raises InvalidRequest, ConfigError or NotConnected if it cannot start."""
     with opened(job.file) as file:
         return asyncio.run(_import(job, target, file))
 
 
 @contextmanager
 def opened(name: str) -> Iterator[IO[bytes]]:
-    """Open a file for reading, or stdin.  Raises InvalidRequest, also if it cannot be read later."""
+    """Open a file for reading, or stdin for "-". An OSError, even within the block, becomes InvalidRequest."""
     if name == STDIN:
         yield sys.stdin.buffer
         return
@@ -168,7 +166,7 @@ async def _import(job: ImportJob, target: Target, file: IO[bytes]) -> Report:
 
 
 async def _open_checkpoint(job: ImportJob, target: Target, file: IO[bytes]) -> Checkpoint:
-    """Return the journal of this file's import: the one that an interrupted run left, or a new one."""
+    """Return the checkpoint that an interrupted import of the same file left, or a new one."""
     if job.file == STDIN and job.progress is not None:
         raise InvalidRequest("--progress requires a FILE, because an import from stdin cannot be resumed")
     if job.file == STDIN or not file.seekable():
@@ -188,7 +186,7 @@ async def _open_checkpoint(job: ImportJob, target: Target, file: IO[bytes]) -> C
 
 
 def _digest(file: IO[bytes]) -> tuple[str, int]:
-    """Return a digest of the whole file and its number of lines."""
+    """Return the file's digest and line count, and rewind it."""
     digest, count, last = xxhash.xxh3_128(), 0, b"\n"
     while chunk := file.read(1 << 20):
         digest.update(chunk)
@@ -199,7 +197,7 @@ def _digest(file: IO[bytes]) -> tuple[str, int]:
 
 
 async def identities(target: Target, timeout_s: float) -> dict[str, int]:
-    """Return the node id of each node that answers, by name."""
+    """Return the node id of each reachable node, by name."""
 
     async def one(host: str, port: int) -> tuple[str, int] | None:
         try:
@@ -213,7 +211,7 @@ async def identities(target: Target, timeout_s: float) -> dict[str, int]:
 
 
 class Importer:
-    """One run of an import: `run` it once."""
+    """One run of an import. Call `run` only once."""
 
     def __init__(self, job: ImportJob, kv: Kv, progress: Checkpoint, file: IO[bytes]) -> None:
         self._job = job
@@ -230,7 +228,7 @@ class Importer:
         self.report = Report(job.store, before=progress.done - progress.bad, bad=progress.bad)
 
     async def run(self, title: str) -> Report:
-        """Write every line that is not done; return what became of them."""
+        """Write every line after the checkpoint, and return the report."""
         started = time.monotonic()
         total = self._checkpoint.source.lines or None
         try:
@@ -275,7 +273,7 @@ class Importer:
 
     def _parse(self, raw: bytes) -> jsonl.Line | None:
         if len(raw) > LINE_BYTES_MAX:
-            self._is_stopping = True  # where its end is, nobody knows
+            self._is_stopping = True  # the start of the next line is unknown
             raise InvalidRequest(f"the line is longer than {LINE_BYTES_MAX} bytes")
         line = jsonl.parse(raw)
         if line is None or line.store in ("", self._job.store):
@@ -285,7 +283,7 @@ class Importer:
         return line
 
     async def _write_in_order(self, line: jsonl.Line) -> None:
-        """Write a line once the one before it with the same key is through."""
+        """Write a line after the previous line with the same key has finished."""
         name = line.store or self._job.store, line.key
         before, mine = self._last_of_key.get(name), asyncio.Event()
         self._last_of_key[name] = mine
@@ -302,7 +300,8 @@ class Importer:
         store = self._store(line.store or self._job.store)
         if line.older and store.type != "siblings":
             raise InvalidRequest(f"store {store.name!r} does not support siblings; set its type in the cluster file")
-        # A sibling that is sent again would stand there twice.  So each try begins anew, and replaces what is there.
+        # Resending a sibling would duplicate it, so each attempt uses new operation ids and replaces the existing
+        # value.
         shared_id = None if line.older else self._kv.new_operation_id(timeout=self._job.timeout)
         if await self._retry(partial(self._try, store, line, shared_id)):
             self.report.stores[store.name] = self.report.stores.get(store.name, 0) + 1
@@ -310,7 +309,10 @@ class Importer:
             self.report.expired += 1
 
     async def _try(self, store: Store, line: jsonl.Line, shared_id: OperationId | None, left_s: float) -> bool:
-        """Write the values of a line, under the id of all its tries if it has one; return False if it has expired."""
+        """Make one attempt to write a line's values. Return False if the line has expired.
+
+        If an operation id is given, it is shared by all attempts for this line.
+        """
         for number, value in enumerate((*line.older, line.value)):
             operation_id = shared_id or self._kv.new_operation_id(timeout=left_s)
             ttl = _ttl(line, operation_id.issued_at_ms)
@@ -330,7 +332,9 @@ class Importer:
         await store.put(line.key, value, **options)
 
     async def _retry(self, operation: Callable[[float], Awaitable[Any]]) -> Any:
-        """Try until it is done or the time is up.  Raises OutcomeUnknown if any try may have taken effect."""
+        """Retry `operation` until it succeeds or time runs out. Raises OutcomeUnknown if an attempt may
+        have applied.
+        """
         began = time.monotonic()
         give_up = began + self._job.timeout
         unknown: KvError | None = None
@@ -345,10 +349,10 @@ class Importer:
                     raise (unknown or error) from None
             await asyncio.sleep(PAUSE_S)
 
-    # -- what became of a line
+    # -- recording the result of a line
 
     def _mark_done(self, number: int) -> None:
-        """Count a line as done, and move the journal's mark over all that are done without a gap."""
+        """Mark a line as done, and advance the checkpoint over all consecutive finished lines."""
         progress = self._checkpoint
         if not self._failed_at or number < self._failed_at:
             self._finished.add(number)
@@ -397,7 +401,10 @@ class Importer:
 
 
 def _ttl(line: jsonl.Line, now_ms: int) -> Ttl | None:
-    """Return what lets a value expire at the line's moment: replicas count from the issue of an operation."""
+    """Return the TTL that makes a value expire at the line's expiry time, or `EXPIRED` if that has passed.
+
+    Replicas measure a TTL from the time when the operation id was issued, so pass that time as `now_ms`.
+    """
     if line.expires_ms is None:
         return None
     if line.expires_ms == jsonl.NEVER:

@@ -1,17 +1,14 @@
-"""Values and items as text: arguments of commands, lines of JSON Lines files, results on stdout.
+"""Convert values and items to and from text: command arguments, JSON Lines files and results on stdout.
 
-Decides: what VALUE on a command line stores, and how an item stands in a line, so that an import gives it back as it
-was.  Leaves to others: which Python values can be stored at all (`kvclient.content`).
+An exported line imports back byte for byte. Each line is an object with "key" and exactly one of these fields:
 
-A line is an object of one of these, with its key:
+    "value"     the stored JSON, verbatim; numbers are never parsed and reformatted
+    "json"      the stored JSON as a string, if it has line breaks or surrounding whitespace
+    "base64"    bytes, including a value that is tagged as JSON but is invalid
+    "siblings"  concurrently written values, oldest first: a list of objects with one of the fields above
 
-    "value"     JSON as it is stored: no number is read and written again
-    "json"      the same as a string, where it has line breaks, or spaces around it
-    "base64"    bytes; also what only says that it is JSON
-    "siblings"  a list of objects with one of these each, the latest last: what clients have written at the same time
-
-and, where there is something to say, "store" and "expires_at": a time, or null for never.  A backup adds
-"created_at", and a first and a last line of its own (`archive`): an import passes over these.
+Optional fields are "store" and "expires_at" (a time, or null for never). A backup adds "created_at", a header line and
+a summary line (see `archive`), all of which an import ignores.
 """
 
 from __future__ import annotations
@@ -31,9 +28,9 @@ from kvnode.admin.output import as_json
 CONTENTS = ("value", "json", "base64")
 LINE_FIELDS = {"key", *CONTENTS, "siblings", "store", "expires_at", "created_at"}
 BEGIN, END = "backup", "end_of_backup"
-"""The only field of a backup's first line, and of its last."""
+"""The only field of a backup's first line and of its last line, respectively."""
 INCOMPLETE = "incomplete"
-"""The only field of the last line of an export that was interrupted."""
+"""The only field of the marker line that ends an interrupted export."""
 NEVER = 0
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
@@ -41,22 +38,23 @@ _space = re.compile(r"[ \t\n\r]*").match
 
 
 class Line(NamedTuple):
-    """One line of an import: what is to be stored under which key."""
+    """A parsed import line: a key and the value to store under it."""
 
     key: str
     value: bytes | RawJson
     store: str = ""
-    """Empty: the one that the import is for."""
+    """Empty means the import's default store."""
     expires_ms: int | None = None
-    """Milliseconds since 1970, or NEVER; None: as the store has it."""
+    """Expiry time in milliseconds since 1970, or NEVER. None means the store's default TTL."""
     older: tuple[bytes | RawJson, ...] = ()
-    """The siblings of the value, the oldest first."""
+    """Older siblings of the value, oldest first."""
 
 
 def parse_value(text: str, kind: str | None = None) -> Any:
-    """Return what to store for VALUE: JSON if it parses (or `kind` is "json"), otherwise the text, or its bytes.
+    """Convert a VALUE argument to the value to store.
 
-    Raises InvalidRequest if it is not what `kind` says.
+    `kind` forces "json", "text" or "bytes". Without it, the value is JSON if it parses and text otherwise. Raises
+    InvalidRequest if `kind` is "json" and the text does not parse.
     """
     if kind == "bytes":
         return text.encode("utf-8", "surrogateescape")
@@ -72,7 +70,7 @@ def parse_value(text: str, kind: str | None = None) -> Any:
 
 
 def parse_value_bytes(data: bytes, kind: str | None = None) -> Any:
-    """Return what to store for the content of a file: its bytes, unless `kind` says json or text."""
+    """Convert file content to the value to store: bytes, unless `kind` is "json" or "text"."""
     if kind in (None, "bytes"):
         return data
     try:
@@ -86,7 +84,7 @@ def _reject_constant(name: str) -> None:
 
 
 def parse(raw: bytes) -> Line | None:
-    """Return what a line of an import says; None if it is about no key.  Raises InvalidRequest."""
+    """Parse one import line. Return None for a blank line or a backup's header or summary. Raises InvalidRequest."""
     if not raw.strip():
         return None
     fields, text = parse_fields(raw)
@@ -98,14 +96,14 @@ def parse(raw: bytes) -> Line | None:
 
 
 def parse_fields(raw: bytes) -> tuple[dict[str, Any], str]:
-    """Return the fields of a line, and the text where values stand as they are.  Raises InvalidRequest."""
+    """Parse a line as a JSON object. Return its fields and the decoded line. Raises InvalidRequest."""
     try:
-        text = raw.decode("utf-8-sig")  # some editors begin a file with a byte order mark
+        text = raw.decode("utf-8-sig")  # some editors start a file with a byte order mark
     except UnicodeDecodeError as error:
         raise InvalidRequest(f"not UTF-8: {error.reason} at byte {error.start}; save the file as UTF-8") from error
     try:
         fields = json.loads(text, parse_int=_truncated_int, parse_constant=_reject_constant)
-    except json.JSONDecodeError as error:  # its own text counts lines, and there is one
+    except json.JSONDecodeError as error:  # its own message would always report line 1
         raise InvalidRequest(f"not a JSON object: {error.msg} at character {error.pos + 1}") from error
     except (ValueError, RecursionError) as error:
         raise InvalidRequest(f"not a JSON object: {error}") from error
@@ -115,7 +113,7 @@ def parse_fields(raw: bytes) -> tuple[dict[str, Any], str]:
 
 
 def _truncated_int(digits: str) -> int:
-    """Return an integer that is no value: none that is one need have so few digits."""
+    """Parse only the first digits of an integer, so that huge ones do not fail. Values are taken from the raw text."""
     return int(digits[:18])
 
 
@@ -146,7 +144,7 @@ def _parse_siblings(fields: dict[str, Any], text: str) -> list[bytes | RawJson]:
 
 
 def parse_content(fields: dict[str, Any], text: str) -> bytes | RawJson:
-    """Return what is to be stored for fields that have one of CONTENTS; `text` is what they stand in."""
+    """Return the value to store from whichever of `CONTENTS` is in `fields`. `text` is the fields' JSON source."""
     if "value" in fields:
         return _raw_member(text, "value")
     if "json" in fields:
@@ -160,12 +158,12 @@ def parse_content(fields: dict[str, Any], text: str) -> bytes | RawJson:
 
 
 def _raw_member(text: str, member: str) -> RawJson:
-    """Return a member as it is written, of what is known to be an object that has it."""
+    """Return the verbatim JSON of one member. `text` must be a valid JSON object that has this member."""
     found, at = RawJson(), text.index("{") + 1
     while True:
         name, at = _skimming.raw_decode(text, _after_space(text, at))
         at = _after_space(text, _after_space(text, at) + 1)
-        if name == member:  # the last one counts, as everywhere
+        if name == member:  # the last duplicate wins, as in `json.loads`
             found, at = raw_json_at(text, at)
         else:
             _, at = _skimming.raw_decode(text, at)
@@ -191,17 +189,17 @@ def _parse_expiry(fields: dict[str, Any]) -> int | None:
         return NEVER
     try:
         return max(1, (datetime.fromisoformat(value) - _EPOCH) // _MS)
-    except (TypeError, ValueError) as error:  # also a time without its offset
+    except (TypeError, ValueError) as error:  # also raised for a time without a UTC offset
         raise InvalidRequest(
             f'"expires_at" must be a time like "2030-12-31T23:59:59+00:00", or null, not {value!r:.80}'
         ) from error
 
 
 def dump(item: Item, text: RawJson | None, *, store: str = "", explicit_expiry: bool = False) -> str:
-    """Return an item as a line of an export, without the line break; `parse` reads it back as it was.
+    """Format an item as an export line, without the newline. `parse` reverses this exactly.
 
-    `text` is its `json_of`; `store` is named unless it is empty; `says_never`: also say of a value that it does not
-    expire.
+    `text` must be `json_text(item)`. The "store" field is omitted if `store` is empty. With `explicit_expiry`, a value
+    that never expires gets `"expires_at":null`.
     """
     head = f'"store":{as_json(store)},' if store else ""
     expires = item.expires_at
@@ -226,7 +224,7 @@ def _content(item: Item, text: RawJson | None) -> str:
 
 
 def json_text(item: Item) -> RawJson | None:
-    """Return the JSON text of an item; None for bytes, and for what another client only marked as JSON."""
+    """Return an item's JSON text, or None if it holds bytes or is tagged as JSON but invalid."""
     return checked_json(item.raw) if item.is_json else None
 
 
@@ -235,24 +233,24 @@ def _base64(item: Item) -> str:
 
 
 def dump_value(item: Item) -> str:
-    """Return an item's value for people: JSON on one line, or base64 of bytes, marked as that."""
+    """Format an item's value for display: JSON on one line, or bytes as "base64:..."."""
     text = json_text(item)
     return f"base64:{_base64(item)}" if text is None else _on_one_line(text)
 
 
 def value_text(item: Item) -> str:
-    """Return the JSON of an item on one line.  Raises KvError if it is none."""
+    """Return an item's JSON on one line. Raises KvError if the JSON is invalid."""
     text = json_text(item)
     return as_json(item.value) if text is None else _on_one_line(text)
 
 
 def _on_one_line(text: str) -> str:
-    """Return the same JSON without line breaks, which stand between its parts only."""
+    """Replace line breaks with spaces. This is safe because valid JSON has them only between tokens."""
     return text.replace("\r", " ").replace("\n", " ")
 
 
 def item_json(item: Item) -> str:
-    """Return an item as one JSON object: key, value (or base64 of its bytes), etag, created_at, expires_at."""
+    """Format an item as one JSON object with key, value (or base64), etag, created_at and expires_at."""
     text, created, expires = json_text(item), item.created_at, item.expires_at
     content = f'"base64":"{_base64(item)}"' if text is None else f'"value":{_on_one_line(text)}'
     rest = {

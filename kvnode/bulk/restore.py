@@ -1,10 +1,8 @@
-"""`kvnode restore`: an import into an empty cluster, which is read back (R90).
+"""Restore a backup: import it into an empty cluster, then read it back to verify it (R90).
 
-Decides: which cluster may be filled, what becomes of the tokens of locks, and when a cluster equals a backup.  Leaves
-to others: whether the file is whole (`archive`), the writes and their progress (`transfer`, `journal`).
-
-Every step may be done again: keys are created, never added to or overwritten.  The journal is there before the first
-write and goes after the comparison, so whatever is interrupted in between is known to be this restore's own work.
+Every step is idempotent, because keys are only created, never added to or overwritten. The checkpoint file exists from
+before the first write until after the verification, so a resumed restore can tell that the keys in the cluster are its
+own.
 """
 
 from __future__ import annotations
@@ -30,14 +28,16 @@ from kvnode.bulk.importer import Importer, ImportJob, Report
 from kvnode.bulk.jsonl import Line, parse
 
 TOKENS_SKIPPED = 2**32
-"""More than were given since the backup: a thousand locks a second take 49 days for it."""
+"""Amount added to each fencing token counter. It must exceed the number of tokens issued since the backup; at 1,000
+locks per second that holds for 49 days.
+"""
 
 
 async def run_restore(kv: Kv, target: Target, job: ImportJob, file: IO[bytes], summary: Summary) -> Report:
-    """Restore a file that `archive.check` has passed, and return what became of it; if complete, it was compared.
+    """Restore a file that has passed `archive.check`, and return the report. A complete restore has been verified.
 
-    Raises InvalidRequest if the cluster does not fit (nothing is written) or differs in the end, ConfigError, and what
-    reads and writes do.
+    Raises InvalidRequest if the cluster is unsuitable (nothing is written) or differs from the backup afterwards. Also
+    raises ConfigError and any read or write error.
     """
     names = sorted({*await kv.stores(complete=True), *summary.stores})
     expected = {name: summary.stores.get(name, Tally("")) for name in names}
@@ -53,18 +53,18 @@ async def run_restore(kv: Kv, target: Target, job: ImportJob, file: IO[bytes], s
     )
     progress.step += (
         4 * job.concurrency
-    )  # a line that is written again changes nothing, and notes cost a tenth of the time
+    )  # Save less often: rewriting a line is harmless, and saving would take a tenth of the time.
     with closing(progress):
         progress.save()
-        # First, so that the old count never stands there: the key's own line will find it taken.
+        # Do this first, so that the old counter is never visible. The counter's own line then finds the key taken.
         await _raise_tokens(kv, {name: tally for name, tally in expected.items() if tally.lock_tokens is not None})
         report = await _Restorer(job, kv, progress, archive.decompressed(file)).run("restore")
-        report.before = min(max(0, report.before - 1), summary.keys)  # the first line and the last are no keys
+        report.before = min(max(0, report.before - 1), summary.keys)  # the header and summary lines are not keys
         if report.is_complete:
             await _compare(kv, expected)
             if any(tally.expiring for tally in expected.values()):
                 await _compare_expiring(kv, file, expected, job.timeout)
-            await _raise_tokens(kv, expected)  # a store may have had its first lock after the backup
+            await _raise_tokens(kv, expected)  # a store may have issued its first lock after the backup
         elif report.bad:
             report.remedy = "configure the [limits] of the old cluster, then run the same command again to resume"
         progress.end(is_complete=report.is_complete)
@@ -72,7 +72,10 @@ async def run_restore(kv: Kv, target: Target, job: ImportJob, file: IO[bytes], s
 
 
 async def _open_checkpoint(kv: Kv, job: ImportJob, stores: list[str], source: Source) -> Checkpoint:
-    """Return a new journal for an empty cluster, or the one of this backup in this cluster.  Raises InvalidRequest."""
+    """Return a new checkpoint if the cluster is empty, or the checkpoint of an interrupted restore of this backup.
+
+    Raises InvalidRequest if the cluster has keys and there is no such checkpoint.
+    """
     path = job.progress or Path(job.file + ".kvnode-restore")
     old = checkpoint.load(path)
     for store in stores:
@@ -104,10 +107,11 @@ def _raised(tally: Tally) -> int:
 
 
 class _Restorer(Importer):
-    """An import that leaves alone what is there: an earlier run wrote that, or the comparison will tell."""
+    """An importer that never overwrites keys. An existing key is from an earlier run, or verification reports it."""
 
     async def _write(self, line: Line) -> None:
-        if line.older:  # siblings take several writes: a part of them is replaced, a stranger's value is not
+        # Siblings take several writes, so replace a partial set of them, but never another client's value.
+        if line.older:
             store = self._store(line.store)
             found = await self._retry(lambda left_s: store.get(line.key, timeout=left_s))
             if found is not None and not set(_item_values(found)) <= set(_line_values(line)):
@@ -128,7 +132,7 @@ def _line_values(line: Line) -> list[bytes]:
 
 
 async def _compare(kv: Kv, expected: dict[str, Tally]) -> None:
-    """Raise InvalidRequest unless each store has the count and the digest that it had."""
+    """Raise InvalidRequest unless each store's key count and digest match the backup."""
     found, empty = await scan_all(kv, "compare"), Tally("")
     for name in sorted({*expected, *found}):
         was, now = expected.get(name, empty), found.get(name, empty)
@@ -144,9 +148,10 @@ async def _compare(kv: Kv, expected: dict[str, Tally]) -> None:
 
 
 async def _compare_expiring(kv: Kv, file: IO[bytes], expected: dict[str, Tally], tolerance_s: float) -> None:
-    """Raise InvalidRequest unless each key with an expiry is as it was, or its time is up.
+    """Raise InvalidRequest unless each key with an expiry time matches the backup or has expired.
 
-    `spare_s`: how long a write may have taken; the expiry of siblings counts from their arrival.
+    The tolerance in seconds is the longest that a write may have taken, because the TTL of siblings starts when they
+    arrive.
     """
 
     async def compare(line: Line) -> None:

@@ -1,13 +1,10 @@
-"""The command `kvnode`: clusters and nodes are here.
+"""The `kvnode` command group, its entry point, and the commands `node`, `up` and `down`.
 
-Single operations are in `operations`, whole files in `transfer`, faults in `faults`, Dapr's API in `gateway`.
+Every expected error is reported as one line on stderr. Exit codes: 0 success; 1 not found, or a local cluster or node
+failed (such as a port in use or a rejected data directory); 2 usage or configuration error; 3 ETag mismatch or a
+rejected `add`; 4 rejected, nothing was applied; 5 outcome unknown.
 
-Decides: options, exit codes, and that every error is one sentence on stderr.  Leaves to others: what is done.
-
-Exit codes: 0 done; 1 not found, or a local cluster or node failed (a port in use, a data directory that is refused);
-2 usage or configuration; 3 ETag mismatch, or a refused `add`; 4 refused, nothing was applied; 5 the outcome is unknown.
-
-`kvnode node` runs through here too, so what only other commands need (rich, the client) is imported when they run.
+`kvnode node` also starts here, so dependencies that only other commands need (rich, the client) are imported lazily.
 """
 
 from __future__ import annotations
@@ -63,16 +60,16 @@ _SYNONYMS = {"set": "put"}
 
 
 class _StdoutClosedError(Exception):
-    """Whoever read our output has seen enough."""
+    """The process reading stdout closed the pipe, as `head` does. This is not a failure."""
 
 
 class _Commands(click.Group):
-    """The commands; a broken pipe, of which click would make exit code 1, is told apart."""
+    """The command group. It intercepts broken pipes, which click would turn into exit code 1."""
 
     command_class = Command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """List them by what they are for."""
+        """List the commands in sections by purpose."""
         for title, names in SECTIONS.items():
             with formatter.section(title):
                 formatter.write_dl([(name, self.commands[name].get_short_help_str()) for name in names])
@@ -80,7 +77,7 @@ class _Commands(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Say what a word nearly is."""
+        """Look up a command, and suggest the closest one for an unknown name."""
         name = args[0]
         near = [_SYNONYMS[name]] if name in _SYNONYMS else difflib.get_close_matches(name, self.commands, 1)
         if name not in self.commands and near:
@@ -97,12 +94,12 @@ class _Commands(click.Group):
 @click.group(cls=_Commands, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110})
 @click.version_option(__version__, message=f"kvnode %(version)s{' (compiled)' if is_compiled() else ''}")
 def cli() -> None:
-    """Run, use and look into a replicated key-value store.
+    """Run, use and inspect a replicated key-value store.
 
     \b
-    Exit codes: 0 done; 1 not found, or a local cluster or node failed;
-    2 usage or configuration; 3 ETag mismatch, or a refused `add`;
-    4 refused, nothing was applied; 5 outcome unknown, it may have been applied.
+    Exit codes: 0 success; 1 not found, or a local cluster or node failed;
+    2 usage or configuration error; 3 ETag mismatch, or a rejected `add`;
+    4 rejected, nothing was applied; 5 outcome unknown, the write may have been applied.
     """
 
 
@@ -114,7 +111,7 @@ for _command in (transact, lock, status, hot, init, repair, lab):
 
 
 def main() -> NoReturn:
-    """Run the command line and exit with one of the codes above."""
+    """Run the command line and exit with one of the documented exit codes."""
     os.umask(files.UMASK)
     try:
         code = cli.main(prog_name="kvnode", standalone_mode=False)
@@ -125,15 +122,15 @@ def main() -> NoReturn:
 
 def _exit(code: int) -> NoReturn:
     try:
-        if sys.stdout is not None:  # it may have been closed
+        if sys.stdout is not None:  # None if stdout was closed before startup
             sys.stdout.flush()
-    except BrokenPipeError:  # whoever read our output has seen enough
+    except BrokenPipeError:  # the reader closed the pipe
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     sys.exit(code)
 
 
 def _exit_code(error: BaseException) -> int:
-    """Say what went wrong in one sentence and return the exit code for it; anything unforeseen is raised again."""
+    """Print an error as one line and return its exit code. Unexpected exceptions are re-raised."""
     match error:
         case click.exceptions.Exit():
             return error.exit_code
@@ -155,7 +152,7 @@ def _exit_code(error: BaseException) -> int:
             return _fail(str(error), FAILED)
         case OSError():
             return _fail(_describe_os_error(error), FAILED)
-    # Their modules are not imported for this.
+    # Match by class name to avoid importing these modules.
     if type(error).__name__ in ("AddressError", "ProbeError", "StorageError", "DamagedRow"):
         return _fail(str(error), FAILED)
     raise error
@@ -201,12 +198,13 @@ accept_data_loss_option = click.option(
 def node(node_id: str, config: Path, accept_data_loss: bool) -> None:
     """Run one node in the foreground until SIGTERM or Ctrl-C.
 
-    This is what an init system or a container runs.  It logs to stderr, and says on stdout when it serves,
-    or that it waits until `kvnode join` or `kvnode replace` lets it in.
+    Use this command in an init system or a container. The node logs to stderr. It prints a line to stdout when it
+    starts serving, or when it is waiting to be admitted by `kvnode join` or `kvnode replace`.
     """
     from kvnode import config as configuration
 
-    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])  # a reload waits for a node that starts, and ends none
+    # Defer SIGHUP (reload) until the node has started; otherwise it would kill the process.
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])
     loaded = configuration.load(config)
     loaded.node(node_id)
 
@@ -247,13 +245,15 @@ def up(
     owner: int,
     accept_data_loss: bool,
 ) -> None:
-    """Start a cluster on this machine, one process per node and one for the gateway, and supervise it.
+    """Start and supervise a cluster on this machine, with one process per node and one for the gateway.
 
-    Ctrl-C drains and stops it.  A node that dies is reported and stays down until `kvnode restart`.
-    The gateway is Dapr's state API: HTTP on port 3500, gRPC on 50001 ([gateway] in the cluster file).
-    The configuration is --config, else what --data-dir was started with before, else ./cluster.toml, else
-    three nodes on ports 7401 to 7403 with their data in ./.kvnode.  --accept-data-loss is for this one start of each
-    node; `kvnode restart` never hands it on.
+    Ctrl-C drains and stops the cluster. A node that dies is reported and stays down until `kvnode restart`.
+
+    The gateway serves the Dapr state API: HTTP on port 3500 and gRPC on port 50001 (see [gateway] in the cluster file).
+
+    The configuration is the first of these that exists: --config, the configuration that --data-dir was last started
+    with, ./cluster.toml, or three nodes on ports 7401 to 7403 with their data in ./.kvnode. --accept-data-loss applies
+    only to this start; `kvnode restart` never passes it on.
     """
     from kvnode.local import plan
     from kvnode.local import supervisor as supervision
@@ -289,12 +289,13 @@ def up(
 def _echo(message: str) -> None:
     try:
         output.echo(message)
-    except OSError:  # the terminal or pipe has gone; the cluster goes on
+    except OSError:  # the terminal or pipe is closed; keep the cluster running
         pass
 
 
 def _log_warning(message: str) -> None:
-    logging.getLogger("kvnode").warning("%s", " ".join(message.split()))  # with a node's last words
+    # Join the lines, because the message may include a node's log tail.
+    logging.getLogger("kvnode").warning("%s", " ".join(message.split()))
 
 
 def _announce(supervisor: Supervisor) -> None:
@@ -303,9 +304,9 @@ def _announce(supervisor: Supervisor) -> None:
 
 
 def _print_processes(directory: Path, reply: dict[str, Any], warn: Callable[[str], None]) -> bool:
-    """Print the table of processes and what those that do not serve said last; return whether any runs.
+    """Print the process table and the log tail of each process that is not serving. Return whether any is running.
 
-    `answer` is what the supervisor tells.
+    The table is built from a status reply of the supervisor.
     """
     children = statefile.parse_children(reply)
     rows = [(child.id, child.state, child.address, child.pid or "-", child.log) for child in children]
@@ -341,7 +342,7 @@ def _up_detached(planned: Config, config: Path | None, nodes: int | None, extra_
 @config_option
 @data_dir_option
 def down(config: Path | None, data_dir: Path | None) -> None:
-    """Drain and stop a cluster that `kvnode up` started."""
+    """Drain and stop a cluster that was started with `kvnode up`."""
     from kvnode.local import daemon
 
     directory = target.find_directory(config, data_dir)

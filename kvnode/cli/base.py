@@ -1,7 +1,4 @@
-"""What all commands have in common: where their log goes, and what they say to an argument that looks like an option.
-
-Leaves to others: what a command does, and the list of them (`commands`).
-"""
+"""The base class of all commands: logging options, and a helpful error for values that look like options."""
 
 from __future__ import annotations
 
@@ -15,11 +12,13 @@ import click
 from kvnode.util import logs
 
 _PROCESSES = {"node": "node", "up": "supervisor", "gateway": "gateway", "component": "component"}
-"""Commands that stay, and as whom they log; a node's name stands in for "node".  The others say only what is wrong."""
+"""Long-running commands and their process names in the log ("node" is replaced by the node's name). Other commands log
+only warnings and errors by default.
+"""
 
 
 class Command(click.Command):
-    """A command with the options of the log."""
+    """A click command with the `--log-level` and `--log-json` options."""
 
     def __init__(self, *arguments: Any, **settings: Any) -> None:
         super().__init__(*arguments, **settings)
@@ -39,7 +38,7 @@ class Command(click.Command):
         ]
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Say how a value that begins with a dash is given, if that is what it may be."""
+        """Parse the arguments. If an unknown option may be a value that starts with a dash, suggest `--`."""
         try:
             return super().parse_args(ctx, args[:])
         except click.NoSuchOption as error:
@@ -53,7 +52,7 @@ class Command(click.Command):
             ) from error
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Begin to log, then run."""
+        """Configure logging, then run the command."""
         level, as_json = ctx.params.pop("log_level"), ctx.params.pop("log_json")
         if level:
             os.environ[logs.LEVEL_VARIABLE] = level

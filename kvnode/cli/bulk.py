@@ -46,18 +46,19 @@ if TYPE_CHECKING:
 @click.option("--again", is_flag=True, help="Ignore saved progress and start from the first line.")
 @json_option
 def import_(file: str, cluster: ClusterOptions, as_json: bool, **choices: Any) -> None:
-    """Load JSON Lines {"key": ..., "value": ...} from FILE, or from stdin if FILE is "-".
+    """Import JSON Lines {"key": ..., "value": ...} from FILE, or from stdin if FILE is "-".
 
-    Bytes stand as {"key": ..., "base64": ...}.  If a key occurs several times, its last line wins.  A line of `export
-    --all` names its store, and goes there; any other goes to --store.  With "expires_at" a value expires at that time,
-    and is left out if that has passed; null is never; without it the store's ttl counts.  Nothing is deleted: keys that
-    the file does not name stay as they are.
+    Write bytes as {"key": ..., "base64": ...}. If a key occurs more than once, its last line wins. A line with a
+    "store" field, as written by `export --all`, goes to that store; other lines go to --store. "expires_at" sets the
+    expiry time (null means never), and lines that have already expired are skipped; without it the store's TTL applies.
+    Keys that are not in the file are left unchanged.
 
-    Progress is noted in FILE.kvnode-import.  Run the same command again after an interruption and it goes on where it
-    stopped; after a crash the last hundred lines or so are written once more.  Stdin cannot be resumed.
+    Progress is saved in FILE.kvnode-import. After an interruption, run the same command again to resume. After a crash,
+    about the last hundred lines are written again. An import from stdin cannot be resumed.
 
-    A bad line (not JSON, a bad key, too large) stops the import, or with --keep-going is reported and left out.  The
-    exit code is 2 for bad lines, 4 if writes were refused, 5 if the outcome of some is unknown.
+    An invalid line (not JSON, an invalid key, too large) stops the import; with --keep-going it is reported and
+    skipped. The exit code is 2 if there were invalid lines, 4 if writes were rejected, and 5 if the outcome of some
+    writes is unknown.
     """
     from kvnode.bulk import importer
 
@@ -82,17 +83,18 @@ def import_(file: str, cluster: ClusterOptions, as_json: bool, **choices: Any) -
 )
 @click.option("--output", type=click.Path(path_type=Path, dir_okay=False), help="Write to this file. Default: stdout.")
 def export(prefix: str, cluster: ClusterOptions, every: bool, consistency: str, output: Path | None) -> None:
-    """Print every key that begins with PREFIX as JSON Lines {"key": ..., "value": ...}, in the order of the keys.
+    """Print every key that starts with PREFIX as JSON Lines {"key": ..., "value": ...}, in key order.
 
-    `kvnode import` gives them back as they were: each value byte for byte, and with the time when it expires.
+    `kvnode import` restores each value byte for byte, along with its expiry time.
 
-    It is no snapshot.  Keys are read one after the other while others write: of two keys that were written together
-    one may be here as it was before.  What was written strongly before it began is in it, though a replica may have
-    been away; an eventual write that only one replica has may be missing.  Deletes, ETags and the outcomes of
-    operations are not part of it.
+    An export is not a snapshot. Keys are read one at a time while other clients write, so it may contain only part of a
+    transaction. It includes every strong write that completed before it started, even if a replica was down. An
+    eventual write that has reached only one replica may be missing. Deletes, ETags and operation outcomes are not
+    exported.
 
-    With --output the file appears when it is complete; an interrupted export leaves FILE.partial, and the same
-    command, within ten minutes, goes on after its last line.  Keep what goes to stdout only if the exit code is 0.
+    With --output, the file appears only when it is complete. An interrupted export leaves a .partial file next to it,
+    and the same command resumes from there if it is run within ten minutes. Output on stdout is complete only if the
+    exit code is 0.
     """
     from kvnode.bulk import exporter
 
@@ -127,12 +129,12 @@ def export(prefix: str, cluster: ClusterOptions, every: bool, consistency: str, 
 )
 @json_option
 def backup(file: Path, cluster: ClusterOptions, pace: int, as_json: bool) -> None:
-    """Write every key of every store into FILE, compressed and with checksums, while the cluster serves.
+    """Write all keys of all stores to FILE, compressed and checksummed, while the cluster keeps serving.
 
-    Whatever a quorum had acknowledged when it began is in it, also if a replica lags or is dead.  It is no snapshot:
-    each write between its beginning and its end may be in it or not.
+    The backup includes every write that a quorum had acknowledged when it started, even if a replica is lagging or
+    down. It is not a snapshot: a write made while it runs may or may not be included.
 
-    FILE appears, or is replaced, when it is complete.  Without a quorum, or for a user who is no admin, it fails.
+    FILE is created or replaced only when the backup is complete. The command requires a quorum and an admin user.
     """
     from kvnode.bulk.backup import take
 
@@ -157,12 +159,13 @@ def backup(file: Path, cluster: ClusterOptions, pace: int, as_json: bool) -> Non
 def restore(
     file: str, cluster: ClusterOptions, check: bool, concurrency: int, progress: Path | None, as_json: bool
 ) -> None:
-    """Fill an empty cluster of any size from FILE, which `kvnode backup` wrote.  Keep clients away until it is done.
+    """Restore FILE, written by `kvnode backup`, into an empty cluster of any size. Keep clients away until it finishes.
 
-    Nothing is written if FILE is damaged or the cluster holds a key.  In the end everything is read back and compared
-    with the backup.  After an interruption the same command goes on where it stopped.
+    Nothing is written if FILE is corrupt or the cluster already has keys. At the end, all data is read back and
+    compared with the backup. After an interruption, run the same command again to resume.
 
-    The key lock-tokens of each store is raised by 2^32, so that no lock gets a token that was given after the backup.
+    The lock-tokens key of each store is increased by 2^32, so that fencing tokens issued after the backup are never
+    reused.
     """
     from kvnode.bulk import archive, importer
     from kvnode.bulk.restore import run_restore
@@ -182,7 +185,7 @@ def restore(
 
 
 def _is_given(option: str) -> bool:
-    """Return whether an option of this command was typed."""
+    """Return whether an option of the current command was specified on the command line."""
     return click.get_current_context().get_parameter_source(option) is ParameterSource.COMMANDLINE
 
 

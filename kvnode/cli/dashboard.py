@@ -1,7 +1,7 @@
-"""`status`, `explain` and the faults, for the gateway's live page (`kvnode.dapr.live.Console`).
+"""Backend of the gateway's live page: cluster status, `explain` output and fault injection.
 
-Decides: which facts of a node reach a browser, and who has buttons.  Leaves to others: the sentences (`diagnosis`,
-`status`, `explanation`), and doing harm (`kvnode.local.supervisor`).
+It implements the `Console` protocol of `kvnode.dapr.http.dashboard`, selects the node statistics that are sent to the
+browser, and controls who may inject faults.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from kvnode.local import partition, statefile
 
 FAULTS = ("kill", "restart", "pause", "resume", "cut", "heal")
 FAULT_TIMEOUT_S = 8.0
-"""Less than the gateway has to drain; the supervisor goes on with what takes longer."""
+"""Shorter than the gateway's drain timeout. The supervisor still completes a request that takes longer."""
 _NODE_FIELDS = ("node", "state", "address", "keys", "bytes", "ops_per_s", "p99_ms", "peers", "hints", "repairs")
 
 
 class DashboardBackend:
-    """The commands, for one cluster."""
+    """Provides the live page with the status, explain and fault commands of one cluster."""
 
     def __init__(self, config: Config) -> None:
         self._config = config
@@ -38,7 +38,7 @@ class DashboardBackend:
         self._fault_lock = asyncio.Lock()
 
     async def describe(self, kv: kvclient.Kv, nodes: Sequence[Stats]) -> Stats:
-        """Return what the page shows of nodes that say this of themselves."""
+        """Return the data for the live page, given the STATUS reply of each node."""
         await self._follow_ring(nodes)
         state, table = self._supervised(), self._table
         if self._is_admin is None and self._allows_faults(state):
@@ -49,7 +49,7 @@ class DashboardBackend:
         change = [f"{self._ring['what']}; run `kvnode ring` to see the progress"] if self._ring.get("is_joint") else []
         return {
             "cluster": self._config.cluster_name,
-            # Its work grows with the square of the nodes, and requests must not wait for it.
+            # The diagnosis is quadratic in the number of nodes, so it must not block the event loop.
             **await asyncio.to_thread(_diagnose, table, nodes, is_local=state is not None),
             "ring": table and {"epoch": table.epoch, "partitions": table.partitions, "arcs": _arcs(table)},
             "nodes": [status.with_role({name: node.get(name) for name in _NODE_FIELDS}, roles) for node in nodes],
@@ -59,11 +59,11 @@ class DashboardBackend:
         }
 
     def explain(self, stats: Stats) -> Stats:
-        """Return what `kvnode explain` says."""
+        """Return the output of `kvnode explain` as a title, table rows and notes."""
         return {"headers": explain.HEADERS, **explain.build_parts(stats)._asdict()}
 
     async def inject_fault(self, kv: kvclient.Kv, what: str, node: str) -> None:
-        """Have the supervisor do one of `FAULTS`.  Raises kvclient.AccessDenied, kvclient.InvalidRequest."""
+        """Have the supervisor inject one of `FAULTS`. Raises kvclient.AccessDenied or kvclient.InvalidRequest."""
         state = self._supervised()
         if state is None or not self._allows_faults(state):
             raise kvclient.AccessDenied(
@@ -91,19 +91,21 @@ class DashboardBackend:
             raise kvclient.InvalidRequest(str(error)) from error
 
     async def _follow_ring(self, nodes: Sequence[Stats]) -> None:
-        """Ask for the ring only when it has changed: a new connection costs a handshake and a line in the audit log."""
+        """Fetch the ring if its epoch has changed. Each fetch costs a handshake and an audit log entry."""
         latest = max(nodes, key=lambda node: node.get("epoch", -1))
         if latest.get("epoch", -1) > self._ring.get("epoch", -1):
             host, _, port = latest["address"].rpartition(":")
             addresses, name = [(host, int(port))], self._config.cluster_name
-            with contextlib.suppress(probe.ProbeError):  # the next look asks again
+            with contextlib.suppress(probe.ProbeError):  # the next poll retries
                 ring = await probe.change(addresses, name, ChangeMembership(1, "", "", "", 0, b""))
-                self._ring, self._table = ring, await probe.table(addresses, name)  # the table is never the older
+                # The table is fetched second, so it is never older than the ring.
+                self._ring, self._table = ring, await probe.table(addresses, name)
 
     async def _check_admin(self, kv: kvclient.Kv) -> None:
-        """Let the nodes judge, for only they know whose a token is: nobody but an admin may list the stores.
+        """Find out whether the gateway's user is an admin by listing the stores, which only admins may do.
 
-        If they cannot say, their last word stands, or a cluster that was killed could not be started again.
+        Only the nodes can map a token to a user. If they are unreachable the previous result is kept; otherwise a
+        killed cluster could not be restarted from the page.
         """
         if self._config.security.clients == "users":
             try:
@@ -132,7 +134,7 @@ def _diagnose(table: Table | None, nodes: Sequence[Stats], *, is_local: bool) ->
 
 
 def _arcs(table: Table) -> list[tuple[list[str], int]]:
-    """Return each list of owners in the default store, primary first, and how many partitions have it."""
+    """Return each distinct replica list of the default store (primary first) with its number of partitions."""
     copies = table.settings("default").replicas
     counts = Counter(tuple(order[:copies]) for order in table.preference)
     return [([table.names[index] for index in owners], count) for owners, count in sorted(counts.items())]

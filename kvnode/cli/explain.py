@@ -1,7 +1,6 @@
-"""What `kvnode explain` shows of a key: who holds what, and who would answer a read now, with what.
+"""Format the output of `kvnode explain`: each replica's state for a key, and how a read would be served.
 
-Decides: the layout, and short names for ballots: b1 is the oldest that occurs.  Leaves to others: the facts
-(`Store.explain`).
+The data comes from `Store.explain`. Ballots are abbreviated as b1, b2 and so on, oldest first.
 """
 
 from __future__ import annotations
@@ -16,29 +15,29 @@ from kvnode.util.sanitize import sanitize_line
 
 HEADERS = ("replica", "state", "ballot", "value", "promised")
 _BALLOT = re.compile(r"(up to )?(\d+)\.(\d+)(?:@([0-9a-f]{16})/(\d+)#(\d+))?")
-"""See `kvnode.core.version.ballot_text`."""
+"""Matches a ballot as formatted by `kvnode.core.model.version`."""
 _VERSION = re.compile(r"(no strong change|\S+) \+ (\d+)\.\d+@.*")
 
 Stats = Mapping[str, Any]
 
 
 class Parts(NamedTuple):
-    """An explanation before it is laid out."""
+    """The title, table and notes of an explanation, before layout."""
 
     title: str
     rows: list[list[object]]
-    """Under `HEADERS`."""
+    """The columns are `HEADERS`."""
     notes: list[str]
 
 
 def format_explanation(stats: Stats) -> str:
-    """Return an explanation for a terminal."""
+    """Format the result of `Store.explain` for the terminal."""
     title, rows, notes = build_parts(stats)
     return paragraphs((title, table(HEADERS, rows), *notes))
 
 
 def build_parts(stats: Stats) -> Parts:
-    """Return an explanation in words."""
+    """Convert the result of `Store.explain` to a title, table rows and notes."""
     names = _BallotNames(stats)
     first, *others = stats["preference"]
     return Parts(
@@ -57,7 +56,7 @@ def build_parts(stats: Stats) -> Parts:
 
 
 class _BallotNames:
-    """Short names for all ballots of an explanation, in their order."""
+    """Assigns short names (b1, b2, ...) to the ballots in an explanation, in ballot order."""
 
     def __init__(self, stats: Stats) -> None:
         self._nodes = {number: name for name, number in (stats.get("node_ids") or {}).items()}
@@ -65,11 +64,11 @@ class _BallotNames:
         self._short = {ballot: f"b{at}" for at, ballot in enumerate(sorted(found, key=found.__getitem__), 1)}
 
     def shorten(self, text: str) -> str:
-        """Return a text with the short names of the ballots in it."""
+        """Return `text` with each ballot replaced by its short name."""
         return _BALLOT.sub(lambda match: self._short.get(match[0], match[0]), text)
 
     def legend(self) -> Iterator[str]:
-        """Yield what each name stands for."""
+        """Yield one line per short name, with the ballot's time and proposer."""
         for ballot, short in self._short.items():
             match = _BALLOT.fullmatch(ballot)
             assert match is not None
@@ -129,7 +128,7 @@ def _value(state: Stats) -> str:
 
 
 def _operations(stats: Stats) -> Iterator[str]:
-    """Yield which operations each replica has of a value that merges, and what a round would make of all."""
+    """For a CRDT value, yield the operations that each replica has, and the result of merging all of them."""
     if not (together := stats.get("together")):
         return
     names = {number[:10]: name for name, number in stats["node_ids"].items()}
@@ -169,7 +168,7 @@ def _agreement(stats: Stats) -> str:
 
 
 def _read(stats: Stats, consistency: str) -> str:
-    """Name a read: it is what a plain `get` does if the store says so."""
+    """Return the label for a read at this consistency level, noting whether it is the store's default."""
     is_plain = stats.get("consistency") == consistency
     return f"get ({consistency} by default)" if is_plain else f"get --consistency {consistency}"
 

@@ -1,7 +1,4 @@
-"""Faults of a local cluster, on purpose: kill, pause, resume, restart, partition, heal.
-
-Decides: how they are said.  Leaves to others: doing it (`kvnode.local.supervisor`, `kvnode.local.network`).
-"""
+"""Fault injection commands for a local cluster: kill, pause, resume, restart, partition and heal."""
 
 from __future__ import annotations
 
@@ -15,12 +12,14 @@ from kvnode.cli.options import config_option, data_dir_option
 from kvnode.local import statefile
 
 RESTART_TIMEOUT_S = 700.0
-"""A node may take up to `drain_timeout_s` (600 s at most) to stop; the supervisor bounds it and the start."""
+"""A node may take up to `drain_timeout_s` (at most 600 s) to stop. The supervisor limits both the stop
+and the start.
+"""
 REQUEST_TIMEOUT_S = 100.0
 
 
 def _node_command(what: str, short_help: str, text: str, timeout_s: float = REQUEST_TIMEOUT_S) -> click.Command:
-    """Return the command that asks the supervisor to do something to one node."""
+    """Build a command that sends the supervisor a request for one node, and prints the node's new state."""
 
     @command(what, short_help=short_help, help=text)
     @click.argument("node_id", metavar="NODE")
@@ -29,7 +28,7 @@ def _node_command(what: str, short_help: str, text: str, timeout_s: float = REQU
     def run(node_id: str, config: Path | None, data_dir: Path | None) -> None:
         reply = statefile.send_request(target.find_directory(config, data_dir), timeout_s, do=what, node=node_id)
         state = next((child for child in statefile.parse_children(reply) if child.id == node_id), None)
-        if state is None:  # it was waiting to be let in, and asks no more
+        if state is None:  # the supervisor drops a stopped node that had not joined the ring yet
             output.echo(f"{node_id}: gone")
         else:
             output.echo(f"{node_id}: {state.state}" + (f" (pid {state.pid})" if state.pid else ""))
@@ -43,13 +42,14 @@ def _node_command(what: str, short_help: str, text: str, timeout_s: float = REQU
 @config_option
 @data_dir_option
 def partition(sides: str, one_way: bool, config: Path | None, data_dir: Path | None) -> None:
-    """Cut the network between the nodes of a local cluster that was started with `up --proxied`.
+    """Partition the network between the nodes of a local cluster started with `kvnode up --proxied`.
 
     \b
-    n1,n2/n3      two sides; so does n3: whoever is not named forms one more side
-    n1,n2/n2,n3   a bridge: n2 reaches both
-    Two nodes reach each other iff some side has both.  It replaces an earlier partition; `kvnode heal` ends it.
-    Clients still reach every node.
+    n1,n2/n3      two sides; same as n3, because the unlisted nodes form one more side
+    n1,n2/n2,n3   a bridge: n2 reaches both n1 and n3
+
+    Two nodes can communicate only if they share a side. Clients still reach every node. A new partition replaces the
+    previous one, and `kvnode heal` removes it.
     """
     from kvnode.local.partition import describe, links_to_cut, parse_sides
 
@@ -64,7 +64,7 @@ def partition(sides: str, one_way: bool, config: Path | None, data_dir: Path | N
 @config_option
 @data_dir_option
 def heal(config: Path | None, data_dir: Path | None) -> None:
-    """Mend the network of a local cluster: every node reaches every other at full speed."""
+    """Remove all injected network faults from a local cluster, so that all nodes reach each other at full speed."""
     statefile.send_request(target.find_directory(config, data_dir), REQUEST_TIMEOUT_S, do="heal")
     output.echo("removed all network faults")
 

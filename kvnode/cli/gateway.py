@@ -1,7 +1,7 @@
-"""`kvnode gateway` and `kvnode component`: Dapr's state API in front of a cluster.
+"""The commands `kvnode gateway` and `kvnode component`, which serve the Dapr state API from a cluster.
 
-Decides: how `cluster.toml`, options, the environment and Dapr's component files become the settings that the API is
-handed; an option wins over the file.  Leaves to others: everything else (`kvnode.dapr`).
+They build the settings for `kvnode.dapr` from the cluster file, options, environment variables and Dapr component
+files. Options override the cluster file.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ if TYPE_CHECKING:
     from kvnode.dapr.settings import DaprStore, GatewaySettings
 
 REQUIRED = ("google.protobuf", "google.rpc", "grpc", "grpc_reflection", "httptools", "starlette", "uvicorn", "yaml")
-"""What the extra `gateway` of `pyproject.toml` brings, by the names that are imported."""
+"""Import names of the packages in the `gateway` extra of `pyproject.toml`."""
 INSTALL_HINT = "install it with `pip install '.[gateway]'` in the checkout, or `pip install 'FILE.whl[gateway]'`"
 
 
 def is_installed() -> bool:
-    """Return whether the gateway can run: nodes and the other commands need none of its dependencies."""
+    """Return whether the gateway's optional dependencies are installed. Nodes and other commands do not need them."""
     try:
         return all(find_spec(name) for name in REQUIRED)
-    except ModuleNotFoundError:  # not even the package that it would be in
+    except ModuleNotFoundError:  # the parent package is missing too
         return False
 
 
@@ -46,7 +46,7 @@ def _require_extra() -> None:
 
 
 def _validate_setting(context: click.Context, parameter: click.Parameter, text: str | None) -> str | None:
-    """Refuse what the cluster file could not say either."""
+    """Validate an option by the rules for the corresponding [gateway] setting in the cluster file."""
     if text is not None:
         schema.read_table(configuration.GatewayConfig, {str(parameter.name): text}, "the option")
     return text
@@ -78,12 +78,13 @@ def _validate_setting(context: click.Context, parameter: click.Parameter, text: 
 )
 @click.option("--allow-shutdown", is_flag=True, help="Allow a request to /v1.0/shutdown to stop the gateway.")
 def gateway(config: Path | None, data_dir: Path | None, allow_shutdown: bool, **overrides: str | int | None) -> None:
-    """Serve Dapr's state API, HTTP and gRPC, from a cluster.
+    """Serve the Dapr state API over HTTP and gRPC, backed by a cluster.
 
-    Programs in any language use the cluster through it: with Dapr's SDKs, which need no sidecar then, or with plain
-    HTTP requests (http://127.0.0.1:3500/docs shows them).  Its stores are those of [stores.*] and
-    of the component files.  http://127.0.0.1:3500/ is a live page of the cluster.
-    If DAPR_API_TOKEN or DAPR_API_TOKEN_FILE is set, callers must send that token as the header dapr-api-token.
+    Programs in any language can use the cluster through the gateway, either with a Dapr SDK (no sidecar is needed) or
+    with plain HTTP requests (see http://127.0.0.1:3500/docs). It serves the stores defined in [stores.*] and in the
+    component files. A live page of the cluster is at http://127.0.0.1:3500/.
+
+    If DAPR_API_TOKEN or DAPR_API_TOKEN_FILE is set, callers must send that token in the dapr-api-token header.
     """
     from kvnode.server.fd_limits import gateway_connections
 
@@ -105,7 +106,11 @@ def gateway(config: Path | None, data_dir: Path | None, allow_shutdown: bool, **
 
 
 def _use_gateway_credentials(config: Config) -> None:
-    """On one machine it may start before the first node has made the certificates: then it makes them itself."""
+    """Make this process authenticate as the gateway's user.
+
+    In a local cluster the gateway may start before the first node has created the certificates, so it creates them if
+    they are missing.
+    """
     config.check_gateway_user()
     needs_pair = config.security.clients == "users" and not any(name in os.environ for name in VARIABLES[1:])
     if needs_pair and config.is_local and not all(path.exists() for path in config.pair(config.gateway.user)):
@@ -137,7 +142,7 @@ def _settings(config: Config, *, allow_shutdown: bool) -> GatewaySettings:
 
 
 def _ensure_certificate(config: Config) -> tuple[Path, Path]:
-    """Return its certificate and key, which on a cluster of one machine are made unasked, as those of nodes are."""
+    """Return the gateway's certificate and key paths. In a local cluster, create the files if they are missing."""
     if config.is_local and not config.gateway_pair[0].exists():
         from kvnode.security import certificates
 
@@ -146,7 +151,7 @@ def _ensure_certificate(config: Config) -> tuple[Path, Path]:
 
 
 def load_stores(config: Config, table: GatewayConfig) -> dict[str, DaprStore]:
-    """Return every store under its Dapr name: those of the cluster file, and over them those of component files."""
+    """Return all stores by Dapr name. Component files override stores of the same name in the cluster file."""
     from kvnode.dapr import component_files
     from kvnode.dapr.settings import DaprStore
 
@@ -172,10 +177,10 @@ def load_stores(config: Config, table: GatewayConfig) -> dict[str, DaprStore]:
 @config_option
 @data_dir_option
 def component(socket: Path | None, memory: Path | None, config: Path | None, data_dir: Path | None) -> None:
-    """Let a Dapr sidecar use a cluster as its state store: a pluggable component at a Unix socket.
+    """Serve a cluster as a pluggable Dapr state store component on a Unix socket.
 
-    Start it before the sidecar, which looks for sockets once.  A component file for the sidecar says
-    `spec.type: state.kvnode`; its metadata may have store, consistency and ttlInSeconds.
+    Start it before the sidecar, which scans for sockets only once. In the sidecar's component file, set `spec.type:
+    state.kvnode`. The metadata may include store, consistency and ttlInSeconds.
     """
     _require_extra()
     loaded = configuration.load(target.find_config(config, data_dir))

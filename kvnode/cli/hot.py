@@ -1,4 +1,4 @@
-"""`kvnode hot`: the keys that are asked for most, summed over the nodes."""
+"""`kvnode hot`: the most frequently requested keys, summed over all nodes."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from kvnode.cli.status import Stats, fetch_status
 @json_option
 @click.option("--limit", type=click.IntRange(1, 20), default=10, show_default=True, help="Maximum number of keys.")
 def hot(cluster: ClusterOptions, as_json: bool, limit: int) -> None:
-    """Show the keys with the most requests in the last 5 to 10 seconds, and the nodes that answered them.
+    """Show the most requested keys of the last 5 to 10 seconds, and the nodes that served them.
 
-    The rates are estimates, and only of keys that you may read.  Exit code 1 if no node answers.
+    The rates are estimates and cover only keys that you may read. The exit code is 1 if no node replies.
     """
     from kvnode.admin.probe import ProbeError
 
@@ -43,7 +43,7 @@ def hot(cluster: ClusterOptions, as_json: bool, limit: int) -> None:
 
 
 def hottest(nodes: Sequence[Stats]) -> list[dict[str, Any]]:
-    """Return `store`, `key`, `per_s` and `nodes` of every key that is hot at some node, the hottest first."""
+    """Merge the nodes' hot keys into entries with `store`, `key`, `per_s` and `nodes`, highest rate first."""
     found: dict[tuple[str, str], dict[str, Any]] = {}
     for node in nodes:
         for key in node.get("hot", ()):

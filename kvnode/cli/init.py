@@ -1,4 +1,4 @@
-"""`kvnode init`: a cluster file to begin with, every setting in it with its unit, bound and default."""
+"""`kvnode init`: write a starter cluster file that documents each setting's unit, limits and default."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ may = [{ do = "write", store = "statestore" }]
 
 
 class NodeCount(click.IntRange):
-    """A number of nodes, or "auto", which is `plan.AUTO`."""
+    """A click parameter type that accepts a node count or "auto"."""
 
     name = "number"
 
@@ -41,7 +41,7 @@ class NodeCount(click.IntRange):
         super().__init__(1, configuration.NODES_MAX)
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """Return the number."""
+        """Return the node count, or `plan.AUTO` for "auto"."""
         return plan.AUTO if value == "auto" else super().convert(value, param, ctx)
 
 
@@ -52,16 +52,16 @@ class NodeCount(click.IntRange):
     "--nodes", type=NodeCount(), metavar="N|auto", help="Nodes per host; auto means one per core of this machine."
 )
 def init(file: Path, hosts: str | None, nodes: int | None) -> None:
-    """Write a cluster file with every setting explained; FILE is ./cluster.toml unless given.
+    """Write a cluster file that documents every setting. FILE defaults to ./cluster.toml.
 
-    It describes three nodes on this machine, as `kvnode up` starts them without a file.  With --hosts it describes a
-    cluster on several machines, whose copies of a key lie on different ones, with one node for each core unless --nodes
-    says otherwise.  A file that is there stays.
+    By default the file describes three nodes on this machine, the same cluster that `kvnode up` starts without a file.
+    With --hosts it describes a cluster on several machines that keeps the replicas of each key on different hosts, with
+    one node per core unless --nodes is given. An existing file is never overwritten.
     """
     text = _template()
     if hosts is not None or nodes is not None:
         names = [host.strip() for host in (hosts or LOCAL_HOST).split(",")]
-        enough = -(-plan.NODES_DEFAULT // len(names))  # one for each copy, on few cores too
+        enough = -(-plan.NODES_DEFAULT // len(names))  # at least one node per replica, even with few cores
         text = _on_hosts(text, names, nodes or max(enough, plan.cores()))
         if not all(map(configuration.is_loopback, names)):
             text = text.replace('# clients = "local"', 'clients = "users"  ') + _USERS
@@ -69,7 +69,7 @@ def init(file: Path, hosts: str | None, nodes: int | None) -> None:
     try:
         with file.open("x", encoding="utf-8") as made:
             made.write(text)
-        file.chmod(0o644)  # it holds no secrets, and the user who runs the nodes may be another
+        file.chmod(0o644)  # it holds no secrets, and the nodes may run as a different user
     except FileExistsError as error:
         raise ConfigError(f"{file} already exists; choose another FILE or move it away") from error
     except OSError as error:
@@ -78,7 +78,7 @@ def init(file: Path, hosts: str | None, nodes: int | None) -> None:
 
 
 def _on_hosts(text: str, hosts: list[str], nodes: int) -> str:
-    """Return the text of the template for so many nodes on each host, and each host a zone."""
+    """Rewrite the template for `nodes` nodes on each host, with one zone per host."""
     tables = [
         _NODE.format(id=f"{host.replace(':', '.')}-{number}", host=host, port=configuration.LOCAL_PORT + number - 1)
         for host in hosts
@@ -104,7 +104,7 @@ def _next_steps(file: Path, config: Config) -> str:
 
 
 def _template() -> str:
-    """Return the project's own cluster file: a wheel has it inside the package, a source tree beside it."""
+    """Return the sample cluster file, which is inside the package in a wheel and next to it in a source tree."""
     package = Path(kvnode.__file__).parent
     inside = package / "cluster.toml"
     return (inside if inside.exists() else package.parent / "cluster.toml").read_text("utf-8")

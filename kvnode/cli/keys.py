@@ -1,10 +1,7 @@
-"""Commands for single operations and whole files: get, put, delete, scan, import, export, backup and their like.
+"""Commands that read and write keys: get, watch, put, add, remove, delete, scan, explain and stores.
 
-Decides: how values are written on a command line, and what is printed.  Leaves to others: the operations (`kvclient`),
-whole files (`transfer`, `dump`, `backup`, `restore`), exit codes (`commands`), and the look of tables (`show`).
-
-VALUE is JSON if it parses as JSON, otherwise the text itself: `put k 1` stores a number, `put k hello` a string.
-JSON is stored untouched.  What comes from a file or stdin is stored as bytes, so that `get` gives the same bytes back.
+VALUE is stored as JSON if it parses as JSON, and as text otherwise: `put k 1` stores a number and `put k hello` a
+string. JSON is stored verbatim. Input from a file or stdin is stored as bytes, so `get` returns the same bytes.
 """
 
 from __future__ import annotations
@@ -37,9 +34,9 @@ if TYPE_CHECKING:
 
 
 def _print_value(item: Item, raw: bool) -> None:
-    """Print a value: JSON on one line, bytes as they are, and if it shall be raw, text too.
+    """Print a value: JSON on one line, or bytes unchanged. With `raw`, strings are printed without quotes.
 
-    A terminal gets bytes as they are only if it shall be raw: they may give it orders.
+    A terminal receives unescaped bytes only with `raw`, because they may contain control sequences.
     """
     from kvnode.bulk import jsonl
 
@@ -54,14 +51,14 @@ def _print_value(item: Item, raw: bool) -> None:
 
 
 def _print_bytes(value: bytes) -> None:
-    """Show a person what bytes are: their text, or that they are none."""
+    """Print bytes to a terminal as text, or print a notice if they are not valid UTF-8."""
     try:
         output.echo(value.decode().removesuffix("\n"))
     except UnicodeDecodeError:
         output.echo(f"{output.size(len(value))} of binary data; print it with --raw or save it with `> FILE`", err=True)
 
 
-# -- the commands
+# -- commands
 
 
 @command(short_help="Print a value.")
@@ -87,7 +84,7 @@ def get(
     snapshot: bool,
     as_json: bool,
 ) -> None:
-    """Print the value of KEY as JSON, or bytes as they are; exit code 1 if there is none."""
+    """Print the value of KEY as JSON, or unchanged if it is bytes. The exit code is 1 if the key does not exist."""
     from kvnode.admin import replica_read
     from kvnode.bulk import jsonl
 
@@ -145,9 +142,9 @@ def _print_snapshot(cluster: ClusterOptions, keys: tuple[str, ...], as_json: boo
 @store_options
 @json_option
 def watch(key: str, cluster: ClusterOptions, as_json: bool) -> None:
-    """Print the value of KEY now, and whenever it has changed the latest one, until Ctrl-C.
+    """Print the current value of KEY, then the latest value after each change, until Ctrl-C.
 
-    An empty line says that there is no such key; with --json, null.  Values in between may be left out.
+    An empty line (null with --json) means that the key does not exist. Intermediate values may be skipped.
     """
     from kvnode.bulk import jsonl
 
@@ -183,9 +180,9 @@ def put(
 ) -> None:
     """Store VALUE under KEY and print the new ETag.
 
-    VALUE is JSON if it parses as JSON (`1`, `true`, `{"a": 1}`), otherwise text (`hello`); --as decides otherwise.
-    VALUE "-" (stdin) and --file store bytes unless --as says json or text.  A VALUE that begins with a dash stands
-    after `--`: `kvnode put temperature -- -5`.
+    VALUE is stored as JSON if it parses as JSON (`1`, `true`, `{"a": 1}`), and as text otherwise (`hello`). Use --as to
+    override this. Input from stdin (VALUE "-") or --file is stored as bytes unless --as is json or text. Put `--`
+    before a VALUE that starts with a dash: `kvnode put temperature -- -5`.
     """
     from kvnode.bulk import jsonl
 
@@ -205,7 +202,8 @@ def put(
         output.echo(f"ETag: {item.etag}" if output.is_terminal(sys.stdout) else item.etag)
 
 
-@command(short_help="Add to an integer or a set.", context_settings={"ignore_unknown_options": True})  # `add stock -1`
+# Ignoring unknown options allows negative amounts, as in `add stock -1`.
+@command(short_help="Add to an integer or a set.", context_settings={"ignore_unknown_options": True})
 @click.argument("key")
 @click.argument("what", nargs=-1, required=True, metavar="AMOUNT|ELEMENT...")
 @store_options
@@ -217,17 +215,17 @@ def put(
 )
 @json_option
 def add(key: str, what: tuple[str, ...], cluster: ClusterOptions, as_json: bool, **bounds: Any) -> None:
-    """Add AMOUNT, which may be negative, to the integer under KEY and print the sum.  An absent key counts as 0.
+    """Add AMOUNT, which may be negative, to the integer under KEY and print the sum. A missing key counts as 0.
 
-    It counts once, whatever fails meanwhile.  In a store of counters any node takes it, also one that is cut off.  In a
-    store of sets it adds elements, and prints all.
+    The addition is never applied twice, even after failures. In a counter store any node accepts it, even during a
+    network partition. In a set store the command adds each ELEMENT and prints the resulting set.
     """
     given = specified(**bounds)
     _print_updated(cluster.use(lambda store: store.add(key, _operand(store.type, what), **given), writes=True), as_json)
 
 
 def _operand(type_: str, what: tuple[str, ...]) -> int | list[str]:
-    """Return elements for a set, and one integer for everything else."""
+    """Parse the arguments of `add`: a list of elements for a set store, otherwise a single integer."""
     if type_ == "set":
         return list(what)
     for word in what:
@@ -252,7 +250,7 @@ def _print_updated(item: Item, as_json: bool) -> None:
 @store_options
 @json_option
 def remove(key: str, elements: tuple[str, ...], cluster: ClusterOptions, as_json: bool) -> None:
-    """Remove each ELEMENT from the set under KEY, and print the others.  What is not in it is no error."""
+    """Remove each ELEMENT from the set under KEY and print the remaining elements. Missing elements are ignored."""
     _print_updated(cluster.use(lambda store: store.remove(key, elements), writes=True), as_json)
 
 
@@ -260,7 +258,7 @@ def remove(key: str, elements: tuple[str, ...], cluster: ClusterOptions, as_json
 @click.argument("key")
 @write_options
 def delete(key: str, cluster: ClusterOptions, w: str | None, as_json: bool, **checks: Any) -> None:
-    """Delete KEY; deleting a key that does not exist is done, too."""
+    """Delete KEY. Deleting a key that does not exist also succeeds."""
     given = specified(w=_parse_w(w), **checks)
     cluster.use(lambda store: store.delete(key, **given))
     if as_json:
@@ -283,10 +281,10 @@ def _parse_w(text: str | None) -> int | str | None:
 @click.option("--values", is_flag=True, help="Also print values, as key, tab, value.")
 @json_option
 def scan(prefix: str, cluster: ClusterOptions, limit: int | None, values: bool, as_json: bool) -> None:
-    """List the keys that begin with PREFIX, in order.
+    """List the keys that start with PREFIX, in order.
 
-    The list is an eventual view: a write that is just under way, or one that only another replica has, may be missing.
-    With --json one object per line.
+    The list is eventually consistent: it may miss a write that is in progress or has reached only another replica. With
+    --json, each line is one object.
     """
 
     async def work(kv: Kv) -> None:
@@ -316,11 +314,11 @@ def _scan_line(item: Item, values: bool, as_json: bool) -> str:
 @store_options
 @json_option
 def explain(key: str, cluster: ClusterOptions, as_json: bool) -> None:
-    """Show where KEY lives, what each replica holds of it, and who would answer a read now.
+    """Show which replicas store KEY, the state of each, and how a read would be served now.
 
-    Every replica is asked itself.  It may hold an accepted record, which is not known to be chosen, a committed one,
-    which is, and an eventual write that no strong operation has taken in yet.  Ballots order the rounds of strong
-    operations, b1 the oldest shown; a replica has promised to refuse lower ones.
+    Each replica is queried directly. It may hold an accepted record (not yet known to be chosen), a committed record
+    (known to be chosen), and an eventual write that no strong operation has incorporated yet. Ballots order the Paxos
+    rounds of strong operations; b1 is the oldest one shown. A replica rejects ballots below the one it has promised.
     """
     from kvnode.cli.explain import format_explanation
 
@@ -333,10 +331,10 @@ def explain(key: str, cluster: ClusterOptions, as_json: bool) -> None:
 @timeout_option
 @json_option
 def stores(cluster: ClusterOptions, as_json: bool) -> None:
-    """List the stores: those that the cluster file names, and every other that holds a key.
+    """List the stores that are configured in the cluster file or have at least one key.
 
-    A store need not be made: it is there with its first key, and has the settings of [stores.default] unless it has a
-    table of its own.
+    A store is created by its first write. It uses the settings of [stores.default] unless the cluster file has a table
+    for it.
     """
     found = cluster.run(lambda kv: kv.stores())
     if as_json:

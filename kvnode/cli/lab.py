@@ -1,4 +1,4 @@
-"""`kvnode lab`: list the experiments, or run one before its reader."""
+"""`kvnode lab`: list the experiments, or run one interactively."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ _COLOURS = {"seen": "green", "failed": "red", "guess": "yellow", "code": "cyan"}
 )
 @click.option("--seed", type=int, default=1, show_default=True, help="Seed for the experiment's random choices.")
 def lab(name: str | None, no_input: bool, report: Path | None, seed: int) -> None:
-    """Run the experiment NAME on a temporary cluster of real processes; without NAME, list the experiments.
+    """Run the experiment NAME on a temporary cluster of real processes. Without NAME, list the experiments.
 
-    Exit code 1 if what it claims is not what happens.
+    The exit code is 1 if the experiment does not behave as it predicts.
     """
     from kvnode.lab import diagrams, experiments
     from kvnode.lab.harness import Lab, Setup
@@ -53,10 +53,11 @@ def lab(name: str | None, no_input: bool, report: Path | None, seed: int) -> Non
         hint = f"did you mean {near[0]}?" if near else f"the experiments are {', '.join(found)}"
         raise click.UsageError(f'unknown experiment "{name}"; {hint}')
     if report:
-        report.touch()  # a wrong path should show before the lesson, not after it
-    for variable in credentials.VARIABLES:  # another cluster's: the programs that a lesson starts would insist on TLS
+        report.touch()  # fail on a bad path before the experiment runs
+    # These credentials belong to another cluster, and would make the experiment's programs require TLS.
+    for variable in credentials.VARIABLES:
         os.environ.pop(variable, None)
-    for number in (signal.SIGTERM, signal.SIGHUP):  # they must stop the cluster too
+    for number in (signal.SIGTERM, signal.SIGHUP):  # these signals must also stop the cluster
         signal.signal(number, _interrupt)
     run = Lab(
         _Terminal(interactive=not no_input and output.is_terminal(sys.stdin) and output.is_terminal(sys.stdout)), seed
@@ -75,13 +76,13 @@ def lab(name: str | None, no_input: bool, report: Path | None, seed: int) -> Non
 
 
 def _interrupt(number: int, frame: Any) -> None:
-    """Do what Ctrl-C does now: while asyncio runs, that is to cancel its main task."""
+    """Handle a signal by calling the current SIGINT handler, which under asyncio cancels the main task."""
     handler = signal.getsignal(signal.SIGINT)
     (handler if callable(handler) else signal.default_int_handler)(number, frame)
 
 
 class _Terminal:
-    """The reader, at stdout and stdin."""
+    """Shows an experiment on stdout and reads the user's guesses from stdin."""
 
     def __init__(self, *, interactive: bool) -> None:
         self._interactive = interactive
@@ -100,7 +101,8 @@ class _Terminal:
         while self._interactive:
             output.echo(f"Your guess (1 to {count}, or Enter to skip):")
             typed = asyncio.Event()
-            loop.add_reader(sys.stdin, typed.set)  # `input` would stall the clients, and in a thread outlast Ctrl-C
+            # `input` would block the clients on the event loop, and in a thread it would outlive Ctrl-C.
+            loop.add_reader(sys.stdin, typed.set)
             try:
                 await typed.wait()
             finally:

@@ -1,7 +1,6 @@
-"""`kvnode lock`: runs a command while this process holds a lock, as `flock` does on one machine.
+"""`kvnode lock`: run a command while holding a distributed lock, like `flock` on a single machine.
 
-Decides: what becomes of the command when the lock is lost, or when this process is told to end.  Leaves to others: the
-lock (`kvclient.locks`).
+The command is terminated if the lock is lost or this process receives SIGTERM.
 """
 
 from __future__ import annotations
@@ -28,7 +27,9 @@ if TYPE_CHECKING:
 
 TTL_S: Final = 10.0
 GRACE_S: Final = 0.5
-"""What a command has to end when the lock is lost: nobody else gets it for twice `max_offset_ms`."""
+"""Time that the command gets to exit after the lock is lost. No other client can acquire it for twice
+`max_offset_ms`.
+"""
 LOST: Final = 1
 TOKEN_VARIABLE: Final = "KVNODE_LOCK_TOKEN"
 
@@ -52,11 +53,13 @@ TOKEN_VARIABLE: Final = "KVNODE_LOCK_TOKEN"
 def lock(
     name: str, command: tuple[str, ...], cluster: ClusterOptions, ttl: float, wait: float | None, value: str | None
 ) -> None:
-    """Run COMMAND while holding the lock NAME, which one at a time can: `kvnode lock nightly -- ./backup.sh`.
+    """Run COMMAND while holding the exclusive lock NAME: `kvnode lock nightly -- ./backup.sh`.
 
-    The exit code is that of COMMAND, or 4 if others held the lock for longer than --wait.  If the lock is lost, COMMAND
-    is ended, and the exit code is 1.  KVNODE_LOCK_TOKEN tells COMMAND its token, which is greater than that of each
-    holder before: what it writes elsewhere can be guarded with that.
+    The exit code is that of COMMAND, or 4 if the lock was not acquired within --wait. If the lock is lost, COMMAND is
+    terminated and the exit code is 1.
+
+    COMMAND receives a fencing token in KVNODE_LOCK_TOKEN. The token is greater than that of every earlier holder, so
+    other systems can use it to reject writes from a stale holder.
     """
     holder = value or f"{socket.gethostname()}:{os.getpid()}"
 
@@ -68,17 +71,17 @@ def lock(
 
 
 async def _run(command: tuple[str, ...], lease: Lease) -> int:
-    """Run a command until it ends or the lock is lost; return its exit code."""
+    """Run a command until it exits or the lock is lost, and return the exit code."""
     process = await asyncio.create_subprocess_exec(*command, env={**os.environ, TOKEN_VARIABLE: str(lease.token)})
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGTERM, partial(_send_signal, process.terminate))
-    loop.add_signal_handler(signal.SIGINT, lambda: None)  # Ctrl-C is for the command, which hears it, too
+    loop.add_signal_handler(signal.SIGINT, lambda: None)  # the command receives Ctrl-C too, and handles it
     ended, lost = asyncio.ensure_future(process.wait()), asyncio.ensure_future(_wait_until_lost(lease))
     try:
         await asyncio.wait((ended, lost), return_when=asyncio.FIRST_COMPLETED)
         if ended.done():
             code = ended.result()
-            return code if code >= 0 else 128 - code  # as shells tell of a signal
+            return code if code >= 0 else 128 - code  # the shell convention for death by signal
         output.notice(f"lost the lock; terminating {command[0]}")
         return LOST
     finally:
@@ -91,7 +94,7 @@ async def _wait_until_lost(lease: Lease) -> None:
 
 
 async def _stop(process: Process, ended: asyncio.Future[int]) -> None:
-    """End a command: it is asked to, and then made to."""
+    """Stop a process with SIGTERM, then with SIGKILL if it has not exited within `GRACE_S`."""
     for end in (process.terminate, process.kill):
         if not ended.done():
             _send_signal(end)
@@ -99,5 +102,5 @@ async def _stop(process: Process, ended: asyncio.Future[int]) -> None:
 
 
 def _send_signal(end: Callable[[], None]) -> None:
-    with suppress(ProcessLookupError):  # it has just ended
+    with suppress(ProcessLookupError):  # the process has just exited
         end()

@@ -24,7 +24,7 @@ T = TypeVar("T")
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 NOT_FOUND = 1
 TIMEOUT_S_MAX = 3600.0
-"""The most that any cluster can allow."""
+"""The largest timeout that any cluster can allow."""
 
 config_option = click.option(
     "--config", type=click.Path(path_type=Path), help="The cluster file. Default: ./cluster.toml."
@@ -42,7 +42,7 @@ json_option = click.option("--json", "as_json", is_flag=True, help="Print the re
 
 @dataclass
 class ClusterOptions:
-    """Where a command goes: what the options say that name a cluster, a store and a time."""
+    """The options that select a command's cluster, store and timeout."""
 
     config: Path | None
     address: tuple[str, ...]
@@ -52,13 +52,13 @@ class ClusterOptions:
 
     @cached_property
     def target(self) -> target.Target:
-        """The cluster that is meant.  Raises InvalidRequest, ConfigError or LocalError."""
+        """The selected cluster. Raises InvalidRequest, ConfigError or LocalError."""
         return target.find(self.address, self.config, self.data_dir)
 
     def use(self, work: Callable[[Store], Awaitable[T]], *, writes: bool = False) -> T:
-        """Connect, run `work` on the store, disconnect, and return what it returned.
+        """Connect, run `work` on the selected store, disconnect, and return the result.
 
-        Before that, say so where there is no such store: its name may be mistyped.
+        Warns first if the store does not exist, because its name may be mistyped.
         """
 
         async def worked(kv: Kv) -> T:
@@ -68,7 +68,7 @@ class ClusterOptions:
         return self.run(worked)
 
     def run(self, work: Callable[[Kv], Awaitable[T]]) -> T:
-        """Connect, run `work` on the cluster, disconnect, and return what it returned."""
+        """Connect, run `work` on the client, disconnect, and return the result."""
         import kvclient
         from kvclient.client import CONNECT_TIMEOUT_S
 
@@ -107,7 +107,10 @@ def _checked_timeout(context: click.Context, parameter: click.Parameter, timeout
 
 
 def target_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Let a command have a `Cluster` of its options: those which name one, and --store and --timeout if it has them."""
+    """Add --config, --address and --data-dir to a command, and pass them to it as one `cluster` argument.
+
+    The argument also includes --store and --timeout if the command has these options.
+    """
 
     @wraps(command)
     def run(**given: Any) -> None:
@@ -144,5 +147,5 @@ write_options = _options(
 
 
 def specified(**options: Any) -> dict[str, Any]:
-    """Return the options that were given: the rest is the store's to decide."""
+    """Return only the options that the user specified, so that the store's defaults apply to the others."""
     return {name: value for name, value in options.items() if value is not None and value is not False}

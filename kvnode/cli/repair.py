@@ -1,7 +1,7 @@
-"""`kvnode repair`: let every node compare its copies with its partners now, and say what came of it.
+"""`kvnode repair`: start anti-entropy on every node now, and report the results.
 
-Decides: how the progress of all nodes becomes one bar, and the summary.  Leaves to others: comparing and repairing
-(`kvnode.repair.comparison`); of two nodes only one asks the other, so each node is asked to begin.
+In each pair of nodes only one initiates the comparison (`kvnode.repair.anti_entropy.initiator`), so the command sends
+the request to all nodes.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from kvnode.cli.options import ClusterOptions, json_option, target_options
 
 POLL_S = 0.25
 _FAILED_POLLS_MAX = 20
-"""Questions without an answer after which a node is given up."""
+"""Number of consecutive failed polls after which a node is reported as failed."""
 HEADERS = ("node", "compared with", "not compared with", "ranges", "differing", "records sent", "repaired")
 
 Stats = dict[str, Any]
@@ -35,19 +35,19 @@ Stats = dict[str, Any]
 @target_options
 @json_option
 def repair(cluster: ClusterOptions, as_json: bool) -> None:
-    """Compare all copies of all keys now, and repair those that differ.
+    """Compare the replicas of all keys now, and repair those that differ.
 
-    Nodes do so by themselves every few minutes and when one comes back; this does not wait for that.  It keeps to the
-    repair budget, so clients should not notice.
+    Nodes run this anti-entropy repair automatically every few minutes and when a node comes back; the command starts it
+    immediately. It stays within the repair budget, so clients should not be affected.
 
-    Of each pair of nodes the first one compares the ranges that both keep, and its row counts what was sent and changed
-    on either side.  A range is one partition of the stores that have the same number of copies.  A node that is down
-    cannot be compared: it is named, and the exit code is 1.  With --address only those nodes begin.
+    In each pair of nodes, the first compares the ranges that both store, and its row counts the records sent and
+    repaired on both sides. A range is one partition of all stores with the same replica count. A node that is down is
+    reported, and the exit code is 1. With --address, only the given nodes start comparisons.
     """
     found, store = cluster.target, cluster.store
     if store:
         options.store_prefix(store)
-        with suppress(KvError):  # a node that cannot be reached is said below
+        with suppress(KvError):  # unreachable nodes are reported below
             replace(cluster, timeout=LIST_STORES_TIMEOUT_S).run(lambda kv: warn_if_unknown_store(kv, store))
     started = time.monotonic()
     nodes = asyncio.run(_repair(found, store))
@@ -83,7 +83,7 @@ def _summary(nodes: list[Stats], store: str, seconds: float, *, is_complete: boo
 
 
 async def _repair(found: target.Target, store: str) -> list[Stats]:
-    """Let every node begin, and wait until all have ended."""
+    """Start a repair on every node, poll until all have finished, and return each node's result."""
     nodes = await asyncio.gather(*(_poll(found, at, store, 1) for at in range(len(found.names))))
     failures = [0] * len(nodes)
     with output.progress("repair", None) as advance:

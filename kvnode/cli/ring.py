@@ -1,10 +1,10 @@
-"""`kvnode ring`, and what changes it: join, leave, replace, plan, apply, abort.
+"""Membership commands: ring, join, leave, replace, plan, apply and abort.
 
-Decides: how a change is shown before, while and after it happens, and that a cluster of `kvnode up` starts the process
-that it needs.  Leaves to others: whether a change may begin, and carrying it on (`kvnode.repair.ring_change`): it goes
-on whoever looks.
+The commands preview a change, request it and show its progress. In a cluster run by `kvnode up` they also start any new
+node process. The nodes validate and carry out the change (`kvnode.rebalance.reconfiguration`), so it continues if the
+command exits.
 
-Exit codes: 0 done; 1 aborted; 4 refused.
+Exit codes: 0 done; 1 aborted; 4 rejected.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ from kvnode.local.statefile import LocalError
 ABORTED, REFUSED = 1, 4
 POLL_S = 0.25
 START_S = 90.0
-"""A process that was started for a change asks to be let in by then; the supervisor's own bound is shorter."""
+"""How long to wait for a newly started node to request admission. The supervisor's own timeout is shorter."""
 STUCK_S = 5.0
-"""Where nobody sees the progress, it is said what a change waits for if nothing has moved for so long."""
+"""Without a progress bar, print what a change is waiting for after this long without progress."""
 NO_REPLY_S = 30.0
-"""If no node answers for so long the cluster has stopped, and with it the change."""
+"""If no node replies for this long, assume that the cluster has stopped, and the change with it."""
 HEADERS = ("node", "state", "address", "zone", "weight", "partitions", "primary")
 
 Stats = Mapping[str, Any]
@@ -43,7 +43,7 @@ Stats = Mapping[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class ChangeRequest:
-    """A change that somebody asks for."""
+    """A membership change requested by the user."""
 
     what: str
     node: str = ""
@@ -53,7 +53,7 @@ class ChangeRequest:
 
     @property
     def done(self) -> str:
-        """How it is said once it has happened."""
+        """The message to print when the change has completed."""
         return {
             "join": f"{self.node} has joined",
             "leave": f"{self.node} has left",
@@ -62,7 +62,7 @@ class ChangeRequest:
         }.get(self.what, "the change was aborted")
 
     def message(self, extra: int = 0) -> m.ChangeMembership:
-        """Return it as a request."""
+        """Return the Change message for this request, with optional extra option flags."""
         return m.ChangeMembership(1, self.what, self.node, self.by, self.options | extra, self.ring)
 
 
@@ -70,7 +70,7 @@ QUERY = ChangeRequest("")
 
 
 def send_change(found: target.Target, request: ChangeRequest, extra: int = 0) -> Stats:
-    """Ask the first node that serves.  Raises ProbeError."""
+    """Send a change request to the first node that is serving, and return its reply. Raises ProbeError."""
     from kvnode.admin import probe
 
     try:
@@ -81,7 +81,7 @@ def send_change(found: target.Target, request: ChangeRequest, extra: int = 0) ->
         raise
 
 
-# -- the commands
+# -- commands
 
 
 @command("ring", short_help="Show the nodes and any membership change in progress.")
@@ -89,16 +89,17 @@ def send_change(found: target.Target, request: ChangeRequest, extra: int = 0) ->
 @json_option
 @click.option("--toml", "as_toml", is_flag=True, help="Print the nodes in cluster file format.")
 def ring(cluster: ClusterOptions, as_json: bool, as_toml: bool) -> None:
-    """Show which nodes there are, what each has, and what a change that is under way waits for.
+    """Show the nodes, their share of the partitions, and what a membership change in progress is waiting for.
 
-    Partitions are those of which a node has a copy, primary those for which clients ask it first.
+    The partitions column counts the partitions that a node replicates. The primary column counts those for which
+    clients contact it first.
     """
     stats = send_change(cluster.target, QUERY)
     output.echo(toml(stats) if as_toml else output.as_json(stats) if as_json else format_ring(stats))
 
 
 def toml(stats: Stats) -> str:
-    """Return the tables [[nodes]] of a ring."""
+    """Format a ring's nodes as the [[nodes]] tables of a cluster file."""
     tables = []
     for node in stats["nodes"]:
         host, _, port = node["address"].rpartition(":")
@@ -109,7 +110,7 @@ def toml(stats: Stats) -> str:
 
 
 def format_ring(stats: Stats) -> str:
-    """Return a ring for people."""
+    """Format a ring as a heading, a table of nodes and notes on pending changes."""
     count = sum(node["stays"] for node in stats["nodes"])
     head = f"ring {stats['epoch']}: {output.counted(count, 'node')}, {stats['partitions']} partitions"
     rows = [
@@ -124,7 +125,9 @@ def format_ring(stats: Stats) -> str:
 
 
 def _target_ring(stats: Stats) -> tuple[Any, ...]:
-    """Return what tells one ring from another: for a joint one, what it is to become."""
+    """Return a value that identifies a ring by its nodes and stores. For a joint ring, it identifies the
+    target ring.
+    """
     nodes = {(node["id"], node["name"], node["zone"], node["weight"]) for node in stats["nodes"] if node["stays"]}
     return nodes, stats["stores"]
 
@@ -136,7 +139,7 @@ def _candidate_note(name: str, candidate: Stats, stats: Stats) -> str:
 
 
 def _change_options(command: Any) -> Any:
-    """Give a command what all changes have."""
+    """Add the options that all membership changes share to a command."""
     for option in (
         json_option,
         click.option("--yes", is_flag=True, help="Do not ask for confirmation."),
@@ -156,10 +159,10 @@ loss_option = click.option(
 @click.argument("node")
 @_change_options
 def join(node: str, cluster: ClusterOptions, **flags: bool) -> None:
-    """Let NODE into the cluster, which goes on serving: it gets its share of the data from the others.
+    """Add NODE to the running cluster. The other nodes stream its share of the data to it.
 
-    In a cluster of `kvnode up` this starts the node, too.  Elsewhere start it before, with `kvnode node NODE`, a
-    cluster file that names it beside the others, and its certificate, which `kvnode certs` makes.
+    In a cluster run by `kvnode up`, this also starts the node. Otherwise start it first with `kvnode node NODE`. It
+    needs a cluster file that lists it along with the other nodes, and a certificate from `kvnode certs`.
     """
     ChangeRunner(cluster.target, ChangeRequest("join", node), **flags).run(node)
 
@@ -170,7 +173,7 @@ def join(node: str, cluster: ClusterOptions, **flags: bool) -> None:
 @loss_option
 @_change_options
 def leave(node: str, cluster: ClusterOptions, dead: bool, accept_data_loss: bool, **flags: bool) -> None:
-    """Let NODE hand over what it has to the others, and go.  Its process ends by itself."""
+    """Transfer the data of NODE to the other nodes and remove it from the cluster. Its process then exits."""
     options = m.CHANGE_DEAD * dead | m.CHANGE_ACCEPT_LOSS * accept_data_loss
     ChangeRunner(cluster.target, ChangeRequest("leave", node, options=options), **flags).run()
 
@@ -181,10 +184,10 @@ def leave(node: str, cluster: ClusterOptions, dead: bool, accept_data_loss: bool
 @loss_option
 @_change_options
 def replace(old: str, new: str | None, cluster: ClusterOptions, accept_data_loss: bool, **flags: bool) -> None:
-    """Let NEW take the place of OLD, and exactly its share of the data.
+    """Replace node OLD with NEW, which takes over exactly the same share of the data.
 
-    Without NEW it is OLD itself, started again with an empty data directory because its disk was lost.  In a cluster of
-    `kvnode up` this starts the node, too.
+    Omit NEW if OLD lost its disk and is restarted with an empty data directory. In a cluster run by `kvnode up`, this
+    also starts the node.
     """
     request = ChangeRequest("replace", old, new or "", m.CHANGE_ACCEPT_LOSS * accept_data_loss)
     ChangeRunner(cluster.target, request, **flags).run(new or old)
@@ -193,7 +196,7 @@ def replace(old: str, new: str | None, cluster: ClusterOptions, accept_data_loss
 @command("abort", short_help="Abort the membership change in progress.")
 @_change_options
 def abort(cluster: ClusterOptions, **flags: bool) -> None:
-    """End the change that is under way: the ring is again what it was before.  Nothing is lost by it."""
+    """Abort the membership change in progress and return to the previous ring. No data is lost."""
     ChangeRunner(cluster.target, ChangeRequest("abort"), **flags).run()
 
 
@@ -201,22 +204,22 @@ def abort(cluster: ClusterOptions, **flags: bool) -> None:
 @target_options
 @json_option
 def plan(cluster: ClusterOptions, as_json: bool) -> None:
-    """Say what an edited cluster file would change in the ring, and who would get how much."""
+    """Show how an edited cluster file would change the ring, and how much data each node would receive."""
     _apply(cluster, dry_run=True, yes=False, as_json=as_json)
 
 
 @command("apply", short_help="Update the ring from an edited cluster file.")
 @_change_options
 def apply(cluster: ClusterOptions, **flags: bool) -> None:
-    """Let the ring follow the cluster file: zones, weights, copies and quorums of stores, and nodes that it adds.
+    """Update the ring from the cluster file: zones, weights, replica counts, quorums and added nodes.
 
-    Nodes that the file does not name stay; `kvnode leave` lets them go.
+    Nodes that are missing from the file are not removed; use `kvnode leave` for that.
     """
     _apply(cluster, **flags)
 
 
 def _apply(cluster: ClusterOptions, **flags: bool) -> None:
-    """Let the ring be as the file says that somebody edits: not what `kvnode up` has made of it."""
+    """Apply the cluster file that the user edits, not the effective configuration that `kvnode up` derived from it."""
     from kvnode.cluster.view import ring_record
     from kvnode.core.membership import pack_ring
 
@@ -234,11 +237,11 @@ def _apply(cluster: ClusterOptions, **flags: bool) -> None:
 COMMANDS = (ring, join, leave, replace, plan, apply, abort)
 
 
-# -- a change from its plan to its end
+# -- running a change
 
 
 class ChangeRunner:
-    """One change that somebody has asked for on the command line."""
+    """Runs one membership change from the command line, from preview to completion."""
 
     def __init__(
         self, found: target.Target, request: ChangeRequest, *, dry_run: bool, yes: bool, as_json: bool
@@ -248,7 +251,9 @@ class ChangeRunner:
         self._supervised = found.data_dir if found.data_dir and statefile.is_supervised(found.data_dir) else None
 
     def run(self, *starts: str) -> None:
-        """Plan it, ask, begin, and show it to its end; `starts` are the nodes that must run for it."""
+        """Preview the change, ask for confirmation, start it and wait for it. `starts` names the nodes
+        that it needs.
+        """
         are_running = [self._start(name) for name in starts] if self._supervised else []
         if not all(are_running):
             return
@@ -270,7 +275,7 @@ class ChangeRunner:
         self._print_outcome(begun, ended)
 
     def _send(self, extra: int = 0) -> Stats:
-        """Return what a node answers; end with its sentence if it refuses."""
+        """Send the change request and return the reply. If it is rejected, print the reason and exit."""
         stats = send_change(self._found, self._request, extra)
         if "refused" in stats:
             if self._as_json:
@@ -280,8 +285,10 @@ class ChangeRunner:
         return stats
 
     def _start(self, name: str) -> bool:
-        """Let the supervisor start a node that does not run, and wait until it asks to be let in; False if this is a
-        dry run, which starts nothing."""
+        """Have the supervisor start a node if necessary, and wait until the node requests admission.
+
+        Returns False if the node is not running and this is a dry run, which starts nothing.
+        """
         from kvnode.admin import probe
 
         assert self._supervised is not None
@@ -302,12 +309,13 @@ class ChangeRunner:
         return True
 
     def _follow(self, stats: Stats) -> Stats:
-        """Show how far a change is until it has ended, and everybody has let go of what is others' now."""
+        """Show progress until the change has finished and every node has dropped the data that it no longer owns."""
         from kvnode.admin import probe
 
         title, done, is_reported = f"ring {stats['epoch']}: {stats['what']}", -1, False
         moved_s = replied_s = time.monotonic()
-        with output.progress(f"ring {stats['epoch']}", None) as advance:  # the rest would not fit beside the reasons
+        # The full title would not fit next to the reasons.
+        with output.progress(f"ring {stats['epoch']}", None) as advance:
             while stats["is_joint"] or stats["waits_for"]:
                 before, done = done, max(done, percent_done(stats))
                 advance(done, f"% done; {reasons(stats)}")
@@ -318,15 +326,16 @@ class ChangeRunner:
                 time.sleep(POLL_S)
                 try:
                     stats, replied_s = send_change(self._found, QUERY), time.monotonic()
-                except probe.ProbeError:  # whoever was asked may be the one that leaves
+                except probe.ProbeError:  # the queried node may be the one that is leaving
                     if time.monotonic() - replied_s > NO_REPLY_S:
                         raise
         return stats
 
     def _print_outcome(self, begun: Stats, ended: Stats) -> None:
-        """Say what came of it."""
+        """Print the outcome of the change, and exit with `ABORTED` if it was aborted."""
         if self._supervised:
-            statefile.send_request(self._supervised, START_S, do="status")  # it forgets who has left
+            # makes the supervisor drop nodes that have left
+            statefile.send_request(self._supervised, START_S, do="status")
         is_done = _target_ring(begun) == _target_ring(ended)
         if self._as_json:
             output.echo(output.as_json({"done": is_done, **ended}))
@@ -342,19 +351,19 @@ def _child_state(name: str, reply: Stats) -> str:
 
 
 def percent_done(stats: Stats) -> int:
-    """Return how many percent of what is handed over have arrived."""
+    """Return the percentage of the data transfer that is complete."""
     have, wanted = (sum(report[name] for report in stats["progress"].values()) for name in ("have", "wanted"))
     return 100 * have // wanted if wanted else 0
 
 
 def reasons(stats: Stats) -> str:
-    """Say in a few words what a change waits for."""
+    """Return a short description of what a change is waiting for."""
     first, *extra = stats["waits_for"] or ["the next ring is being decided"]
     return f"{first}, and {len(extra)} more" if extra else str(first)
 
 
 def plan_text(planned: Stats) -> str:
-    """Say what a change comes to: who gets how much."""
+    """Describe a planned change, with the partitions and bytes that each node will receive."""
     if not planned["is_joint"]:
         names = ", ".join(node["name"] for node in planned["nodes"])
         return f"ring {planned['epoch']}: {names} (reverts to the previous ring)"

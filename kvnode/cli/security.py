@@ -1,7 +1,4 @@
-"""`kvnode certs`, `kvnode token` and `kvnode reload`: what nodes and users prove themselves with.
-
-Decides: what people are told to do with it.  Leaves to others: what certificates say (`kvnode.certificates`).
-"""
+"""Commands that manage credentials: `kvnode certs`, `kvnode token` and `kvnode reload`."""
 
 from __future__ import annotations
 
@@ -37,17 +34,18 @@ TOKEN_BYTES = 32
 def certs(
     config: Path | None, data_dir: Path | None, users: tuple[str, ...], days: int, new_ca: bool, end_old_ca: bool
 ) -> None:
-    """Make a CA once, and certificates for nodes and users who have none, or one that is near its end.
+    """Create a CA if there is none, and issue certificates to nodes and users whose certificate is missing or about to
+    expire.
 
-    Run it where ca.key is, which stays there: who holds that can be everybody.  It says which files belong on which
-    host.
+    Run it on the machine that has ca.key, and keep that file there: anyone who has it can impersonate any node or user.
+    The output lists which files to copy to which host.
     """
     from kvnode.security import certificates
 
     if new_ca + end_old_ca + bool(users) > 1:
         raise click.UsageError("--new-ca, --end-old-ca and --user are separate steps; use one at a time")
     loaded = configuration.load(target.find_config(config, data_dir))
-    if source := plan.find_source(config, data_dir):  # a cluster that runs does not know yet who was added there
+    if source := plan.find_source(config, data_dir):  # a running cluster does not know users added to the file since
         loaded = replace(loaded, users=configuration.load(source).users)
     for name in users:
         check_user_name(name)
@@ -81,9 +79,10 @@ def _host_label(config: Config, name: str) -> str:
     "--out", type=click.Path(path_type=Path, dir_okay=False), help="Write the token to this new file instead of stdout."
 )
 def token(name: str, out: Path | None) -> None:
-    """Make a token, by which nodes know a user, and print it once.
+    """Create an access token for the user NAME and print it once.
 
-    The cluster file has only its digest: the line for it is printed to stderr.  Two may be there while one is replaced.
+    The cluster file stores only the token's digest; the lines to add to it are printed to stderr. A user may have two
+    digests while a token is being rotated.
     """
     check_user_name(name)
     made = secrets.token_urlsafe(TOKEN_BYTES)
@@ -93,7 +92,7 @@ def token(name: str, out: Path | None) -> None:
         raise ConfigError(f"{out} already exists; choose another file or move it away")
     else:
         files.replace(out, made.encode() + b"\n")
-    table = f'"{name}"' if "." in name else name  # in TOML a bare dot begins another table
+    table = f'"{name}"' if "." in name else name  # in TOML an unquoted dot starts a subtable
     output.echo(f'[users.{table}]\ntoken_sha256 = ["{hash_token(made)}"]', err=True)
 
 
@@ -102,9 +101,9 @@ def token(name: str, out: Path | None) -> None:
 @config_option
 @data_dir_option
 def reload(node: str, config: Path | None, data_dir: Path | None) -> None:
-    """Let NODE, or all nodes of a local cluster, go by the users and certificates that the files hold now.
+    """Make NODE, or all nodes of a local cluster, reload the users and certificates from their files.
 
-    Who may not use it any more is disconnected at once.  On other hosts, send SIGHUP to each node.
+    Clients that are no longer authorized are disconnected immediately. On other hosts, send SIGHUP to each node.
     """
     directory = target.find_directory(config, data_dir)
     file = plan.find_source(config, data_dir) or directory / statefile.CONFIG_FILE

@@ -1,7 +1,6 @@
-"""`kvnode status`: whether all is well, then a line for each node.
+"""`kvnode status`: query every node, then print a health summary and a table of nodes.
 
-Decides: what is asked of whom, and how the answers are laid out.  Leaves to others: what is a problem (`diagnosis`),
-and what a node says of itself (`kvnode.node`).
+`kvnode.admin.diagnosis` determines what counts as a problem.
 """
 
 from __future__ import annotations
@@ -29,9 +28,11 @@ if TYPE_CHECKING:
 WATCH_INTERVAL_S = 1.0
 _WAIT_INTERVAL_S = 0.25
 _STUCK_TXN_S = 10.0
-"""Who coordinates a transaction, or whoever finds what he has left, needs less."""
+"""Age at which an open transaction is reported as stuck. Its coordinator, or recovery, normally needs less time."""
 _UNDECIDED_MAX = 1000
-"""Fewer are normal under load: a mark takes a moment."""
+"""Number of undecided proposals above which a note is shown. Fewer are normal under load, because commit notifications
+take a moment to arrive.
+"""
 
 Stats = Mapping[str, Any]
 
@@ -49,18 +50,19 @@ Stats = Mapping[str, Any]
     help="First wait up to SECONDS until all nodes are serving, connected and caught up.",
 )
 def status(cluster: ClusterOptions, as_json: bool, wide: bool, watch: bool, wait_s: int | None) -> None:
-    """Say whether all is well with the cluster, or what is not and what to do; then show every node.
+    """Show the cluster's health, any problems with their remedies, and a table of nodes.
 
-    Keys are those with a value that the node keeps a copy of, "-" until it has counted them after its start; data is
-    what its files take, free what its disk still has.
+    The keys column counts the live keys that a node replicates ("-" until it has counted them after startup). The data
+    column is the size of its files, and free is the space left on its disk.
 
-    With --wide: clock is how far the node's clock is ahead of most others.  Late says how much later than it should the
-    node comes to do things: how busy it is.  Hints are keys that the node owes to others, which were away.  Repairs are
-    keys that were sent to laggards by reads, or taken from others after comparisons of hash trees; compared are the
-    comparisons that the node has begun (of two nodes the first begins), and budget is the part in use of what it may
-    spend on healing.  Below the table: sessions, watchers, and stores whose values merge, where they are used.
+    With --wide: clock is how far the node's clock is ahead of the majority. Lag is its event loop delay, a measure of
+    load. Hints are keys queued for nodes that were unreachable. Repairs are keys sent by read repair or received
+    through anti-entropy. Compared counts the anti-entropy sessions that the node initiated (in each pair, the first
+    node initiates). Budget is the share of its repair budget in use. Sessions, watchers and CRDT stores are reported
+    below the table if they are in use.
 
-    Exit code 0 if every node serves and every key has its quorum, else 1; also 1 if --wait has waited in vain.
+    The exit code is 0 if every node is serving and every key has a quorum, and 1 otherwise. It is 2 if --wait times
+    out.
     """
     found = cluster.target
     deadline_s = time.monotonic() + (wait_s or 0)
@@ -77,7 +79,7 @@ def status(cluster: ClusterOptions, as_json: bool, wide: bool, watch: bool, wait
                 break
             time.sleep(WATCH_INTERVAL_S)
     except KeyboardInterrupt:
-        if watch:  # this is how a watch ends
+        if watch:  # Ctrl-C is the normal way to end --watch
             return
         raise
     if wait_s and not current.is_settled:
@@ -88,7 +90,7 @@ def status(cluster: ClusterOptions, as_json: bool, wide: bool, watch: bool, wait
 
 
 class ClusterStatus:
-    """What is known of a cluster at one moment."""
+    """The status of a cluster at one moment, with its diagnosis."""
 
     def __init__(
         self,
@@ -98,8 +100,11 @@ class ClusterStatus:
         state: statefile.State | None,
         ring: Stats | None = None,
     ) -> None:
-        """`state` is what the supervisor says, if the cluster was started by `kvnode up` on this machine and runs;
-        `ring` what some node says of the set of nodes."""
+        """Diagnose the cluster from the nodes' STATUS replies.
+
+        `state` is the supervisor's state file if the cluster is running under `kvnode up` on this machine. `ring` is
+        any node's reply to a membership query.
+        """
         from kvnode.admin import diagnosis
 
         self._cluster, self._ring = cluster, ring
@@ -122,7 +127,7 @@ class ClusterStatus:
                 self._summary.append(ring["differs"])
 
     def as_json(self) -> str:
-        """Return it for machines."""
+        """Format the status as JSON."""
         gateway = self._gateway
         value = None if gateway is None else {"state": gateway.state, "pid": gateway.pid, "address": gateway.address}
         stats = {"cluster": self._cluster or None, "problems": self._problems, "nodes": self.nodes, "gateway": value}
@@ -131,7 +136,7 @@ class ClusterStatus:
         return output.as_json(stats)
 
     def text(self, *, wide: bool) -> str:
-        """Return it for people."""
+        """Format the status as a summary and a table."""
         columns = (*COLUMNS, *WIDE) if wide else COLUMNS
         rows = [[_cell(node, column) for column in columns] for node in self.nodes]
         lines = [*self._summary, output.table([name for name, _ in columns], rows, may_transpose=True)]
@@ -144,23 +149,23 @@ class ClusterStatus:
 
 
 def new_candidates(ring: Stats) -> list[str]:
-    """Return who waits to be let in under a new name."""
+    """Return the nodes that are waiting to join under a name that is not in the ring yet."""
     return sorted(set(ring["candidates"]) - {node["name"] for node in ring["nodes"]})
 
 
 def with_role(node: Stats, roles: Mapping[str, str]) -> Stats:
-    """Return what is shown of a node: one that comes or goes serves meanwhile, which says less."""
+    """Return a node's status with the state "serving" replaced by "joining" or "leaving" if that is its role."""
     role = roles.get(str(node["node"]))
     return {**node, "state": role} if node["state"] == "serving" and role in ("joining", "leaving") else node
 
 
-# -- the table
+# -- table
 
 Column = tuple[str, Callable[[Stats], object]]
 
 
 def _cell(node: Stats, column: Column) -> object:
-    """Return what a column shows; a node that does not answer has only its name, state and address."""
+    """Return a node's value for a column. A node that did not reply has only a name, a state and an address."""
     value = column[1](node) if "epoch" in node or column in COLUMNS[:3] else None
     return "-" if value is None else value
 
@@ -190,7 +195,7 @@ COLUMNS: tuple[Column, ...] = (
     ("ops/s", lambda node: f"{node.get('ops_per_s', 0):.0f}"),
     ("version", lambda node: node.get("version")),
 )
-"""They fit into 80 characters."""
+"""The default columns, which fit in 80 characters."""
 WIDE: tuple[Column, ...] = (
     ("p50 ms", lambda node: _milliseconds(node, "p50")),
     ("p99 ms", lambda node: _milliseconds(node, "p99")),
@@ -208,8 +213,11 @@ WIDE: tuple[Column, ...] = (
 
 
 def status_notes(nodes: Sequence[Stats]) -> list[str]:
-    """Return one line for each thing that a node cannot finish now: deletes that wait for a replica (R35), a
-    ring of another epoch; and for nodes that are far busier than the rest."""
+    """Return notes on blocked work and unusual peers.
+
+    They cover tombstones waiting for a replica (R35), undecided proposals, stuck transactions, peers at a different
+    ring epoch, and peers that are much busier than the rest.
+    """
     notes = []
     for node in nodes:
         deleted, proposals = node.get("tombstones") or {}, node.get("proposals") or {}
@@ -244,7 +252,7 @@ def _link_notes(node: Stats) -> list[str]:
 
 
 def usage_lines(node: Stats) -> list[str]:
-    """Return what a node does for sessions, watchers and values that merge; often nothing."""
+    """Describe a node's session reads, watchers and CRDT operations. Unused features produce no line."""
     ops, merging, lines = node.get("ops") or {}, node.get("merging") or {}, []
     alone, forwarded = ops.get("session get", 0), ops.get("session get, sent on", 0)
     if alone or forwarded:
@@ -261,7 +269,7 @@ def usage_lines(node: Stats) -> list[str]:
 
 
 def hint_lines(node: Stats) -> list[str]:
-    """Return what a node owes to others, what of that it has dropped, and whom it hears nothing of; often nothing."""
+    """Describe a node's pending hints, dropped hints and unresponsive peers. The list is usually empty."""
     pending, dropped = node.get("hints_owed") or {}, node.get("hints_dropped") or {}
     silent = [name for name, state in (node.get("peers") or {}).items() if state == "silent"]
     lines = []
@@ -276,17 +284,17 @@ def hint_lines(node: Stats) -> list[str]:
     return lines
 
 
-# -- what is asked
+# -- querying the nodes
 
 
 async def fetch_status(found: target.Target) -> ClusterStatus:
-    """Ask every node; of one that is silent the supervisor and the socket tell."""
+    """Query every node. The state of a node that does not reply comes from the supervisor or the connection error."""
     state = _local_state(found)
     nodes = await _query_nodes(found, state)
     table, ring = await asyncio.gather(_table(found, nodes), _ring(found, nodes))
-    if table is not None:  # which nodes there are is not for a file to say
+    if table is not None:  # the ring, not the cluster file, defines the membership
         here = {(name, str(address)) for name, address in zip(table.names, table.addresses, strict=True)}
-        here |= {(node["address"], node["address"]) for node in nodes}  # of these nobody knows the name
+        here |= {(node["address"], node["address"]) for node in nodes}  # nodes that are known only by address
         nodes = [node for node in nodes if "epoch" in node or (node["node"], node["address"]) in here]
         known = {node["node"] for node in nodes}
         others = [(at, name) for at, name in zip(table.addresses, table.names, strict=True) if name not in known]
@@ -318,7 +326,7 @@ def _unreachable_node(
 
 
 async def _table(found: target.Target, nodes: Sequence[Stats]) -> Table | None:
-    """Return who owns what; None if no node says it."""
+    """Return the routing table, or None if no node provides it."""
     from kvnode.admin import probe
 
     reachable = [address for address, node in zip(found.addresses, nodes, strict=True) if "epoch" in node]
@@ -329,14 +337,14 @@ async def _table(found: target.Target, nodes: Sequence[Stats]) -> Table | None:
 
 
 async def _ring(found: target.Target, nodes: Sequence[Stats]) -> Stats | None:
-    """Return the ring, and in what the cluster file is of another mind; None if no node says it."""
+    """Return the ring and how the cluster file differs from it, or None if no node provides it."""
     from kvclient.wire.messages import ChangeMembership
     from kvnode.admin import probe
 
     reachable = [address for address, node in zip(found.addresses, nodes, strict=True) if "epoch" in node]
     try:
         stats = await probe.change(reachable, found.cluster, ChangeMembership(1, "", "", "", 0, b""))
-    except probe.ProbeError:  # an earlier version does not know the question
+    except probe.ProbeError:  # older versions do not support this query
         return None
     return {**stats, "differs": "" if found.config is None or stats["is_joint"] else _difference(found.config, stats)}
 
@@ -349,12 +357,12 @@ def _difference(config: Config, ring: Stats) -> str:
     }
     nodes = tuple(
         node for node in config.nodes if node.id not in new_candidates(ring)
-    )  # of these it is said that they wait
+    )  # Nodes that are waiting to join are reported separately.
     return bootstrap.difference(replace(config, nodes=nodes), bootstrap.parse_ring({**ring, "stores": sizes}))
 
 
 def _local_state(found: target.Target) -> statefile.State | None:
-    """Return what the supervisor of the cluster says, if it was started by `kvnode up` on this machine and runs."""
+    """Return the supervisor's state file if the cluster is running under `kvnode up` on this machine."""
     if found.data_dir is None or not statefile.is_supervised(found.data_dir):
         return None
     return statefile.load(found.data_dir)

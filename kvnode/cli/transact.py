@@ -1,8 +1,4 @@
-"""`kvnode transact`: several keys changed at one moment, or none of them.
-
-Decides: what a line may say, and what is printed.  Leaves to others: the values in it (`lines`), the transaction
-(`kvclient`).
-"""
+"""`kvnode transact`: run an atomic multi-key transaction described in JSON Lines."""
 
 from __future__ import annotations
 
@@ -24,18 +20,19 @@ if TYPE_CHECKING:
 @store_options
 @json_option
 def transact(file: IO[bytes], cluster: ClusterOptions, as_json: bool) -> None:
-    """Do what the JSON Lines of FILE (default: stdin) say, all at one moment or not at all.
+    """Apply the operations in FILE (JSON Lines; default: stdin) atomically: all of them or none.
 
     \b
-    {"key": "ada", "value": 90, "etag": "..."}   written, only over this version
-    {"key": "new", "value": 1, "create": true}   only if there is none; also "ttl": SECONDS
-    {"key": "old", "delete": true}               deleted; also with "etag"
-    {"key": "cy", "check": true, "etag": "..."}  not changed, but must be this version; without "etag": absent
+    {"key": "ada", "value": 90, "etag": "..."}   write if the ETag matches
+    {"key": "new", "value": 1, "create": true}   write if the key is absent; may have "ttl": SECONDS
+    {"key": "old", "delete": true}               delete; may have "etag"
+    {"key": "cy", "check": true, "etag": "..."}  require this ETag; without "etag", require absence
 
-    Bytes stand as "base64" in the place of "value".  A line with "store" goes there, any other to --store.  Lines with
-    one key are done in their order.  At most 4,096.
+    Use "base64" instead of "value" for bytes. A line with a "store" field goes to that store; other lines go to
+    --store. Lines for the same key are applied in order. The limit is 4,096 lines.
 
-    Prints each key that was changed with its new ETag, or "deleted".  Exit code 3 if a check failed: nothing was done.
+    Prints each changed key with its new ETag, or "deleted". If a check fails, nothing is applied and the exit code is
+    3.
     """
     steps: dict[Any, list[Operation]] = {}
     for number, raw in enumerate(file, 1):
@@ -57,7 +54,7 @@ def transact(file: IO[bytes], cluster: ClusterOptions, as_json: bool) -> None:
 
 
 def parse_operation(raw: bytes) -> tuple[str | tuple[str, str], Operation]:
-    """Return the key that a line names, perhaps with a store, and what is done there.  Raises InvalidRequest."""
+    """Parse a line into its key, or (store, key), and its operation. Raises InvalidRequest."""
     from kvclient import Check, Delete, Put
     from kvnode.bulk import jsonl
 

@@ -1,2 +1,5 @@
-"""A cluster on this machine: `plan` says what to start, `supervisor` runs one process per node, `statefile` is how
-others find and steer it, `detached` starts and stops a supervisor in a session of its own."""
+"""Run a cluster on this machine.
+
+`plan` builds the configuration, `supervisor` runs one process per node, `statefile` lets other commands find and
+control the supervisor, and `daemon` starts and stops a supervisor in the background.
+"""

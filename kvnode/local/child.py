@@ -1,9 +1,7 @@
-"""One process of a local cluster, a node or the gateway: started, watched to its end, signalled and stopped.
+"""One supervised process of a local cluster: a node or the gateway.
 
-Decides: when a process counts as serving (it says so on stdout), and the sentence about one that ended.  Leaves to
-others: which processes there are and what becomes of them (`supervisor`).
-
-Invariants: only this process is ever signalled, and never after it was reaped.
+The process counts as serving once it announces that on stdout. Only this process is ever signalled, and never after it
+has been reaped.
 """
 
 from __future__ import annotations
@@ -24,23 +22,23 @@ LOG_LINES = 5
 
 Reporter = Callable[[str], None]
 Phase = Literal["starting", "serving", "waiting", "paused", "stopping", "down"]
-"""Waiting: to be let in, `kvnode join` or `kvnode replace` does that."""
+""""waiting" means that the node is waiting to be admitted by `kvnode join` or `kvnode replace`."""
 
 
 class Child:
-    """A process by its name ("n1", "gateway"): its log and its current incarnation, if any."""
+    """A named, restartable child process ("n1", "gateway") and its log file."""
 
     def __init__(self, name: str, title: str, address: str, directory: Path) -> None:
-        """`title` is how sentences call it: "node n1"."""
+        """`title` is the process's name in messages, such as "node n1"."""
         self.name = name
         self.title = title
         self.address = address
         self.log = directory / statefile.LOGS / f"{name}.log"
         self.phase: Phase = "down"
         self.settled = asyncio.Event()
-        """Set once the current process serves, waits to be let in, or has gone."""
+        """Set once the current process is serving, is waiting to be admitted, or has exited."""
         self.gone = asyncio.Event()
-        """Set while there is no process."""
+        """Set while no process is running."""
         self.gone.set()
         self._process: asyncio.subprocess.Process | None = None
         self._started = ""
@@ -48,21 +46,21 @@ class Child:
 
     @property
     def pid(self) -> int:
-        """The process id, 0 if it does not run."""
+        """The process id, or 0 if the process is not running."""
         return self._process.pid if self._process is not None and self._process.returncode is None else 0
 
     @property
     def has_started(self) -> bool:
-        """False while it starts or waits, and when it is down: then its last words tell why."""
+        """False while the process is starting, waiting or down. Its log tail then explains why."""
         return self.phase not in ("starting", "waiting", "down")
 
     def stats(self) -> NodeState:
-        """Return what the state file says of this process."""
+        """Return this process's entry for the state file."""
         pid = self.pid
         return NodeState(self.name, self.address, pid, self._started if pid else "", self.phase, str(self.log))
 
     async def start(self, command: list[str], variables: Mapping[str, str]) -> None:
-        """Start the process with more environment variables; what it says on stderr is appended to the log."""
+        """Start the process with extra environment variables, appending its stderr to the log."""
         with files.open_own(self.log, append=True) as log:
             self._log_from = log.tell()
             self._process = await asyncio.create_subprocess_exec(
@@ -79,7 +77,9 @@ class Child:
         self.gone.clear()
 
     async def watch(self, report: Reporter, changed: Callable[[], None]) -> None:
-        """Follow the current process to its end and say what becomes of it."""
+        """Track the process's phase until it exits, calling `changed` on each change and reporting an
+        unexpected exit.
+        """
         process = self._process
         assert process is not None
         async for phase in self._announced(process):
@@ -95,7 +95,7 @@ class Child:
             report(self.exit_message(process.pid, code))
 
     async def _announced(self, process: asyncio.subprocess.Process) -> AsyncIterator[Phase]:
-        """Yield what a process says of itself (`logs.announce`), until it serves or ends."""
+        """Yield the phases that the process announces on stdout (`logs.announce`), until it is serving or exits."""
         assert process.stdout is not None
         async for line in process.stdout:
             if line.startswith(f"kvnode {self.name} serves ".encode()):
@@ -105,12 +105,12 @@ class Child:
                 yield "waiting"
 
     def log_tail(self) -> str:
-        """Return the last lines that the current or last process wrote to the log."""
+        """Return the last log lines of the current or most recent process, indented for use in a message."""
         lines = statefile.tail(self.log, LOG_LINES, self._log_from)
         return "".join(f"\n  {self.name}| {logs.parse_message(line)}" for line in lines)
 
     def exit_message(self, pid: int, code: int) -> str:
-        """Return the sentence about a process that ended by itself or was killed by somebody."""
+        """Return the message for a process that exited or was killed unexpectedly."""
         if code < 0:
             how = f"was killed by {signal.Signals(-code).name}"
         else:
@@ -118,21 +118,21 @@ class Child:
         return f"{self.title} (pid {pid}) {how}"
 
     def send(self, number: signal.Signals) -> int:
-        """Send a signal and return the process id.  Raises LocalError if it does not run."""
+        """Send a signal and return the process id. Raises LocalError if the process is not running."""
         if self._process is None or not self.pid:
             raise LocalError(f"{self.title} is not running; start it with `kvnode restart {self.name}`")
-        with suppress(ProcessLookupError):  # it died a moment ago: the watcher will say so
+        with suppress(ProcessLookupError):  # it has just died, which `watch` will report
             self._process.send_signal(number)
         return self._process.pid
 
     async def stop(self, grace_s: float, report: Reporter) -> None:
-        """Ask the process to drain and stop; kill it after `grace_s`."""
+        """Send SIGTERM so that the process drains and exits, and kill it if it is still running after `grace_s`."""
         if self._process is None or not self.pid:
             return
         self.phase = "stopping"
         self.send(signal.SIGTERM)
         with suppress(LocalError):
-            self.send(signal.SIGCONT)  # a paused process takes no other signal
+            self.send(signal.SIGCONT)  # a paused process cannot handle SIGTERM
         try:
             await asyncio.wait_for(self._process.wait(), grace_s)
         except TimeoutError:
@@ -140,7 +140,7 @@ class Child:
             await self.kill()
 
     async def kill(self) -> None:
-        """Kill the process and wait until it is gone."""
+        """Kill the process and wait for it to exit."""
         process = self._process
         if process is not None and process.returncode is None:
             with suppress(ProcessLookupError):

@@ -1,8 +1,4 @@
-"""A supervisor in a session of its own: `kvnode up --detach`, and `kvnode down` for any supervisor.
-
-Decides: when a detached start counts as done, and how long a stop may take.  Leaves to others: supervising
-(`supervisor`) and the state file (`statefile`).
-"""
+"""Start a supervisor in the background (`kvnode up --detach`), and stop any supervisor (`kvnode down`)."""
 
 from __future__ import annotations
 
@@ -24,19 +20,18 @@ from kvnode.local.statefile import LocalError
 from kvnode.util import files
 
 START_TIMEOUT_S = 90.0
-"""Above the supervisor's own bound for its nodes (supervision.START_TIMEOUT_S)."""
+"""Longer than the supervisor's own timeout for starting its nodes (`supervisor.START_TIMEOUT_S`)."""
 STOP_MARGIN_S = 15.0
-"""On top of the nodes' drain timeout: the supervisor kills what has not drained by then."""
+"""Added to the nodes' drain timeout. By then the supervisor has killed any node that did not drain."""
 LOG_NAME = "supervisor.log"
 NO_GATEWAY = "--no-gateway"
 
 
 def start(config: Config, options: list[str], variables: Mapping[str, str] | None = None) -> dict[str, Any]:
-    """Start `kvnode up` with these options in the background; return its answer once each node serves or has failed.
+    """Run `kvnode up` with `options` in the background. Return its status once each node is serving or has failed.
 
-    `config` is what the options mean; its data directory is absolute.  `variables` are added to the environment.
-
-    Raises LocalError with the supervisor's own words if it gives up.
+    `config` must be the configuration that `options` select, with an absolute data directory. `variables` are added to
+    the environment. Raises LocalError with the supervisor's log output if the supervisor exits.
     """
     plan.prepare(config, with_gateway=NO_GATEWAY not in options)
     directory = config.data_dir
@@ -53,7 +48,7 @@ def start(config: Config, options: list[str], variables: Mapping[str, str] | Non
         )
     try:
         return _wait_for_nodes(directory, supervisor, log, log_from)
-    except KeyboardInterrupt:  # which does not reach a session of its own
+    except KeyboardInterrupt:  # Ctrl-C does not reach a process in another session
         supervisor.terminate()
         supervisor.wait()
         raise
@@ -80,7 +75,7 @@ def _wait_for_control(directory: Path, supervisor: subprocess.Popen[bytes], log:
 
 def _startup_error(supervisor: subprocess.Popen[bytes], log: Path, log_from: int) -> LocalError:
     try:
-        supervisor.wait(STOP_MARGIN_S)  # it answers for itself in its log, and stops the nodes that did begin
+        supervisor.wait(STOP_MARGIN_S)  # it logs the reason and stops the nodes that did start
     except subprocess.TimeoutExpired:
         return LocalError(f"the supervisor (pid {supervisor.pid}) is not responding, see {log}")
     lines = [line.removeprefix("kvnode: ") for line in statefile.tail(log, 20, log_from)]
@@ -88,9 +83,9 @@ def _startup_error(supervisor: subprocess.Popen[bytes], log: Path, log_from: int
 
 
 def stop(directory: Path) -> list[str]:
-    """Stop the cluster that runs on `directory` and wait until it is gone; return a sentence per node that was killed.
+    """Stop the cluster in `directory` and wait for it to exit. Return a message for each orphan that had to be killed.
 
-    Node processes whose supervisor was killed are stopped too.  Raises LocalError if nothing runs there.
+    Node processes whose supervisor was killed are stopped too. Raises LocalError if nothing is running there.
     """
     state = statefile.load_trusted(directory)
     grace_s = _drain_timeout_s(directory) + STOP_MARGIN_S
@@ -119,11 +114,10 @@ def _drain_timeout_s(directory: Path) -> float:
 def cluster(
     config: Config, *options: str, with_gateway: bool = False, variables: Mapping[str, str] | None = None
 ) -> Iterator[statefile.State]:
-    """Run a cluster of this configuration, with a supervisor of its own, until the block ends or this process dies.
+    """Run a cluster under a separate supervisor process until the block ends or this process dies.
 
-    `options` are more options of `kvnode up`.  For scripts and tests.
-
-    Raises LocalError, with the last words of the nodes, unless every node serves.
+    This is meant for scripts and tests. `options` are extra options for `kvnode up`. Raises LocalError, with the nodes'
+    log tails, unless every node starts serving.
     """
     directory = config.data_dir.absolute()
     config = replace(config, data_dir=directory)

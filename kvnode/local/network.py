@@ -1,14 +1,11 @@
-"""The network of a cluster on this machine: a proxy for every ordered pair of nodes, and what hurts them.
+"""The fault-injectable network of a local cluster: one TCP proxy for each ordered pair of nodes.
 
-Decides: which links are cut, slow or reset on request, and through which address each node reaches each other.  Leaves
-to others: what that does to bytes (`proxy`), and who asks (`supervisor`).
+Only node-to-node connections use proxies. Clients connect directly, even to a partitioned node. A joining node gets its
+proxies before it starts, and the other nodes read the new addresses when the ring changes. The proxies remain after a
+node leaves, because it may rejoin.
 
-Only links between nodes lead through proxies; clients reach every node directly, also one that is cut off.  A node that
-joins later gets proxies before it starts: the others read where they reach it when the ring changes.  They stay when it
-leaves, for it may come again.
-
-A cut and a slowness are two things, each set as a whole: a new partition replaces the one before and leaves slow links
-slow.  `heal` ends both.
+The set of cut links and the set of slow links are independent, and each is replaced as a whole: a new partition
+replaces the previous one and leaves slow links slow. `heal` clears both.
 """
 
 from __future__ import annotations
@@ -30,13 +27,15 @@ from kvnode.local.statefile import LocalError
 from kvnode.util import files
 
 NODES_MAX = 12
-"""Every ordered pair has a listener and about four sockets: beyond this a process may run out of descriptors."""
+"""Each ordered pair needs a listener and about four sockets, so more nodes may exhaust the file descriptors."""
 PEERS_FILE = "peers.json"
-"""Where each node reaches each other, in the data directory."""
+"""The file in the data directory that lists the proxy address for each pair of nodes."""
 
 
 class Network:
-    """Every proxy of a cluster.  Enter it before the first node starts, leave it after the last one has gone."""
+    """All proxies of a cluster. Enter this context before the first node starts, and exit it after the
+    last one stops.
+    """
 
     def __init__(self, config: Config) -> None:
         self._check(len(config.nodes))
@@ -54,7 +53,7 @@ class Network:
         return self
 
     async def add(self, name: str, target: tuple[str, int]) -> None:
-        """Let a node that joins have proxies, too, and listen at `target`.  Raises LocalError if they are too many."""
+        """Create proxies for a joining node that listens at `target`. Raises LocalError if there are too many nodes."""
         self._check(len({*self._targets, name}))
         self._targets[name] = target
         for (_, other), proxy in self._proxies.items():
@@ -64,7 +63,7 @@ class Network:
         await self._complete()
 
     async def _complete(self) -> None:
-        """Start the proxies that are missing, and write down where all are."""
+        """Start any missing proxies and rewrite the peers file."""
         for (source, target), link in self.links.items():
             if (source, target) not in self._proxies:
                 proxy = Proxy(link, self.links[target, source], self._targets[target], self._tasks)
@@ -88,23 +87,25 @@ class Network:
         await self._stack.aclose()
 
     def variables(self) -> dict[str, str]:
-        """Return the environment variable that tells nodes where they reach each other."""
+        """Return the environment variable that points nodes to the peers file."""
         from kvnode.server.process import (
-            PEERS_VARIABLE,  # with the storage engine behind it: only if there is a network
+            PEERS_VARIABLE,  # Imported lazily because it loads the storage engine.
         )
 
         return {PEERS_VARIABLE: str(self._file)}
 
     @property
     def cuts(self) -> list[Pair]:
-        """The links that are cut."""
+        """The links that are currently cut."""
         return [pair for pair, link in self.links.items() if link.condition.is_cut]
 
     def handle(self, request: Mapping[str, Any]) -> None:
-        """Do what a control request says.  Raises LocalError, or KeyError and its like if it makes no sense.
+        """Apply a "cut", "slow", "reset" or "heal" control request.
 
-        Exactly the links that it names are cut, or slow, from now on.  A reset breaks the connections that were dialled
-        along them; both ends are told, and may dial again.
+        "cut" and "slow" replace the set of affected links with those in the request. "reset" aborts the connections
+        that were opened over the links; both ends see the reset and may reconnect.
+
+        Raises LocalError for an unknown link, and KeyError, TypeError or ValueError for a malformed request.
         """
         pairs = self._known((str(source), str(target)) for source, target, *_ in request.get("links", ()))
         match request["do"]:

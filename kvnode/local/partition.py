@@ -1,13 +1,11 @@
-"""How people say which nodes can reach each other: `n1,n2/n3`, and how it is said back to them.
-
-Decides: what the words mean.  Leaves to others: cutting anything (`network`).
+"""Parse and format the notation for network partitions, such as `n1,n2/n3`.
 
     n1,n2/n3        two sides
-    n3              the same among three nodes: whoever is not named forms one more side
+    n3              the same in a three-node cluster: the unlisted nodes form one more side
     n1,n2/n2,n3     a bridge: n2 is on both sides
     n1,n2/n2,n3/n3,n4/n4,n5/n5,n1    a ring: each of five nodes reaches its two neighbours
 
-Two nodes reach each other iff some side has both.  One-way, only what the first side says is lost.
+Two nodes can communicate if and only if they share a side. A one-way partition drops only traffic from the first side.
 """
 
 from __future__ import annotations
@@ -18,13 +16,13 @@ from itertools import permutations
 from kvclient.errors import InvalidRequest
 
 Pair = tuple[str, str]
-"""A link: the node that sends, and the node that receives."""
+"""A directed link: (sending node, receiving node)."""
 
 
 def parse_sides(text: str, names: Sequence[str]) -> list[set[str]]:
-    """Return the sides that `text` names, and the one of the nodes that it does not name, if any.
+    """Parse `text` into the sides of a partition. Any unlisted nodes form one more side.
 
-    Raises InvalidRequest for a node that is not one of `names`, for a side without nodes, and for a single side.
+    Raises InvalidRequest if a node is not in `names`, a side is empty, or there is only one side.
     """
     sides = [{name.strip() for name in side.split(",")} for side in text.split("/")]
     for name in sorted(set().union(*sides)):
@@ -40,14 +38,14 @@ def parse_sides(text: str, names: Sequence[str]) -> list[set[str]]:
 
 
 def links_to_cut(sides: Sequence[set[str]], *, one_way: bool = False) -> set[Pair]:
-    """Return the links that are cut between these sides; `one_way`: only those that lead out of the first."""
+    """Return the directed links between nodes that share no side. With `one_way`, only those leaving the first side."""
     everyone = sorted(set().union(*sides))
     apart = {pair for pair in permutations(everyone, 2) if not any(side.issuperset(pair) for side in sides)}
     return {pair for pair in apart if pair[0] in sides[0]} if one_way else apart
 
 
 def describe(cuts: Iterable[Pair]) -> str:
-    """Return the cut links in a few words: `n1 | n2, n1 > n3` (nothing from n1 reaches n3)."""
+    """Format cut links as `n1 | n2, n1 > n3`, where `|` is a two-way cut and `>` a one-way cut from n1 to n3."""
     cut = sorted(set(cuts))
     words = [f"{one} | {other}" for one, other in cut if one < other and (other, one) in cut]
     words += [f"{one} > {other}" for one, other in cut if (other, one) not in cut]

@@ -1,11 +1,9 @@
-"""What `kvnode up` is going to start: the effective configuration, made from a file, a data directory and `--nodes`.
+"""Build the effective configuration for `kvnode up` from a cluster file, a data directory and `--nodes`.
 
-Decides: which configuration counts, and how nodes are added to or taken from it: where nodes have served, their ring
-says which there are (`kvnode.founding`).  Leaves to others: what a valid configuration is (`config`) and starting
-anything (`supervisor`).  Planning writes nothing into the data directory.
-
-Precedence: `--config`; else what the given `--data-dir` was started with before; else `./cluster.toml`; else what
-`./.kvnode` was started with before; else three nodes on ports 7401 to 7403.
+The first of these that exists is used: `--config`, the configuration that `--data-dir` was last started with,
+`./cluster.toml`, the configuration that `./.kvnode` was last started with, or three nodes on ports 7401 to 7403. Once
+nodes have served, their stored ring defines the membership (`kvnode.server.bootstrap`). Planning writes nothing to the
+data directory.
 """
 
 from __future__ import annotations
@@ -33,22 +31,23 @@ DEFAULT_CONFIG = Path("cluster.toml")
 DEFAULT_DATA_DIR = Path(".kvnode")
 NODES_DEFAULT = 3
 AUTO = 0
-"""Instead of a number of nodes: one for each core, for a node is one process and keeps one core busy."""
+"""Special node count that means one node per core, because each node is one process that can use one core."""
 CPU_QUOTA = Path("/sys/fs/cgroup/cpu.max")
-"""Microseconds of CPU time, and in how many."""
+"""The cgroup CPU limit: the quota and the period, both in microseconds."""
 METRICS_PORT = 9401
 FREE_PORTS = range(12_000, 32_000)
-"""Below the ports that kernels give to outgoing connections, so that a free one stays free until its node starts."""
+"""Below the kernel's ephemeral port range, so that a free port stays free until its node starts."""
 
 _log = logging.getLogger("kvnode")
 
 
 def make(file: Path | None = None, data_dir: Path | None = None, nodes: int | None = None) -> Config:
-    """Return the configuration that `up` should start; its `data_dir` is absolute.
+    """Return the configuration that `kvnode up` should start, with an absolute `data_dir`.
 
-    AUTO nodes are as many as there are cores, but never fewer than three or than the file names; what was started
-    before keeps its number, whatever the machine has become.
-    Raises ConfigError, LocalError or StorageError with a sentence for the user.
+    `nodes=AUTO` means one node per core, but at least three and at least as many as the file lists. A cluster that was
+    started before keeps its size, even if the number of cores has changed.
+
+    Raises ConfigError, LocalError or StorageError with a message for the user.
     """
     source = find_source(file, data_dir)
     if source is None:
@@ -69,9 +68,12 @@ def make(file: Path | None = None, data_dir: Path | None = None, nodes: int | No
 
 
 def _from_saved_ring(config: Config, before: Config | None, requested: int) -> Config | None:
-    """Return `config` with the nodes, partitions and copies that the cluster on its data directory has, whatever the
-    file says of them; None if no node has served there.  Raises LocalError if another number of nodes is wanted."""
-    from kvnode.server import bootstrap  # and with it storage, which no command needs that only asks a cluster
+    """Return `config` with the nodes, partitions and replica counts of the ring stored in its data directory.
+
+    Returns None if no node has served there. Raises LocalError if a different number of nodes is requested.
+    """
+    # Imported lazily because it loads the storage engine, which client commands do not need.
+    from kvnode.server import bootstrap
 
     note = bootstrap.latest_snapshot(config.data_dir, config.cluster_name, before)
     if note is None:
@@ -88,8 +90,10 @@ def _from_saved_ring(config: Config, before: Config | None, requested: int) -> C
 
 
 def with_ring(config: Config, note: Mapping[str, Any], before: tuple[NodeConfig, ...] = ()) -> Config:
-    """Return `config` with the nodes, partitions and copies of a ring that was noted (`founding.note_of`); `before` are
-    nodes that it may have and `config` lacks."""
+    """Return `config` with the nodes, partitions and replica counts of a ring that a node has saved.
+
+    `before` supplies the settings of nodes that are in the ring but not in `config`.
+    """
     known = {node.id: node for node in (*before, *config.nodes)}
     nodes = []
     for noted in note["nodes"]:
@@ -104,7 +108,10 @@ def with_ring(config: Config, note: Mapping[str, Any], before: tuple[NodeConfig,
 
 
 def find_source(file: Path | None, data_dir: Path | None) -> Path | None:
-    """Return the cluster file that `up` goes by with these options, if any.  Raises LocalError for a stranger's."""
+    """Return the cluster file that `kvnode up` uses with these options, or None if there is none.
+
+    Raises LocalError if a file that was found implicitly belongs to another user.
+    """
     if file is not None:
         return file
     before = (data_dir / CONFIG_FILE) if data_dir is not None else None
@@ -116,7 +123,7 @@ def find_source(file: Path | None, data_dir: Path | None) -> Path | None:
 
 
 def cores() -> int:
-    """Return how many cores nodes could keep busy: those that this process may run on, or its container's quota."""
+    """Return the number of usable cores, limited by this process's CPU affinity and its container's CPU quota."""
     count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     count = min(count, configuration.NODES_MAX)
     try:
@@ -127,18 +134,18 @@ def cores() -> int:
 
 
 def check_file_owner(path: Path) -> None:
-    """Raise LocalError for a configuration that nobody named and a stranger wrote, as one may lie in /tmp."""
+    """Raise LocalError if an implicitly found cluster file belongs to another user, as one in /tmp might."""
     if owner := files.foreign_owner(path):
         raise LocalError(f"{path} belongs to another user ({owner}): pass --config {path} to use it anyway")
 
 
 def checked(config: Config) -> Config:
-    """Return `config` if it could have come from a file.  Raises ConfigError."""
+    """Validate `config` by the rules for a cluster file, and return it. Raises ConfigError."""
     return configuration.parse(config.to_toml(), config.data_dir)
 
 
 def resized(nodes: tuple[NodeConfig, ...], count: int) -> tuple[NodeConfig, ...]:
-    """Return `count` nodes: the first ones, or all of them and new ones on this machine, on the ports above theirs."""
+    """Return exactly `count` nodes, by dropping nodes from the end or adding local ones on the next higher ports."""
     names = {node.id for node in nodes}
     zones = sorted({node.zone for node in nodes})
     free = (f"n{number}" for number in range(1, count + len(nodes) + 1) if f"n{number}" not in names)
@@ -151,8 +158,11 @@ def resized(nodes: tuple[NodeConfig, ...], count: int) -> tuple[NodeConfig, ...]
 
 
 def with_node(config: Config, name: str, like: str = "") -> Config:
-    """Return `config` with one more node on this machine: in the zone of the node `like`, or in one of its own if all
-    others are.  Raises ConfigError for a name that is none."""
+    """Return `config` with one more local node. Raises ConfigError if the name is invalid or taken.
+
+    The node goes in the zone of node `like` if that is given, in a new zone if every node has its own, and otherwise in
+    the smallest zone.
+    """
     zones = Counter(node.zone for node in config.nodes)
     zone = min(zones, key=lambda zone: (zones[zone], zone))
     if before := [node.zone for node in config.nodes if node.id == like]:
@@ -164,7 +174,7 @@ def with_node(config: Config, name: str, like: str = "") -> Config:
 
 
 def retire_directory(directory: Path) -> Path | None:
-    """Rename the data directory of a node that has left, which is of no use to it any more; None if there is none."""
+    """Rename the obsolete data directory of a node that has left. Return the new path, or None if there is none."""
     if not (directory / "identity.json").exists():
         return None
     taken = {path.name for path in directory.parent.iterdir()}
@@ -173,7 +183,7 @@ def retire_directory(directory: Path) -> Path | None:
 
 
 def on_free_ports(config: Config) -> Config:
-    """Return `config` with every node and the gateway on 127.0.0.1 and ports that nobody listens on now."""
+    """Return `config` with every node and the gateway moved to currently unused ports on 127.0.0.1."""
     http_port, grpc_port, *ports = free_ports(len(config.nodes) + 2)
     moved = (
         replace(node, host="127.0.0.1", listen="", port=port) for node, port in zip(config.nodes, ports, strict=True)
@@ -183,9 +193,9 @@ def on_free_ports(config: Config) -> Config:
 
 
 def free_ports(count: int) -> list[int]:
-    """Return distinct ports of 127.0.0.1 that nobody listens on now."""
+    """Return `count` distinct ports on 127.0.0.1 that are currently unused."""
     ports: list[int] = []
-    # Not the shared generator: test suites seed that alike in all their workers, which would then take the same ports.
+    # Avoid the global generator: test runners seed it identically in all workers, which would then pick the same ports.
     for port in random.Random().sample(FREE_PORTS, len(FREE_PORTS)):
         try:
             listen_once("127.0.0.1", port)
@@ -198,10 +208,10 @@ def free_ports(count: int) -> list[int]:
 
 
 def claim_metrics_port(config: Config, host: str) -> socket.socket:
-    """Return a socket whose port is the first free one for a node's metrics, and stays so until it is closed.
+    """Reserve the first free metrics port, and return the socket that holds the reservation until it is closed.
 
-    It is the UDP port of that number: a lock among the supervisors of this machine that leaves the TCP port to the
-    node, and holds while that is down.  Raises LocalError.
+    The socket is bound to the UDP port with the same number. It acts as a lock among the supervisors on this machine,
+    leaves the TCP port to the node, and persists while the node is down. Raises LocalError.
     """
     first = config.metrics.port if config.metrics.port > 0 else METRICS_PORT
     planned = {config.gateway.http_port, config.gateway.grpc_port, *(node.port for node in config.nodes)}
@@ -220,8 +230,10 @@ def claim_metrics_port(config: Config, host: str) -> socket.socket:
 
 
 def _started_with(config: Config) -> Config | None:
-    """Return what the last `kvnode up` on the data directory started; None if there was none.  Raises LocalError if
-    that was another cluster."""
+    """Return the configuration that `kvnode up` last started in the data directory, or None if there is none.
+
+    Raises LocalError if it is unreadable or belongs to a different cluster.
+    """
     path = config.data_dir / CONFIG_FILE
     if not path.exists():
         return None
@@ -238,8 +250,9 @@ def _started_with(config: Config) -> Config | None:
 
 
 def check_addresses(config: Config, *, with_gateway: bool = False) -> None:
-    """Raise LocalError if an address is taken, or is not one of this machine; ConfigError for a gateway that is open to
-    everybody."""
+    """Raise LocalError if an address is in use or not local, and ConfigError if the gateway would be exposed without
+    authentication.
+    """
     for node in config.nodes:
         try:
             listen_once(node.listens_on, node.port)
@@ -276,7 +289,7 @@ def _address_error(node: NodeConfig, error: OSError) -> str:
 
 
 def listen_once(host: str, port: int) -> None:
-    """Listen on an address for a moment.  Raises OSError if that is not possible."""
+    """Check that an address is available by listening on it briefly. Raises OSError if it is not."""
     family, kind, protocol, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
     with socket.socket(family, kind, protocol) as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -285,14 +298,14 @@ def listen_once(host: str, port: int) -> None:
 
 
 def prepare(config: Config, *, with_gateway: bool = False) -> None:
-    """Make the data directory if nothing stands in the way of a start.  Raises LocalError, having made nothing."""
+    """Check that the cluster can start, then create its data directory. If a check raises, nothing is created."""
     statefile.check_not_running(config.data_dir)
     check_addresses(config, with_gateway=with_gateway)
     prepare_directory(config.data_dir)
 
 
 def prepare_directory(directory: Path) -> None:
-    """Create the data directory and its logs.  Raises LocalError if it cannot be written."""
+    """Create the data directory and its log directory. Raises LocalError if it is not writable."""
     try:
         (directory / LOGS).mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryFile(dir=directory):

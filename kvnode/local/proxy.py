@@ -1,16 +1,15 @@
-"""A TCP proxy between two nodes, whose every direction can be cut, slowed, dripped or reset.
+"""A TCP proxy between two nodes that can cut, delay, throttle or reset each direction.
 
-Decides: what happens to bytes on their way.  Leaves to others: which links are hurt and when (`network`).
-
-A link leads from one node to another, and both nodes' connections use it: the dialled one's requests and the accepted
-one's replies.  A cut link behaves like a network that drops packets, as TCP shows it: nothing arrives, nothing is lost,
-nobody is told.  What was sent is held, in order, and arrives when the link is mended, even if its sender has died; a
-connection that is begun meanwhile is not completed.  A reset is the other way to fail: both ends are told at once.
+A link is directed from one node to another. It carries the requests of connections that its source opened and the
+replies of those that its source accepted. A cut link behaves like TCP over a network that drops packets: nothing
+arrives, nothing is lost, and neither side gets an error. Sent data is buffered in order and delivered when the link is
+restored, even if the sender has died. New connections are not completed during a cut. A reset, by contrast, fails both
+ends immediately.
 
 Invariants:
-- Within one direction of a connection nothing is reordered, repeated or lost, save by a reset.
-- A direction holds at most HELD_BYTES_MAX and one read; then its sender is not read any more.
-- After `close` no socket and no timer is left.
+- Within one direction of a connection, bytes are never reordered, duplicated or lost, except by a reset.
+- Each direction buffers at most HELD_BYTES_MAX plus one read; beyond that, the proxy stops reading from the sender.
+- No sockets or timers remain after `close`.
 """
 
 from __future__ import annotations
@@ -27,26 +26,26 @@ from typing import Final, cast
 BUFFER_BYTES_MAX: Final = 4 << 20
 CONNECT_TIMEOUT_S: Final = 5.0
 THROTTLE_INTERVAL_S: Final = 0.02
-"""A drip lets through what its rate gives in this time, then waits as long."""
+"""A throttled link delivers one chunk per interval of this length, sized to match its rate."""
 _LINGER_ZERO: Final = struct.pack("ii", 1, 0)
-"""Closing with this sends a reset in place of an orderly end."""
+"""SO_LINGER value that makes `close` send a TCP reset instead of a FIN."""
 _END: Final = b""
 
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """What becomes of bytes on a link."""
+    """The faults that are applied to a link."""
 
     is_cut: bool = False
     delay_s: float = 0.0
     jitter_s: float = 0.0
-    """Up to so much more delay, drawn for each read; order is kept."""
+    """Maximum extra delay, drawn at random for each read. Byte order is preserved."""
     bytes_per_s: int = 0
-    """0: as fast as they come."""
+    """Bandwidth limit; 0 means unlimited."""
 
     @property
     def is_clear(self) -> bool:
-        """True if bytes pass at once."""
+        """True if the link has no faults."""
         return not (self.is_cut or self.delay_s or self.jitter_s or self.bytes_per_s)
 
 
@@ -54,7 +53,7 @@ CLEAR: Final = Condition()
 
 
 class Link:
-    """The way from one node to another, shared by every connection between the two."""
+    """The directed network path from one node to another, shared by all connections between the two."""
 
     def __init__(self, rng: random.Random) -> None:
         self.condition = CLEAR
@@ -65,19 +64,19 @@ class Link:
         self.uncut.set()
 
     def set(self, condition: Condition) -> None:
-        """Put the link into this condition; what is held goes on as far as it may."""
+        """Change the link's condition, and deliver any buffered data that the new condition allows."""
         self.condition = condition
         (self.uncut.clear if condition.is_cut else self.uncut.set)()
         for stream in tuple(self.streams):
             stream.pump(flush=condition.is_clear)
 
     def delay_s(self) -> float:
-        """Draw how long the next bytes are under way."""
+        """Return a random delay for the next chunk of data, in seconds."""
         return self.condition.delay_s + self.condition.jitter_s * self._rng.random()
 
 
 class Stream:
-    """One direction of one connection: from the end that reads to the end that writes."""
+    """One direction of a proxied connection, from the source socket to the sink socket."""
 
     def __init__(self, link: Link, source: End, sink: End) -> None:
         self._link, self._source, self._sink = link, source, sink
@@ -90,7 +89,7 @@ class Stream:
         link.streams.add(self)
 
     def send(self, data: bytes) -> None:
-        """Take what the source's socket gave; nothing (`_END`) is its orderly end."""
+        """Deliver or buffer data read from the source. Empty data (`_END`) means end of stream."""
         if not self.is_open:
             return
         condition = self._link.condition
@@ -109,7 +108,7 @@ class Stream:
         self.pump()
 
     def pump(self, *, flush: bool = False) -> None:
-        """Deliver what is due; all of it, if the link has become clear (`flush`)."""
+        """Deliver the buffered data that is due, or all of it with `flush`, and schedule the next delivery."""
         if self._timer is not None:
             self._timer.cancel()
         if self._link.condition.is_cut or not self._sink.is_connected:
@@ -125,11 +124,11 @@ class Stream:
 
     @property
     def is_ending(self) -> bool:
-        """True while the source's end is on its way."""
+        """True while the source's end of stream is buffered."""
         return bool(self._buffer) and not self._buffer[-1][1]
 
     def throttle(self) -> None:
-        """Read from the source only while there is room for what it says."""
+        """Apply backpressure: read from the source only while both the buffer and the sink have room."""
         self._source.read(not self._sink.is_full and self.buffered_bytes <= BUFFER_BYTES_MAX)
 
     def _deliver(self, data: bytes) -> None:
@@ -140,7 +139,7 @@ class Stream:
             self._sink.end()
 
     def close(self) -> None:
-        """Forget what is held; nothing is delivered any more."""
+        """Discard the buffered data and stop delivering."""
         self.is_open = False
         self._buffer.clear()
         self._link.streams.discard(self)
@@ -153,9 +152,9 @@ class End(asyncio.Protocol):
 
     def __init__(self, connection: Connection) -> None:
         self.out: Stream
-        """Takes what this socket's node says."""
+        """The stream that carries data from this socket's node."""
         self.into: Stream
-        """Brings what it is told."""
+        """The stream that carries data to this socket's node."""
         self.is_connected = False
         self.is_full = False
         self._connection = connection
@@ -163,33 +162,33 @@ class End(asyncio.Protocol):
         self._is_reading = True
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin."""
+        """Store the transport and notify the connection."""
         self._transport = cast(asyncio.Transport, transport)
         self.is_connected = True
         self._connection.on_made(self)
 
     def data_received(self, data: bytes) -> None:
-        """Pass it on."""
+        """Forward data to the other end."""
         self.out.send(data)
         self.out.throttle()
 
     def eof_received(self) -> bool:
-        """Pass the end on; the other direction may go on, if there is one."""
+        """Forward the end of stream. Keep the socket open for the other direction if the target is connected."""
         self.out.send(_END)
         return self._connection.far.is_connected
 
     def pause_writing(self) -> None:
-        """The node does not read fast enough."""
+        """Stop reading from the other end, because this node is not reading fast enough."""
         self.is_full = True
         self.into.throttle()
 
     def resume_writing(self) -> None:
-        """There is room again."""
+        """Resume reading from the other end."""
         self.is_full = False
         self.into.throttle()
 
     def connection_lost(self, error: Exception | None) -> None:
-        """What this node had said still arrives, and then the end; what it was to be told is void."""
+        """Discard data bound for this node. Data from it is still delivered, followed by the end of stream."""
         self.is_connected = False
         self.into.close()
         if self.out.is_open:
@@ -197,34 +196,34 @@ class End(asyncio.Protocol):
         self._connection.on_lost()
 
     def write(self, data: bytes) -> None:
-        """Send to the node."""
+        """Send data to the node, if it is connected."""
         if self.is_connected:
             self._transport.write(data)
 
     def end(self) -> None:
-        """Tell the node that nothing follows; once both have been told, the connection is over."""
+        """Send the end of stream to the node. Close the connection once both directions have ended."""
         if not self.out.is_open:
             self._connection.close()
         elif self.is_connected:
             try:
                 self._transport.write_eof()
-            except OSError:  # the node has reset it, which we have not read yet
+            except OSError:  # the node reset the connection, and the proxy has not noticed yet
                 self._transport.abort()
 
     def close(self) -> None:
-        """Close the socket when everything is sent."""
+        """Close the socket after flushing its write buffer."""
         if self.is_connected:
             self._transport.close()
 
     def read(self, enabled: bool) -> None:
-        """Read from the socket, or let the node wait."""
+        """Resume or pause reading from the socket."""
         if enabled is self._is_reading or not self.is_connected or self._transport.is_closing():
             return
         self._is_reading = enabled
         (self._transport.resume_reading if enabled else self._transport.pause_reading)()
 
     def reset(self) -> None:
-        """Break the connection so that the node is told at once."""
+        """Abort the connection with a TCP reset."""
         if self.is_connected:
             raw: socket.socket = self._transport.get_extra_info("socket")
             raw.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_ZERO)
@@ -232,7 +231,7 @@ class End(asyncio.Protocol):
 
 
 class Connection:
-    """A connection through a proxy: the dialler's socket, the target's, and a stream each way."""
+    """A proxied connection: the initiator's socket (`near`), the target's socket (`far`) and a stream each way."""
 
     def __init__(self, proxy: Proxy) -> None:
         self._proxy = proxy
@@ -242,7 +241,7 @@ class Connection:
         self._task: asyncio.Task[None] | None = None
 
     def on_made(self, end: End) -> None:
-        """The dialler is there: reach its target.  The target is there: deliver what waited."""
+        """Handle a newly connected socket: connect to the target for `near`, or deliver buffered data for `far`."""
         if end is self.near:
             self._proxy.connections.add(self)
             self._task = self._proxy.tasks.create_task(self._connect_target())
@@ -250,30 +249,30 @@ class Connection:
             self.near.out.pump()
 
     async def _connect_target(self) -> None:
-        """Connect to the target as soon as both links are mended, unless the dialler gives up before."""
+        """Connect to the target once neither link is cut. The task is cancelled if the initiator disconnects first."""
         proxy = self._proxy
         try:
             await proxy.outbound.uncut.wait()
             await proxy.inbound.uncut.wait()
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 await asyncio.get_running_loop().create_connection(lambda: self.far, *proxy.target)
-        except OSError:  # a timeout is one: nobody listens there
+        except OSError:  # the target is not listening (TimeoutError is an OSError too)
             self.near.reset()
 
     def on_lost(self) -> None:
-        """One socket has gone: without the dialler there is nobody to reach a target for."""
+        """Handle a closed socket: stop connecting if the initiator has gone, and clean up once both have gone."""
         if self._task is not None and not self.near.is_connected:
             self._task.cancel()
         if not (self.near.is_connected or self.far.is_connected):
             self.reset()
 
     def close(self) -> None:
-        """End both sockets in order."""
+        """Close both sockets gracefully."""
         self.near.close()
         self.far.close()
 
     def reset(self) -> None:
-        """Break both ends."""
+        """Abort both sockets with a TCP reset."""
         if self._task is not None:
             self._task.cancel()
         for end in (self.near, self.far):
@@ -283,7 +282,7 @@ class Connection:
 
 
 class Proxy:
-    """Listens for one node in place of another: what `source` dials to reach `target`."""
+    """A listener that forwards one node's connections to the `target` node, over a link in each direction."""
 
     def __init__(self, outbound: Link, inbound: Link, target: tuple[str, int], tasks: asyncio.TaskGroup) -> None:
         self.outbound, self.inbound, self.target, self.tasks = outbound, inbound, target, tasks
@@ -292,18 +291,18 @@ class Proxy:
         self._server: asyncio.Server | None = None
 
     async def start(self) -> None:
-        """Listen on a port that is free."""
+        """Start listening on a free port."""
         accept: Callable[[], End] = lambda: Connection(self).near  # noqa: E731
         self._server = await asyncio.get_running_loop().create_server(accept, self.host, 0)
         self.port = self._server.sockets[0].getsockname()[1]
 
     def reset(self) -> None:
-        """Break every connection; the next ones go through."""
+        """Abort all current connections. New connections are still accepted."""
         for connection in tuple(self.connections):
             connection.reset()
 
     def close(self) -> None:
-        """Stop listening and break every connection."""
+        """Stop listening and abort all connections."""
         if self._server is not None:
             self._server.close()
         self.reset()

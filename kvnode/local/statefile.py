@@ -1,13 +1,11 @@
-"""What a cluster started by `kvnode up` leaves in its data directory, and how other commands talk to its supervisor.
+"""The state file, lock file and control socket through which commands find and control a local supervisor.
 
-Decides: the state file, the lock that says "a supervisor is running", how a process is told from another that got its
-number, and the control protocol (JSON lines over a unix socket).  Leaves to others: starting and stopping
-(`supervisor`).
+The control protocol is JSON Lines over a Unix socket.
 
 Invariants:
-- The lock is held for as long as its supervisor lives, by the kernel: state without a locked lock is stale.
-- The state file is replaced as a whole; a reader sees the old one or the new one.
-- A process is only ever signalled after its start time matched the recorded one: numbers are used again.
+- The kernel holds the lock for as long as the supervisor lives, so a state file without a held lock is stale.
+- The state file is replaced atomically; a reader sees either the old or the new version.
+- A process is signalled only if its start time matches the recorded one, because process ids are reused.
 """
 
 from __future__ import annotations
@@ -35,20 +33,20 @@ SOCKET_FILE = "control.sock"
 CONFIG_FILE = "cluster.toml"
 LOGS = "logs"
 SOCKET_PATH_BYTES_MAX = 100
-"""A unix socket's path may have 104 bytes on macOS and 108 on Linux, its closing zero included."""
+"""Unix socket paths are limited to 104 bytes on macOS and 108 on Linux, including the terminating NUL."""
 STATE_VERSION = 1
 POLL_S = 0.05
 
 
 class LocalError(Exception):
-    """A cluster on this machine cannot be started, found or changed; the text is one sentence that says why."""
+    """A local cluster cannot be started, found or changed. The message is meant for the user."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeState:
-    """What the supervisor knows of one node, or of the gateway.
+    """The supervisor's record of one node or the gateway.
 
-    `started` tells its process from a later one with the same number.
+    `started` distinguishes the process from a later one with the same pid.
     """
 
     id: str
@@ -60,13 +58,13 @@ class NodeState:
 
     @property
     def is_alive(self) -> bool:
-        """True while exactly this process runs."""
+        """True if this process is running, and its pid has not been reused."""
         return bool(self.pid) and process_started(self.pid) == self.started
 
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """The state file: who supervises, where to reach it, and its nodes."""
+    """The content of the state file: the supervisor's process, its control socket and its children."""
 
     pid: int
     started: str
@@ -78,15 +76,16 @@ class State:
     is_proxied: bool = False
 
     def orphans(self) -> tuple[NodeState, ...]:
-        """Return the nodes, and the gateway, that still run; orphans if the supervisor does not."""
+        """Return the node and gateway processes that are still running. They are orphans if the supervisor is not."""
         children = (*self.nodes, *([self.gateway] if self.gateway else []))
         return tuple(child for child in children if child.is_alive)
 
 
 def process_started(pid: int) -> str | None:
-    """Return what identifies the process `pid` among all that ever have this number; None if there is none.
+    """Return a start time that distinguishes process `pid` from others with the same id, or None if it is not running.
 
-    A zombie is none.  On Linux: boot and start tick; elsewhere the start time as `ps` prints it.
+    A zombie counts as not running. On Linux the result is the boot id and start tick; elsewhere it is the start time
+    from `ps`.
     """
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
@@ -103,12 +102,12 @@ def _process_started_ps(pid: int) -> str | None:
 
 
 def save(directory: Path, state: State) -> None:
-    """Replace the state file of `directory` by `state`."""
+    """Atomically replace the state file in `directory`."""
     files.replace(directory / STATE_FILE, json.dumps(asdict(state), indent=1).encode() + b"\n")
 
 
 def load(directory: Path) -> State | None:
-    """Return the state that a supervisor, alive or not, left in `directory`; None if none ever did."""
+    """Return the state file in `directory`, whether or not its supervisor is alive, or None if there is none."""
     path = directory / STATE_FILE
     try:
         fields = json.loads(path.read_text(encoding="utf-8"))
@@ -130,7 +129,7 @@ def load(directory: Path) -> State | None:
 
 @contextmanager
 def lock(directory: Path) -> Iterator[None]:
-    """Hold the supervisor's lock of `directory`.  Raises LocalError if another process has it."""
+    """Hold the supervisor lock of `directory`. Raises LocalError if another process holds it."""
     with (directory / LOCK_FILE).open("a") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -140,7 +139,7 @@ def lock(directory: Path) -> Iterator[None]:
 
 
 def is_supervised(directory: Path) -> bool:
-    """Return whether a supervisor holds the lock of `directory` now."""
+    """Return whether a supervisor currently holds the lock of `directory`."""
     try:
         with (directory / LOCK_FILE).open("r") as file:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -152,14 +151,14 @@ def is_supervised(directory: Path) -> bool:
 
 
 def already_running(directory: Path) -> str:
-    """Return the sentence that refuses a second supervisor for `directory`."""
+    """Return the error message for starting a second supervisor in `directory`."""
     state = load(directory)
     pid = f" (pid {state.pid})" if state else ""
     return f"a cluster is already running in {directory}{pid}; stop it with `kvnode down --data-dir {directory}`"
 
 
 def check_not_running(directory: Path) -> None:
-    """Raise LocalError if a cluster runs on `directory`, be it one whose supervisor is gone."""
+    """Raise LocalError if a cluster is running in `directory`, even if only orphaned nodes are left."""
     if not directory.is_dir():
         return
     if is_supervised(directory):
@@ -175,7 +174,9 @@ def check_not_running(directory: Path) -> None:
 
 
 def load_trusted(directory: Path) -> State | None:
-    """Do the same for somebody who is going to signal what it names.  Raises LocalError if a stranger wrote it."""
+    """Like `load`, for callers that will signal the listed processes. Raises LocalError if another user
+    owns the file.
+    """
     path = directory / STATE_FILE
     if path.exists() and (owner := files.foreign_owner(path)):
         raise LocalError(
@@ -185,7 +186,7 @@ def load_trusted(directory: Path) -> State | None:
 
 
 def running(directory: Path) -> State:
-    """Return the state of the cluster that runs on `directory`.  Raises LocalError if no supervisor runs there."""
+    """Return the state of the cluster running in `directory`. Raises LocalError if no supervisor is running there."""
     state = load_trusted(directory)
     if not is_supervised(directory):
         orphans = state.orphans() if state else ()
@@ -202,9 +203,9 @@ def running(directory: Path) -> State:
 
 
 def send_request(directory: Path, timeout_s: float, **request: Any) -> dict[str, Any]:
-    """Send one request to the supervisor of `directory` and return its answer.
+    """Send one control request to the supervisor of `directory`, and return its reply.
 
-    Raises LocalError with the supervisor's sentence if it refuses, or if it cannot be reached in `timeout_s`.
+    Raises LocalError if the supervisor rejects the request or does not reply within `timeout_s`.
     """
     state = running(directory)
     try:
@@ -226,12 +227,12 @@ def send_request(directory: Path, timeout_s: float, **request: Any) -> dict[str,
 
 
 def parse_children(reply: Mapping[str, Any]) -> list[NodeState]:
-    """Return the nodes, and the gateway if there is one, that an answer of the supervisor tells of."""
+    """Return the nodes, and the gateway if there is one, from a supervisor reply."""
     return [NodeState(**child) for child in (*reply["nodes"], reply["gateway"]) if child]
 
 
 def stop_orphans(nodes: tuple[NodeState, ...], timeout_s: float) -> list[str]:
-    """Stop node processes whose supervisor is gone; return a sentence for each that had to be killed."""
+    """Stop processes whose supervisor has died. Return a message for each one that had to be killed."""
     for node in nodes:
         _signal(node, signal.SIGTERM)
         _signal(node, signal.SIGCONT)
@@ -245,7 +246,7 @@ def stop_orphans(nodes: tuple[NodeState, ...], timeout_s: float) -> list[str]:
 
 
 def wait_until_gone(nodes: tuple[NodeState, ...], timeout_s: float) -> bool:
-    """Wait until none of these processes runs; return False if one still does after `timeout_s`."""
+    """Wait for these processes to exit. Return False if any is still running after `timeout_s`."""
     deadline = time.monotonic() + timeout_s
     while any(node.is_alive for node in nodes):
         if time.monotonic() > deadline:
@@ -263,7 +264,7 @@ def _signal(node: NodeState, number: signal.Signals) -> None:
 
 
 def tail(path: Path, lines: int, offset: int = 0) -> list[str]:
-    """Return the last lines of a text file from `offset` on; none if it cannot be read."""
+    """Return the last lines of a text file after byte `offset`, or an empty list if it cannot be read."""
     try:
         with path.open("rb") as file:
             file.seek(max(offset, file.seek(0, os.SEEK_END) - 65536))

@@ -1,16 +1,12 @@
-"""A cluster on this machine: one process per node and one for the gateway, supervised.
+"""The supervisor of a local cluster, which runs one process per node and one for the gateway.
 
-Decides: which processes run, when they are hurt on request and stopped, and in which order.  Leaves to others: one
-process (`child`), the configuration (`plan`), the state file and the control protocol's bytes (`statefile`), the
-network between nodes if it can be hurt (`network`), and what a node is.
+A node that dies is reported and stays down until a restart is requested. Automatic restarts would hide the failure
+behaviour that a local cluster is meant to show. Nodes run in their own sessions, so Ctrl-C reaches only the supervisor,
+which then drains them. They also have their own log files, so they outlive a killed supervisor; `kvnode down` then
+stops them by their recorded process ids.
 
-A node that dies is reported and stays dead until somebody asks for it: a supervisor that restarted nodes by itself
-would hide what a replicated store must show.  Nodes run in sessions of their own, so a Ctrl-C reaches only the
-supervisor, which then drains them; they log to files of their own, so they also outlive a supervisor that was killed,
-and `kvnode down` then stops them by their recorded process ids.
-
-Invariants: one supervisor per data directory; only its own children are signalled, and never after they were reaped;
-every process that it started is gone when `run` returns.
+Invariants: there is one supervisor per data directory. It signals only its own children, and never after reaping them.
+Every process that it started has exited when `run` returns.
 """
 
 from __future__ import annotations
@@ -38,11 +34,13 @@ from kvnode.local.statefile import LocalError
 from kvnode.util import files, logs
 
 START_TIMEOUT_S = 60.0
-"""A node that does not serve by then is reported; it may still come (a large log to replay, peers that are missing)."""
+"""A node that is not serving after this time is reported. It may still start later, for example after replaying a large
+log or reaching missing peers.
+"""
 START_AFTER_EXIT_S = 5.0
-"""The same once another has gone: it may be the one that this one waits for."""
+"""The shorter start timeout that applies once another process has exited, because the rest may be waiting for it."""
 STOP_GRACE_S = 5.0
-"""On top of the node's own drain timeout, before it is killed."""
+"""Time allowed beyond a node's drain timeout before it is killed."""
 OWNER_POLL_S = 0.5
 GATEWAY = "gateway"
 
@@ -50,13 +48,13 @@ Command = Callable[[str, Path], list[str]]
 
 
 def child_command(name: str, config_path: Path) -> list[str]:
-    """Return the command line of a node's process, or of the gateway's."""
+    """Return the command line that starts a node or the gateway."""
     what = [GATEWAY] if name == GATEWAY else ["node", name]
     return [sys.executable, "-P", "-m", "kvnode", *what, "--config", str(config_path)]
 
 
 class Supervisor:
-    """Runs the nodes of one configuration until it is told to stop."""
+    """Runs the nodes of one configuration until it is stopped."""
 
     def __init__(
         self,
@@ -67,9 +65,9 @@ class Supervisor:
         network: Network | None = None,
         with_gateway: bool = False,
     ) -> None:
-        """`start_options` are added to each node's command when it is first started, never at a restart.
+        """`start_options` are added to each node's command on its first start, but not on restarts.
 
-        With a `network` the nodes reach each other through it only.
+        If `network` is given, all connections between nodes go through its proxies.
         """
         self.config = config
         self.network = network
@@ -85,16 +83,17 @@ class Supervisor:
         self._force = asyncio.Event()
         self._socket = ""
         self._metrics: dict[str, NodeConfig] = {}
-        """Of each node, where it answers scrapers."""
+        """The metrics address of each node."""
         self._claims = ExitStack()
         self._grace_s = config.limits.drain_timeout_s + STOP_GRACE_S
 
     async def run(self, on_started: Callable[[Supervisor], None], owner: int = 0) -> int:
-        """Start every node, call `on_started` when each serves or has failed, and supervise until told to stop.
+        """Start all nodes, call `on_started` once each is serving or has failed, and supervise them until stopped.
 
-        `owner` is the id of the parent process, if the cluster is to end with it.
-        Returns an exit code: 0 after a stop that was asked for, 1 if no node could be started.
-        Raises LocalError before anything was started; a taken port before anything was written.
+        If `owner` is the parent's process id, the cluster stops when that process exits.
+
+        Returns the exit code: 0 after a requested stop, or 1 if no node could be started. LocalError is raised only
+        before any process is started, and for a port in use before anything is written.
         """
         plan.prepare(self.config, with_gateway=self.gateway is not None)
         with statefile.lock(self.directory), self._claims:
@@ -110,16 +109,16 @@ class Supervisor:
 
     @property
     def config_path(self) -> Path:
-        """The effective configuration, which the nodes read."""
+        """The path of the effective configuration, which the nodes read."""
         return self.directory / statefile.CONFIG_FILE
 
     @property
     def children(self) -> list[Child]:
-        """Every process: the nodes, then the gateway if there is one."""
+        """All processes: the nodes, followed by the gateway if there is one."""
         return [*self.nodes.values(), *([self.gateway] if self.gateway else [])]
 
     def request_stop(self) -> None:
-        """Begin to stop; the second call stops waiting for nodes to drain."""
+        """Start a graceful shutdown. A second call kills the nodes that are still draining."""
         (self._force if self._stop.is_set() else self._stop).set()
 
     async def _supervise(self, on_started: Callable[[Supervisor], None]) -> int:
@@ -154,7 +153,8 @@ class Supervisor:
             if self._stop.is_set():
                 return
             command = [*self._command(child.name, self.config_path), *options]
-            is_proxied = self.network is not None and child is not self.gateway  # clients still reach every node
+            # the gateway is a client, so it connects directly
+            is_proxied = self.network is not None and child is not self.gateway
             variables = self.network.variables() if self.network and is_proxied else {}
             port = self._metrics[child.name].port if child.name in self._metrics else 0
             await child.start(command, {**variables, METRICS_VARIABLE: str(port)})
@@ -171,17 +171,17 @@ class Supervisor:
         await child.watch(self._report, self.save)
         self._follow_ring()
 
-    # -- nodes come and go
+    # -- membership changes
 
     def _write_config(self) -> None:
         files.replace(self.config_path, self.config.to_toml().encode())
 
     async def _add(self, name: str, like: str) -> Child:
-        """Plan one more node, which the ring does not have yet; `like` is whose place it is to get, if anybody's."""
+        """Add a node that is not in the ring yet to the configuration. `like` names the node it replaces, if any."""
         if name == GATEWAY:
             raise LocalError(f'"{GATEWAY}" is reserved for the gateway; choose another node name')
         if like:
-            self._child(like)  # else a slip in its name would add a node
+            self._child(like)  # validate the name, so that a typo does not add a node
         config = plan.with_node(self.config, name, like)
         node = config.node(name)
         self._plan_metrics(node)
@@ -196,8 +196,9 @@ class Supervisor:
         return child
 
     def _follow_ring(self) -> None:
-        """Keep the cluster file as the ring is, and forget nodes that have left it, once their processes have ended."""
-        from kvnode.server import bootstrap  # and with it storage, which a supervisor seldom needs
+        """Update the effective configuration from the ring, and drop nodes that have left it and exited."""
+        # Imported lazily because it loads the storage engine, which the supervisor rarely needs.
+        from kvnode.server import bootstrap
 
         note = bootstrap.latest_snapshot(self.directory, self.config.cluster_name)
         if note is None:
@@ -214,8 +215,10 @@ class Supervisor:
 
     @staticmethod
     async def _wait_settled(children: Iterable[Child]) -> None:
-        """Return when each of these serves or has gone, at the latest after START_TIMEOUT_S, or LEFT_BEHIND_S after one
-        has gone."""
+        """Wait until each child is serving, is waiting to be admitted, or has exited.
+
+        Gives up after `START_TIMEOUT_S`, or `START_AFTER_EXIT_S` after one of them exits.
+        """
         loop = asyncio.get_running_loop()
         until_s = loop.time() + START_TIMEOUT_S
         waiting = {loop.create_task(child.settled.wait()): child for child in children}
@@ -233,11 +236,11 @@ class Supervisor:
 
     async def _stop_on_request(self) -> None:
         await self._stop.wait()
-        async with self._starting:  # else a process that is just being started would be missed
+        async with self._starting:  # otherwise a process that is being started would be missed
             nodes = [node for node in self.nodes.values() if node.pid]
         async with asyncio.TaskGroup() as group:
             force = group.create_task(self._kill_on_force())
-            if self.gateway:  # before the nodes: it answers what it has accepted
+            if self.gateway:  # stop it before the nodes, so that it can finish its requests
                 await self.gateway.stop(self._grace_s, self._report)
             await asyncio.gather(*(node.stop(self._grace_s, self._report) for node in nodes))
             force.cancel()
@@ -253,7 +256,7 @@ class Supervisor:
             loop.add_signal_handler(number, self.request_stop)
 
     def _end_with(self, owner: int) -> None:
-        # Polled: a pipe would be kept open by the owner's forks, and PR_SET_PDEATHSIG is for Linux and one thread only.
+        # Poll, because the owner's forks would keep a pipe open, and PR_SET_PDEATHSIG is Linux-only and per thread.
         if os.getppid() == owner:
             asyncio.get_running_loop().call_later(OWNER_POLL_S, self._end_with, owner)
         else:
@@ -261,7 +264,7 @@ class Supervisor:
             self._stop.set()
 
     def save(self) -> None:
-        """Write the state file; a full disk is reported, the cluster goes on."""
+        """Write the state file. A failure, such as a full disk, is reported but does not stop the cluster."""
         started = statefile.process_started(os.getpid()) or ""
         nodes = tuple(node.stats() for node in self.nodes.values())
         gateway = self.gateway.stats() if self.gateway else None
@@ -279,7 +282,7 @@ class Supervisor:
         except OSError as error:
             self._report(f"cannot write {self.directory / statefile.STATE_FILE}: {error.strerror}")
 
-    # -- control: JSON lines over a unix socket
+    # -- control protocol: JSON Lines over a Unix socket
 
     async def _listen(self) -> asyncio.Server:
         path = self.directory / statefile.SOCKET_FILE
@@ -342,7 +345,7 @@ class Supervisor:
         return self.stats()
 
     def stats(self) -> dict[str, Any]:
-        """Return what every answer tells: how each process is, and what those that do not serve said last."""
+        """Return the status sent in every control reply, including the log tails of processes that are not serving."""
         scheme = "https" if self.config.security.clients == "users" else "http"
         return {
             "metrics": {
@@ -379,7 +382,7 @@ class Supervisor:
         self._report(f"{what} {child.title} (pid {pid}) on request")
 
     def _reload(self, file: str, name: str) -> None:
-        """Let a node, or all (""), read its certificates again, and the users of a cluster file ("": its own)."""
+        """Make node `name` ("" for all) reload its certificates, and the users of `file` ("" for the current file)."""
         nodes = [self._child(name)] if name else list(self.nodes.values())
         loaded = configuration.load(file or self.config_path)
         self.config.check_reload(loaded)
@@ -390,7 +393,8 @@ class Supervisor:
 
     @staticmethod
     async def _send_sighup(node: Child) -> None:
-        await node.settled.wait()  # one that starts may have read the file of before, or may end of the signal yet
+        # A starting node may already have read the old file, or could still be killed by SIGHUP.
+        await node.settled.wait()
         if node.pid:
             node.send(signal.SIGHUP)
 

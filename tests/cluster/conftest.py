@@ -1,4 +1,4 @@
-"""These tests run real clusters."""
+"""Fixtures for tests that run clusters of real processes."""
 
 from processes import cluster, command, new_cluster, own_packages, shared_cluster
 

@@ -1,4 +1,4 @@
-"""A real node whose data directory is put back to an earlier copy is refused, and says why and what to do (R1, R44)."""
+"""A node whose data directory was rolled back to an earlier copy is rejected with an explanation (R1, R44)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def restore_copy(cluster: Any, copy: Path) -> None:
 
 
 async def write_for(kv: kvclient.Kv, seconds: float) -> int:
-    """Put strongly for a while; return the last value."""
+    """Make strong writes for `seconds`, and return the last value written."""
     loop = asyncio.get_running_loop()
     value, until_s = 0, loop.time() + seconds
     while loop.time() < until_s:
@@ -34,7 +34,7 @@ async def write_for(kv: kvclient.Kv, seconds: float) -> int:
 
 
 async def startup_error(cluster: Any, copy: Path, kv: kvclient.Kv, last: int) -> str:
-    """Start n1 on a copy of its directory and return what it says; it must not serve, and the others still do."""
+    """Start n1 on a copy of its directory and return the error. Check that the other nodes keep serving."""
     await asyncio.to_thread(cluster.control, "kill", "n1")
     restore_copy(cluster, copy)
     with pytest.raises(LocalError, match="is not serving") as refused:
@@ -45,7 +45,7 @@ async def startup_error(cluster: Any, copy: Path, kv: kvclient.Kv, last: int) ->
     return str(refused.value)
 
 
-async def test_a_copy_of_a_stopped_node_is_refused_once_the_node_went_on(cluster: Any, tmp_path: Path) -> None:
+async def test_an_outdated_copy_of_a_stopped_node_is_rejected(cluster: Any, tmp_path: Path) -> None:
     await asyncio.to_thread(cluster.control, "kill", "n1")
     shutil.copytree(directory(cluster), tmp_path / "copy")
     await asyncio.to_thread(cluster.control, "restart", "n1")
@@ -54,8 +54,8 @@ async def test_a_copy_of_a_stopped_node_is_refused_once_the_node_went_on(cluster
         assert "a copy or an old backup" in await startup_error(cluster, tmp_path / "copy", kv, last)
 
 
-async def test_a_snapshot_of_a_running_node_is_refused_once_the_node_went_on(cluster: Any, tmp_path: Path) -> None:
-    """Its incarnation alone does not tell: the next start has the next number, as it should."""
+async def test_an_outdated_snapshot_of_a_running_node_is_rejected(cluster: Any, tmp_path: Path) -> None:
+    """The incarnation alone cannot detect this, because the restart gets the expected next number."""
     async with kvclient.connect(cluster.addresses) as kv:
         await write_for(kv, 0.5)
         await asyncio.to_thread(cluster.control, "pause", "n1")
@@ -67,7 +67,7 @@ async def test_a_snapshot_of_a_running_node_is_refused_once_the_node_went_on(clu
         assert "put the newest copy back, or move its directory away" in text
 
 
-async def test_a_snapshot_of_a_node_that_did_not_change_since_serves(cluster: Any, tmp_path: Path) -> None:
+async def test_an_up_to_date_snapshot_of_a_node_is_accepted(cluster: Any, tmp_path: Path) -> None:
     async with kvclient.connect(cluster.addresses) as kv:
         await write_for(kv, 0.5)
         await asyncio.sleep(2.5)
@@ -75,4 +75,4 @@ async def test_a_snapshot_of_a_node_that_did_not_change_since_serves(cluster: An
         shutil.copytree(directory(cluster), tmp_path / "copy")
         await asyncio.to_thread(cluster.control, "kill", "n1")
         restore_copy(cluster, tmp_path / "copy")
-        await asyncio.to_thread(cluster.control, "restart", "n1")  # returns once it serves
+        await asyncio.to_thread(cluster.control, "restart", "n1")  # returns once the node is serving

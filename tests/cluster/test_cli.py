@@ -1,4 +1,4 @@
-"""Every command end to end against real nodes: what it prints, what it answers, and how it refuses."""
+"""End-to-end tests of the commands against real nodes: output, exit codes and errors."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Run = Callable[..., subprocess.CompletedProcess[str]]
 
 
 def error_line(done: subprocess.CompletedProcess[str], code: int) -> str:
-    """Check the exit code and that the error is one sentence without a traceback; return it."""
+    """Check the exit code and that stderr is one error line without a traceback. Return that line."""
     assert done.returncode == code, done
     assert "Traceback" not in done.stderr
     lines = done.stderr.strip().splitlines()
@@ -35,7 +35,7 @@ def error_line(done: subprocess.CompletedProcess[str], code: int) -> str:
 
 
 def fatal_message(done: subprocess.CompletedProcess[str], code: int) -> str:
-    """Check the exit code of a process that logs, and return why it ended: its last line, with time, level and name."""
+    """Check the exit code of a logging process, and return the message of its final CRITICAL log line."""
     assert done.returncode == code, done
     assert "Traceback" not in done.stderr
     line = done.stderr.splitlines()[-1]
@@ -43,14 +43,14 @@ def fatal_message(done: subprocess.CompletedProcess[str], code: int) -> str:
     return logs.parse_message(line)
 
 
-# -- one operation
+# -- single operations
 
 
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("argument", "printed"),
     [
-        ('{"b": 1.0, "a": [1, 2]}', '{"b": 1.0, "a": [1, 2]}\n'),  # JSON is stored untouched
+        ('{"b": 1.0, "a": [1, 2]}', '{"b": 1.0, "a": [1, 2]}\n'),  # JSON is stored verbatim
         ("17", "17\n"),
         ("null", "null\n"),
         ("false", "false\n"),
@@ -68,14 +68,14 @@ def test_a_value_is_json_if_it_parses_and_text_otherwise(
     assert (done.returncode, done.stdout, done.stderr) == (0, printed, "")
 
 
-def test_bytes_from_stdin_come_back_as_they_were(shared_cluster: Any) -> None:
+def test_bytes_from_stdin_round_trip(shared_cluster: Any) -> None:
     data = bytes(range(256))
     assert shared_cluster.kvnode("put", "bytes", "-", stdin=data).returncode == 0
     assert shared_cluster.kvnode("get", "bytes").stdout.encode("utf-8", "surrogateescape") == data
     assert json.loads(shared_cluster.kvnode("get", "bytes", "--json").stdout)["base64"].startswith("AAECAw")
 
 
-def test_raw_prints_text_and_bytes_as_they_are(shared_cluster: Any) -> None:
+def test_raw_prints_text_and_bytes_unchanged(shared_cluster: Any) -> None:
     for value, printed in (('"é\\n"', "é\n"), ("text", "text"), ("[1]", "[1]\n")):
         shared_cluster.kvnode("put", "raw", value, "--consistency", "strong")
         assert shared_cluster.kvnode("get", "raw", "--raw", "--consistency", "strong").stdout == printed
@@ -84,7 +84,7 @@ def test_raw_prints_text_and_bytes_as_they_are(shared_cluster: Any) -> None:
     assert done.stdout.encode("utf-8", "surrogateescape") == b"\x00\xff"
 
 
-def test_a_file_is_stored_as_bytes_or_as_what_is_said(shared_cluster: Any, tmp_path: Path) -> None:
+def test_a_file_is_stored_as_bytes_unless_a_type_is_given(shared_cluster: Any, tmp_path: Path) -> None:
     file = tmp_path / "value.json"
     file.write_text('{"a": 1}')
     shared_cluster.kvnode("put", "file", "--file", str(file))
@@ -120,7 +120,7 @@ def test_put_labels_the_etag_only_on_a_terminal(shared_cluster: Any) -> None:
         assert json.loads(screen.readline()) == {"key": "label", "etag": current_etag()}
 
 
-def test_add_prints_the_sum_and_a_refused_one_ends_with_code_3(shared_cluster: Any) -> None:
+def test_add_prints_the_sum_and_a_rejected_add_exits_with_code_3(shared_cluster: Any) -> None:
     """R72."""
     assert shared_cluster.kvnode("add", "stock", "3").stdout == "3\n"
     assert json.loads(shared_cluster.kvnode("add", "stock", "-2", "--least", "0", "--json").stdout)["value"] == 1
@@ -130,9 +130,7 @@ def test_add_prints_the_sum_and_a_refused_one_ends_with_code_3(shared_cluster: A
     assert shared_cluster.kvnode("get", "stock", "--consistency", "strong").stdout == "1\n"
 
 
-def test_a_command_runs_while_the_lock_is_held_and_its_exit_code_is_passed_on(
-    shared_cluster: Any, command: Run
-) -> None:
+def test_lock_runs_a_command_under_the_lock_and_returns_its_exit_code(shared_cluster: Any, command: Run) -> None:
     """R81."""
     lock = ("lock", "nightly", "--data-dir", str(shared_cluster.directory), "--wait", "0")
     script = (
@@ -144,7 +142,7 @@ def test_a_command_runs_while_the_lock_is_held_and_its_exit_code_is_passed_on(
     assert command(*lock, "--", "true").returncode == 0
 
 
-def test_a_lost_check_ends_with_code_3_and_changes_nothing(shared_cluster: Any) -> None:
+def test_a_failed_condition_exits_with_code_3_and_changes_nothing(shared_cluster: Any) -> None:
     shared_cluster.kvnode("put", "there", "1", "--consistency", "strong")
     message = error_line(shared_cluster.kvnode("put", "there", "2", "--create"), 3)
     assert "'there' in store 'default' exists already" in message
@@ -153,7 +151,7 @@ def test_a_lost_check_ends_with_code_3_and_changes_nothing(shared_cluster: Any) 
     assert shared_cluster.kvnode("get", "there").stdout == "1\n"
 
 
-def test_an_absent_key_ends_with_code_1(shared_cluster: Any) -> None:
+def test_a_missing_key_exits_with_code_1(shared_cluster: Any) -> None:
     message = error_line(shared_cluster.kvnode("get", "absent"), 1)
     assert message == "kvnode: key \"absent\" not found in store 'default'"
     shared_cluster.kvnode("put", "gone", "1", "--consistency", "strong")
@@ -192,13 +190,13 @@ def test_an_absent_key_ends_with_code_1(shared_cluster: Any) -> None:
         (("kill", "n9"), "n1, n2, n3"),
     ],
 )
-def test_bad_arguments_are_refused_with_a_sentence(
+def test_invalid_arguments_are_rejected_with_a_one_line_error(
     shared_cluster: Any, arguments: tuple[str, ...], message: str
 ) -> None:
     assert message in error_line(shared_cluster.kvnode(*arguments), 1 if arguments[0] == "kill" else 2)
 
 
-def test_a_value_above_the_clusters_limit_is_refused(shared_cluster: Any) -> None:
+def test_a_value_above_the_size_limit_is_rejected(shared_cluster: Any) -> None:
     limit = shared_cluster.config.limits.value_bytes_max
     assert str(limit) in error_line(shared_cluster.kvnode("put", "large", "-", stdin=bytes(limit + 1)), 2)
 
@@ -218,13 +216,13 @@ def test_scan_lists_a_prefix_in_order_up_to_its_limit(shared_cluster: Any) -> No
 
 
 def scan(cluster: Any, *through: str, stdout: Any = subprocess.PIPE) -> subprocess.CompletedProcess[str]:
-    """List keys, of which there is one, into `stdout`, or `through` another command."""
+    """Write a key and run `kvnode scan` with the given stdout, optionally wrapped in the command `through`."""
     cluster.kvnode("put", "seen", "1", "-w", "3")
     command = [*through, sys.executable, "-m", "kvnode", "scan", "--data-dir", str(cluster.directory)]
     return subprocess.run(command, stdout=stdout, stderr=subprocess.PIPE, text=True, check=False)
 
 
-def test_a_reader_that_has_seen_enough_is_no_failure(shared_cluster: Any) -> None:
+def test_a_broken_pipe_is_not_an_error(shared_cluster: Any) -> None:
     reader, writer = os.pipe()
     os.close(reader)
     with open(writer, "wb") as stdout:
@@ -233,12 +231,12 @@ def test_a_reader_that_has_seen_enough_is_no_failure(shared_cluster: Any) -> Non
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no /dev/full here")
-def test_output_that_cannot_be_written_is_a_sentence(shared_cluster: Any) -> None:
+def test_an_output_write_failure_is_a_one_line_error(shared_cluster: Any) -> None:
     with open("/dev/full", "wb") as full:
         assert error_line(scan(shared_cluster, stdout=full), 1) == "kvnode: No space left on device"
 
 
-def test_output_that_was_closed_is_missed_by_nobody(shared_cluster: Any) -> None:
+def test_a_closed_stdout_is_not_an_error(shared_cluster: Any) -> None:
     done = scan(shared_cluster, "sh", "-c", 'exec "$@" >&-', "sh")
     assert (done.returncode, done.stderr) == (0, "")
 
@@ -262,7 +260,7 @@ def test_piped_output_is_plain(shared_cluster: Any) -> None:
         assert not set("╭│╰─") & set(done.stdout)
 
 
-def test_a_transaction_does_what_its_lines_say_or_nothing(shared_cluster: Any, tmp_path: Path) -> None:
+def test_transact_applies_all_lines_or_none(shared_cluster: Any, tmp_path: Path) -> None:
     lines = ['{"key":"tx/a","value":1}', "", '{"key":"tx/b","value":{"b": 1.0}}', '{"key":"tx/c","delete":true}']
     done = shared_cluster.kvnode("transact", stdin="\n".join(lines).encode())
     etags = dict(line.split("\t") for line in done.stdout.splitlines())
@@ -278,7 +276,7 @@ def test_a_transaction_does_what_its_lines_say_or_nothing(shared_cluster: Any, t
     assert (shown.returncode, shown.stdout) == (0, 'tx/b\t{"b": 1.0}\ntx/a\t1\n')
 
 
-def test_a_snapshot_without_one_of_its_keys_is_not_found(shared_cluster: Any) -> None:
+def test_a_snapshot_with_a_missing_key_exits_with_code_1(shared_cluster: Any) -> None:
     shared_cluster.kvnode("put", "there", "1", "--consistency", "strong")
     done = shared_cluster.kvnode("get", "--snapshot", "there", "nowhere", "--json")
     assert [json.loads(line)["key"] for line in done.stdout.splitlines()] == ["there"]
@@ -287,7 +285,7 @@ def test_a_snapshot_without_one_of_its_keys_is_not_found(shared_cluster: Any) ->
         assert "--snapshot" in error_line(shared_cluster.kvnode("get", *wrong), 2)
 
 
-# -- which cluster
+# -- selecting the cluster
 
 
 def test_a_cluster_is_found_by_address_by_file_and_in_the_current_directory(
@@ -303,28 +301,28 @@ def test_a_cluster_is_found_by_address_by_file_and_in_the_current_directory(
     assert "no cluster found" in error_line(command("get", "found", cwd=tmp_path / "empty"), 1)
 
 
-def test_nobody_listening_is_refused_with_code_4(command: Run) -> None:
+def test_a_refused_connection_exits_with_code_4(command: Run) -> None:
     port = plan.free_ports(1)[0]
     assert f"connection refused by 127.0.0.1:{port}; start a local cluster" in error_line(
         command("get", "k", "--address", f"127.0.0.1:{port}"), 4
     )
 
 
-def test_the_timeout_bounds_a_command_that_finds_a_silent_port(command: Run) -> None:
+def test_the_timeout_applies_to_an_unresponsive_port(command: Run) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = f"127.0.0.1:{listener.getsockname()[1]}"
         message = error_line(command("get", "k", "--address", address, "--timeout", "0.25"), 4)
     assert "within 0.25 seconds" in message
 
 
-def test_a_name_that_does_not_resolve_is_named_as_that(command: Run) -> None:
+def test_an_unresolvable_host_is_reported_as_such(command: Run) -> None:
     assert "does not resolve" in error_line(command("get", "k", "--address", "nowhere.invalid:7401"), 4)
     done = command("status", "--address", "nowhere.invalid:7401")
     assert "does not resolve" in done.stdout
     assert "cannot connect to" not in done.stdout
 
 
-def test_status_by_address_knows_the_cluster_and_says_an_address_once(shared_cluster: Any, command: Run) -> None:
+def test_status_by_address_discovers_the_cluster_and_prints_an_address_once(shared_cluster: Any, command: Run) -> None:
     done = command("status", "--address", shared_cluster.addresses[0], "--json")
     stats = json.loads(done.stdout)
     assert stats["cluster"] == shared_cluster.config.cluster_name
@@ -339,7 +337,7 @@ def test_status_by_address_knows_the_cluster_and_says_an_address_once(shared_clu
 @pytest.mark.parametrize(
     ("arguments", "first"), [(("status", "--watch"), "all is well"), (("watch", "k", "--json"), "null")]
 )
-def test_a_watch_ends_quietly_with_ctrl_c(shared_cluster: Any, arguments: tuple[str, ...], first: str) -> None:
+def test_a_watch_exits_cleanly_on_ctrl_c(shared_cluster: Any, arguments: tuple[str, ...], first: str) -> None:
     watch = shared_cluster.start(*arguments)
     assert watch.stdout.readline().startswith(first)
     watch.send_signal(signal.SIGINT)
@@ -349,7 +347,7 @@ def test_a_watch_ends_quietly_with_ctrl_c(shared_cluster: Any, arguments: tuple[
 
 @pytest.fixture
 def http_server() -> Iterator[str]:
-    """A server that speaks another protocol."""
+    """The address of a server that uses a different protocol."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
         def serve() -> None:
@@ -367,7 +365,7 @@ def http_server() -> Iterator[str]:
         listener.shutdown(socket.SHUT_RDWR)
 
 
-def test_what_is_no_kvnode_is_named_as_that(http_server: str, command: Run) -> None:
+def test_a_server_that_is_not_kvnode_is_reported_as_such(http_server: str, command: Run) -> None:
     assert http_server in error_line(command("put", "k", "v", "--address", http_server), 4)
     done = command("status", "--address", http_server, "--json")
     (stats,) = json.loads(done.stdout)["nodes"]
@@ -375,7 +373,7 @@ def test_what_is_no_kvnode_is_named_as_that(http_server: str, command: Run) -> N
     assert "not a kvnode" in stats["error"]
 
 
-def test_a_cluster_with_another_name_is_refused(shared_cluster: Any, command: Run, tmp_path: Path) -> None:
+def test_a_cluster_with_a_different_name_is_rejected(shared_cluster: Any, command: Run, tmp_path: Path) -> None:
     other = tmp_path / "cluster.toml"
     text = (shared_cluster.directory / "cluster.toml").read_text()
     other.write_text(text.replace('name = "local"', 'name = "other"').replace(str(shared_cluster.directory), "nowhere"))
@@ -385,18 +383,18 @@ def test_a_cluster_with_another_name_is_refused(shared_cluster: Any, command: Ru
     assert {node["state"] for node in nodes} == {"other cluster"}
 
 
-# -- nodes that die, sleep and come back
+# -- killed, paused and restarted nodes
 
 
-def test_status_tells_serving_paused_and_dead_nodes_apart(cluster: Any) -> None:
+def test_status_distinguishes_serving_paused_and_dead_nodes(cluster: Any) -> None:
     assert cluster.kvnode("status").returncode == 0
     cluster.kvnode("kill", "n1")
     cluster.kvnode("pause", "n2")
     done = cluster.kvnode("status", "--json")
     assert done.returncode == 1
     stats = json.loads(done.stdout)
-    assert stats["nodes"][2]["ops"] == {}  # nothing was asked for yet
-    assert stats["nodes"][2]["keys"] in (0, None)  # None while it counts
+    assert stats["nodes"][2]["ops"] == {}  # no requests yet
+    assert stats["nodes"][2]["keys"] in (0, None)  # None while the node is still counting
     assert stats["problems"][0].startswith("no quorum for 256 of 256 partitions")
     assert [node["state"] for node in stats["nodes"]] == ["down", "paused", "serving"]
     assert [bool(node["pid"]) for node in stats["nodes"]] == [False, True, True]
@@ -408,19 +406,19 @@ def test_status_tells_serving_paused_and_dead_nodes_apart(cluster: Any) -> None:
     assert cluster.kvnode("status").returncode == 0
 
 
-def test_a_strong_write_without_a_majority_is_refused_with_code_4(cluster: Any) -> None:
+def test_a_strong_write_without_a_majority_exits_with_code_4(cluster: Any) -> None:
     cluster.kvnode("kill", "n2")
     cluster.kvnode("kill", "n3")
     error_line(cluster.kvnode("put", "k", "1", "--consistency", "strong"), 4)
     assert cluster.kvnode("put", "k", "1", "--consistency", "eventual").returncode == 0
     assert cluster.kvnode("get", "k", "--consistency", "eventual").stdout == "1\n"
-    done = cluster.kvnode("export")  # R65: nobody can say whether that is all
+    done = cluster.kvnode("export")  # R65: without a quorum the export cannot be known to be complete
     assert done.returncode == 4
     assert "cannot be complete" in done.stderr
 
 
-def test_a_strong_write_that_nobody_answers_ends_with_code_5(new_cluster: Any) -> None:
-    """n1 is the key's primary and has its promise, so the write itself leaves, while the links are still open."""
+def test_an_unacknowledged_strong_write_exits_with_code_5(new_cluster: Any) -> None:
+    """n1 is the key's primary and has a cached promise, so it sends the Accept while the connections are open."""
     with new_cluster("silent", link_silence_s=60.0) as cluster:
         keys = (f"k{number}" for number in range(99))
         explained = ((key, cluster.kvnode("explain", key, "--json").stdout) for key in keys)
@@ -432,8 +430,8 @@ def test_a_strong_write_that_nobody_answers_ends_with_code_5(new_cluster: Any) -
         assert "may or may not" in error_line(done, 5)
 
 
-def test_killed_nodes_are_refused_by_kill_and_come_back_by_restart_with_what_they_had_shown(cluster: Any) -> None:
-    """R65: all at once, right after a write."""
+def test_killed_nodes_cannot_be_killed_again_and_restart_with_their_data(cluster: Any) -> None:
+    """R65: all nodes are killed right after a write."""
     names = ("n1", "n2", "n3")
     before = [cluster.node(name).pid for name in names]
     assert cluster.kvnode("put", "k", "1", "--consistency", "strong").returncode == 0
@@ -462,7 +460,7 @@ def small_config(directory: Path) -> Path:
 
 
 def start(*arguments: str) -> Any:
-    """Start a command that stays."""
+    """Start a long-running command."""
     command = [sys.executable, "-m", "kvnode", *arguments]
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
@@ -489,7 +487,7 @@ def test_up_detaches_and_down_stops_it(tmp_path: Path, command: Run) -> None:
 
 
 @pytest.mark.parametrize("detach", [(), ("--detach",)])
-def test_up_names_a_port_that_is_taken(tmp_path: Path, command: Run, detach: tuple[str, ...]) -> None:
+def test_up_reports_a_port_in_use(tmp_path: Path, command: Run, detach: tuple[str, ...]) -> None:
     config = small_config(tmp_path)
     port = int(config.read_text().partition("port = ")[2].split()[0])
     with socket.create_server(("127.0.0.1", port)):
@@ -498,7 +496,7 @@ def test_up_names_a_port_that_is_taken(tmp_path: Path, command: Run, detach: tup
     assert not (tmp_path / "data").exists()
 
 
-def test_a_node_whose_port_is_taken_ends_with_the_code_that_up_has(tmp_path: Path, command: Run) -> None:
+def test_node_and_up_exit_with_the_same_code_for_a_port_in_use(tmp_path: Path, command: Run) -> None:
     config = small_config(tmp_path)
     port = int(config.read_text().partition("port = ")[2].split()[0])
     with socket.create_server(("127.0.0.1", port)):
@@ -506,7 +504,7 @@ def test_a_node_whose_port_is_taken_ends_with_the_code_that_up_has(tmp_path: Pat
 
 
 def power_cut(identity: Path) -> None:
-    """Let a data directory look as if the machine had been restarted while its process ran."""
+    """Make a data directory look as if the machine had rebooted while the node was running."""
     stats = json.loads(identity.read_text())
     del stats["crc32c"]
     stats.update(boot_id="another boot", clean=False)
@@ -514,8 +512,8 @@ def power_cut(identity: Path) -> None:
     identity.write_text(json.dumps(stats))
 
 
-def test_a_possible_loss_is_refused_until_it_is_accepted_and_then_told(tmp_path: Path, command: Run) -> None:
-    """R48: `up` hands the consent on for one start; the node itself prints what may be lost."""
+def test_possible_data_loss_blocks_startup_until_accepted_and_is_then_logged(tmp_path: Path, command: Run) -> None:
+    """R48: `up` passes the flag on for one start only, and the node logs what may be lost."""
     path = small_config(tmp_path)
     path.write_text(path.read_text() + 'durability = "os"\n')
     config, identity = str(path), tmp_path / "data" / "n1" / "identity.json"
@@ -543,7 +541,7 @@ def test_a_possible_loss_is_refused_until_it_is_accepted_and_then_told(tmp_path:
     assert running.returncode == 0
 
 
-def test_a_cluster_that_started_in_part_says_how_to_stop_it(tmp_path: Path, command: Run) -> None:
+def test_a_partly_started_cluster_prints_how_to_stop_it(tmp_path: Path, command: Run) -> None:
     config = str(small_config(tmp_path))
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "n2").write_text("not a directory")
@@ -556,7 +554,7 @@ def test_a_cluster_that_started_in_part_says_how_to_stop_it(tmp_path: Path, comm
         command("down", "--config", config)
 
 
-def test_an_unwritable_data_directory_is_named(tmp_path: Path, command: Run) -> None:
+def test_an_unwritable_data_directory_is_reported(tmp_path: Path, command: Run) -> None:
     (tmp_path / "file").write_text("not a directory")
     config = str(small_config(tmp_path))
     directory = tmp_path / "file" / "data"
@@ -576,7 +574,7 @@ def test_up_with_more_nodes_than_the_file_adds_them(tmp_path: Path, command: Run
     assert "has 2 nodes, not 1: start it without --nodes, then resize it with `kvnode join NODE`" in error_line(done, 1)
 
 
-def test_a_wrong_configuration_is_refused_with_its_mend(tmp_path: Path, command: Run) -> None:
+def test_an_invalid_configuration_is_rejected_with_a_suggestion(tmp_path: Path, command: Run) -> None:
     config = small_config(tmp_path)
     config.write_text(config.read_text().replace("replicas", "replcas"))
     for name in ("up", "status", "down"):
@@ -584,11 +582,11 @@ def test_a_wrong_configuration_is_refused_with_its_mend(tmp_path: Path, command:
     assert 'did you mean "replicas"?' in fatal_message(command("node", "n1", "--config", str(config)), 2)
 
 
-def test_a_node_that_the_file_does_not_name_is_refused(tmp_path: Path, command: Run) -> None:
+def test_a_node_that_is_not_in_the_cluster_file_is_rejected(tmp_path: Path, command: Run) -> None:
     assert "n1" in fatal_message(command("node", "n7", "--config", str(small_config(tmp_path))), 2)
 
 
-def test_an_empty_node_stays_small(shared_cluster: Any) -> None:
+def test_an_empty_node_uses_little_memory(shared_cluster: Any) -> None:
     pages = int(Path(f"/proc/{shared_cluster.node('n1').pid}/statm").read_text().split()[1])
     assert pages * os.sysconf("SC_PAGE_SIZE") < 80 << 20
 
@@ -596,7 +594,7 @@ def test_an_empty_node_stays_small(shared_cluster: Any) -> None:
 @pytest.mark.parametrize(
     ("loaded", "needless"), [("kvnode.cli, kvnode.server.process", "rich"), ("kvnode.cli", "crc32c")]
 )
-def test_a_process_does_not_load_what_only_other_commands_need(loaded: str, needless: str) -> None:
+def test_a_process_does_not_import_modules_that_only_other_commands_need(loaded: str, needless: str) -> None:
     code = f"import sys, {loaded}; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert needless not in done.stdout.split()

@@ -1,4 +1,4 @@
-"""A real node that was away gets what it missed, without a read, also from a coordinator that was restarted (R32)."""
+"""Hinted handoff delivers missed writes to a real node without a read, even after a coordinator restart (R32)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ async def hints(kv: kvclient.Kv, *names: str) -> dict[str, int]:
 
 
 async def wait_for_delivery(kv: kvclient.Kv, *names: str) -> None:
-    """Wait until these nodes owe nothing."""
+    """Wait until these nodes have no pending hints."""
     end_s = asyncio.get_running_loop().time() + TIMEOUT_S
     while any(left := await hints(kv, *names)) and set(left.values()) != {0}:
         assert asyncio.get_running_loop().time() < end_s, f"hints still pending: {left}"
@@ -29,7 +29,7 @@ async def wait_for_delivery(kv: kvclient.Kv, *names: str) -> None:
 
 
 async def check_n3_alone(cluster: Any, expected: dict[str, Any]) -> None:
-    """Kill the others, and read what n3 has."""
+    """Kill the other nodes, and check that n3 alone returns the expected values."""
     for name in ("n1", "n2"):
         await asyncio.to_thread(cluster.control, "kill", name)
     async with kvclient.connect([cluster.addresses[2]]) as kv:
@@ -39,7 +39,7 @@ async def check_n3_alone(cluster: Any, expected: dict[str, Any]) -> None:
             assert item.value == value
 
 
-async def test_a_node_that_was_away_is_handed_what_it_missed(cluster: Any) -> None:
+async def test_a_restarted_node_receives_the_writes_it_missed(cluster: Any) -> None:
     control = cluster.control
     await asyncio.to_thread(control, "kill", "n3")
     async with kvclient.connect(cluster.addresses) as kv:
@@ -61,13 +61,14 @@ async def test_a_node_that_was_away_is_handed_what_it_missed(cluster: Any) -> No
     await check_n3_alone(cluster, {f"key{number}": f"new{number}" for number in range(KEYS)})
 
 
-async def test_what_a_paused_node_lost_with_its_connection_is_handed_over(cluster: Any) -> None:
-    """It stands still under load, is suspected, and is killed: what waited in its sockets is gone."""
+async def test_writes_lost_in_a_paused_nodes_socket_are_delivered_as_hints(cluster: Any) -> None:
+    """The node is paused under load, suspected and then killed, which discards the data in its socket buffers."""
     written: dict[str, int] = {}
     async with kvclient.connect(cluster.addresses) as kv:
         await asyncio.to_thread(cluster.control, "pause", "n3")
         for number in range(KEYS // 5):
-            with contextlib.suppress(kvclient.OutcomeUnknown, kvclient.DeadlineExceeded):  # it asks n3 for some
+            # Some of these writes are routed to n3.
+            with contextlib.suppress(kvclient.OutcomeUnknown, kvclient.DeadlineExceeded):
                 await kv.put(f"key{number}", number, consistency="eventual", timeout=0.5)
                 written[f"key{number}"] = number
         await asyncio.to_thread(cluster.control, "kill", "n3")

@@ -1,4 +1,4 @@
-"""The supervisor of `kvnode up` with small stand-in processes: what it does with nodes that behave in every way."""
+"""The supervisor of `kvnode up`, tested with small stub processes that start, fail or ignore signals."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Running:
 
 @asynccontextmanager
 async def supervised(config: Config, *options: str, with_gateway: bool = False, **modes: str) -> AsyncIterator[Running]:
-    """Run a supervisor over stand-ins until the block ends; n1="broken" makes that one exit at once."""
+    """Run a supervisor with stub nodes until the block ends. `n1="broken"` makes n1 exit immediately."""
     messages: list[str] = []
 
     def command(node_id: str, path: Path) -> list[str]:
@@ -76,7 +76,7 @@ async def supervised(config: Config, *options: str, with_gateway: bool = False, 
         running.code = await run
 
 
-async def test_the_state_file_names_the_processes_that_serve_and_none_is_left_after_a_stop(config: Config) -> None:
+async def test_the_state_file_lists_serving_processes_and_a_stop_leaves_none(config: Config) -> None:
     async with supervised(config) as running:
         state = statefile.running(config.data_dir)
         assert [node.state for node in state.nodes] == ["serving"] * 3
@@ -109,7 +109,7 @@ async def test_a_killed_node_is_reported_and_stays_down_until_it_is_restarted(co
         assert running.node("n1").pid != before.pid
 
 
-async def test_a_node_that_does_not_start_is_reported_with_its_last_words_and_the_others_serve(config: Config) -> None:
+async def test_a_node_that_fails_to_start_is_reported_with_its_log_tail(config: Config) -> None:
     async with supervised(config, n3="broken") as running:
         states = {node.id: node.state for node in statefile.running(config.data_dir).nodes}
         assert states == {"n1": "serving", "n2": "serving", "n3": "down"}
@@ -118,16 +118,16 @@ async def test_a_node_that_does_not_start_is_reported_with_its_last_words_and_th
             await running.request(do="restart", node="n3")
 
 
-async def test_a_cluster_of_which_no_node_starts_gives_up(config: Config) -> None:
+async def test_the_supervisor_exits_with_code_1_if_no_node_starts(config: Config) -> None:
     async with supervised(config, n1="broken", n2="broken", n3="broken") as running:
         pass
     assert running.code == 1
 
 
-async def test_kill_pause_and_resume_reach_exactly_the_named_node(config: Config) -> None:
+async def test_kill_pause_and_resume_affect_only_the_named_node(config: Config) -> None:
     async with supervised(config) as running:
         await running.request(do="pause", node="n1")
-        async with asyncio.timeout(60):  # the signal is sent; the kernel stops the process when it next looks
+        async with asyncio.timeout(60):  # the kernel delivers SIGSTOP asynchronously
             while Path(f"/proc/{running.node('n1').pid}/stat").read_text().rpartition(")")[2].split()[0] not in "Tt":
                 await asyncio.sleep(0.01)
         assert running.node("n1").state == "paused"
@@ -145,7 +145,7 @@ async def test_a_paused_node_is_drained_like_any_other(config: Config) -> None:
     assert not any("killed" in message for message in running.messages)
 
 
-async def test_an_unknown_node_or_request_is_refused_with_what_there_is(config: Config) -> None:
+async def test_an_unknown_node_or_request_is_rejected(config: Config) -> None:
     async with supervised(config) as running:
         with pytest.raises(LocalError, match='unknown node "n9"; the nodes are n1, n2, n3'):
             await running.request(do="kill", node="n9")
@@ -155,7 +155,7 @@ async def test_an_unknown_node_or_request_is_refused_with_what_there_is(config: 
             await running.request(node="n1")
 
 
-async def test_the_gateway_is_one_more_process_that_the_same_commands_reach(config: Config) -> None:
+async def test_the_gateway_can_be_killed_and_restarted_like_a_node(config: Config) -> None:
     async with supervised(config, with_gateway=True) as running:
         gateway = statefile.running(config.data_dir).gateway
         assert gateway is not None
@@ -169,7 +169,7 @@ async def test_the_gateway_is_one_more_process_that_the_same_commands_reach(conf
     assert state.orphans() == ()
 
 
-async def test_a_gateway_that_does_not_start_leaves_the_nodes_alone(config: Config) -> None:
+async def test_a_gateway_that_fails_to_start_does_not_affect_the_nodes(config: Config) -> None:
     async with supervised(config, with_gateway=True, gateway="broken") as running:
         reply = await running.request(do="wait")
         assert reply["gateway"]["state"] == "down"
@@ -179,7 +179,7 @@ async def test_a_gateway_that_does_not_start_leaves_the_nodes_alone(config: Conf
 
 
 @pytest.mark.parametrize("key", ["http_port", "grpc_port"])
-async def test_a_taken_port_of_the_gateway_is_named_and_nothing_is_started(config: Config, key: str) -> None:
+async def test_a_gateway_port_in_use_is_reported_and_nothing_is_started(config: Config, key: str) -> None:
     port = getattr(config.gateway, key)
     server = await asyncio.start_server(lambda reader, writer: None, "127.0.0.1", port)
     async with server:
@@ -188,24 +188,24 @@ async def test_a_taken_port_of_the_gateway_is_named_and_nothing_is_started(confi
         ):
             await Supervisor(config, print, with_gateway=True).run(lambda supervisor: None)
         async with supervised(config):
-            pass  # without a gateway nobody minds
+            pass  # without a gateway the port is not needed
 
 
-async def test_a_second_supervisor_on_one_data_directory_is_refused(config: Config) -> None:
+async def test_a_second_supervisor_on_one_data_directory_is_rejected(config: Config) -> None:
     async with supervised(config):
         with pytest.raises(LocalError, match=rf"already running in .* \(pid {os.getpid()}\)"):
             await Supervisor(config, print).run(lambda supervisor: None)
 
 
-async def test_options_of_a_start_are_for_the_first_start_of_each_node_only(config: Config) -> None:
-    """R48: `restart` never accepts a loss by itself."""
+async def test_start_options_apply_only_to_the_first_start_of_each_node(config: Config) -> None:
+    """R48: `restart` never accepts data loss implicitly."""
     async with supervised(config, "--accept-data-loss") as running:
         await running.request(do="restart", node="n1")
     starts = running.supervisor.nodes["n1"].log.read_text().splitlines()
     assert starts == ["started with --accept-data-loss", "started with"]
 
 
-async def test_nodes_whose_supervisor_was_killed_are_refused_by_up_and_stopped_by_down(config: Config) -> None:
+async def test_orphaned_nodes_block_up_and_are_stopped_by_down(config: Config) -> None:
     plan.prepare_directory(config.data_dir)
     orphan = await asyncio.create_subprocess_exec(sys.executable, "-c", STUB_NODE, "n1", "good")
     started = statefile.process_started(orphan.pid)
@@ -219,10 +219,10 @@ async def test_nodes_whose_supervisor_was_killed_are_refused_by_up_and_stopped_b
     assert await waiting == -signal.SIGTERM
 
 
-def test_a_process_with_a_reused_number_is_not_taken_for_the_recorded_one() -> None:
+def test_a_reused_pid_is_not_mistaken_for_the_recorded_process() -> None:
     node = statefile.NodeState("n1", "127.0.0.1:1", os.getpid(), "another start", "serving", "n1.log")
     assert not node.is_alive
-    statefile.stop_orphans((node,), 1)  # would end this very test
+    statefile.stop_orphans((node,), 1)  # a mistake here would kill the test process
 
 
 async def test_a_data_directory_with_a_long_path_still_has_a_control_socket(tmp_path: Path, config: Config) -> None:
@@ -234,8 +234,8 @@ async def test_a_data_directory_with_a_long_path_still_has_a_control_socket(tmp_
     assert not Path(state.socket).parent.exists()
 
 
-def test_a_detached_start_goes_by_the_file_as_it_has_been_edited(tmp_path: Path) -> None:
-    """Not by what the data directory was started with before, which may have let everybody in."""
+def test_a_detached_start_uses_the_edited_cluster_file(tmp_path: Path) -> None:
+    """It must not use the data directory's previous configuration, which may have been less restrictive."""
     config = plan.on_free_ports(configuration.local(1, tmp_path / "data"))
     for audit in ("access", "writes"):
         (tmp_path / "cluster.toml").write_text(config.to_toml().replace('"access"', f'"{audit}"'))

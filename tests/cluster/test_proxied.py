@@ -1,4 +1,4 @@
-"""`kvnode up --proxied`, `partition` and `heal`: the network between real nodes is cut, slowed, broken and mended."""
+"""Network faults between real nodes: `kvnode up --proxied`, `partition` and `heal`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from kvnode.local.statefile import LocalError
 
 @pytest.fixture
 def proxied(new_cluster: Callable[..., Any]) -> Iterator[Any]:
-    """Three nodes that reach each other through proxies, and that soon notice silence."""
+    """Three nodes that connect through proxies and detect failures quickly."""
     with new_cluster("proxied", proxied=True, heartbeat_s=0.2, link_silence_s=0.6) as running:
         yield running
 
@@ -41,19 +41,19 @@ async def strong(cluster: Any) -> AsyncIterator[kvclient.Kv]:
         yield kv
 
 
-async def test_a_majority_goes_on_through_a_partition_and_the_rest_catches_up_after_it(proxied: Any) -> None:
-    """Section 3: the side with two of three replicas serves; the other never shows what is out of date."""
+async def test_the_majority_serves_during_a_partition_and_the_minority_catches_up(proxied: Any) -> None:
+    """Protocol section 3: the side with two of three replicas serves, and the other never returns stale data."""
     async with strong(proxied) as kv:
         await kv.put("k", "before")
         message = await asyncio.to_thread(proxied.kvnode, "partition", "n1,n2/n3")
         assert message.returncode == 0
         assert message.stdout.startswith("cut: n1 | n3, n2 | n3")
         await wait_for_peers(proxied, "n3", n1="down", n2="down")
-        for number in range(60):  # of every primary
+        for number in range(60):  # covers every primary
             await kv.put(f"k{number}", number)
         await kv.put("k", "during")
         assert (await kv.get("k")).value == "during"  # type: ignore[union-attr]
-        for number in range(12):  # whoever is the primary: each replica speaks for itself, and n3 not for all
+        for number in range(12):  # for any primary, each replica reports its own state and n3 never serves the read
             result = await kv.explain(f"k{number}")
             assert all("error" not in replica for replica in result["replicas"])
             assert result["strong_read_by"] in ("n1", "n2")
@@ -65,7 +65,7 @@ async def test_a_majority_goes_on_through_a_partition_and_the_rest_catches_up_af
         assert (await kv.get("k")).value == "during"  # type: ignore[union-attr]
 
 
-async def test_a_bridge_serves_though_the_sides_do_not_hear_each_other(proxied: Any) -> None:
+async def test_a_bridge_partition_keeps_serving(proxied: Any) -> None:
     """No stable leader is needed: n2 reaches a quorum with either side."""
     await asyncio.to_thread(proxied.kvnode, "partition", "n1,n2/n2,n3")
     await wait_for_peers(proxied, "n1", n2="up", n3="down")
@@ -76,7 +76,7 @@ async def test_a_bridge_serves_though_the_sides_do_not_hear_each_other(proxied: 
             assert (await kv.get(f"k{number}")).value == number  # type: ignore[union-attr]
 
 
-async def test_a_one_way_cut_is_noticed_by_both_sides(proxied: Any) -> None:
+async def test_a_one_way_cut_is_detected_by_both_sides(proxied: Any) -> None:
     await asyncio.to_thread(proxied.kvnode, "partition", "--one-way", "n1")
     await wait_for_peers(proxied, "n1", n2="down", n3="down")
     await wait_for_peers(proxied, "n2", n1="down", n3="up")
@@ -84,8 +84,8 @@ async def test_a_one_way_cut_is_noticed_by_both_sides(proxied: Any) -> None:
         await kv.put("k", 1)
 
 
-async def test_under_resets_of_every_link_each_operation_happens_once_or_says_that_it_did_not(proxied: Any) -> None:
-    """R21-R23: nothing is lost, nothing happens twice, and whoever is refused knows it."""
+async def test_under_connection_resets_each_update_applies_once_or_fails_as_not_applied(proxied: Any) -> None:
+    """R21-R23: no update is lost or duplicated, and every failure is definite."""
     links = [[one.id, other.id] for one in proxied.config.nodes for other in proxied.config.nodes if one is not other]
     async with strong(proxied) as kv:
         updates = (kv.update("n", lambda n: n + 1, default=0) for _ in range(50))
@@ -99,7 +99,7 @@ async def test_under_resets_of_every_link_each_operation_happens_once_or_says_th
         assert (counted.value if counted else 0) == 50 - len(refused)
 
 
-async def test_a_node_alone_with_its_clients_never_shows_what_it_cannot_prove(proxied: Any) -> None:
+async def test_an_isolated_node_rejects_strong_reads_but_serves_eventual_requests(proxied: Any) -> None:
     await asyncio.to_thread(proxied.kvnode, "partition", "n1/n2/n3")
     for name in ("n1", "n2", "n3"):
         await wait_for_peers(proxied, name, **dict.fromkeys({"n1", "n2", "n3"} - {name}, "down"))
@@ -111,13 +111,13 @@ async def test_a_node_alone_with_its_clients_never_shows_what_it_cannot_prove(pr
         assert (await kv.get("k", consistency="eventual", r=1)) is not None
 
 
-async def test_nodes_come_back_to_a_partition_that_stands(proxied: Any) -> None:
+async def test_a_partition_persists_across_a_node_restart(proxied: Any) -> None:
     await asyncio.to_thread(proxied.kvnode, "partition", "n3")
     await asyncio.to_thread(proxied.control, "restart", "n1")
     await wait_for_peers(proxied, "n1", n2="up", n3="down")
 
 
-def test_what_cannot_be_cut_is_refused_in_one_sentence(proxied: Any) -> None:
+def test_an_invalid_partition_is_rejected(proxied: Any) -> None:
     unknown = proxied.kvnode("partition", "n1/n9")
     assert unknown.returncode == 2
     assert 'unknown node "n9"; the nodes are n1, n2, n3' in unknown.stderr

@@ -1,4 +1,4 @@
-"""A node that was away is repaired without a read, by itself and on demand, and people can see it."""
+"""`kvnode repair` brings a node that was down up to date without reads, and reports the result."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def _repaired(cluster: Any) -> dict[str, Any]:
     return stats
 
 
-def test_repair_brings_a_node_up_to_date_that_was_down(cluster: Any) -> None:
+def test_repair_updates_a_node_that_was_down(cluster: Any) -> None:
     asyncio.run(_write(cluster, "old"))
     cluster.control("kill", "n3")
     asyncio.run(_write(cluster, "new"))
@@ -43,18 +43,18 @@ def test_repair_brings_a_node_up_to_date_that_was_down(cluster: Any) -> None:
     for explained in asyncio.run(_explained(cluster)):
         shown = {repr([one["committed"], one["overlay"]]) for one in explained["replicas"]}
         assert len(shown) == 1, explained
-    again = _repaired(cluster)  # equal replicas stay as they are
+    again = _repaired(cluster)  # identical replicas need no repair
     assert sum(node["repaired"] for node in again["nodes"]) == 0
     (text,) = [line for line in cluster.kvnode("repair").stdout.splitlines() if "repaired;" in line]
     assert text.startswith("0 keys repaired; 0 of 768 ranges differed")
     named = cluster.kvnode("repair", "--store", "users").stdout
-    assert "0 keys of store 'users' repaired; " in named  # one that is mistyped is seen
+    assert "0 keys of store 'users' repaired; " in named  # the output names the store, which exposes a typo
     status = json.loads(cluster.kvnode("status", "--json").stdout)
     assert all(node["anti_entropy"]["trees"] == 1 for node in status["nodes"])
     assert len({node["anti_entropy"]["roots"]["3"] for node in status["nodes"]}) == 1
 
 
-def test_repair_says_whom_it_could_not_compare(cluster: Any) -> None:
+def test_repair_reports_the_nodes_it_could_not_compare(cluster: Any) -> None:
     cluster.control("kill", "n2")
     done = cluster.kvnode("repair")
     assert done.returncode == 1
@@ -65,7 +65,7 @@ def test_repair_says_whom_it_could_not_compare(cluster: Any) -> None:
 
 
 @pytest.mark.parametrize(("store", "message"), [("x" * 129, "1 to 128 bytes"), (b"\xff", "not valid Unicode")])
-def test_what_is_no_name_of_a_store_is_refused(shared_cluster: Any, store: str | bytes, message: str) -> None:
+def test_an_invalid_store_name_is_rejected(shared_cluster: Any, store: str | bytes, message: str) -> None:
     done = shared_cluster.kvnode("repair", "--store", store)
     assert (done.returncode, done.stdout) == (2, "")
     assert message in done.stderr

@@ -1,4 +1,4 @@
-"""Nodes come, go and are replaced while a real cluster serves, as somebody does it who types the commands."""
+"""Nodes join, leave and are replaced from the command line while a real cluster is serving."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ KEYS = 40
 
 @pytest.fixture
 def filled(cluster: Any) -> Iterator[Any]:
-    """Three nodes with some keys, each of which is read again in the end."""
+    """Three nodes with some keys, all of which are verified again at teardown."""
     with kvclient.sync.connect(cluster.addresses) as kv:
         for number in range(KEYS):
             kv.put(f"key/{number}", number, consistency="strong" if number % 2 else "eventual")
@@ -63,7 +63,7 @@ def send_change(cluster: Any, *change: Any) -> Any:
         ("abort", "nothing is under way"),
     ],
 )
-def test_what_would_make_no_sense_is_refused_and_changes_nothing(
+def test_an_invalid_membership_change_is_rejected_and_changes_nothing(
     shared_cluster: Any, command: str, message: str
 ) -> None:
     done = shared_cluster.kvnode(*command.split())
@@ -81,21 +81,21 @@ def test_what_would_make_no_sense_is_refused_and_changes_nothing(
         ("join a/b", 'kvnode: [[nodes]] id = "a/b" is not a valid name'),
     ],
 )
-def test_a_slip_in_a_name_starts_no_node(shared_cluster: Any, command: str, message: str) -> None:
+def test_an_invalid_node_name_starts_no_process(shared_cluster: Any, command: str, message: str) -> None:
     before = [node.id for node in statefile.running(shared_cluster.directory).nodes]
     done = shared_cluster.kvnode(*command.split())
     assert (done.returncode, message in done.stderr) == (1, True), done.stderr
     assert [node.id for node in statefile.running(shared_cluster.directory).nodes] == before
 
 
-def test_who_waits_to_be_let_in_can_be_ended(shared_cluster: Any) -> None:
+def test_a_node_waiting_to_join_can_be_killed(shared_cluster: Any) -> None:
     statefile.send_request(shared_cluster.directory, 60, do="start", node="n9", like="")
     done = shared_cluster.kvnode("kill", "n9")
     assert (done.returncode, done.stdout) == (0, "n9: gone\n"), done.stderr
     assert not any(node.id == "n9" for node in statefile.running(shared_cluster.directory).nodes)
 
 
-def test_a_node_that_has_lost_its_disk_gets_everything_from_the_others(filled: Any) -> None:
+def test_a_node_that_lost_its_disk_is_rebuilt_from_the_others(filled: Any) -> None:
     filled.kvnode("kill", "n3")
     shutil.rmtree(filled.directory / "n3")
     done = filled.kvnode("restart", "n3")
@@ -110,7 +110,7 @@ def test_a_node_that_has_lost_its_disk_gets_everything_from_the_others(filled: A
     assert [filled.kvnode("get", f"key/{number}", "--at", "n3").stdout for number in (0, 1)] == ["0\n", "1\n"]
 
 
-def test_where_most_nodes_are_down_it_is_said_that_they_are_needed(filled: Any) -> None:
+def test_a_change_without_a_majority_is_rejected(filled: Any) -> None:
     """R39: a ring is decided by a majority."""
     for name in ("n2", "n3"):
         filled.kvnode("kill", name)
@@ -121,17 +121,17 @@ def test_where_most_nodes_are_down_it_is_said_that_they_are_needed(filled: Any) 
     assert filled.kvnode("replace", "n2", "n4").returncode == 0
 
 
-def test_a_cluster_grows_and_shrinks_and_starts_again_with_the_nodes_that_it_has(filled: Any) -> None:
+def test_a_cluster_grows_shrinks_and_restarts_with_its_current_members(filled: Any) -> None:
     done = filled.kvnode("join", "n4", "--dry-run")
     assert (done.returncode, names(filled)) == (0, ["n1", "n2", "n3"])
     done = filled.kvnode("join", "n4", "--json")
     assert (done.returncode, json.loads(done.stdout)["done"], names(filled)) == (0, True, ["n1", "n2", "n3", "n4"])
     assert filled.kvnode("leave", "n2").returncode == 0
-    while any(node.id == "n2" for node in statefile.running(filled.directory).nodes):  # it ends by itself
+    while any(node.id == "n2" for node in statefile.running(filled.directory).nodes):  # the node exits by itself
         time.sleep(0.1)
     statefile.send_request(
         filled.directory, 60, do="start", node="n2", like=""
-    )  # before n5, which it does not know then
+    )  # It starts before n5 exists, so it does not know n5.
     assert filled.kvnode("replace", "n1", "n5").returncode == 0
     done = filled.kvnode("join", "n2")
     assert done.returncode == 0, done.stderr
@@ -142,8 +142,8 @@ def test_a_cluster_grows_and_shrinks_and_starts_again_with_the_nodes_that_it_has
     assert filled.kvnode("status").returncode == 0
 
 
-def test_a_newcomer_that_does_not_answer_is_named_and_the_change_can_be_given_up_and_made_again(filled: Any) -> None:
-    """R43: nothing depends on whoever comes."""
+def test_a_join_blocked_by_an_unresponsive_node_can_be_aborted_and_retried(filled: Any) -> None:
+    """R43: aborting does not depend on the joining node."""
     statefile.send_request(filled.directory, 60, do="start", node="n4", like="")
     while "n4" not in ring(filled)["candidates"]:
         time.sleep(0.1)
@@ -164,8 +164,8 @@ def test_a_newcomer_that_does_not_answer_is_named_and_the_change_can_be_given_up
     assert filled.kvnode("status").returncode == 0
 
 
-async def test_a_client_learns_which_nodes_there_are_and_sees_no_error(filled: Any) -> None:
-    """R39: nothing of a change reaches a user."""
+async def test_a_client_follows_membership_changes_without_errors(filled: Any) -> None:
+    """R39: membership changes are invisible to applications."""
     has_ended = asyncio.Event()
 
     async def work(kv: kvclient.Kv, name: str) -> int:
@@ -192,7 +192,7 @@ async def test_a_client_learns_which_nodes_there_are_and_sees_no_error(filled: A
         for command in (["join", "n4"], ["replace", "n1", "n5"], ["leave", "n2"]):
             done = await asyncio.to_thread(filled.kvnode, *command)
             assert done.returncode == 0, done.stderr
-        async with asyncio.timeout(120):  # who leaves may have ended before the news of the ring has come
+        async with asyncio.timeout(120):  # the leaving node may exit before the client learns the new ring
             while not set(kv._cluster.links) == set(kv._cluster.table.names) == {"n3", "n4", "n5"}:
                 await asyncio.sleep(0.1)
         for number in range(KEYS):
@@ -202,12 +202,13 @@ async def test_a_client_learns_which_nodes_there_are_and_sees_no_error(filled: A
         counts = [await worker for worker in workers]
         for number, count in enumerate(counts):
             assert (await kv.get(f"counter/{number}", consistency="strong")).value == count
-            while (await kv.get(f"own/{number}", consistency="strong")).value != count:  # one replica had it at first
+            # Only one replica had the write at first.
+            while (await kv.get(f"own/{number}", consistency="strong")).value != count:
                 await asyncio.sleep(0.1)
 
 
-def test_a_node_that_moves_is_found_where_it_says_that_it_is(filled: Any) -> None:
-    """R44: addresses are no part of who is who."""
+def test_a_node_that_changes_its_address_is_found_at_the_new_one(filled: Any) -> None:
+    """R44: a node's address is not part of its identity."""
     file = filled.directory / "cluster.toml"
     port, other = str(filled.config.nodes[1].port), str(plan.free_ports(1)[0])
     file.write_text(file.read_text().replace(f"port = {port}\n", f"port = {other}\n"))
@@ -217,8 +218,8 @@ def test_a_node_that_moves_is_found_where_it_says_that_it_is(filled: Any) -> Non
     assert filled.kvnode("status").returncode == 0
 
 
-def test_the_ring_follows_an_edited_file_when_it_is_told_to(filled: Any, tmp_path: Path) -> None:
-    """One copy less, and three again: each key is still there (the fixture looks)."""
+def test_apply_updates_the_ring_from_an_edited_cluster_file(filled: Any, tmp_path: Path) -> None:
+    """Reduce the replica count to two and raise it again. The fixture checks that no key is lost."""
     file, config = tmp_path / "cluster.toml", filled.config
     for copies, epoch in ((2, 3), (3, 5)):
         stores = {name: store.with_quorums(copies, 2, copies // 2 + 1) for name, store in config.stores.items()}

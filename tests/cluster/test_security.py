@@ -1,4 +1,4 @@
-"""Who may come in, on real processes (S1-S7, S12)."""
+"""Authentication and authorization on real processes (S1-S7, S12)."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ READ = m.reader(m.HANDSHAKES, m.CLIENT_REPLIES, m.BETWEEN_NODES)
 
 @pytest.fixture(autouse=True)
 def private() -> Iterator[None]:
-    """Keys that these tests make are as private as those of a command."""
+    """Use the command line's umask, so that key files created by these tests are private too."""
     before = os.umask(files.UMASK)
     yield
     os.umask(before)
 
 
 def pair(config: Config, name: str) -> tuple[str, str, str]:
-    """Return the paths of CA, certificate and key."""
+    """Return the paths of the CA, the certificate and the key."""
     cert, key = config.pair(name)
     return str(config.ca), str(cert), str(key)
 
@@ -62,7 +62,7 @@ def credentials_for(config: Config, name: str) -> dict[str, str]:
 
 
 class Raw:
-    """A connection to a node, without the client: whatever is wanted is sent."""
+    """A raw connection to a node that can send arbitrary messages."""
 
     def __init__(self, address: str, context: ssl.SSLContext | None) -> None:
         host, _, port = address.rpartition(":")
@@ -75,7 +75,7 @@ class Raw:
         self.socket.sendall(encode(list(messages), 1 << 24))
 
     def receive(self) -> list[Any]:
-        """Return what comes next; nothing at the end of the connection, however that ends."""
+        """Return the next messages, or an empty list if the connection was closed or reset."""
         try:
             return [message for batch in self._decoder.feed(self.socket.recv(1 << 20)) for message in batch]
         except (ssl.SSLError, ConnectionError):
@@ -83,14 +83,14 @@ class Raw:
 
 
 def other(config: Config, folder: Path, **changes: Any) -> Config:
-    """Return a configuration with certificates of its own."""
+    """Return a configuration with its own CA and certificates."""
     made = replace(config, data_dir=folder, **changes)
     certificates.make(made)
     return made
 
 
 def signed(config: Config, folder: Path, days: int = 1) -> tuple[str, str, str]:
-    """Return one more certificate of the cluster's own CA, for so many days."""
+    """Issue another certificate for n1 from the cluster's CA, valid for `days` days."""
     folder.mkdir(parents=True)
     for path in (config.ca, config.ca.with_suffix(".key")):
         (folder / path.name).write_bytes(path.read_bytes())
@@ -111,23 +111,21 @@ IMPOSTORS: dict[str, Callable[[Config, Path], tuple[str, ...]]] = {
 
 @pytest.fixture(scope="module")
 def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
-    """Three nodes for all tests of this module that leave them as they are."""
+    """Three nodes shared by the tests in this module that do not modify the cluster."""
     with run_cluster(tmp_path_factory.mktemp("guarded") / "cluster", users=USERS) as running:
         yield running
 
 
 def node_hello(cluster: RealCluster, name: str = "n1", **changes: Any) -> m.Hello:
-    """Return what node n1 might say, with a directory that is older than every other."""
+    """Return a HELLO that claims to be from a node, with a higher directory generation than any real one."""
     stats = {"cluster": cluster.config.cluster_name, "name": name, "node_id": 7, "incarnation": 1 << 31, "process": 1}
     stats |= {"epoch": 1, "found": 1 << 62, "age": 1 << 62}
     return m.Hello({"protocol": m.PROTOCOL_VERSION, "role": "node", **stats, **changes})
 
 
 @pytest.mark.parametrize("what", ["no TLS", *IMPOSTORS])
-def test_who_says_that_he_is_a_node_and_cannot_prove_it_is_refused(
-    guarded: RealCluster, tmp_path: Path, what: str
-) -> None:
-    """S1, S2: and what he says behind that is not heard."""
+def test_a_peer_without_a_valid_node_certificate_is_rejected(guarded: RealCluster, tmp_path: Path, what: str) -> None:
+    """S1, S2: the messages that follow its HELLO are ignored too."""
     context = None
     if what != "no TLS":
         context = make_context(ssl.PROTOCOL_TLS_CLIENT, *IMPOSTORS[what](guarded.config, tmp_path))
@@ -136,14 +134,14 @@ def test_who_says_that_he_is_a_node_and_cannot_prove_it_is_refused(
     try:
         raw.send(node_hello(guarded), m.Goodbye("identity", "you are a copy"))
     except (ssl.SSLError, ConnectionError):
-        return  # the handshake was refused
+        return  # the handshake was rejected
     assert [message.code for message in raw.receive()] in ([], [m.DENIED])
 
 
 def test_an_impostor_is_logged_once(guarded: RealCluster) -> None:
     """S12"""
     log = guarded.directory / "logs/n3.log"
-    for number in range(100):  # within a second of another refusal he is only counted
+    for number in range(100):  # within a second of another rejection, it is counted but not logged
         raw = Raw(guarded.addresses[2], None)
         raw.send(node_hello(guarded, name := f"impostor-{number}-"))
         raw.receive()
@@ -153,15 +151,15 @@ def test_an_impostor_is_logged_once(guarded: RealCluster) -> None:
     assert [json.loads(note)["event"] for note in notes] == ["refused"]
 
 
-def test_who_proves_it_is_judged_by_who_he_was_before(guarded: RealCluster) -> None:
-    """R1; and so the test above would notice somebody who was let in."""
+def test_an_authenticated_peer_is_checked_against_its_known_identity(guarded: RealCluster) -> None:
+    """R1. This also shows that the test above would notice an admitted impostor."""
     raw = Raw(guarded.addresses[1], make_context(ssl.PROTOCOL_TLS_CLIENT, *pair(guarded.config, "n1")))
     raw.send(node_hello(guarded))
     assert [message.code for message in raw.receive()] == ["candidate"]
 
 
-def test_after_all_that_every_node_serves_also_when_it_starts_again(guarded: RealCluster) -> None:
-    """R1: nothing was bound."""
+def test_all_nodes_serve_and_restart_after_impostor_attempts(guarded: RealCluster) -> None:
+    """R1: no impostor's identity was recorded."""
     raw = Raw(guarded.addresses[2], None)
     raw.send(node_hello(guarded))
     raw.receive()
@@ -171,7 +169,7 @@ def test_after_all_that_every_node_serves_also_when_it_starts_again(guarded: Rea
 
 
 @pytest.mark.parametrize("data", [b"", b"\x16", b"\x16\x03\x01\x02\x00" + bytes(100), b"\x16" + os.urandom(5000)])
-def test_a_handshake_that_breaks_off_harms_nobody(guarded: RealCluster, data: bytes) -> None:
+def test_an_aborted_handshake_does_not_affect_the_node(guarded: RealCluster, data: bytes) -> None:
     raw = Raw(guarded.addresses[0], None)
     raw.socket.sendall(data)
     raw.socket.close()
@@ -179,8 +177,8 @@ def test_a_handshake_that_breaks_off_harms_nobody(guarded: RealCluster, data: by
         kv.put("alive", 1, consistency="strong")
 
 
-def test_a_broken_record_behind_the_goodbye_harms_nobody(guarded: RealCluster) -> None:
-    """TLS wants to answer it with an alert, and the node's half of the connection is shut."""
+def test_a_corrupt_tls_record_after_goodbye_does_not_affect_the_node(guarded: RealCluster) -> None:
+    """TLS tries to reply with an alert, but the node has already shut down its side of the connection."""
     raw = Raw(guarded.addresses[0], make_context(ssl.PROTOCOL_TLS_CLIENT, str(guarded.config.ca)))
     raw.send(node_hello(guarded))
     assert [message.code for message in raw.receive()] == [m.DENIED]
@@ -189,13 +187,13 @@ def test_a_broken_record_behind_the_goodbye_harms_nobody(guarded: RealCluster) -
     assert [node["state"] for node in result["nodes"]] == ["serving"] * 3
 
 
-def test_a_node_whose_certificate_is_missing_or_anothers_does_not_start_and_says_why(
+def test_a_node_with_an_unusable_or_wrong_certificate_fails_to_start(
     guarded: RealCluster, tmp_path: Path, command: Callable[..., subprocess.CompletedProcess[str]]
 ) -> None:
     config = other(guarded.config, tmp_path)
     config = replace(
         config, nodes=tuple(replace(node, host="192.0.2.1") for node in config.nodes)
-    )  # else it mends them
+    )  # a local cluster would regenerate the certificates
     file = tmp_path / "cluster.toml"
     file.write_text(config.to_toml())
     cert, key = config.pair("n1")
@@ -211,8 +209,8 @@ def test_a_node_whose_certificate_is_missing_or_anothers_does_not_start_and_says
 # -- users
 
 
-def test_a_user_gets_what_his_rules_allow(guarded: RealCluster) -> None:
-    """S4-S6: the same by certificate and by token."""
+def test_a_user_can_do_exactly_what_the_access_rules_allow(guarded: RealCluster) -> None:
+    """S4-S6: the rules apply equally to certificate and token authentication."""
     with kvclient.sync.connect(guarded.addresses, **credentials_for(guarded.config, "admin")) as kv:
         kv.store("users").put("ada", 1, consistency="strong")
     for how in (credentials_for(guarded.config, "shop"), {"ca": str(guarded.config.ca), "token": TOKEN}):
@@ -228,7 +226,7 @@ def test_a_user_gets_what_his_rules_allow(guarded: RealCluster) -> None:
             assert [item.key for item in orders.scan(prefix="eu-")] == ["eu-1"]
             with pytest.raises(kvclient.AccessDenied, match='may not read all of store "orders"'):
                 list(orders.scan())
-            with orders.lock("eu-lock", ttl=5):  # its fencing token counts in a key that nobody has a rule for
+            with orders.lock("eu-lock", ttl=5):  # no rule covers the key of the fencing token counter
                 pass
             with pytest.raises(kvclient.AccessDenied):
                 kv.get("eu-1")
@@ -245,15 +243,15 @@ def test_a_user_gets_what_his_rules_allow(guarded: RealCluster) -> None:
         (lambda config: {**credentials_for(config, "admin"), "token": TOKEN}, "not of the same user"),
     ],
 )
-def test_who_does_not_say_who_he_is_is_told_what_to_do(
+def test_a_client_without_valid_credentials_gets_a_helpful_error(
     guarded: RealCluster, how: Callable[[Config], dict[str, str]], why: str
 ) -> None:
     with pytest.raises(kvclient.NotConnected, match=why):
         kvclient.sync.connect(guarded.addresses, connect_timeout=20, **how(guarded.config))
 
 
-def test_a_client_tells_its_token_to_nobody_but_a_node(guarded: RealCluster) -> None:
-    """S5: a user's certificate is of the same CA, and must not do."""
+def test_a_client_sends_its_token_only_to_a_node(guarded: RealCluster) -> None:
+    """S5: a user certificate from the same CA must not be accepted as a node's."""
     context = make_context(ssl.PROTOCOL_TLS_SERVER, *pair(guarded.config, "shop"))
     received: list[bytes] = []
 
@@ -270,7 +268,7 @@ def test_a_client_tells_its_token_to_nobody_but_a_node(guarded: RealCluster) -> 
     assert not any(received)
 
 
-def test_no_secret_is_anywhere_but_in_the_hands_of_who_has_it(guarded: RealCluster) -> None:
+def test_tokens_and_values_do_not_leak_into_logs_status_or_process_lists(guarded: RealCluster) -> None:
     with kvclient.sync.connect(guarded.addresses, ca=str(guarded.config.ca), token=TOKEN) as kv:
         kv.store("orders").put("eu-1", "a marked value")
         result = guarded.kvnode("status", "--json").stdout
@@ -284,13 +282,13 @@ def test_no_secret_is_anywhere_but_in_the_hands_of_who_has_it(guarded: RealClust
 
 
 def audit_entries(cluster: RealCluster, event: str = "") -> list[dict[str, Any]]:
-    """Return what the audit logs of all nodes have, or have of one event."""
+    """Return the audit log entries of all nodes, optionally filtered by event."""
     lines = [line for log in cluster.directory.glob("logs/n*.log") for line in log.read_text().splitlines()]
     notes = [json.loads(line) for line in lines if line.startswith('{"time"')]
     return [note for note in notes if event in ("", note["event"])]
 
 
-def test_the_audit_log_says_who_came_and_what_was_refused(guarded: RealCluster) -> None:
+def test_the_audit_log_records_admissions_and_denials(guarded: RealCluster) -> None:
     """S12"""
     how = {"ca": str(guarded.config.ca), "token": TOKEN}
     with kvclient.sync.connect(guarded.addresses, **how) as kv, pytest.raises(kvclient.AccessDenied):
@@ -316,7 +314,7 @@ async def until(is_true: Callable[[], Any]) -> None:
             await asyncio.sleep(0.05)
 
 
-async def test_a_user_who_is_taken_out_is_out_at_once(tmp_path: Path) -> None:
+async def test_a_removed_user_is_disconnected_on_reload(tmp_path: Path) -> None:
     with run_cluster(tmp_path / "cluster", users=USERS) as cluster:
         kv = await kvclient.connect(cluster.addresses, ca=str(cluster.config.ca), token=TOKEN)
         await until(lambda: len(kv._cluster.links) == 3)
@@ -327,7 +325,7 @@ async def test_a_user_who_is_taken_out_is_out_at_once(tmp_path: Path) -> None:
         await kv.close()
 
 
-async def test_a_reload_takes_what_is_good_and_opens_nothing(tmp_path: Path) -> None:
+async def test_a_reload_applies_valid_changes_and_never_disables_authentication(tmp_path: Path) -> None:
     with run_cluster(tmp_path / "cluster", nodes=1, users=USERS) as cluster:
         config, log = cluster.config, cluster.directory / "logs/n1.log"
         assert [note["clients"] for note in audit_entries(cluster, "started")] == ["users"]
@@ -349,7 +347,7 @@ async def test_a_reload_takes_what_is_good_and_opens_nothing(tmp_path: Path) -> 
         await kv.close()
 
 
-async def test_who_keeps_his_hello_until_his_ca_has_ended_is_refused(tmp_path: Path) -> None:
+async def test_a_hello_delayed_until_its_ca_is_retired_is_rejected(tmp_path: Path) -> None:
     with run_cluster(tmp_path / "cluster", nodes=1, users=USERS, handshake_timeout_s=60.0) as cluster:
         config = cluster.config
         old = make_context(ssl.PROTOCOL_TLS_CLIENT, *pair(config, "admin"))
@@ -368,7 +366,9 @@ async def test_who_keeps_his_hello_until_his_ca_has_ended_is_refused(tmp_path: P
         assert [message.code for message in waiting.receive()] == [m.DENIED]
 
 
-def test_a_node_that_is_down_hides_no_refusal(guarded: RealCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_down_node_does_not_hide_another_nodes_rejection(
+    guarded: RealCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     addresses = [("127.0.0.1", guarded.config.nodes[0].port), ("127.0.0.1", 1)]
     leave = m.ChangeMembership(1, "leave", "n2", "", 0, b"")
     monkeypatch.setenv("KVNODE_CA", str(guarded.config.ca))
@@ -380,7 +380,7 @@ def test_a_node_that_is_down_hides_no_refusal(guarded: RealCluster, monkeypatch:
         asyncio.run(probe.change(addresses, "", leave))
 
 
-async def test_certificates_and_their_ca_are_exchanged_under_load_and_nothing_fails(tmp_path: Path) -> None:
+async def test_certificate_and_ca_rotation_under_load_causes_no_errors(tmp_path: Path) -> None:
     with run_cluster(tmp_path / "cluster", users=USERS) as cluster:
         config, done, stop = cluster.config, [0, 0], asyncio.Event()
 
@@ -390,7 +390,7 @@ async def test_certificates_and_their_ca_are_exchanged_under_load_and_nothing_fa
                 done[at] += 1
 
         async def go_on() -> None:
-            """Return when both writers have written on every link that there is now."""
+            """Wait until both writers have made enough writes to use every current connection."""
             before = list(done)
             await until(lambda: all(now > earlier + 20 for now, earlier in zip(done, before, strict=True)))
 
@@ -416,7 +416,7 @@ async def test_certificates_and_their_ca_are_exchanged_under_load_and_nothing_fa
             stop.set()
 
 
-def test_the_two_commands_of_the_readme_make_certificates_and_say_nothing_of_them(
+def test_a_local_cluster_creates_its_certificates_silently(
     tmp_path: Path, command: Callable[..., subprocess.CompletedProcess[str]]
 ) -> None:
     """S3"""
@@ -427,9 +427,7 @@ def test_the_two_commands_of_the_readme_make_certificates_and_say_nothing_of_the
         assert "certs" not in (cluster.directory / "logs/n1.log").read_text()
 
 
-def test_who_may_not_read_everything_gets_no_backup(
-    guarded: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_backup_requires_an_admin_user(guarded: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KVNODE_TOKEN", TOKEN)
     done = guarded.kvnode("backup", str(tmp_path / "backup.gz"))
     assert (done.returncode, list(tmp_path.iterdir())) == (4, [])

@@ -1,4 +1,4 @@
-"""Import and export against real nodes: nothing lost, every bad line named."""
+"""Import, export, backup and restore against real nodes: no data is lost, and every invalid line is reported."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def parse_report(done: Any) -> dict[str, Any]:
     return stats
 
 
-def test_an_import_is_exported_line_by_line_as_it_was(shared_cluster: Any, tmp_path: Path) -> None:
+def test_an_export_reproduces_the_imported_lines(shared_cluster: Any, tmp_path: Path) -> None:
     file = write_lines(tmp_path / "in.jsonl", 3000, "copy/")
     with file.open("a") as more:
         more.write('{"key": "copy/é\\n", "value": null}\n{"key": "copy/~bytes", "base64": "AAECAw=="}\n\n')
@@ -67,7 +67,7 @@ async def fill(kv: kvclient.Kv) -> None:
 async def everything(
     kv: kvclient.Kv, complete: bool = False
 ) -> dict[tuple[str, str], tuple[list[tuple[bytes, bool]], Any]]:
-    """Return what each key of each store holds, as it is stored, and until when."""
+    """Return the stored content and expiry time of every key in every store."""
     return {
         (store, item.key): ([(each.raw, each.is_json) for each in item.apart()], item.expires_at)
         for store in await kv.stores(complete=complete)
@@ -75,10 +75,10 @@ async def everything(
     }
 
 
-async def test_a_backup_gives_back_every_store_byte_for_byte_with_types_and_expiry(
+async def test_export_and_import_preserve_every_stores_bytes_types_and_expiry(
     new_cluster: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also where the terminal is not UTF-8, and into a cluster of another shape, whose values expire by default."""
+    """This holds even with a non-UTF-8 locale, and for a destination cluster that has a default TTL."""
     monkeypatch.setenv("LC_ALL", "C")
     monkeypatch.setenv("PYTHONIOENCODING", "latin-1")
     file = tmp_path / "all.jsonl"
@@ -100,7 +100,7 @@ async def test_a_backup_gives_back_every_store_byte_for_byte_with_types_and_expi
         assert "the line is for store 'forever', not 'other'; omit --store" in refused.stderr
 
 
-def test_a_mistyped_store_is_said_to_be_none_and_the_right_one_is_named(shared_cluster: Any) -> None:
+def test_a_mistyped_store_name_gets_a_warning_and_a_suggestion(shared_cluster: Any) -> None:
     put = shared_cluster.kvnode("put", "k", "1", "--store", "orders")
     assert put.stderr == "kvnode: creating new store 'orders'\n"
     assert shared_cluster.kvnode("put", "k", "2", "--store", "orders").stderr == ""
@@ -113,7 +113,7 @@ def test_a_mistyped_store_is_said_to_be_none_and_the_right_one_is_named(shared_c
 
 
 def test_a_file_may_be_imported_again(shared_cluster: Any, tmp_path: Path) -> None:
-    """Whoever restores a backup a second time has lost something since."""
+    """A repeated import must write every line, because the user may have lost data since the first one."""
     file = write_lines(tmp_path / "in.jsonl", 20, "twice/")
     shared_cluster.kvnode("import", str(file))
     shared_cluster.kvnode("delete", "twice/000003", "--consistency", "strong")
@@ -122,7 +122,7 @@ def test_a_file_may_be_imported_again(shared_cluster: Any, tmp_path: Path) -> No
     assert json.loads(shared_cluster.kvnode("get", "twice/000003").stdout)["n"] == 3
 
 
-def test_a_killed_import_goes_on_near_where_it_was(cluster: Any, tmp_path: Path) -> None:
+def test_a_killed_import_resumes_from_its_checkpoint(cluster: Any, tmp_path: Path) -> None:
     file = write_lines(tmp_path / "in.jsonl", 10_000, pad=200)
     journal = Path(f"{file}.kvnode-import")
     importer = cluster.start("import", str(file))
@@ -138,7 +138,7 @@ def test_a_killed_import_goes_on_near_where_it_was(cluster: Any, tmp_path: Path)
     assert json.loads(cluster.kvnode("get", f"k{done:06}").stdout)["n"] == done
 
 
-def test_an_interrupted_import_says_how_to_go_on(cluster: Any, tmp_path: Path) -> None:
+def test_an_interrupted_import_prints_how_to_resume(cluster: Any, tmp_path: Path) -> None:
     file = write_lines(tmp_path / "in.jsonl", 10_000, pad=200)
     importer = cluster.start("import", str(file))
     while not Path(f"{file}.kvnode-import").exists():
@@ -165,11 +165,11 @@ async def test_an_import_survives_the_death_of_a_node(cluster: Any, tmp_path: Pa
     assert [item.value["n"] if isinstance(item, kvclient.Item) else item for item in items.values()] == [*range(5000)]
 
 
-def test_an_import_without_a_majority_ends_with_counts_and_goes_on_later(cluster: Any, tmp_path: Path) -> None:
+def test_an_import_without_a_majority_reports_counts_and_can_resume(cluster: Any, tmp_path: Path) -> None:
     file = write_lines(tmp_path / "in.jsonl", 300)
     cluster.control("kill", "n2")
     cluster.control("kill", "n3")
-    for _ in range(2):  # what was refused for certain may be given a new id by the next run: nobody sent that
+    for _ in range(2):  # definitely rejected writes were never sent, so the next run may use new operation ids
         done = cluster.kvnode("import", str(file), "--timeout", "600", "--concurrency", "4", "--json")
         stats = parse_report(done)
         assert (done.returncode, stats["refused"], stats["unknown"]) == (4, 4, 0)
@@ -185,7 +185,7 @@ def test_an_import_without_a_majority_ends_with_counts_and_goes_on_later(cluster
 
 def test_the_last_line_of_a_key_wins(shared_cluster: Any, tmp_path: Path) -> None:
     file = tmp_path / "in.jsonl"
-    stores = "", '"store": "default", '  # a line may leave out the name of the store that is meant
+    stores = "", '"store": "default", '  # a line may omit the name of the default store
     file.write_text("".join(f'{{{stores[n % 2]}"key": "same", "value": {n}}}\n' for n in range(500)))
     assert shared_cluster.kvnode("import", str(file)).returncode == 0
     assert shared_cluster.kvnode("get", "same", "--consistency", "strong").stdout == "499\n"
@@ -204,7 +204,7 @@ BAD = """{"key": "good/1", "value": 1}
 """
 
 
-def test_every_bad_line_is_named_and_left_out_with_keep_going(shared_cluster: Any, tmp_path: Path) -> None:
+def test_keep_going_reports_and_skips_every_invalid_line(shared_cluster: Any, tmp_path: Path) -> None:
     file = tmp_path / "in.jsonl"
     file.write_text(BAD)
     done = shared_cluster.kvnode("import", str(file), "--keep-going", "--json")
@@ -216,7 +216,7 @@ def test_every_bad_line_is_named_and_left_out_with_keep_going(shared_cluster: An
     assert (again.returncode, parse_report(again)["bad"]) == (2, 8)
 
 
-def test_a_bad_line_stops_an_import_otherwise(shared_cluster: Any, tmp_path: Path) -> None:
+def test_an_invalid_line_stops_an_import_by_default(shared_cluster: Any, tmp_path: Path) -> None:
     file = tmp_path / "in.jsonl"
     file.write_text(BAD)
     done = shared_cluster.kvnode("import", str(file), "--concurrency", "1", "--json")
@@ -229,14 +229,14 @@ def test_a_bad_line_stops_an_import_otherwise(shared_cluster: Any, tmp_path: Pat
 
 
 @pytest.mark.parametrize("consistency", ["strong", "eventual"])
-def test_stdin_is_imported_too(shared_cluster: Any, consistency: str) -> None:
+def test_import_reads_from_stdin(shared_cluster: Any, consistency: str) -> None:
     lines = b'{"key": "stdin/1", "value": 1}\n{"key": "stdin/2", "value": 2}'
     done = shared_cluster.kvnode("import", "-", "--json", "--consistency", consistency, stdin=lines)
     assert (done.returncode, parse_report(done)["written"]) == (0, 2)
     assert shared_cluster.kvnode("get", "stdin/2", "--consistency", "strong").stdout == "2\n"
 
 
-def test_stdin_from_a_file_leaves_no_journal_and_its_hints_fit(shared_cluster: Any, tmp_path: Path) -> None:
+def test_an_import_from_redirected_stdin_leaves_no_checkpoint(shared_cluster: Any, tmp_path: Path) -> None:
     file = tmp_path / "in.jsonl"
     file.write_text('{"key": "stdin/3", "value": 3}\nbad\n')
     with file.open("rb") as stdin:
@@ -255,7 +255,7 @@ def test_stdin_from_a_file_leaves_no_journal_and_its_hints_fit(shared_cluster: A
     assert "--progress" in refused.stderr
 
 
-def test_a_file_that_is_not_there_is_refused(shared_cluster: Any, tmp_path: Path) -> None:
+def test_a_missing_file_is_rejected(shared_cluster: Any, tmp_path: Path) -> None:
     missing = shared_cluster.kvnode("import", str(tmp_path / "missing"))
     assert missing.returncode == 2
     assert "No such file" in missing.stderr
@@ -264,7 +264,7 @@ def test_a_file_that_is_not_there_is_refused(shared_cluster: Any, tmp_path: Path
 async def test_a_backup_is_restored_after_every_disk_is_deleted(
     new_cluster: Callable[..., Any], tmp_path: Path
 ) -> None:
-    """R90.  It is taken with one node dead and one stale; the restore is killed, and its cluster has another size."""
+    """R90. One node is dead and one is stale during the backup. The restore, into a smaller cluster, is killed once."""
     file, cut = tmp_path / "backup.gz", tmp_path / "cut.gz"
     with new_cluster("cluster") as old:
         old.control("kill", "n3")

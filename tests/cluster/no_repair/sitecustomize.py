@@ -1,6 +1,6 @@
-"""A planted mistake, for nodes that run with this directory on PYTHONPATH: they heal nothing without a read.
+"""A mutant that disables hinted handoff and anti-entropy, which leaves only read repair.
 
-No hint is noted, and no trees are compared.  Python imports this by itself when it starts.
+Python imports this module at startup in every node that has this directory on its PYTHONPATH.
 """
 
 from kvnode.coordinator.hints.handoff import Hints

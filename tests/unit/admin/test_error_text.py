@@ -1,4 +1,4 @@
-"""On a command line, errors name its options."""
+"""On the command line, errors refer to options instead of Python arguments."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ PLAN = WritePlan(True, False, 1, 0)
         (lambda: parse_ttl_ms(-1), "--ttl must be greater than 0 and at most 3153600000 seconds, not -1"),
     ],
 )
-def test_a_refused_argument_is_named_as_it_was_typed(call: object, message: str) -> None:
+def test_an_invalid_argument_is_named_by_its_option(call: object, message: str) -> None:
     assert message in error_text.format_error(raised_by(call))
 
 
-def test_an_unknown_outcome_names_what_can_be_done_here() -> None:
+def test_an_unknown_outcome_suggests_a_strong_read_instead_of_an_operation_id() -> None:
     error = OutcomeUnknown("it may or may not take effect (why); retry with its operation id", "id")
     error.reason = "it may or may not take effect (why)"
     assert error_text.format_error(error).startswith(error.reason)

@@ -1,4 +1,4 @@
-"""Results as people and machines see them."""
+"""Formatting and sanitizing of command output."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from kvnode.admin import output
 
 
 class Screen(io.StringIO):
-    """A terminal, as far as its users can tell."""
+    """A text buffer that reports itself as a terminal."""
 
     def isatty(self) -> bool:
         return True
 
 
-def test_plain_columns_are_aligned_and_numbers_stand_right() -> None:
-    """Addresses are none."""
+def test_plain_columns_are_aligned_and_numbers_are_right_aligned() -> None:
+    """Addresses do not count as numbers."""
     rows = [("n1", "127.0.0.1:7401", 5), ("node-2", "127.0.0.1:7402", 12345)]
     assert output.plain_table(("node", "address", "keys"), rows).splitlines() == [
         "node    address          keys",
@@ -39,7 +39,7 @@ def test_durations_are_shown_in_the_unit_that_fits(seconds: float, text: str) ->
     assert output.duration(seconds) == text
 
 
-def test_progress_towards_an_unknown_total_reads_as_a_count_and_its_words(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_progress_without_a_total_shows_the_count_and_the_status_text(monkeypatch: pytest.MonkeyPatch) -> None:
     screen = Screen()
     monkeypatch.setattr(sys, "stderr", screen)
     monkeypatch.setenv("NO_COLOR", "1")
@@ -49,7 +49,9 @@ def test_progress_towards_an_unknown_total_reads_as_a_count_and_its_words(monkey
 
 
 @pytest.mark.parametrize("is_error", [False, True])
-def test_a_terminal_is_given_no_orders(monkeypatch: pytest.MonkeyPatch, is_error: bool) -> None:
+def test_escape_sequences_in_untrusted_text_never_reach_a_terminal(
+    monkeypatch: pytest.MonkeyPatch, is_error: bool
+) -> None:
     screen = Screen()
     monkeypatch.setattr(sys, "stderr" if is_error else "stdout", screen)
     monkeypatch.setenv("NO_COLOR", "1")
@@ -60,6 +62,6 @@ def test_a_terminal_is_given_no_orders(monkeypatch: pytest.MonkeyPatch, is_error
     assert "\x1b[1mours" in screen.getvalue()
 
 
-def test_a_pipe_gets_results_as_they_are(capsys: pytest.CaptureFixture[str]) -> None:
+def test_piped_output_is_not_escaped(capsys: pytest.CaptureFixture[str]) -> None:
     output.echo("k\x1b[2J")
     assert capsys.readouterr().out == "k\x1b[2J\n"

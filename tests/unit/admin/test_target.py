@@ -1,4 +1,4 @@
-"""Which cluster is meant: options that contradict each other are refused."""
+"""Selecting a cluster: conflicting options are rejected."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def write(path: Path, nodes: int = 3, name: str = "local", port: int = 7401) -> 
 
 
 @pytest.mark.parametrize("other", ["config", "data_dir"])
-def test_an_address_beside_a_file_or_directory_is_refused(tmp_path: Path, other: str) -> None:
+def test_an_address_combined_with_a_file_or_directory_is_rejected(tmp_path: Path, other: str) -> None:
     given = write(tmp_path / CONFIG_FILE) if other == "config" else tmp_path
     with pytest.raises(InvalidRequest, match="--address and --"):
         target.find(("127.0.0.1:7401",), **{other: given})
@@ -28,7 +28,7 @@ def test_an_address_beside_a_file_or_directory_is_refused(tmp_path: Path, other:
 
 @pytest.mark.parametrize("change", [{"name": "other"}, {"port": 7501}])
 @pytest.mark.parametrize("find", [target.find_config, target.find_directory])
-def test_a_file_and_a_directory_of_different_clusters_are_refused(
+def test_a_file_and_a_directory_of_different_clusters_are_rejected(
     tmp_path: Path, change: dict[str, object], find: object
 ) -> None:
     config = write(tmp_path / CONFIG_FILE)
@@ -38,7 +38,7 @@ def test_a_file_and_a_directory_of_different_clusters_are_refused(
 
 
 @pytest.mark.parametrize("nodes", [3, 5])
-def test_a_directory_that_was_started_with_the_file_goes_with_it(tmp_path: Path, nodes: int) -> None:
+def test_a_file_and_the_directory_started_from_it_are_accepted_together(tmp_path: Path, nodes: int) -> None:
     config = write(tmp_path / CONFIG_FILE)
     started = write(tmp_path / "one" / CONFIG_FILE, nodes)
     assert target.find_config(config, tmp_path / "one") == started

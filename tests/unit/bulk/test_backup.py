@@ -1,4 +1,4 @@
-"""Backups (R71, R90): what is in one, which files are refused, and what a restore makes of interruptions."""
+"""Backup contents, rejection of corrupt files, and resumption of interrupted restores (R71, R90)."""
 
 from __future__ import annotations
 
@@ -60,7 +60,9 @@ def reject(cluster: Any, kind: type[m.Message], key: bytes) -> None:
 
 
 @pytest.mark.parametrize("behind", [0, 1, 2])
-async def test_what_a_replica_has_missed_is_in_a_backup(cluster: Any, kv: kvclient.Kv, file: Path, behind: int) -> None:
+async def test_a_backup_includes_writes_that_one_replica_missed(
+    cluster: Any, kv: kvclient.Kv, file: Path, behind: int
+) -> None:
     await kv.put_many({"changed": b"old", "deleted": b"old"}, w=3)
     for other in {0, 1, 2} - {behind}:
         cluster.world.cut(behind, other)
@@ -70,7 +72,7 @@ async def test_what_a_replica_has_missed_is_in_a_backup(cluster: Any, kv: kvclie
     assert await take_backup(kv, file) == {"changed": b"new", "made": b"new"}
 
 
-async def test_a_write_that_only_its_coordinator_knows_to_be_chosen_is_in_a_backup(
+async def test_a_backup_includes_a_chosen_write_whose_commit_was_lost(
     cluster: Any, kv: kvclient.Kv, file: Path
 ) -> None:
     catch(cluster.world, m.Commit, m.Commits, m.Hints)
@@ -80,7 +82,7 @@ async def test_a_write_that_only_its_coordinator_knows_to_be_chosen_is_in_a_back
     assert await take_backup(kv, file) == dict.fromkeys("abcdefghijkl", b"v")
 
 
-async def test_a_transaction_of_which_followers_have_not_heard_the_end_is_in_a_backup(
+async def test_a_backup_includes_a_committed_transaction_with_unresolved_intents(
     cluster: Any, kv: kvclient.Kv, file: Path
 ) -> None:
     catch(cluster.world, m.ResolveIntent)
@@ -88,7 +90,7 @@ async def test_a_transaction_of_which_followers_have_not_heard_the_end_is_in_a_b
     assert await take_backup(kv, file) == dict.fromkeys("abcdef", b"v")
 
 
-async def test_a_backup_that_fails_leaves_the_one_before(cluster: Any, kv: kvclient.Kv, file: Path) -> None:
+async def test_a_failed_backup_keeps_the_previous_file(cluster: Any, kv: kvclient.Kv, file: Path) -> None:
     file.write_bytes(b"before")
     cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "overloaded"))
     with pytest.raises(kvclient.Overloaded):
@@ -98,14 +100,14 @@ async def test_a_backup_that_fails_leaves_the_one_before(cluster: Any, kv: kvcli
         await take_backup(kv, file.parent)
 
 
-async def test_a_file_that_is_cut_off_or_changed_anywhere_is_refused(kv: kvclient.Kv, file: Path) -> None:
+async def test_a_truncated_or_modified_backup_is_rejected(kv: kvclient.Kv, file: Path) -> None:
     await kv.put_many({"a": 1, "b": 2}, w=3)
     await take_backup(kv, file)
     whole = file.read_bytes()
     text = gzip.decompress(whole).splitlines(keepends=True)
     assert archive.check(io.BytesIO(gzip.compress(b"".join(text))), "file").keys == 2
     cut = [whole[:end] for end in range(len(whole))]
-    header_bytes = 10  # gzip's own, which say nothing of the content
+    header_bytes = 10  # the gzip header, which does not affect the content
     flipped = [whole[:at] + bytes([whole[at] ^ 255]) + whole[at + 1 :] for at in range(header_bytes, len(whole))]
     without_a_line = [gzip.compress(b"".join(text[:at] + text[at + 1 :])) for at in range(len(text))]
     for damaged in (*cut, *flipped, *without_a_line, whole + whole, whole + b"more"):
@@ -113,7 +115,7 @@ async def test_a_file_that_is_cut_off_or_changed_anywhere_is_refused(kv: kvclien
             archive.check(io.BytesIO(damaged), "file")
 
 
-async def test_lines_that_are_restored_twice_count_once(kv: kvclient.Kv, new: Any, file: Path) -> None:
+async def test_restoring_a_line_twice_applies_it_once(kv: kvclient.Kv, new: Any, file: Path) -> None:
     await kv.store("counter").add("count", 7, w=3)
     await kv.store("set").add("set", ["a", "b"], w=3)
     for value in (1, 2, 3):
@@ -121,9 +123,9 @@ async def test_lines_that_are_restored_twice_count_once(kv: kvclient.Kv, new: An
     await kv.add("lock-tokens", 5)
     await kv.put("expiring", 1, ttl=3600, w=3)
     before = await take_backup(kv, file)
-    reject(new, m.Merge, b"cart")  # after its first sibling
+    reject(new, m.Merge, b"cart")  # fails after the first sibling
     assert not (await restored(new, file)).is_complete
-    reject(new, m.Get, b"expiring")  # in the comparison
+    reject(new, m.Get, b"expiring")  # fails during verification
     with pytest.raises(InvalidRequest):
         await restored(new, file)
     new.everywhere(None)
@@ -139,7 +141,7 @@ async def test_lines_that_are_restored_twice_count_once(kv: kvclient.Kv, new: An
 @pytest.mark.parametrize(
     ("key", "ttl"), [("lasting", None), ("expiring", 3600), ("more", None), ("more", 3600), ("lock-tokens", None)]
 )
-async def test_what_a_stranger_wrote_meanwhile_is_found_and_not_overwritten(
+async def test_a_concurrent_write_by_another_client_is_detected_and_not_overwritten(
     kv: kvclient.Kv, new: Any, file: Path, key: str, ttl: int | None
 ) -> None:
     await kv.put_many({"lasting": 1, "lock-tokens": 1}, w=3)
@@ -155,7 +157,7 @@ async def test_what_a_stranger_wrote_meanwhile_is_found_and_not_overwritten(
     assert (await other_client.get(key, consistency="strong")).value == 2
 
 
-async def test_a_restore_does_not_go_on_with_another_backup(kv: kvclient.Kv, new: Any, file: Path) -> None:
+async def test_a_restore_does_not_resume_with_a_different_backup(kv: kvclient.Kv, new: Any, file: Path) -> None:
     await kv.put_many({"k": 1, "lock-tokens": 1}, w=3)
     await take_backup(kv, file)
     reject(new, m.Mutate, b"k")
@@ -166,7 +168,7 @@ async def test_a_restore_does_not_go_on_with_another_backup(kv: kvclient.Kv, new
         await restored(new, file)
 
 
-async def test_a_store_of_another_type_is_refused_before_any_write(kv: kvclient.Kv, new: Any, file: Path) -> None:
+async def test_a_store_type_mismatch_is_rejected_before_any_write(kv: kvclient.Kv, new: Any, file: Path) -> None:
     await kv.store("counter").add("count", 7, w=3)
     await take_backup(kv, file)
     file.write_bytes(gzip.compress(gzip.decompress(file.read_bytes()).replace(b'"type":"counter"', b'"type":"value"')))

@@ -1,4 +1,4 @@
-"""The journal of an import: what it notes, and whose it is."""
+"""Saving, locking and matching the checkpoint of an import."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def loaded(path: Path) -> Checkpoint:
     return found
 
 
-def test_it_is_written_after_so_many_lines_and_at_the_end(path: Path) -> None:
+def test_a_checkpoint_is_saved_every_step_and_at_the_end(path: Path) -> None:
     progress = Checkpoint(path, SOURCE)
     progress.advance(STEP - 1)
     assert not path.exists()
@@ -41,7 +41,7 @@ def test_it_is_written_after_so_many_lines_and_at_the_end(path: Path) -> None:
     assert not path.exists(), "a complete import leaves no checkpoint"
 
 
-def test_two_imports_never_share_a_journal(path: Path) -> None:
+def test_two_imports_never_share_a_checkpoint(path: Path) -> None:
     progress = Checkpoint(path, SOURCE)
     progress.save()
     with pytest.raises(ConfigError, match="another import"):
@@ -57,7 +57,7 @@ def test_two_imports_never_share_a_journal(path: Path) -> None:
     assert [found.name for found in path.parent.iterdir()] == [path.name]
 
 
-def test_a_journal_without_a_path_is_kept_nowhere(tmp_path: Path) -> None:
+def test_a_checkpoint_without_a_path_writes_no_file(tmp_path: Path) -> None:
     progress = Checkpoint(None, SOURCE)
     progress.save()
     progress.save()
@@ -76,16 +76,16 @@ def test_a_journal_without_a_path_is_kept_nowhere(tmp_path: Path) -> None:
         Source("digest", 10, "default", "strong", {}),
     ],
 )
-def test_another_file_store_or_cluster_is_another_import(other: Source) -> None:
+def test_a_different_file_store_or_cluster_is_a_different_import(other: Source) -> None:
     assert not SOURCE.is_same(other)
 
 
-def test_the_same_cluster_is_recognised_by_the_nodes_that_answer() -> None:
+def test_a_cluster_is_recognised_by_its_reachable_nodes() -> None:
     assert SOURCE.is_same(Source("digest", 10, "default", "strong", {"n2": 2, "n3": 3}))
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", "{}", '{"format": 9}', "null"])
-def test_a_file_that_is_no_journal_is_refused_and_left_alone(path: Path, text: str) -> None:
+def test_a_file_that_is_not_a_checkpoint_is_rejected_and_left_unchanged(path: Path, text: str) -> None:
     path.write_text(text)
     with pytest.raises(ConfigError, match=r"file\.kvnode-import"):
         checkpoint.load(path)
@@ -93,7 +93,7 @@ def test_a_file_that_is_no_journal_is_refused_and_left_alone(path: Path, text: s
 
 
 @pytest.mark.parametrize("name", ["done", "bad", "source"])
-def test_a_journal_with_a_part_missing_or_damaged_is_refused(path: Path, name: str) -> None:
+def test_a_checkpoint_with_a_missing_or_corrupt_field_is_rejected(path: Path, name: str) -> None:
     progress = Checkpoint(path, SOURCE)
     progress.save()
     stats = json.loads(path.read_text())
@@ -103,7 +103,7 @@ def test_a_journal_with_a_part_missing_or_damaged_is_refused(path: Path, name: s
             checkpoint.load(path)
 
 
-def test_a_directory_that_cannot_be_written_is_refused_before_anything_is_sent(tmp_path: Path) -> None:
+def test_an_unwritable_checkpoint_path_is_rejected(tmp_path: Path) -> None:
     progress = Checkpoint(tmp_path / "missing" / "file", SOURCE)
     with pytest.raises(ConfigError, match="--progress"):
         progress.save()

@@ -1,4 +1,4 @@
-"""Exports: what was interrupted is never taken for whole."""
+"""An interrupted export is never mistaken for a complete one."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def job(output: Path | None = None, store: str = "default") -> exporter.ExportJo
 
 
 async def fill(cluster: Any) -> kvclient.Kv:
-    """Put three keys; a page has one."""
+    """Write three keys, and limit scan pages to one key."""
     cluster.limits["scan_page_max"] = 1
     kv: kvclient.Kv = await cluster.connect()
     await kv.put_many(dict.fromkeys("abc", 1))
@@ -31,7 +31,7 @@ async def fill(cluster: Any) -> kvclient.Kv:
 
 
 def fail_behind(cluster: Any, key: str) -> None:
-    """Let every node refuse scans that have come to `key`."""
+    """Make every node reject scans that continue from `key` or later."""
 
     def rule(message: list[Any]) -> Any:
         is_behind = type(message) is m.Scan and message.store and message.after >= key
@@ -40,7 +40,7 @@ def fail_behind(cluster: Any, key: str) -> None:
     cluster.everywhere(rule)
 
 
-async def test_what_was_interrupted_on_its_way_to_stdout_ends_with_a_line_that_no_import_takes(
+async def test_an_interrupted_export_to_stdout_ends_with_a_line_that_import_rejects(
     cluster: Any, capsysbinary: pytest.CaptureFixture[bytes]
 ) -> None:
     kv = await fill(cluster)
@@ -54,7 +54,7 @@ async def test_what_was_interrupted_on_its_way_to_stdout_ends_with_a_line_that_n
         jsonl.parse(last)
 
 
-async def test_a_file_appears_when_it_is_complete_and_an_interrupted_one_is_gone_on_with(
+async def test_the_file_appears_only_when_complete_and_an_interrupted_export_resumes(
     cluster: Any, tmp_path: Path
 ) -> None:
     kv, output = await fill(cluster), tmp_path / "out.jsonl"
@@ -71,8 +71,8 @@ async def test_a_file_appears_when_it_is_complete_and_an_interrupted_one_is_gone
     assert list(tmp_path.iterdir()) == [output]
 
 
-async def test_an_export_that_was_interrupted_long_ago_begins_anew(cluster: Any, tmp_path: Path) -> None:
-    """Else one file would hold yesterday's values and today's."""
+async def test_a_stale_interrupted_export_starts_over(cluster: Any, tmp_path: Path) -> None:
+    """Otherwise one file would mix old and current values."""
     kv, output = await fill(cluster), tmp_path / "out.jsonl"
     partial = exporter.partial_path(job(output))
     partial.write_bytes(b'{"key":"a","value":"old"}\n')
@@ -82,9 +82,7 @@ async def test_an_export_that_was_interrupted_long_ago_begins_anew(cluster: Any,
     assert output.read_bytes().splitlines() == LINES
 
 
-async def test_an_export_of_every_store_goes_on_in_the_store_where_it_was_interrupted(
-    cluster: Any, tmp_path: Path
-) -> None:
+async def test_an_export_of_all_stores_resumes_in_the_interrupted_store(cluster: Any, tmp_path: Path) -> None:
     kv, output = await fill(cluster), tmp_path / "out.jsonl"
     await kv.store("z").put("a", 1)
     await kv.store("a").put("z", 1)

@@ -1,4 +1,4 @@
-"""Values on a command line and lines of an import: what is stored, and what is refused with which words."""
+"""Parsing and formatting of command-line values and JSON Lines."""
 
 from __future__ import annotations
 
@@ -63,8 +63,8 @@ def test_a_dumped_item_is_one_line_that_parses_back_to_it(key: str, value: objec
         '{"value":{"value":[1,2,{"key":"x"}]}}',
     ],
 )
-def test_stored_json_comes_back_byte_for_byte(text: str) -> None:
-    """Numbers are never read and written again, and what has line breaks still is one line."""
+def test_stored_json_round_trips_byte_for_byte(text: str) -> None:
+    """Numbers are never reformatted, and JSON with line breaks still takes one line."""
     line = dumped(item("k", RawJson(text)), store="s", explicit_expiry=True).encode()
     assert b"\n" not in line
     assert b"\r" not in line
@@ -72,14 +72,14 @@ def test_stored_json_comes_back_byte_for_byte(text: str) -> None:
 
 
 @pytest.mark.parametrize("raw", [b"\xff\xfe", b"{", b"NaN", b'1},{"key":"x"', b"", b"[" * 5000])
-def test_what_only_says_that_it_is_json_goes_out_as_the_bytes_that_it_is(raw: bytes) -> None:
+def test_invalid_json_tagged_as_json_is_exported_as_bytes(raw: bytes) -> None:
     false = Item("k", VERSION, b"\x01" + raw, 0, 1)
     assert encoded_value(jsonl.parse(dumped(false).encode())) == b"\x00" + raw
     assert "base64" in jsonl.item_json(false)
     assert jsonl.dump_value(false).startswith("base64:")
 
 
-def test_a_line_says_when_its_value_expires_and_of_which_store_it_is_where_that_matters() -> None:
+def test_a_line_includes_expiry_and_store_only_where_needed() -> None:
     expiring = Item("k", VERSION, encode(1), 1_700_000_000_123, 1)
     assert dumped(expiring) == '{"key":"k","value":1,"expires_at":"2023-11-14T22:13:20.123000+00:00"}'
     assert jsonl.parse(dumped(expiring, store="s").encode()) == ("k", "1", "s", 1_700_000_000_123, ())
@@ -89,7 +89,7 @@ def test_a_line_says_when_its_value_expires_and_of_which_store_it_is_where_that_
 
 
 @given(st.lists(JSON | st.binary(), min_size=2, max_size=4))
-def test_all_siblings_stand_in_the_line_and_parse_back_byte_for_byte(values: list[object]) -> None:
+def test_all_siblings_round_trip_byte_for_byte(values: list[object]) -> None:
     dots = {(Actor(bytes(16)), at): ("", (at, encode(value))) for at, value in enumerate(values, 1)}
     state = encode_state(State(TAG_SIBLINGS, {Actor(bytes(16)): len(values)}, dots))
     line = jsonl.parse(dumped(Item("k", VERSION, encode(values[-1]), 0, 1, None, state)).encode())
@@ -109,7 +109,7 @@ def test_an_item_as_json_is_one_object_with_its_times() -> None:
 
 
 @pytest.mark.parametrize("text", ["1", "-1.5e9", "true", "null", '"a"', '{"a": [1]}', " 1 ", "9" * 5000])
-def test_an_argument_that_is_json_is_stored_untouched(text: str) -> None:
+def test_a_json_argument_is_stored_verbatim(text: str) -> None:
     value = jsonl.parse_value(text)
     assert isinstance(value, RawJson)
     assert value == text
@@ -122,7 +122,7 @@ def test_an_argument_that_is_not_json_is_text(text: str) -> None:
         jsonl.parse_value(text, "json")
 
 
-def test_kinds_that_are_asked_for_are_kept_to() -> None:
+def test_an_explicit_type_overrides_detection() -> None:
     assert jsonl.parse_value("1", "text") == "1"
     assert not isinstance(jsonl.parse_value("1", "text"), RawJson)
     assert jsonl.parse_value("é", "bytes") == "é".encode()
@@ -133,7 +133,7 @@ def test_kinds_that_are_asked_for_are_kept_to() -> None:
 
 
 @pytest.mark.parametrize("raw", [b"\n", b"  \t\r\n", b""])
-def test_a_blank_line_says_nothing(raw: bytes) -> None:
+def test_a_blank_line_is_skipped(raw: bytes) -> None:
     assert jsonl.parse(raw) is None
 
 
@@ -171,10 +171,10 @@ def test_a_blank_line_says_nothing(raw: bytes) -> None:
         (b'{"incomplete": "interrupted"}', "the export is incomplete .interrupted.; run the export again"),
     ],
 )
-def test_a_bad_line_is_refused_with_what_is_wrong(raw: bytes, message: str) -> None:
+def test_an_invalid_line_is_rejected_with_the_reason(raw: bytes, message: str) -> None:
     with pytest.raises(InvalidRequest, match=message):
         jsonl.parse(raw)
 
 
-def test_a_byte_order_mark_of_utf8_is_passed_over() -> None:
+def test_a_utf8_byte_order_mark_is_ignored() -> None:
     assert jsonl.parse(b'\xef\xbb\xbf{"key": "k", "value": 1}') == jsonl.Line("k", RawJson("1"))

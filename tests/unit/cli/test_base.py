@@ -1,4 +1,4 @@
-"""What all commands have in common."""
+"""Usage errors that are common to all commands."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from kvnode.cli.app import cli
 
 
 @pytest.mark.parametrize("value", ["-5", "-0.25", "-----BEGIN KEY-----"])
-def test_a_value_that_looks_like_an_option_is_told_where_it_can_stand(value: str) -> None:
+def test_a_value_that_looks_like_an_option_gets_a_double_dash_hint(value: str) -> None:
     with pytest.raises(click.UsageError, match="` -- `") as refused:
         cli.main(["put", "t", value], standalone_mode=False)
     assert f"-- {value}`" in refused.value.message
 
 
-def test_a_mistyped_option_is_told_what_it_nearly_is() -> None:
+def test_a_mistyped_option_gets_a_suggestion() -> None:
     with pytest.raises(click.NoSuchOption) as refused:
         cli.main(["put", "t", "5", "--etga", "x"], standalone_mode=False)
     assert "--etag" in refused.value.format_message()

@@ -1,4 +1,4 @@
-"""What `kvnode explain` shows: who holds what, in words that fit a line."""
+"""The output of `kvnode explain`."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def explain_lines(*replicas: dict[str, Any], **more: Any) -> list[str]:
     return explain.format_explanation({**stats, **more}).splitlines()
 
 
-def test_ballots_have_short_names_in_their_order_and_a_legend() -> None:
+def test_ballots_get_ordered_short_names_and_a_legend() -> None:
     lines = explain_lines(replica("n1", record(OLD, "old"), NEW), replica("n2", record(NEW, "new"), NEW), differ=True)
     assert lines[0] == "key \"k\" of store 's' is in partition 7: n1 (primary), n2"
     assert [line.split() for line in lines[1:4]] == [
@@ -52,7 +52,7 @@ def test_ballots_have_short_names_in_their_order_and_a_legend() -> None:
     ]
 
 
-def test_a_silent_replica_is_named_with_the_reason() -> None:
+def test_an_unreachable_replica_is_listed_with_the_reason() -> None:
     silent = {"node": "n2", "error": "no connection"}
     assert "n2 did not reply" in explain_lines(replica("n1", None), silent)
     lines = explain_lines(replica("n1", None), silent, replica("n3", None))
@@ -61,7 +61,7 @@ def test_a_silent_replica_is_named_with_the_reason() -> None:
     assert "get (eventual by default): n1 returns nothing (the key is absent)" in lines
 
 
-def test_an_eventual_write_says_over_which_change_it_was_made() -> None:
+def test_an_eventual_write_shows_its_base_ballot() -> None:
     entry = {"version": f"{OLD} + 1795327893999.0@00000000000000aa", "value": "1 byte", "begins": "e"}
     over, alone = entry, {**entry, "version": "no strong change + 1795327893999.0@00000000000000aa"}
     lines = explain_lines(replica("n1", record(OLD, "old"), overlay=over), replica("n2", None, overlay=alone))
@@ -69,14 +69,14 @@ def test_an_eventual_write_says_over_which_change_it_was_made() -> None:
     assert lines[4].split() == ["n2", "eventual", "-", "e", "(1", "byte)", "-"]
 
 
-def test_a_value_that_expires_says_when_and_a_promise_of_a_restart_until_when_it_reaches() -> None:
+def test_expiry_times_and_startup_promises_are_shown() -> None:
     expiring = record(OLD, "x", expires_ms=1795327893439)
     lines = explain_lines(replica("n1", expiring, "up to 1795327893600.65535"), strong_read="runs a round")
     assert "until 2026-11-22T06:11:33Z" in lines[2]
     assert "b2: all ballots up to 2026-11-22 06:11:33.600, promised at node startup" in lines
 
 
-def test_a_value_that_merges_says_whose_operations_each_replica_has_and_what_a_round_makes_of_them() -> None:
+def test_a_crdt_value_shows_each_replicas_operations_and_the_merged_result() -> None:
     def counted(begins: str, **operations: int) -> dict[str, Any]:
         return {"version": "-", "value": "1 byte", "begins": begins, "operations": operations}
 
@@ -92,7 +92,7 @@ def test_a_value_that_merges_says_whose_operations_each_replica_has_and_what_a_r
     ]
 
 
-def test_a_key_that_a_transaction_holds_says_since_when_and_where_that_is_decided() -> None:
+def test_a_locked_key_shows_the_transaction_its_age_and_its_primary() -> None:
     held_by = {"transaction": "5f0c/17", "for_s": 0.84, "decided_at": "users/ada", "only_checks": False}
     lines = explain_lines(replica("n1", record(OLD, "old")), held_by=held_by, owes=["users/bob", "users/cy"])
     assert "locked by transaction 5f0c/17 (write) for 0.8 s; its primary key is users/ada" in lines

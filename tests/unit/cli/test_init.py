@@ -1,4 +1,4 @@
-"""`kvnode init`: a file that starts as it is written."""
+"""`kvnode init` writes a cluster file that is valid without edits."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ def written(path: Path, *options: str) -> configuration.Config:
     return configuration.load(path)
 
 
-def test_without_options_it_is_the_sample(tmp_path: Path) -> None:
+def test_the_default_output_is_the_sample_cluster_file(tmp_path: Path) -> None:
     written(tmp_path / "new.toml")
     assert (tmp_path / "new.toml").read_text() == (Path(__file__).parents[3] / "cluster.toml").read_text()
 
 
-def test_copies_lie_on_different_hosts(tmp_path: Path) -> None:
+def test_replicas_are_placed_on_different_hosts(tmp_path: Path) -> None:
     config = written(tmp_path / "new.toml", "--hosts", "db1, db2,db3,fd00::4", "--nodes", "16")
     assert (config.partitions, [node.id for node in config.nodes[15:17]]) == (4096, ["db1-16", "db2-1"])
     assert (tmp_path / "new.toml").read_text().startswith("# A cluster of 64 nodes, 16 on each host.")
@@ -34,14 +34,14 @@ def test_copies_lie_on_different_hosts(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("hosts", "nodes"), [((), 3), (("--hosts", "db1,db2"), 4), (("--hosts", "a,b,c,d"), 4)])
-def test_auto_makes_a_node_for_each_copy_on_few_cores_too(
+def test_auto_creates_a_node_per_replica_even_with_few_cores(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hosts: tuple[str, ...], nodes: int
 ) -> None:
     monkeypatch.setattr(plan, "cores", lambda: 1)
     assert len(written(tmp_path / "new.toml", *hosts, "--nodes", "auto").nodes) == nodes
 
 
-def test_what_cannot_run_is_refused_and_nothing_is_written(tmp_path: Path) -> None:
+def test_an_invalid_cluster_is_rejected_and_no_file_is_written(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"replicas = 3 is more than the 2 nodes"):
         written(tmp_path / "new.toml", "--hosts", "db1,db2", "--nodes", "1")
     assert not (tmp_path / "new.toml").exists()

@@ -1,4 +1,4 @@
-"""How a ring looks, and what a change comes to, before it is made."""
+"""Formatting of rings, planned changes and progress."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def stats(*nodes: dict[str, Any], **more: Any) -> dict[str, Any]:
     return {**made, **more}
 
 
-def test_a_ring_is_a_line_and_a_table() -> None:
+def test_a_ring_is_shown_as_a_heading_and_a_table() -> None:
     assert ring.format_ring(stats(node("n1"), node("n2"))).splitlines() == [
         "ring 7: 2 nodes, 8 partitions; no change in progress",
         "node  state    address  zone  weight  partitions  primary",
@@ -36,7 +36,7 @@ def test_a_ring_is_a_line_and_a_table() -> None:
     ]
 
 
-def test_what_a_change_waits_for_is_named_and_so_is_who_waits_for_one() -> None:
+def test_a_ring_shows_what_blocks_a_change_and_which_nodes_wait_to_join() -> None:
     candidates = {"n2": {"address": "n2:7401"}, "n4": {"address": "n4:7401"}}
     joint = stats(
         node("n1"), node("n2", "dead", stays=False), node("n3", "joining"),
@@ -49,7 +49,7 @@ def test_what_a_change_waits_for_is_named_and_so_is_who_waits_for_one() -> None:
     assert new == "n4 (n4:7401) is waiting to join: admit it with `kvnode join n4`"
 
 
-def test_a_plan_says_who_gets_how_much() -> None:
+def test_a_plan_shows_how_much_data_each_node_receives() -> None:
     held = {name: {"bytes": 4 << 20} for name in ("n1", "n2")}
     planned = stats(
         node("n1"), node("n2"), node("n3", "joining"), is_joint=True, what="n3 joins", gets={"n3": 4}, progress=held
@@ -68,29 +68,29 @@ def test_a_plan_says_who_gets_how_much() -> None:
         (ChangeRequest("abort"), "the change was aborted"),
     ],
 )
-def test_each_change_has_a_sentence_for_its_end(change: ChangeRequest, done: str) -> None:
+def test_each_change_has_a_completion_message(change: ChangeRequest, done: str) -> None:
     assert change.done == done
 
 
-def test_a_trial_has_the_options_of_the_change_and_one_more() -> None:
+def test_a_dry_run_adds_its_flag_to_the_options_of_the_change() -> None:
     assert (
         ChangeRequest("leave", "n1", options=m.CHANGE_DEAD).message(m.CHANGE_DRY_RUN).options
         == m.CHANGE_DEAD | m.CHANGE_DRY_RUN
     )
 
 
-def test_a_node_that_comes_or_goes_is_shown_so_while_it_serves() -> None:
+def test_a_serving_node_is_shown_as_joining_or_leaving() -> None:
     roles = {"n1": "leaving", "n2": "serving", "n3": "joining"}
     assert with_role({"node": "n1", "state": "serving"}, roles)["state"] == "leaving"
     assert with_role({"node": "n3", "state": "down"}, roles)["state"] == "down"
     assert with_role({"node": "n9", "state": "serving"}, roles)["state"] == "serving"
 
 
-def test_who_is_new_is_told_from_a_member_with_a_new_disk() -> None:
+def test_a_new_node_is_distinguished_from_a_member_with_a_new_disk() -> None:
     assert new_candidates(stats(node("n1"), node("n2"), candidates={"n4": {}, "n2": {}, "n3": {}})) == ["n3", "n4"]
 
 
-def test_progress_is_a_part_of_all_that_moves_and_the_first_reason_why_it_goes_on() -> None:
+def test_progress_shows_the_overall_percentage_and_the_first_blocker() -> None:
     progress = {"n1": {"have": 3, "wanted": 4}, "n2": {"have": 0, "wanted": 2}}
     moving = stats(progress=progress, waits_for=["n1 is not responding", "n2 has 0 of 2 partitions"])
     assert (ring.percent_done(moving), ring.reasons(moving)) == (50, "n1 is not responding, and 1 more")

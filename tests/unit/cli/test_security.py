@@ -1,4 +1,4 @@
-"""`kvnode token` and `kvnode certs`: what people get in their hands."""
+"""The output and files of `kvnode token` and `kvnode certs`."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def run(command: Any, *arguments: str) -> Any:
     return CliRunner().invoke(command, arguments, catch_exceptions=False, standalone_mode=False)
 
 
-def test_a_token_is_shown_once_and_the_file_gets_its_digest(tmp_path: Path) -> None:
+def test_a_token_is_printed_once_with_its_digest_for_the_cluster_file(tmp_path: Path) -> None:
     """S5"""
     first, second = run(token, "shop"), run(token, "shop")
     assert first.stdout != second.stdout
@@ -57,12 +57,12 @@ def test_a_token_is_shown_once_and_the_file_gets_its_digest(tmp_path: Path) -> N
         run(token, "shop", "--out", str(out))
 
 
-def test_certs_say_which_files_belong_where_and_commands_find_the_admins(
+def test_certs_lists_files_by_host_and_commands_use_the_admin_certificate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """S3, S4"""
     for name in VARIABLES:
-        monkeypatch.setenv(name, "")  # so that it is as before afterwards
+        monkeypatch.setenv(name, "")  # makes monkeypatch restore the variable afterwards
         monkeypatch.delenv(name)
     file = tmp_path / "cluster.toml"
     file.write_text(FILE)
@@ -77,13 +77,13 @@ def test_certs_say_which_files_belong_where_and_commands_find_the_admins(
 
 
 @pytest.mark.parametrize("name", ["../shop", "", "x" * 65])
-def test_nothing_is_made_for_what_cannot_be_a_user(tmp_path: Path, name: str) -> None:
+def test_an_invalid_user_name_is_rejected(tmp_path: Path, name: str) -> None:
     (file := tmp_path / "cluster.toml").write_text(FILE)
     for arguments in ((token, name), (certs, "--config", str(file), "--user", name)):
         with pytest.raises(ConfigError, match="is not a valid name"):
             run(*arguments)
 
 
-def test_the_lines_of_a_token_fit_into_the_file_also_with_a_dot_in_the_name(tmp_path: Path) -> None:
+def test_the_token_lines_are_valid_toml_for_a_name_with_a_dot(tmp_path: Path) -> None:
     (file := tmp_path / "cluster.toml").write_text(FILE + run(token, "shop.eu").stderr)
     assert "shop.eu" in configuration.load(file).users

@@ -1,4 +1,4 @@
-"""What `kvnode status` says: whether all is well, and if not, what, where and what to do."""
+"""The health summary, problem messages and notes of `kvnode status`."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def table(nodes: int = 3, replicas: int = 3) -> Table:
 
 
 def cluster(count: int = 3, **states: str) -> list[dict[str, Any]]:
-    """Return what the nodes of a cluster say; those named in `states` do not serve."""
+    """Return the STATUS replies of a cluster in which the nodes named in `states` are not serving."""
     names = [f"n{index}" for index in range(1, count + 1)]
     nodes: list[dict[str, Any]] = []
     for name in names:
@@ -48,7 +48,7 @@ def problems(nodes: list[dict[str, Any]], made: Table | None = None, *, is_local
     return diagnosis.problems(made or table(len(nodes)), nodes, is_local=is_local)
 
 
-def test_a_cluster_without_a_problem_is_well_and_says_what_may_fail() -> None:
+def test_a_healthy_cluster_reports_its_fault_tolerance() -> None:
     assert problems(cluster()) == []
     assert (
         diagnosis.healthy_summary(table(), cluster())
@@ -61,13 +61,13 @@ def test_a_cluster_without_a_problem_is_well_and_says_what_may_fail() -> None:
 
 
 @pytest.mark.parametrize("change", [{"hints": 1}, {"peers": {"n2": "down", "n3": "up"}}, {"state": "joining"}])
-def test_the_next_node_may_go_only_when_all_are_linked_and_have_caught_up(change: dict[str, Any]) -> None:
+def test_a_cluster_is_settled_only_when_all_nodes_are_connected_and_caught_up(change: dict[str, Any]) -> None:
     first, *others = cluster()
     assert diagnosis.is_settled(table(), [first, *others])
     assert not diagnosis.is_settled(table(), [first | change, *others])
 
 
-def test_a_node_that_is_down_is_named_with_what_to_do_and_what_may_no_more_fail() -> None:
+def test_a_down_node_is_reported_with_a_remedy_and_the_lost_fault_tolerance() -> None:
     first, second = problems(cluster(n2="down"))
     assert first.startswith("n2 is down: check its log, and start it with `kvnode restart n2`")
     assert second == "without n2, no further failure can be tolerated: strong operations now need n1 and n3"
@@ -76,7 +76,7 @@ def test_a_node_that_is_down_is_named_with_what_to_do_and_what_may_no_more_fail(
     assert not diagnosis.is_up(table(), cluster(n2="down"))
 
 
-def test_a_lost_quorum_comes_first() -> None:
+def test_a_lost_quorum_is_reported_first() -> None:
     first, *others = problems(cluster(n2="down", n3="paused"))
     assert first == (
         "no quorum for 3 of 3 partitions: strong operations on all keys are rejected while n2 and n3 cannot be reached"
@@ -99,7 +99,7 @@ def test_a_lost_quorum_comes_first() -> None:
         ({"peers": {"n2": "up", "n3": "silent"}}, "n1 and n3 are serving but cannot reach each other"),
     ],
 )
-def test_what_is_wrong_with_one_node_is_said_with_its_name(stats: dict[str, Any], expected: str) -> None:
+def test_a_problem_on_one_node_is_reported_with_its_name(stats: dict[str, Any], expected: str) -> None:
     nodes = cluster()
     nodes[0] |= stats
     (message,) = problems(nodes)
@@ -107,7 +107,7 @@ def test_what_is_wrong_with_one_node_is_said_with_its_name(stats: dict[str, Any]
 
 
 @pytest.mark.parametrize(("ahead_ms", "expected"), [(5000, "5 s ahead"), (-60_000, "60 s behind"), (200, None)])
-def test_a_clock_that_is_off_is_named(ahead_ms: int, expected: str | None) -> None:
+def test_clock_skew_is_reported(ahead_ms: int, expected: str | None) -> None:
     nodes = cluster()
     nodes[2]["clock_offset_ms"] = ahead_ms
     result = problems(nodes)
@@ -115,14 +115,14 @@ def test_a_clock_that_is_off_is_named(ahead_ms: int, expected: str | None) -> No
     assert all(f"the clock of n3 is {expected}" in message for message in result)
 
 
-def test_a_node_that_does_not_answer_has_only_its_name_state_and_address() -> None:
+def test_an_unreachable_node_has_only_its_name_state_and_address() -> None:
     silent, answers = {"node": "n1", "state": "down", "address": "a:1"}, {"node": "n2", "state": "joining", "epoch": 1}
     columns = (*status.COLUMNS, *status.WIDE)
     assert [status._cell(silent, column) for column in columns] == ["n1", "down", "a:1", *["-"] * (len(columns) - 3)]
     assert all(status._cell({**answers, "address": "a:2"}, column) is not None for column in columns)
 
 
-def test_status_says_for_whom_deleted_keys_wait() -> None:
+def test_status_names_the_nodes_that_block_a_tombstone_purge() -> None:
     """R35"""
     quiet = {"node": "n2", "tombstones": {"waits_for": {}}, "proposals": {"undecided": 3}}
     waiting = {"node": "n1", "tombstones": {"waits_for": {"n3": 1200, "n2": 1}}, "proposals": {"undecided": 5000}}
@@ -134,7 +134,7 @@ def test_status_says_for_whom_deleted_keys_wait() -> None:
     ]
 
 
-def test_status_says_if_transactions_cannot_end() -> None:
+def test_status_reports_stuck_transactions() -> None:
     """R55"""
     busy = {"node": "n1", "transactions": {"open": 300, "oldest_s": 0.4}}
     stuck = {"node": "n2", "transactions": {"open": 2, "oldest_s": 42.0}}
@@ -143,7 +143,7 @@ def test_status_says_if_transactions_cannot_end() -> None:
     ]
 
 
-def test_what_is_owed_is_said_below_the_table() -> None:
+def test_status_reports_pending_hints_dropped_hints_and_unresponsive_peers() -> None:
     stats = {
         "node": "n1",
         "hints_owed": {"n3": 1200},
@@ -161,7 +161,7 @@ def test_what_is_owed_is_said_below_the_table() -> None:
     assert status.hint_lines({"node": "n1", "state": "down"}) == []
 
 
-def test_a_node_of_another_epoch_and_one_that_reads_avoid_are_said_below_the_table() -> None:
+def test_status_reports_busy_peers_and_peers_at_another_epoch() -> None:
     """R40"""
     load = {"in_flight": 1200, "loop_ms": 31.25, "commit_ms": 2.0}
     links = {
@@ -175,7 +175,7 @@ def test_a_node_of_another_epoch_and_one_that_reads_avoid_are_said_below_the_tab
     ]
 
 
-def test_what_is_used_of_sessions_watches_and_merging_is_told_and_nothing_else() -> None:
+def test_sessions_watchers_and_crdts_are_reported_only_when_in_use() -> None:
     assert status.usage_lines({"node": "n1", "ops": {"strong put": 5}, "watchers": 0}) == []
     node = {
         "node": "n1",

@@ -1,4 +1,4 @@
-"""Lines of `kvnode transact`: what is done, and what is refused before anything is sent."""
+"""Parsing and validation of the input lines of `kvnode transact`."""
 
 from __future__ import annotations
 
@@ -47,6 +47,6 @@ def test_a_line_is_one_operation(line: str, key: Any, operation: Any) -> None:
         '{"key":"k","siblings":[]}',
     ],
 )
-def test_any_other_line_is_refused(line: str) -> None:
+def test_an_invalid_line_is_rejected(line: str) -> None:
     with pytest.raises(InvalidRequest):
         parse_operation(line.encode())

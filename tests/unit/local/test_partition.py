@@ -1,4 +1,4 @@
-"""What `kvnode partition A,B/C` means: which links are cut, and which words are refused."""
+"""Parsing of the partition notation of `kvnode partition A,B/C`."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ FIVE = [*THREE, "n4", "n5"]
     ("text", "one_way", "cut"),
     [
         ("n1,n2/n3", False, "n1 | n3, n2 | n3"),
-        ("n3", False, "n1 | n3, n2 | n3"),  # whoever is not named forms one more side
+        ("n3", False, "n1 | n3, n2 | n3"),  # the unlisted nodes form one more side
         ("n1,n2/n2,n3", False, "n1 | n3"),  # a bridge
         ("n1/n2/n3", False, "n1 | n2, n1 | n3, n2 | n3"),
-        ("n1", True, "n1 > n2, n1 > n3"),  # only what the first side says is lost
+        ("n1", True, "n1 > n2, n1 > n3"),  # only traffic from the first side is dropped
     ],
 )
-def test_links_are_cut_between_those_whom_no_side_has_both(text: str, one_way: bool, cut: str) -> None:
+def test_links_are_cut_between_nodes_that_share_no_side(text: str, one_way: bool, cut: str) -> None:
     assert describe(links_to_cut(parse_sides(text, THREE), one_way=one_way)) == cut
 
 
@@ -40,6 +40,6 @@ def test_in_a_ring_each_node_reaches_its_two_neighbours() -> None:
         ("n1,n2,n3", "all nodes on one side"),
     ],
 )
-def test_what_names_no_partition_is_refused_with_what_would(text: str, message: str) -> None:
+def test_an_invalid_partition_is_rejected_with_the_reason(text: str, message: str) -> None:
     with pytest.raises(InvalidRequest, match=message):
         parse_sides(text, THREE)

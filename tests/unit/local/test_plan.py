@@ -1,4 +1,4 @@
-"""What `kvnode up` starts: which configuration counts, and what it refuses to do to data that is there."""
+"""How `kvnode up` selects its configuration and protects existing data."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ def test_without_a_file_three_nodes_are_planned_in_the_current_directory(tmp_pat
     assert list(tmp_path.iterdir()) == []
 
 
-def test_the_named_file_beats_the_one_in_the_current_directory(tmp_path: Path) -> None:
+def test_an_explicit_file_overrides_the_one_in_the_current_directory(tmp_path: Path) -> None:
     file(Path("cluster.toml"), 3)
     assert ports(plan.make(file(tmp_path / "other.toml", 3, 9101))) == [9101, 9102, 9103]
     assert ports(plan.make()) == [9001, 9002, 9003]
 
 
-def test_a_data_directory_keeps_what_it_was_started_with(tmp_path: Path) -> None:
+def test_a_data_directory_keeps_its_previous_configuration(tmp_path: Path) -> None:
     file(Path("cluster.toml"), 3)
     file(tmp_path / "old" / "cluster.toml", 5, 9201)
     config = plan.make(data_dir=tmp_path / "old")
@@ -53,7 +53,7 @@ def test_a_data_directory_keeps_what_it_was_started_with(tmp_path: Path) -> None
     assert config.data_dir == tmp_path / "old"
 
 
-def test_nodes_are_taken_from_the_front_or_added_behind() -> None:
+def test_resizing_keeps_the_first_nodes_or_appends_new_ones() -> None:
     three = configuration.local(3).nodes
     assert plan.resized(three, 2) == three[:2]
     five = plan.resized(three, 5)
@@ -67,7 +67,7 @@ def test_added_nodes_avoid_names_that_are_taken() -> None:
 
 
 @pytest.mark.parametrize(("cores", "nodes", "partitions"), [(2, 3, 256), (3, 3, 256), (16, 16, 1024)])
-def test_auto_plans_a_node_for_each_core_and_three_at_least(
+def test_auto_plans_one_node_per_core_and_at_least_three(
     cores: int, nodes: int, partitions: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(plan, "cores", lambda: cores)
@@ -75,15 +75,15 @@ def test_auto_plans_a_node_for_each_core_and_three_at_least(
     assert (ports(config), config.partitions) == (list(range(7401, 7401 + nodes)), partitions)
 
 
-def test_auto_takes_no_node_away_and_adds_none_to_a_cluster_that_was_started(monkeypatch: pytest.MonkeyPatch) -> None:
-    """R39: the nodes that data was written under are fixed, on a machine with more or fewer cores too."""
+def test_auto_never_removes_nodes_or_resizes_an_existing_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    """R39: the membership of a cluster with data is fixed, even if the number of cores changes."""
     monkeypatch.setattr(plan, "cores", lambda: 4)
     assert len(plan.make(file(Path("five.toml"), 5), nodes=plan.AUTO).nodes) == 5
     served(configuration.local(3, "data"))
     assert len(plan.make(file(Path("cluster.toml"), 3), nodes=plan.AUTO).nodes) == 3
 
 
-def test_the_quota_of_a_container_counts_as_its_cores(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_container_cpu_quota_limits_the_core_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plan, "CPU_QUOTA", tmp_path / "cpu.max")
     of_machine = plan.cores()
     for quota, cores in (("max 100000", of_machine), ("150000 100000", 1), ("50000 100000", 1)):
@@ -91,13 +91,13 @@ def test_the_quota_of_a_container_counts_as_its_cores(tmp_path: Path, monkeypatc
         assert plan.cores() == cores
 
 
-def test_fewer_nodes_than_replicas_are_refused_with_the_arithmetic() -> None:
+def test_fewer_nodes_than_replicas_are_rejected() -> None:
     with pytest.raises(ConfigError, match=r"replicas = 3 is more than the 2 nodes"):
         plan.make(file(Path("cluster.toml"), 3), nodes=2)
 
 
 def served(config: configuration.Config) -> None:
-    """Leave what `kvnode up` of an earlier version leaves: the file, and a directory without a note of its ring."""
+    """Create what an older `kvnode up` leaves behind: the cluster file, and a node directory without a saved ring."""
     directory = DataDirectory.open(
         config.data_dir / "n1", cluster=config.cluster_name, node="n1", random_bits=lambda bits: bits, volatile=False
     )
@@ -115,10 +115,10 @@ def served(config: configuration.Config) -> None:
         {"stores": {"default": StoreConfig(q1=3, q2=1)}},
     ],
 )
-def test_nodes_partitions_and_copies_are_those_under_which_data_was_written(
+def test_existing_data_fixes_the_nodes_partitions_and_replica_counts(
     tmp_path: Path, change: dict[str, object], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """R26, R27; also where only the file of the last start tells them."""
+    """R26, R27. This holds even if only the cluster file of the last start records them."""
     before = configuration.local(3, tmp_path / "data")
     served(before)
     (tmp_path / "new.toml").write_text(replace(before, **change).to_toml())  # type: ignore[arg-type]
@@ -127,7 +127,7 @@ def test_nodes_partitions_and_copies_are_those_under_which_data_was_written(
     assert "the ring" in caplog.text
 
 
-def test_another_cluster_is_not_started_on_a_data_directory(tmp_path: Path) -> None:
+def test_a_data_directory_of_another_cluster_is_rejected(tmp_path: Path) -> None:
     before = configuration.local(3, tmp_path / "data")
     served(before)
     (tmp_path / "new.toml").write_text(replace(before, cluster_name="other").to_toml())
@@ -135,7 +135,7 @@ def test_another_cluster_is_not_started_on_a_data_directory(tmp_path: Path) -> N
         plan.make(tmp_path / "new.toml")
 
 
-def test_a_cluster_that_was_started_grows_by_joins_only(tmp_path: Path) -> None:
+def test_an_existing_cluster_grows_only_through_join(tmp_path: Path) -> None:
     """R39."""
     served(configuration.local(3, tmp_path / "data"))
     with pytest.raises(LocalError, match=r"has 3 nodes, not 5: .* resize it with `kvnode join NODE`"):
@@ -152,7 +152,7 @@ def test_the_directory_of_a_node_that_has_left_is_kept_under_another_name(tmp_pa
     assert plan.retire_directory(tmp_path / "logs") is None
 
 
-def test_one_more_node_has_a_zone_of_its_own_where_all_have_and_else_the_emptiest_or_that_of_whom_it_replaces() -> None:
+def test_a_new_node_gets_its_own_zone_the_smallest_or_that_of_the_replaced_node() -> None:
     three = configuration.local(3)
     four = plan.with_node(three, "n4")
     assert (four.nodes[:3], four.nodes[3].id, four.nodes[3].zone) == (three.nodes, "n4", "zone4")
@@ -172,14 +172,14 @@ def test_ports_may_change_between_starts(tmp_path: Path) -> None:
     assert ports(plan.make(tmp_path / "new.toml")) == [9301, 9302, 9303]
 
 
-def test_an_address_of_another_machine_is_refused() -> None:
+def test_an_address_of_another_machine_is_rejected() -> None:
     config = configuration.local(1)
     config = replace(config, nodes=(replace(config.nodes[0], host="192.0.2.1"),))
     with pytest.raises(LocalError, match=r"192\.0\.2\.1:7401 of node n1 is not an address of this machine"):
         plan.check_addresses(config)
 
 
-def test_a_taken_port_is_named_with_its_node_and_nothing_is_made(tmp_path: Path) -> None:
+def test_a_port_in_use_is_reported_with_its_node_and_nothing_is_created(tmp_path: Path) -> None:
     config = plan.make(None, tmp_path / "data", 2)
     config = plan.on_free_ports(config)
     taken = config.nodes[1]
@@ -191,9 +191,7 @@ def test_a_taken_port_is_named_with_its_node_and_nothing_is_made(tmp_path: Path)
     assert (config.data_dir / "logs").is_dir()
 
 
-def test_a_gateway_that_is_open_to_everybody_is_no_part_of_a_start(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_exposed_gateway_without_a_token_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config = plan.on_free_ports(plan.make(None, tmp_path / "data", 1))
     config = replace(config, gateway=replace(config.gateway, host="0.0.0.0"))
     monkeypatch.delenv(configuration.TOKEN_VARIABLE, raising=False)

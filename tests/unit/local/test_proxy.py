@@ -1,4 +1,4 @@
-"""The proxy between two nodes: what a cut, a slow and a reset link do to bytes, over real sockets."""
+"""How the proxy handles cut, slow and reset links, over real sockets."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Ends = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class Target:
-    """A node that is dialled: it keeps every connection that reaches it."""
+    """The server behind the proxy. It queues every connection that it accepts."""
 
     def __init__(self) -> None:
         self.accepted: asyncio.Queue[Ends] = asyncio.Queue()
@@ -28,14 +28,14 @@ class Target:
 
 
 class ProxySetup:
-    """A proxy, and the node behind it."""
+    """A proxy and the server behind it."""
 
     def __init__(self, proxy: Proxy, target: Target) -> None:
         self.proxy = proxy
         self.out, self.back = proxy.outbound, proxy.inbound
         self.target = target
         self.ends: list[Ends] = []
-        """All of them: a writer that is forgotten is closed."""
+        """Keeps all connections alive, because a garbage-collected writer closes its socket."""
 
     async def dial(self) -> Ends:
         self.ends.append(await asyncio.open_connection(self.proxy.host, self.proxy.port))
@@ -46,7 +46,7 @@ class ProxySetup:
         return self.ends[-1]
 
     async def connected(self) -> tuple[Ends, Ends]:
-        """Return both nodes' ends of a new connection."""
+        """Open a connection, and return its client end and its server end."""
         return await self.dial(), await self.accepted()
 
     @property
@@ -71,13 +71,13 @@ async def proxy_setup() -> AsyncIterator[ProxySetup]:
 
 
 async def until(holds: Callable[[], bool]) -> None:
-    """Let the loop run until something holds."""
+    """Run the event loop until the condition is true."""
     async with asyncio.timeout(10):
         while not holds():
             await asyncio.sleep(0)
 
 
-async def test_bytes_pass_in_both_directions_and_so_does_the_end() -> None:
+async def test_data_and_end_of_stream_pass_in_both_directions() -> None:
     async with proxy_setup() as it:
         (reader, writer), (far_reader, far_writer) = await it.connected()
         writer.write(b"question")
@@ -89,7 +89,7 @@ async def test_bytes_pass_in_both_directions_and_so_does_the_end() -> None:
         await until(lambda: not it.proxy.connections)
 
 
-async def test_what_is_said_over_a_cut_link_is_held_in_order_and_arrives_when_it_is_mended() -> None:
+async def test_data_sent_over_a_cut_link_is_buffered_and_delivered_in_order() -> None:
     async with proxy_setup() as it:
         (_, writer), (far_reader, _) = await it.connected()
         it.out.set(CUT)
@@ -109,8 +109,8 @@ async def test_a_one_way_cut_lets_the_other_direction_through() -> None:
         assert await reader.readexactly(11) == b"still works"
 
 
-async def test_last_words_of_a_node_that_died_behind_a_cut_arrive_later() -> None:
-    """A network still delivers what a dead process had sent."""
+async def test_data_from_a_sender_that_closed_during_a_cut_arrives_later() -> None:
+    """A real network also delivers what a process sent before it died."""
     async with proxy_setup() as it:
         (_, writer), (far_reader, _) = await it.connected()
         it.out.set(CUT)
@@ -121,8 +121,8 @@ async def test_last_words_of_a_node_that_died_behind_a_cut_arrive_later() -> Non
         assert await far_reader.read() == b"final data"
 
 
-async def test_a_node_that_reset_its_end_unnoticed_is_spared_the_end_of_the_other() -> None:
-    """While too much is held nothing is read from it, not even its reset."""
+async def test_forwarding_eof_to_a_socket_with_an_unread_reset_closes_cleanly() -> None:
+    """While the buffer is full, the proxy does not read from that socket and so does not see its reset."""
     async with proxy_setup() as it:
         (_, writer), (_, far_writer) = await it.connected()
         it.out.set(CUT)
@@ -154,7 +154,7 @@ async def test_no_connection_is_completed_over_a_cut_link(direction: str) -> Non
         assert await far_reader.readexactly(5) == b"hello"
 
 
-async def test_a_dialler_that_gave_up_behind_a_cut_is_never_heard_of() -> None:
+async def test_a_connection_abandoned_during_a_cut_never_reaches_the_target() -> None:
     async with proxy_setup() as it:
         it.out.set(CUT)
         _, writer = await it.dial()
@@ -168,7 +168,7 @@ async def test_a_dialler_that_gave_up_behind_a_cut_is_never_heard_of() -> None:
         assert await far_reader.readexactly(5) == b"later"
 
 
-async def test_a_reset_breaks_both_ends_and_the_next_connection_goes_through() -> None:
+async def test_a_reset_aborts_both_ends_and_the_next_connection_succeeds() -> None:
     async with proxy_setup() as it:
         (reader, _), (far_reader, _) = await it.connected()
         it.proxy.reset()
@@ -180,7 +180,7 @@ async def test_a_reset_breaks_both_ends_and_the_next_connection_goes_through() -
         assert await again.readexactly(5) == b"again"
 
 
-async def test_a_node_that_is_down_is_shown_by_a_reset() -> None:
+async def test_connecting_to_a_down_target_causes_a_reset() -> None:
     async with proxy_setup() as it:
         it.proxy.target = (it.proxy.host, 1)
         reader, _ = await it.dial()
@@ -188,7 +188,7 @@ async def test_a_node_that_is_down_is_shown_by_a_reset() -> None:
             await reader.read()
 
 
-async def test_a_slow_and_dripping_link_changes_nothing_but_time() -> None:
+async def test_a_delayed_and_throttled_link_preserves_the_data() -> None:
     sent = random.Random(2).randbytes(20_000)
     async with proxy_setup() as it:
         (_, writer), (far_reader, _) = await it.connected()
@@ -199,7 +199,7 @@ async def test_a_slow_and_dripping_link_changes_nothing_but_time() -> None:
         assert await far_reader.readexactly(len(sent)) == sent
 
 
-async def test_a_link_that_becomes_clear_delivers_at_once_what_was_slow() -> None:
+async def test_clearing_a_link_delivers_delayed_data_immediately() -> None:
     async with proxy_setup() as it:
         (_, writer), (far_reader, _) = await it.connected()
         it.out.set(Condition(delay_s=3600))
@@ -209,8 +209,8 @@ async def test_a_link_that_becomes_clear_delivers_at_once_what_was_slow() -> Non
         assert await far_reader.readexactly(10) == b"in an hour"
 
 
-async def test_a_sender_is_not_read_while_too_much_is_held() -> None:
-    """Memory is bounded: the rest waits in the sender's own buffers."""
+async def test_the_proxy_stops_reading_when_its_buffer_is_full() -> None:
+    """Memory is bounded: the remaining data waits in the sender's own buffers."""
     sent = bytes(4 * BUFFER_BYTES_MAX)
     async with proxy_setup() as it:
         (_, writer), (far_reader, _) = await it.connected()
@@ -226,7 +226,7 @@ async def test_a_sender_is_not_read_while_too_much_is_held() -> None:
         assert await far_reader.readexactly(len(sent)) == sent
 
 
-async def test_a_node_that_does_not_read_holds_its_sender_back() -> None:
+async def test_a_receiver_that_does_not_read_applies_backpressure() -> None:
     sent = bytes(64 << 20)
     async with proxy_setup() as it:
         (_, writer), (far_reader, _) = await it.connected()
