@@ -19,10 +19,13 @@ from kvnode.local.statefile import LocalError, NodeState
 from kvnode.util import files, logs
 
 LOG_LINES = 5
+_SERVING = (b"is serving ", b"serves ")
+_WAITING = (b"is waiting ", b"waits ")
+"""How a readiness line on stdout continues after "kvnode NAME ". The wording varies by process and release."""
 
 Reporter = Callable[[str], None]
 Phase = Literal["starting", "serving", "waiting", "paused", "stopping", "down"]
-""""waiting" means that the node is waiting to be admitted by `kvnode join` or `kvnode replace`."""
+"""In the "waiting" phase, the node is waiting to be admitted by `kvnode join` or `kvnode replace`."""
 
 
 class Child:
@@ -98,10 +101,11 @@ class Child:
         """Yield the phases that the process announces on stdout (`logs.announce`), until it is serving or exits."""
         assert process.stdout is not None
         async for line in process.stdout:
-            if line.startswith(f"kvnode {self.name} serves ".encode()):
+            state = line.removeprefix(f"kvnode {self.name} ".encode())
+            if state.startswith(_SERVING):
                 yield "serving"
                 return
-            if line.startswith(f"kvnode {self.name} waits ".encode()):
+            if state.startswith(_WAITING):
                 yield "waiting"
 
     def log_tail(self) -> str:

@@ -63,8 +63,8 @@ async def test_an_outdated_snapshot_of_a_running_node_is_rejected(cluster: Any, 
         await asyncio.to_thread(cluster.control, "resume", "n1")
         last = await write_for(kv, 2.5)
         text = await startup_error(cluster, tmp_path / "copy", kv, last)
-        assert "it is a backup, or its machine went back to a snapshot" in text
-        assert "put the newest copy back, or move its directory away" in text
+        assert "it was restored from a backup or snapshot" in text
+        assert "restore the newest copy, or move" in text
 
 
 async def test_an_up_to_date_snapshot_of_a_node_is_accepted(cluster: Any, tmp_path: Path) -> None:

@@ -124,7 +124,7 @@ def test_add_prints_the_sum_and_a_rejected_add_exits_with_code_3(shared_cluster:
     """R72."""
     assert shared_cluster.kvnode("add", "stock", "3").stdout == "3\n"
     assert json.loads(shared_cluster.kvnode("add", "stock", "-2", "--least", "0", "--json").stdout)["value"] == 1
-    assert "1 stands there, and the sum must be at least 0" in error_line(
+    assert "cannot add -2: the value is 1 and the minimum is 0" in error_line(
         shared_cluster.kvnode("add", "stock", "-2", "--least", "0"), 3
     )
     assert shared_cluster.kvnode("get", "stock", "--consistency", "strong").stdout == "1\n"
@@ -145,7 +145,7 @@ def test_lock_runs_a_command_under_the_lock_and_returns_its_exit_code(shared_clu
 def test_a_failed_condition_exits_with_code_3_and_changes_nothing(shared_cluster: Any) -> None:
     shared_cluster.kvnode("put", "there", "1", "--consistency", "strong")
     message = error_line(shared_cluster.kvnode("put", "there", "2", "--create"), 3)
-    assert "'there' in store 'default' exists already" in message
+    assert "'there' in store 'default' already exists" in message
     error_line(shared_cluster.kvnode("put", "there", "2", "--etag", "not an etag"), 3)
     error_line(shared_cluster.kvnode("delete", "there", "--etag", "not an etag"), 3)
     assert shared_cluster.kvnode("get", "there").stdout == "1\n"
@@ -268,7 +268,7 @@ def test_transact_applies_all_lines_or_none(shared_cluster: Any, tmp_path: Path)
     file = tmp_path / "lines"
     checked = {"key": "tx/a", "value": 2, "etag": etags["tx/a"]}
     file.write_text("\n".join(map(json.dumps, (checked, {"key": "tx/b", "check": True}))))
-    assert "'tx/b' in store 'default' exists already" in error_line(shared_cluster.kvnode("transact", str(file)), 3)
+    assert "'tx/b' in store 'default' already exists" in error_line(shared_cluster.kvnode("transact", str(file)), 3)
     file.write_text('{"key":"tx/a","value":2}\n{"key":"tx/b","vlaue":2}')
     assert "line 2: a line must have" in error_line(shared_cluster.kvnode("transact", str(file)), 2)
     assert "the input has no operations" in error_line(shared_cluster.kvnode("transact", stdin=b"\n"), 2)
@@ -414,7 +414,7 @@ def test_a_strong_write_without_a_majority_exits_with_code_4(cluster: Any) -> No
     assert cluster.kvnode("get", "k", "--consistency", "eventual").stdout == "1\n"
     done = cluster.kvnode("export")  # R65: without a quorum the export cannot be known to be complete
     assert done.returncode == 4
-    assert "cannot be complete" in done.stderr
+    assert "a complete scan" in done.stderr
 
 
 def test_an_unacknowledged_strong_write_exits_with_code_5(new_cluster: Any) -> None:
@@ -518,7 +518,7 @@ def test_possible_data_loss_blocks_startup_until_accepted_and_is_then_logged(tmp
     path.write_text(path.read_text() + 'durability = "os"\n')
     config, identity = str(path), tmp_path / "data" / "n1" / "identity.json"
     log = tmp_path / "data" / "logs" / "n1.log"
-    result = "may be lost or undone here"
+    result = "that this node acknowledged may be lost"
     assert command("up", "--no-gateway", "--config", config, "--detach").returncode == 0
     assert command("down", "--config", config).returncode == 0
     power_cut(identity)
@@ -535,7 +535,7 @@ def test_possible_data_loss_blocks_startup_until_accepted_and_is_then_logged(tmp
     finally:
         command("down", "--config", config)
     running = start("node", "n1", "--config", config, "--accept-data-loss")
-    assert "serves on" in running.stdout.readline()
+    assert "is serving on" in running.stdout.readline()
     running.send_signal(signal.SIGTERM)
     assert result in running.communicate(timeout=60)[1]
     assert running.returncode == 0

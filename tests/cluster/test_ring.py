@@ -54,13 +54,13 @@ def send_change(cluster: Any, *change: Any) -> Any:
 @pytest.mark.parametrize(
     ("command", "message"),
     [
-        ("leave n2", 'store "default" has 3 copies, and 2 nodes would be left'),
+        ("leave n2", 'store "default" has 3 replicas, but only 2 nodes would be left'),
         ("leave n9", "there is no node n9 in the ring; its nodes are n1, n2, n3"),
-        ("leave n2 --dead", "n2 is up: it can hand over what it has"),
-        ("join n3", "n3 is a node of this ring already"),
-        ("replace n3", "n3 is up, with all that it has: there is nothing to replace"),
-        ("replace n3 n2", "n2 is a node of this ring already"),
-        ("abort", "nothing is under way"),
+        ("leave n2 --dead", "n2 is up and can transfer its data"),
+        ("join n3", "n3 is already a member of the ring"),
+        ("replace n3", "n3 is up and has its data, so there is nothing to replace"),
+        ("replace n3 n2", "n2 is already a member of the ring"),
+        ("abort", "no membership change is in progress"),
     ],
 )
 def test_an_invalid_membership_change_is_rejected_and_changes_nothing(
@@ -115,7 +115,7 @@ def test_a_change_without_a_majority_is_rejected(filled: Any) -> None:
     for name in ("n2", "n3"):
         filled.kvnode("kill", name)
     done = filled.kvnode("replace", "n2", "n4")
-    assert (done.returncode, "rejected: 1 of 3 nodes can be reached" in done.stderr) == (4, True), done.stderr
+    assert (done.returncode, "rejected: 1 of 3 nodes are reachable" in done.stderr) == (4, True), done.stderr
     for name in ("n2", "n3"):
         assert filled.kvnode("restart", name).returncode == 0
     assert filled.kvnode("replace", "n2", "n4").returncode == 0
@@ -151,9 +151,12 @@ def test_a_join_blocked_by_an_unresponsive_node_can_be_aborted_and_retried(fille
     assert send_change(filled, "join", "n4", "", 0)["is_joint"]
     shown = filled.kvnode("ring").stdout
     assert "ring 2: 4 nodes, 256 partitions; n4 joins" in shown
-    assert "waiting: n4 does not answer" in shown
+    assert "waiting: n4 is not responding" in shown
     done = filled.kvnode("leave", "n1")
-    assert (done.returncode, "ring 2 is under way (n4 joins): wait for it, or `kvnode abort`" in done.stderr) == (
+    assert (
+        done.returncode,
+        "in progress (ring 2: n4 joins); wait for it to finish, or run `kvnode abort`" in done.stderr,
+    ) == (
         4,
         True,
     )
@@ -226,7 +229,7 @@ def test_apply_updates_the_ring_from_an_edited_cluster_file(filled: Any, tmp_pat
         heavy = replace(config.nodes[0], weight=2.5, zone="a")
         file.write_text(replace(config, stores=stores, nodes=(heavy, *config.nodes[1:])).to_toml())
         planned = kvnode("plan", "--config", str(file))
-        assert (planned.returncode, "copies or weights change" in planned.stdout) == (0, True), planned.stderr
+        assert (planned.returncode, "replicas or weights change" in planned.stdout) == (0, True), planned.stderr
         assert ring(filled)["epoch"] == epoch - 2
         done = kvnode("apply", "--config", str(file))
         assert done.returncode == 0, done.stderr
@@ -234,9 +237,9 @@ def test_apply_updates_the_ring_from_an_edited_cluster_file(filled: Any, tmp_pat
         assert (stats["epoch"], stats["stores"]["default"], stats["nodes"][0]["weight"]) == (epoch, [copies, 2, 2], 2.5)
         assert filled.kvnode("status").stdout.startswith("all is well")
     done = kvnode("apply", "--config", str(file))
-    assert (done.returncode, "ring 5 is what the cluster file says already" in done.stderr) == (4, True)
+    assert (done.returncode, "ring 5 already matches the cluster file" in done.stderr) == (4, True)
     file.write_text(replace(config, partitions=8).to_toml())
-    assert "has 256 partitions for ever, not 8" in kvnode("apply", "--config", str(file)).stderr
+    assert "cannot change the number of partitions from 256 to 8" in kvnode("apply", "--config", str(file)).stderr
     more = tuple(replace(config.nodes[0], id=name, port=port) for name, port in (("n4", 1), ("n5", 2)))
     file.write_text(replace(config, nodes=(heavy, *config.nodes[1:], *more)).to_toml())
     assert "n4 is not running; without --dry-run it would be started" in kvnode("plan", "--config", str(file)).stdout

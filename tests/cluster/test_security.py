@@ -101,8 +101,8 @@ def signed(config: Config, folder: Path, days: int = 1) -> tuple[str, str, str]:
 
 IMPOSTORS: dict[str, Callable[[Config, Path], tuple[str, ...]]] = {
     "no certificate": lambda config, folder: (str(config.ca),),
-    "one of another CA": lambda config, folder: pair(other(config, folder), "n1"),
-    "one that is over": lambda config, folder: signed(config, folder / "over", days=-1),
+    "different CA": lambda config, folder: pair(other(config, folder), "n1"),
+    "expired": lambda config, folder: signed(config, folder / "expired", days=-1),
     "another cluster's": lambda config, folder: signed(replace(config, cluster_name="other"), folder / "other"),
     "a user's": lambda config, folder: pair(config, "shop"),
     "another node's": lambda config, folder: pair(config, "n2"),
@@ -201,7 +201,7 @@ def test_a_node_with_an_unusable_or_wrong_certificate_fails_to_start(
     result = command("node", "n1", "--config", str(file))
     assert (result.returncode, "cannot be used" in result.stderr) == (2, True), result.stderr
     key.write_bytes(config.pair("n2")[1].read_bytes())
-    assert "is the certificate of kvnode://local/node/n2" in command("node", "n1", "--config", str(file)).stderr
+    assert "was issued for kvnode://local/node/n2" in command("node", "n1", "--config", str(file)).stderr
     key.chmod(0o644)
     assert f"chmod 600 {key}" in command("node", "n1", "--config", str(file)).stderr
 
@@ -237,10 +237,10 @@ def test_a_user_can_do_exactly_what_the_access_rules_allow(guarded: RealCluster)
 @pytest.mark.parametrize(
     ("how", "why"),
     [
-        (lambda config: {}, "over TLS only"),
-        (lambda config: {"ca": str(config.ca)}, "asks who its clients are"),
+        (lambda config: {}, "requires TLS"),
+        (lambda config: {"ca": str(config.ca)}, "requires authentication"),
         (lambda config: {"ca": str(config.ca), "token": "wrong"}, "this token"),
-        (lambda config: {**credentials_for(config, "admin"), "token": TOKEN}, "not of the same user"),
+        (lambda config: {**credentials_for(config, "admin"), "token": TOKEN}, "do not belong to the same user"),
     ],
 )
 def test_a_client_without_valid_credentials_gets_a_helpful_error(
@@ -334,9 +334,9 @@ async def test_a_reload_applies_valid_changes_and_never_disables_authentication(
 
         opened = replace(config, users={}, security=replace(config.security, clients="open"))
         (cluster.directory / "cluster.toml").write_text(opened.to_toml())
-        assert "counts only from a start on" in cluster.kvnode("reload", "n1").stderr
+        assert "cannot be applied by a reload" in cluster.kvnode("reload", "n1").stderr
         os.kill(pid, signal.SIGHUP)
-        await until(lambda: "counts only from a start on" in log.read_text())
+        await until(lambda: "cannot be applied by a reload" in log.read_text())
         with pytest.raises(kvclient.AccessDenied):
             await kv.get("secret")
 
@@ -411,7 +411,7 @@ async def test_certificate_and_ca_rotation_under_load_causes_no_errors(tmp_path:
             config.pair("n1")[0].write_text("broken")
             await asyncio.to_thread(reload, cluster, config)
             log = cluster.directory / "logs/n1.log"
-            await until(lambda: "what stood there before is" in log.read_text())
+            await until(lambda: "reload failed, keeping the previous settings" in log.read_text())
             await go_on()
             stop.set()
 
@@ -431,4 +431,4 @@ def test_a_backup_requires_an_admin_user(guarded: Any, tmp_path: Path, monkeypat
     monkeypatch.setenv("KVNODE_TOKEN", TOKEN)
     done = guarded.kvnode("backup", str(tmp_path / "backup.gz"))
     assert (done.returncode, list(tmp_path.iterdir())) == (4, [])
-    assert 'it takes a rule with do = "admin"' in done.stderr
+    assert 'it requires a rule with do = "admin"' in done.stderr

@@ -9,7 +9,7 @@ from kvnode.cli.app import cli
 
 
 @pytest.mark.parametrize("value", ["-5", "-0.25", "-----BEGIN KEY-----"])
-def test_a_value_that_looks_like_an_option_gets_a_double_dash_hint(value: str) -> None:
+def test_a_value_that_resembles_an_option_gets_a_double_dash_hint(value: str) -> None:
     with pytest.raises(click.UsageError, match="` -- `") as refused:
         cli.main(["put", "t", value], standalone_mode=False)
     assert f"-- {value}`" in refused.value.message
