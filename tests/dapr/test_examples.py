@@ -32,6 +32,7 @@ def run(gateway: Gateway, *command: str, cwd: Path | None = None) -> str:
 
 
 def need(*programs: str) -> None:
+    """Skip the test unless all of `programs` are on the PATH."""
     for program in programs:
         if shutil.which(program) is None:
             pytest.skip(f"{program} is not installed on this machine")
@@ -46,29 +47,32 @@ def test_the_python_examples_run(gateway: Gateway, name: str) -> None:
 def test_the_curl_example_runs(gateway: Gateway) -> None:
     need("bash", "curl")
     if "--json" not in subprocess.run(["curl", "--help", "all"], capture_output=True, text=True, check=False).stdout:
-        pytest.skip("curl on this machine is older than 7.82, which brought --json")
+        pytest.skip("the installed curl is older than 7.82 and has no --json option")
     assert "tally is 9" in run(gateway, "bash", str(EXAMPLES / "state_with_curl.sh"))
 
 
 def test_the_javascript_example_without_packages_runs(gateway: Gateway) -> None:
-    need("node")
-    if not has_fetch():
-        pytest.skip("node on this machine has no fetch: it is older than 18")
+    need_node()
     assert "clicks is 20" in run(gateway, "node", str(EXAMPLES / "state_with_fetch.mjs"))
 
 
-def has_fetch() -> bool:
-    """Return whether the installed Node.js has `fetch`."""
+def need_node() -> None:
+    """Skip the test unless Node.js 18 or later, the first version with `fetch`, is installed."""
+    need("node")
     done = subprocess.run(["node", "-p", "typeof fetch"], capture_output=True, text=True, check=False)
-    return done.stdout.strip() == "function"
+    if done.stdout.strip() != "function":
+        pytest.skip("the installed Node.js is older than 18")
 
 
 @pytest.fixture(scope="session")
 def node_packages(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A directory in which Dapr's SDK for JavaScript is installed."""
-    need("node", "npm")
+    need_node()
     if given := os.environ.get(PACKAGES_VARIABLE):
-        return Path(given)
+        if not Path(given, "node_modules/@dapr/dapr").is_dir():
+            pytest.skip(f"{PACKAGES_VARIABLE} is {given}, which has no node_modules/@dapr/dapr")
+        return Path(given).absolute()
+    need("npm")
     directory = tmp_path_factory.mktemp("node")
     install = ["npm", "install", "--no-audit", "--no-fund", "--ignore-scripts", "--prefix", str(directory)]
     try:
@@ -76,9 +80,9 @@ def node_packages(tmp_path_factory: pytest.TempPathFactory) -> Path:
             [*install, "@dapr/dapr@3"], capture_output=True, text=True, timeout=180, cwd=directory, check=False
         )
     except subprocess.TimeoutExpired:
-        pytest.skip("npm did not get Dapr's SDK for JavaScript within 180 s")
+        pytest.skip("npm did not install Dapr's JavaScript SDK within 180 s")
     if done.returncode != 0:
-        pytest.skip(f"npm cannot get Dapr's SDK for JavaScript here: {done.stderr.strip().splitlines()[-1:]}")
+        pytest.skip(f"npm could not install Dapr's JavaScript SDK: {done.stderr.strip().splitlines()[-1:]}")
     return directory
 
 

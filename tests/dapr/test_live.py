@@ -139,9 +139,9 @@ async def page(playground: RealCluster) -> AsyncIterator[Page]:
     """The live page, open in Chromium. The test fails if the page throws an error or contacts another host."""
     if CHROMIUM is None:
         pytest.skip("Chromium is not installed")
+    pytest.importorskip("playwright.async_api", reason="Playwright is not installed (see .ci/requirements.lock)")
     url, wrong = playground.config.gateway.url, list[object]()
     expect.set_options(timeout=60_000)
-    pytest.importorskip("playwright", reason="needs .ci/requirements.lock")
     async with async_playwright() as playwright, await playwright.chromium.launch(executable_path=CHROMIUM) as browser:
         page = await browser.new_page(http_credentials={"username": "anybody", "password": TOKEN})
         page.on("pageerror", lambda error: wrong.append(error))

@@ -455,7 +455,7 @@ async def test_an_internal_error_is_logged_and_its_outcome_is_unknown(
     def broken(*arguments: Any, **options: Any) -> Any:
         raise ZeroDivisionError("a simulated bug")
 
-    monkeypatch.setattr(runtime.messages, "save_of", broken)
+    monkeypatch.setattr(runtime.convert, "parse_save", broken)
     refused = await client.refused("SaveState", save_request(item("k")))
     assert (refused.code, refused.metadata["outcome"]) == (grpc.StatusCode.INTERNAL, "unknown")
     assert "a simulated bug" in caplog.text
