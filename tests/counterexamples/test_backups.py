@@ -38,7 +38,7 @@ def acknowledged_after_the_backup(between: Between) -> None:
         await world.serving(2)
         await asyncio.sleep(3)
         claim(await read(world, "k") == "acknowledged", "an acknowledged write is lost")
-        assert "it is a backup" in str(world.hosts[0].death)
+        assert "restored from a backup" in str(world.hosts[0].death)
 
     run(world, main())
 
