@@ -57,7 +57,7 @@ class MembershipWorld(World):
 
     def finish_change(self, *indexes: int) -> None:
         """Deliver to the given nodes the ring that completes the change. The new replicas must have all their data."""
-        assert all(map(self.has_everything, self.joining_nodes)), "the new owners lack something"
+        assert all(map(self.has_everything, self.joining_nodes)), "the new replicas lack some data"
         promised = max(host.node.repair.streaming.promised for host in self.hosts)
         self.adopt(membership.finish_change(self.membership, promised), *indexes)
 
@@ -65,7 +65,7 @@ class MembershipWorld(World):
     def joining_nodes(self) -> list[int]:
         """The indexes of the nodes that are in the next ring but not in the current one."""
         before = self.membership.ring.nodes
-        return [self.config.node_index(node.id) for node in self.membership.living if node not in before]
+        return [self.config.node_index(node.id) for node in self.membership.live_nodes if node not in before]
 
     def has_everything(self, index: int) -> bool:
         """Return whether node `index` has received all partitions that it will replicate."""
@@ -93,9 +93,7 @@ def four(
 
 
 def stall_before_activation(world: MembershipWorld, index: int, epoch: Epoch) -> None:
-    """Deliver a ring that gives node `index` new partitions, and stall its disk before it has deleted
-    their stale rows.
-    """
+    """Deliver a ring that gives node `index` new partitions, and stall its disk before it deletes stale rows."""
     world.hold_disk(index)
     world.adopt(epoch, index)
     while world.hosts[index].node.view.membership != epoch:

@@ -89,9 +89,7 @@ class Caught:
         self.is_catching = False
 
     def release(self, *, target: int | None = None) -> None:
-        """Put the intercepted messages (only those to `target`, if given) back on their links, and stop
-        intercepting.
-        """
+        """Put the intercepted messages (only those to `target`, if given) back on their links, and stop."""
         self.is_catching = False
         rest = []
         for message in self.messages:
@@ -125,9 +123,7 @@ def watch(world: World, *kinds: type[m.Message]) -> list[tuple[int, int, Any]]:
 
 
 def propose_and_die(world: World, at: int, start: Callable[[], Call]) -> Call:
-    """Call `start` to begin a mutation at node `at`, let only that node accept it, and then crash and
-    restart the node.
-    """
+    """Call `start` to begin a mutation at node `at`, let only that node accept it, then crash and restart it."""
     accepts = catch(world, m.Accept, source=at)
     call = start()
     world.run()
@@ -141,8 +137,9 @@ def propose_and_die(world: World, at: int, start: Callable[[], Call]) -> Call:
 
 @contextmanager
 def isolated(world: World, *indexes: int) -> Iterator[None]:
-    """Partition the given nodes from all others for the duration of the block. Messages across the
-    partition are lost.
+    """Partition the given nodes from all others for the duration of the block.
+
+    Messages across the partition are lost.
     """
     pairs = [(one, other) for one in indexes for other in range(len(world.hosts)) if other not in indexes]
     for one, other in pairs:
@@ -153,8 +150,9 @@ def isolated(world: World, *indexes: int) -> Iterator[None]:
 
 
 def trio(seed: int = 0, *, old: bytes | None = None) -> tuple[World, int, int, int]:
-    """Return a three-node world and the replicas of "k" in preference order. `old`, if given, is written through the
-    first.
+    """Return a three-node world and the replicas of "k" in preference order.
+
+    `old`, if given, is written through the first.
     """
     world = World(3, seed)
     a, b, c = world.owners("k")
@@ -193,7 +191,7 @@ def finished(world: World, call: Call, within_s: float = 8.0) -> Call:
     world.run()
     if call.reply is None:
         world.run(within_s)
-    assert call.reply is not None, "no answer at all"
+    assert call.reply is not None, "the call got no reply"
     return call
 
 

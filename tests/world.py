@@ -81,7 +81,7 @@ class Call:
     address: str = "127.0.0.1"
 
     def send(self, message: Any) -> bool:
-        assert self.reply is None, "a request was answered twice"
+        assert self.reply is None, "a request got two replies"
         self.reply = received(message)
         return True
 
@@ -230,8 +230,9 @@ class World:
         self.hosts[source].node.peers.on_up(target, link)
 
     def crash(self, index: int, *, keep_unsynced: int = 0) -> None:
-        """Crash a node. Its unsynced writes and the messages in flight are lost, and the other nodes see the links
-        close.
+        """Crash a node.
+
+        Its unsynced writes and the messages in flight are lost, and the other nodes see the links close.
         """
         host = self.hosts[index]
         host.is_up = False
@@ -253,8 +254,9 @@ class World:
         self.run()
 
     def cut(self, one: int, other: int) -> None:
-        """Cut the links between two nodes in both directions. Messages in flight are lost, and both nodes see the links
-        close.
+        """Cut the links between two nodes in both directions.
+
+        Messages in flight are lost, and both nodes see the links close.
         """
         self._disconnect(one, other)
         for source, target in ((one, other), (other, one)):
@@ -310,9 +312,7 @@ class World:
 
     @contextmanager
     def silenced(self, *indexes: int) -> Iterator[None]:
-        """Delay all messages from or to the given nodes until the end of the block, as if their
-        processes were paused.
-        """
+        """Delay all messages from or to the given nodes until the block ends, as if they were paused."""
         pairs = {(a, b) for a in range(len(self.hosts)) for b in range(len(self.hosts)) if a in indexes or b in indexes}
         before = set(self.held)
         self.held |= pairs
@@ -337,8 +337,9 @@ class World:
         return True
 
     def run(self, elapsed_s: float = 0.0) -> None:
-        """Deliver messages and run callbacks until none is left, then advance time by `elapsed_s`, running timers as
-        they fall due.
+        """Deliver messages and run callbacks until none is left.
+
+        Then advance time by `elapsed_s`, running timers as they fall due.
         """
         end_s = self.scheduler.now_s + elapsed_s
         while True:
@@ -482,9 +483,7 @@ def put_over(etag: str, value: bytes) -> list[list[Any]]:
 
 
 def keep(etag: str) -> list[list[Any]]:
-    """Return the transaction steps that only check that the key has this ETag, or that it is absent when
-    `etag` is "".
-    """
+    """Return the transaction steps that only check the key's ETag, or its absence if `etag` is ""."""
     return [[m.KEEP, m.CHECK_ETAG if etag else m.CHECK_ABSENT, etag, b"", 0]]
 
 

@@ -46,8 +46,9 @@ class ClusterClock:
     """
 
     def __init__(self, clock: Clock, offset_ms_max: int, majority_time_ms: int = 0) -> None:
-        """Wrap the machine's `clock`. `majority_time_ms` is the majority time stored on disk before the
-        last restart.
+        """Wrap the machine's `clock`.
+
+        `majority_time_ms` is the majority time stored on disk before the last restart.
         """
         self._clock = clock
         self.monotonic_s = clock.monotonic_s
@@ -75,8 +76,9 @@ class ClusterClock:
         return self._clock.wall_ms()
 
     def majority_time_ms(self) -> int:
-        """Return the latest time that a majority of clocks is known to have reached. It is sent to peers and stored on
-        disk.
+        """Return the latest time that a majority of clocks is known to have reached.
+
+        It is sent to peers and stored on disk.
         """
         return int(self._majority_at(self._clock.monotonic_s()))
 
@@ -103,12 +105,12 @@ class ClusterClock:
         middle_ms = median([own_ms, *(offset for offset, _ in offsets_ms)])
         if near * 2 > nodes or (far * 2 > nodes and middle_ms == own_ms):
             if not self._follows:
-                _log.warning("most nodes bear this machine's wall clock out: this node follows it")
+                _log.warning("a majority of nodes confirms the local wall clock; using it again")
             self._follows, self._anchor_s, self._anchor_ms = True, now_s, float(now_ms + own_ms)
         elif far * 2 > nodes:
             if self._follows:
                 _log.warning(
-                    "this machine's wall clock is %+d ms off from most nodes': this node goes by theirs; set it right",
+                    "clock skew: the local clock is %+d ms from the majority; using the majority's time. Check NTP",
                     own_ms - middle_ms,
                 )
             if self._follows or abs(now_ms + middle_ms - self._expected_ms(now_s)) > self._near_ms / 2:
@@ -129,8 +131,8 @@ class ClusterClock:
         now_s, now_ms = self._clock.monotonic_s(), self.wall_ms()
         if earliest_ms < -self._near_ms and self._majority_ms and self._majority_at(now_s) < now_ms - 2 * self._near_ms:
             _log.warning(
-                "the clocks of the nodes in reach differ by %d ms, and no majority says which is right: this node goes"
-                " by the earliest; set the other right",
+                "clock skew: the clocks of the reachable nodes differ by %d ms and there is no majority; using the"
+                " earliest clock. Check NTP on all nodes",
                 -earliest_ms,
             )
             self._follows, self._anchor_s, self._anchor_ms = False, now_s, float(now_ms + earliest_ms)
@@ -144,13 +146,13 @@ class ClusterClock:
         jump_ms = now_ms - expected_ms
         if self._follows and jump_ms > self._jump_ms_max:
             _log.warning(
-                "the wall clock leapt %d ms ahead of the monotonic one; until most nodes bear it out, this node goes on"
-                " from the time before",
+                "the wall clock jumped forward by %d ms; ignoring the jump until a majority of nodes confirms"
+                " the new time",
                 jump_ms,
             )
             self._follows = False
         elif not self._follows and abs(jump_ms) <= self._near_ms:
-            _log.warning("the wall clock is back where it was expected; this node follows it again")
+            _log.warning("the wall clock has returned to the expected time; using it again")
             self._follows = True
         if self._follows:
             self._anchor_s, self._anchor_ms = now_s, float(now_ms)
@@ -172,8 +174,8 @@ class ClusterClock:
     def _note_ahead(self, ahead_ms: int) -> None:
         if ahead_ms > self._jump_ms_max and not self.ahead_ms:
             _log.warning(
-                "most nodes' wall clocks were set back: time goes on from %d ms ahead of them, a tenth slower, until"
-                " they have caught up",
+                "the wall clocks of a majority of nodes were set back; cluster time is %d ms ahead of them and runs"
+                " 10%% slower until they catch up",
                 ahead_ms,
             )
         self.ahead_ms = ahead_ms

@@ -85,8 +85,9 @@ class Epochs:
             self.take(parse_decision(after.committed.body))
 
     def take(self, epoch: Epoch) -> None:
-        """Send a chosen epoch to the other nodes, store it, and adopt it once it is durable. An old
-        epoch is ignored.
+        """Send a chosen epoch to the other nodes, store it, and adopt it once it is durable.
+
+        An old epoch is ignored.
         """
         if epoch.number <= self._latest:
             return

@@ -40,7 +40,7 @@ _COPIES: Final = (
 """Prefixes of the names of modules that hold replica state. An exception that passes through one stops the node."""
 _KINDS_MAX: Final = 256
 """Maximum number of distinct tracebacks that one process logs."""
-_TEXT: Final = "a request failed by a defect of this program, and the node goes on (said once for each kind)"
+_TEXT: Final = "a request failed with an internal error; the node keeps running (logged once per kind of error)"
 
 _log: Final = logging.getLogger("kvnode")
 
@@ -73,9 +73,7 @@ class ErrorBoundary:
             self.take(error, owner)
 
     def take(self, error: Exception, owner: object) -> None:
-        """Fail `owner` because its work raised `error`, or re-raise an error that must stop the node or
-        close the link.
-        """
+        """Fail `owner` because its work raised `error`, or re-raise an error that is fatal to the node or link."""
         path = [(str(frame.f_globals.get("__name__")), line) for frame, line in walk_tb(error.__traceback__)]
         is_fatal = isinstance(error, _FATAL) or any(module.startswith(_COPIES) for module, _ in path)
         fail_owner = getattr(owner, "on_internal_error", None)

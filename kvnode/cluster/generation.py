@@ -59,8 +59,9 @@ class DirectoryGeneration:
         self._next_s = clock.monotonic_s()
 
     def note(self) -> None:
-        """Record that a write which must not be lost is about to be made. The call may be skipped while `is_noted` is
-        true.
+        """Record that a write which must not be lost is about to be made.
+
+        The call may be skipped while `is_noted` is true.
         """
         now_s = self._clock.monotonic_s()
         if now_s >= self._next_s:

@@ -56,9 +56,7 @@ class ProcessIdentity(NamedTuple):
 
 
 class Identities:
-    """Checks the identities of other nodes in handshakes, and tracks which of them have accepted this
-    node's identity.
-    """
+    """Checks other nodes' identities in handshakes, and tracks which nodes have accepted this node's identity."""
 
     def __init__(
         self,
@@ -96,9 +94,7 @@ class Identities:
         return {self._view.names[index] for index in self._view.others}
 
     def on_epoch(self) -> None:
-        """Bind each name to the node id in the current ring, and reset the generation of a name whose id
-        has changed.
-        """
+        """Bind each name to the node id in the current ring, and reset its generation if the id has changed."""
         for name in sorted(self._others):
             if name not in self._generations:
                 self._generations[name] = int.from_bytes(self._engine.load_meta(_generation_meta(name)) or b"", "big")
@@ -186,9 +182,12 @@ class Identities:
                 f"this is cluster {self._config.cluster_name!r}, not {fields['cluster']!r}; check the addresses",
             )
         if expected_name and name != expected_name:
-            return "cluster", f"node {name!r} answers in the place of {expected_name!r}; check the addresses"
+            return (
+                "cluster",
+                f"expected node {expected_name!r} at this address, but found {name!r}; check the addresses",
+            )
         if name == self.own.name:
-            return "cluster", f"another process shows the name of this node, {name!r}: give it one of its own"
+            return "cluster", f"duplicate node name: another process also uses {name!r}; give each node a unique name"
         if fields["epoch"] > self._view.membership.number:
             return None  # a peer with a newer ring has newer membership information, and is about to send that ring
         if (refusal := self._check_member(fields)) is not None:
@@ -196,7 +195,7 @@ class Identities:
         if fields["epoch"] == self._view.membership.number and not self._has_same_placement(fields):
             return "cluster", (
                 f"nodes {self.own.name!r} and {name!r} have different cluster files: nodes (with zones and weights),"
-                " partitions, and the replicas, q1, q2 and type of each store must be the same at all nodes"
+                " partitions, and the replicas, q1, q2 and type of each store must be the same on all nodes"
             )
         other = ProcessIdentity(name, fields["node_id"], fields["incarnation"], fields["process"])
         return self._check_identity(other) or self._judge_age(other, fields, is_welcome=bool(expected_name))
@@ -206,8 +205,8 @@ class Identities:
         name, node_id, epoch = fields["name"], fields["node_id"], self._view.membership
         if node_id in epoch.dead:
             return "identity", (
-                f"{name} was declared dead, and ring {epoch.number} still has its place: start it once more when"
-                " that is over (`kvnode ring`), and it hands over what it alone may have, and ends"
+                f"{name} was declared dead, and is still listed in ring {epoch.number}; once its removal is complete"
+                " (see `kvnode ring`), start it again so that it transfers any writes that only it holds and exits"
             )
         known = self._bindings.get(name)
         if name in self._others and (known is None or known.node_id == node_id):
@@ -216,15 +215,15 @@ class Identities:
             return None  # a removed node streams out its data and then exits
         if node_id in epoch.former:
             return "identity", (
-                f"{name} was replaced: ring {epoch.number} has another directory under its name, so this one must not"
-                " come back; it can be deleted"
+                f"{name} was replaced: ring {epoch.number} has a different data directory under that name, so this"
+                " one cannot rejoin and can be deleted"
             )
         self._note_candidate(fields)
         if known is None or name not in self._others:
-            return CANDIDATE, f"{name} is no node of ring {epoch.number}: `kvnode join {name}` lets it in"
+            return CANDIDATE, f"{name} is not a member of ring {epoch.number}; run `kvnode join {name}` to add it"
         return CANDIDATE, (
-            f"{name} has a new data directory (id {node_id:016x}, it was {known.node_id:016x}), so it does not serve:"
-            f" put the old one back, as its node left it, or, if that is gone for good, `kvnode replace {name}`"
+            f"{name} has a new data directory (id {node_id:016x}, previously {known.node_id:016x}) and cannot serve;"
+            f" restore the original directory unchanged or, if it is lost, run `kvnode replace {name}`"
         )
 
     def _note_candidate(self, fields: dict[str, Any]) -> None:
@@ -258,8 +257,8 @@ class Identities:
         if other.incarnation == known.incarnation and other.process == known.process:
             return None
         return "identity", (
-            f"node {other.name!r} shows incarnation {other.incarnation}, but {known.incarnation} has been seen: its"
-            " data directory is a copy or an old backup, and two of them must not vote"
+            f"node {other.name!r} has incarnation {other.incarnation}, but {known.incarnation} was already seen: its"
+            " data directory is a copy or an old backup; use the latest original directory, or replace the node"
         )
 
     def _judge_age(self, other: ProcessIdentity, fields: dict[str, Any], *, is_welcome: bool) -> tuple[str, str] | None:
@@ -271,9 +270,9 @@ class Identities:
         if presented >= reported:
             return None
         return "identity", (
-            f"the data directory of node {other.name!r} has age {presented}, but {self.own.name!r} has heard from it at age"
-            f" {reported}: it is a backup, or its machine went back to a snapshot, and lacks what was acknowledged since;"
-            f" put the newest copy back, or {REPLACE_NODE_ADVICE} (docs/protocol.md R1, R44)"
+            f"the data directory of node {other.name!r} is at generation {presented}, but {self.own.name!r} has"
+            f" seen generation {reported}: it was restored from a backup or snapshot and lacks acknowledged writes;"
+            f" restore the newest copy, or {REPLACE_NODE_ADVICE}"
         )
 
     def on_generation(self, name: str, process: int, generation: int) -> None:
@@ -284,8 +283,9 @@ class Identities:
             self._unsaved.add(name)
 
     def tick(self, now_s: float) -> None:
-        """Write the reported generations to disk if that is due, without waiting for the sync. Also
-        called at shutdown.
+        """Write the reported generations to disk if that is due, without waiting for the sync.
+
+        Also called at shutdown.
         """
         self._now_s = now_s
         if self._unsaved and now_s >= self._save_s:

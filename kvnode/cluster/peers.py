@@ -55,8 +55,9 @@ class Link(Protocol):
         """Queue a message. Return False, and send nothing, if the link is closed or its outbox is full."""
 
     def send_short(self, message: Message) -> bool:
-        """Queue a short substitute for a message that did not fit into the outbox. Return False if the
-        link is closed.
+        """Queue a short substitute for a message that did not fit into the outbox.
+
+        Return False if the link is closed.
         """
 
 
@@ -91,14 +92,13 @@ class LoopbackLink:
 
 
 class Measures(Protocol):
-    """Measurements of the links to other nodes, by node index. Each method returns None before the first
-    measurement.
+    """Measurements of the links to other nodes, by node index.
+
+    Each method returns None before the first measurement.
     """
 
     def offset_ms(self, index: int) -> tuple[int, int] | None:
-        """Return how far the node's clock was ahead of the local one at the last measurement, and the measurement
-        error.
-        """
+        """Return how far the node's clock was ahead of the local one when last measured, and the error."""
 
     def rtt_ms(self, index: int) -> float | None:
         """Return the last measured round-trip time to the node."""
@@ -154,8 +154,9 @@ class Peers:
     # -- sending
 
     def send(self, owners: Iterable[int], message: Message) -> int:
-        """Send `message` to the connected nodes among `owners`, the local one last. Return the bitmask of those sent
-        to.
+        """Send `message` to the connected nodes among `owners`, the local one last.
+
+        Return the bitmask of those sent to.
         """
         nodes, reached, loopback = self.nodes, 0, None
         for index in owners:
@@ -210,8 +211,9 @@ class Peers:
         self.busy = busy_nodes([each.load for each in self.nodes])
 
     def tick(self, now_s: float) -> None:
-        """Measure event-loop lag and update the suspected nodes. Time in which this process was paused
-        is discounted.
+        """Measure event-loop lag and update the suspected nodes.
+
+        Time in which this process was paused is discounted.
         """
         late_s = 0.0 if self._ticked_s is None else now_s - self._ticked_s - TICK_S
         self._ticked_s = now_s
@@ -235,9 +237,7 @@ class Peers:
     # -- status
 
     def without_quorum(self) -> int:
-        """Return the number of partitions with a local replica in which too few replicas are healthy for
-        a Paxos round.
-        """
+        """Return the number of locally replicated partitions with too few healthy replicas for a Paxos round."""
         view, healthy = self.view, self.up & ~self.suspected
         short = {
             voters

@@ -76,9 +76,7 @@ class RepairBudget:
         self._used = used
 
     def stats(self) -> dict[str, Any]:
-        """Return the STATUS fields: the current repair rates, and the fractions of the budget that are used and
-        allowed.
-        """
+        """Return the STATUS fields: the current repair rates, and the used and allowed fractions of the budget."""
         bytes_per_s, operations_per_s = self._in_use
         used = max(bytes_per_s / self._rates[0], operations_per_s / self._rates[1])
         return {

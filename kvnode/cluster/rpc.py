@@ -40,9 +40,9 @@ Fields = TypeVarTuple("Fields")
 class NoReply(Enum):
     """The reason why a node did not reply. The RPC receives it in place of the reply."""
 
-    UNSENT = "it could not be asked: nothing was sent"
-    LOST = "it was asked, and its link was lost before it answered"
-    EXPIRED = "it was asked, and has not answered in time"
+    UNSENT = "the request could not be sent"
+    LOST = "the link was lost before the reply arrived"
+    EXPIRED = "the request timed out"
 
 
 UNSENT: Final = NoReply.UNSENT
@@ -129,8 +129,7 @@ class Rpc:
         kind: Callable[[int, int, *Fields], m.Message],
         *fields: *Fields,
     ) -> int:
-        """Send a request to up to `count` more remote nodes, in the given order, without cancelling outstanding
-        requests.
+        """Send a request to up to `count` more remote nodes, in order, without cancelling earlier ones.
 
         Returns the bitmask of the nodes that it was sent to.
         """
@@ -147,8 +146,9 @@ class Rpc:
         return reached
 
     def renew(self, until_s: float) -> None:
-        """Start a new request with the deadline `until_s`, and drop replies to earlier ones. Sends nothing; see
-        `send_some`.
+        """Start a new request with the deadline `until_s`, and drop replies to earlier ones.
+
+        Sends nothing; see `send_some`.
         """
         rpcs = self._rpcs
         if self.number:
@@ -198,9 +198,7 @@ class Rpc:
             self.number = 0
 
     def _resume(self, reply: Any) -> None:
-        """Send `reply` into the generator, and run it until it sleeps, ends, or waits for a reply that
-        has not arrived.
-        """
+        """Send `reply` into the generator, and run it until it sleeps, ends, or has to wait for a reply."""
         steps = self._steps
         if steps is None or self._rpcs.is_stopped:
             return

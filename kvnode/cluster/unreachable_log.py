@@ -32,16 +32,18 @@ class UnreachableLog:
     """Logs which nodes this node cannot connect to."""
 
     def __init__(self, view: View, get_unreachable: Callable[[int], Unreachable | None]) -> None:
-        """Create the log. `get_unreachable` takes a node index and returns the details, or None if the node is
-        connected.
+        """Create the log.
+
+        `get_unreachable` takes a node index and returns the details, or None if the node is connected.
         """
         self._view, self._get_unreachable = view, get_unreachable
         self._pause_s = FIRST_S
         self._logged_s = 0.0
 
     def tick(self, now_s: float, *, serves: bool) -> None:
-        """Log the unreachable nodes if the next warning is due. `serves` is whether this node is serving
-        clients yet.
+        """Log the unreachable nodes if the next warning is due.
+
+        `serves` is whether this node is serving clients yet.
         """
         unreachable = {
             self._view.names[index]: info
@@ -55,7 +57,7 @@ class UnreachableLog:
             return
         self._logged_s, self._pause_s = now_s, min(2 * self._pause_s, PAUSE_S_MAX)
         details = "; ".join(
-            f"{name} at {address} for {now_s - since_s:.0f} s ({error or 'no answer yet'})"
+            f"{name} at {address} for {now_s - since_s:.0f} s ({error or 'no reply yet'})"
             for name, (address, since_s, error) in islice(unreachable.items(), _NAMED_MAX)
         ) + (f"; and {len(unreachable) - _NAMED_MAX} more" if len(unreachable) > _NAMED_MAX else "")
-        _log.warning("%s: %s", "cannot reach" if serves else "this node does not serve yet; it waits for", details)
+        _log.warning("%s: %s", "cannot reach" if serves else "not serving yet, waiting for", details)

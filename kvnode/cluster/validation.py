@@ -40,21 +40,18 @@ def is_ballot(ballot: bytes) -> bool:
 
 
 def is_body(body: bytes, at: int = 0) -> bool:
-    """Return whether the body at offset `at` has a full header, and both timestamps of its version are in the valid
-    range.
-    """
+    """Return whether the body at offset `at` has a full header and a version with valid timestamps."""
     return len(body) >= at + BODY_HEADER_BYTES and body[at] | body[at + BALLOT_BYTES] <= _FIRST_BYTE_MAX
 
 
 def check_ballot(key: bytes, ballot: bytes) -> None:
     """Raise MessageError unless `key` and `ballot` have valid sizes."""
     if not is_ballot(ballot) or len(key) < KEY_BYTES_MIN:
-        raise m.MessageError(f"a ballot of {len(ballot)} bytes, or of no clock's time, for a key of {len(key)} bytes")
+        raise m.MessageError(f"invalid ballot ({len(ballot)} bytes) or key ({len(key)} bytes)")
 
 
 def check_parts(key: bytes, ballot: bytes, body: bytes, window: bytes, entry: bytes) -> None:
-    """Raise MessageError unless a key, committed record and overlay entry received from another replica are well
-    formed.
+    """Raise MessageError unless a key, committed record and overlay entry from another replica are well formed.
 
     The record and the entry may each be empty.
     """
@@ -62,7 +59,7 @@ def check_parts(key: bytes, ballot: bytes, body: bytes, window: bytes, entry: by
     if entry:
         check_entry(entry)
     if len(key) < KEY_BYTES_MIN:
-        raise m.MessageError(f"a key of {len(key)} bytes")
+        raise m.MessageError(f"key is too short: {len(key)} bytes")
 
 
 def check_entry(entry: bytes) -> None:
@@ -71,10 +68,10 @@ def check_entry(entry: bytes) -> None:
     The range check ensures that a later write can always get a higher timestamp.
     """
     if not is_body(entry, 1):
-        raise m.MessageError(f"an overlay entry of {len(entry)} bytes, or of a time that no clock shows")
+        raise m.MessageError(f"overlay entry of {len(entry)} bytes is too short or has an invalid timestamp")
     has_crdt = is_crdt(entry, 1)
     if entry[0] > ENTRY_ABSENT | ENTRY_CRDT or has_crdt != bool(entry[0] & ENTRY_CRDT):
-        raise m.MessageError(f"an overlay entry with flags {entry[0]}, which do not fit what it holds")
+        raise m.MessageError(f"overlay entry flags {entry[0]} do not match its content")
     if has_crdt:
         _check_state(entry, 1)
 
@@ -88,16 +85,13 @@ def _check_state(body: bytes, at: int = 0) -> None:
 
 
 def check_record(ballot: bytes, body: bytes, window: bytes) -> None:
-    """Raise MessageError unless the ballot, body and deduplication table (`window`) form a valid record or an empty
-    one.
+    """Raise MessageError unless the ballot, body and deduplication table (`window`) form a valid or empty record.
 
     A record with other sizes would crash this node once it reached a row or a Paxos round.
     """
     is_record = is_ballot(ballot) and is_body(body)
     if not (is_record or not (ballot or body)):
-        raise m.MessageError(
-            f"a record with a ballot of {len(ballot)} bytes and a body of {len(body)}, or of no clock's time"
-        )
+        raise m.MessageError(f"record has an invalid ballot ({len(ballot)} bytes) or body ({len(body)} bytes)")
     if len(window) % WINDOW_ENTRY_BYTES:
         try:
             validate_txn_state(window, WINDOW_ENTRY_BYTES)
@@ -113,7 +107,7 @@ def check_records(fields: list[bytes]) -> list[list[bytes]]:
     Raises MessageError if any record is malformed.
     """
     if len(fields) % m.RECORD_FIELDS:
-        raise m.MessageError(f"{len(fields)} fields are no records of {m.RECORD_FIELDS} each")
+        raise m.MessageError(f"expected a multiple of {m.RECORD_FIELDS} record fields, got {len(fields)}")
     records = [fields[at : at + m.RECORD_FIELDS] for at in range(0, len(fields), m.RECORD_FIELDS)]
     for record in records:
         check_parts(*record)
@@ -153,12 +147,12 @@ def _check_promise(promise: m.Promise) -> None:
         check_entry(promise.overlay)
     for ballot in (promise.floor, promise.promised):
         if ballot and not is_ballot(ballot):
-            raise m.MessageError(f"a promise with {m.short_repr(ballot)} for a ballot")
+            raise m.MessageError(f"invalid ballot in Promise: {m.short_repr(ballot)}")
 
 
 def _check_nack(nack: m.Nack) -> None:
     if not is_ballot(nack.promised):
-        raise m.MessageError(f"a refusal with {m.short_repr(nack.promised)} for a ballot")
+        raise m.MessageError(f"invalid ballot in Nack: {m.short_repr(nack.promised)}")
 
 
 CHECKS: Final[dict[type[m.Message], Callable[[Any], None]]] = {

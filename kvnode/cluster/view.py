@@ -76,8 +76,9 @@ class View:
     """The nodes of the cluster, and the placement of every store and partition in the current epoch."""
 
     def __init__(self, config: Config, local: int, epoch: Epoch | None = None) -> None:
-        """Build the view of the node with index `local`. Without `epoch`, use the initial epoch from the
-        configuration.
+        """Build the view of the node with index `local`.
+
+        Without `epoch`, use the initial epoch from the configuration.
         """
         self.local = local
         self.local_bit = 1 << local
@@ -144,9 +145,7 @@ class View:
         return self.epoch == self.membership.number
 
     def index_of(self, name: str) -> int:
-        """Return the index of the node `name`, assigning a new one if necessary (for example, to a node removed long
-        ago).
-        """
+        """Return the index of the node `name`, assigning a new one if the node is not in the list."""
         if name not in self.names:
             self.names.append(name)
         return self.names.index(name)
@@ -183,9 +182,7 @@ class View:
         )
 
     def _place_rings(self, epoch: Epoch) -> Placement:
-        """Return the placement of the ring key: all current members vote on the next ring, but no
-        joining node (R39).
-        """
+        """Return the placement of the ring key: only current members vote on the next ring (R39)."""
         owners = tuple(self.names.index(node.id) for node in epoch.ring.nodes if node.node_id not in epoch.dead)
         half, members = len(owners) // 2 + 1, _bits(owners)
         quorums = Quorums(len(owners), half, half)
@@ -208,7 +205,7 @@ class View:
             return self.of(key[2:])
         number = key[len(RING_PREFIX) + len(_RINGS) :]
         if not key.startswith(_RINGS, 2) or not number.isdigit() or len(number) > _DIGITS_MAX:
-            raise BadName("not the key of a ring")
+            raise BadName("invalid ring key")
         return self._rings if int(number) == self.epoch else self._rings._replace(epoch=int(number), is_local=False)
 
     def of(self, name: bytes) -> Placement:
@@ -293,9 +290,7 @@ def ring_record(config: Config) -> RingRecord:
 
 
 def types_digest(config: Config) -> int:
-    """Return a digest of the store types, equal for two configurations exactly if the types match; 0 without CRDT
-    stores.
-    """
+    """Return a digest of the store types for comparing two configurations; 0 if there are no CRDT stores."""
     typed = sorted((name, store.type) for name, store in config.stores.items() if store.type != StoreConfig.type)
     return xxh3_64_intdigest(repr(typed).encode()) if typed else 0
 
@@ -320,12 +315,12 @@ def _check_utf8(name: bytes) -> None:
     try:
         name.decode()
     except UnicodeDecodeError as error:
-        raise BadName(f"store and key must be UTF-8: {error}") from None
+        raise BadName(f"store name and key must be valid UTF-8: {error}") from None
 
 
 def _describe_bad_name(store: bytes, separator: bytes, key: bytes) -> str:
     if not separator:
-        return "a name is store, a zero byte, key; there is no zero byte in it"
+        return "invalid name: the zero byte between store and key is missing"
     if not 0 < len(store) <= STORE_BYTES_MAX:
-        return f"a store name has 1 to {STORE_BYTES_MAX} bytes, not {len(store)}"
-    return f"a key has 1 to {KEY_BYTES_MAX} bytes of UTF-8, not {len(key)}"
+        return f"store name must be 1 to {STORE_BYTES_MAX} bytes long, got {len(store)}"
+    return f"key must be 1 to {KEY_BYTES_MAX} bytes of UTF-8, got {len(key)}"

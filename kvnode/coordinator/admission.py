@@ -58,9 +58,7 @@ class Maintenance(Protocol):
 
 
 class SkewedRequest(Exception):
-    """A request's timestamp is far from this node's time: either this node or the client's time source has a wrong
-    clock.
-    """
+    """A request's timestamp is far from this node's time, so this node or the client's time source is wrong."""
 
 
 class Admission:
@@ -125,8 +123,9 @@ class Admission:
             self._admit(link, message, is_forwarded=False)
 
     def on_forward(self, link: Link, forward: m.Forward) -> None:
-        """Handle a request forwarded by another node. The reply goes to that node; the request is not
-        forwarded again.
+        """Handle a request forwarded by another node.
+
+        The reply goes to that node; the request is not forwarded again.
         """
         self._admit(ForwardLink(link, forward.number), forward.request, is_forwarded=True)
 
@@ -140,16 +139,20 @@ class Admission:
         link.requests += 1
         request = Request(link, number, _KINDS[kind], self._clock.monotonic_s(), statistics, is_forwarded)
         if not self.is_serving:
-            request.fail("not-connected", "this node does not serve yet, or is shutting down; ask another one")
+            request.fail("not-connected", "this node is starting or shutting down; try another node")
         elif statistics.in_flight > self._limits.requests_in_flight_max:
-            request.fail("overloaded", f"this node works on {self._limits.requests_in_flight_max} requests already")
+            request.fail(
+                "overloaded",
+                f"node limit of {self._limits.requests_in_flight_max} requests in flight reached; retry later",
+            )
         elif statistics.value_bytes_in_flight > self._value_bytes_in_flight_max:
             request.fail(
-                "overloaded", f"{statistics.value_bytes_in_flight} bytes of large values are in flight already"
+                "overloaded", f"{statistics.value_bytes_in_flight} bytes of large values are in flight; retry later"
             )
         elif link.requests > self._limits.link_requests_max:
             request.fail(
-                "overloaded", f"this connection has {self._limits.link_requests_max} requests in flight already"
+                "overloaded",
+                f"connection limit of {self._limits.link_requests_max} requests in flight reached; retry later",
             )
         elif request.started_s < self._backlog.until_s or kind not in _PATHS:
             self._begin(request, message)
@@ -217,20 +220,20 @@ class Admission:
         request.is_explained = get.explain != 0
         self._check_timeout(timeout_ms)
         if not 0 <= r <= placement.store.replicas:
-            raise BadField(f"r is {r}; this store has {placement.store.replicas} replicas")
+            raise BadField(f"invalid r={r}: this store has {placement.store.replicas} replicas")
         if get.strong:
             request.kind = "strong get"
             min_replies = r if r > placement.quorums.read else 0
-            self._read_strongly(request, key, placement, timeout_ms, request.reply_result, min_replies)
+            self._read_strongly(request, key, placement, timeout_ms, request.reply_read_result, min_replies)
             return
         self._eventual.read(request, key, placement, r, request.started_s + timeout_ms / 1000)
 
     def _watch(self, request: Request, placement: Placement, watch: m.Watch) -> None:
         self._check_timeout(watch.timeout_ms)
         if len(watch.seen) not in (0, VERSION_BYTES):
-            raise BadField(f"a version has {VERSION_BYTES} bytes, not {len(watch.seen)}")
+            raise BadField(f"version must be {VERSION_BYTES} bytes long, got {len(watch.seen)}")
         if self._eventual.watches.count >= self._limits.watchers_max:
-            request.fail("overloaded", f"{self._limits.watchers_max} watches wait at this node already")
+            request.fail("overloaded", f"node limit of {self._limits.watchers_max} watches reached (watchers_max)")
             return
         self._eventual.watch(request, placement.prefix + watch.name, placement, watch.seen, watch.timeout_ms / 1000)
 
@@ -248,15 +251,13 @@ class Admission:
         self._strong.submit(key, placement, operation)
 
     def _get_for_session(self, request: Request, placement: Placement, get: m.SessionGet) -> None:
-        """Serve a session read from the local replica if that is recent enough, and otherwise as a
-        strong read (R49).
-        """
+        """Serve a session read from the local replica if it is recent enough, or else as a strong read (R49)."""
         self._check_timeout(get.timeout_ms)
         request.is_explained = get.explain != 0
         key = placement.prefix + get.name
         if reason := self._eventual.try_local_read(request, key, get.seen):
             request.kind = "session get, sent on"
-            why = f"{self._peers.view.names[self._peers.view.local]} did not answer alone: {reason}"
+            why = f"{self._peers.view.names[self._peers.view.local]} could not serve the read locally: {reason}"
             self._read_strongly(request, key, placement, get.timeout_ms, partial(_reply_after_fallback, request, why))
 
     def _mutate(self, request: Request, placement: Placement, mutate: m.Mutate) -> None:
@@ -270,7 +271,7 @@ class Admission:
             return
         steps = self._edits.parse(placement, mutate)
         if not 0 <= w <= placement.store.replicas:
-            raise BadField(f"w is {w}; this store has {placement.store.replicas} replicas")
+            raise BadField(f"invalid w={w}: this store has {placement.store.replicas} replicas")
         operation = Operation(
             steps, mutate.series, mutate.sequence, mutate.attempt, mutate.first_incomplete,
             issued_at_ms, mutate.deadline_ms, request.reply_result,
@@ -284,13 +285,14 @@ class Admission:
         is_id = len(mutate.series) == 8 and 0 < sequence < 1 << 63
         if not is_id or not 0 <= mutate.first_incomplete <= sequence or mutate.attempt < 1:
             raise BadField(
-                "the operation id is malformed: series of 8 bytes, sequence, first open one and attempt in order"
+                "malformed operation id: expected an 8-byte series, a positive sequence and attempt,"
+                " and a first incomplete sequence that is not above the sequence"
             )
         timeout_ms, longest_s = mutate.deadline_ms - issued_at_ms, self._limits.timeout_s_max
         if not 0 < timeout_ms <= longest_s * 1000 or not 0 < issued_at_ms < 1 << 47:
-            raise BadField(f"the deadline is {timeout_ms} ms after the issue; allowed: 1 ms to {longest_s:g} s")
+            raise BadField(f"deadline must be 1 ms to {longest_s:g} s after a valid issue time, got {timeout_ms} ms")
         if issued_at_ms > self._clock.wall_ms() + _FUTURE_MS:
-            raise SkewedRequest("the operation was issued over an hour ahead of this node's clock; ask another node")
+            raise SkewedRequest("the operation's issue time is over an hour ahead of this node; try another node")
 
     def _write(self, request: Request, placement: Placement, message: m.Write) -> None:
         write, timestamp = self._eventual_write(request, placement, message, message.w), message.stamp
@@ -302,7 +304,7 @@ class Admission:
         elif len(timestamp) in (0, VERSION_BYTES + 1):
             self._eventual.write(write, timestamp)
         else:
-            raise BadField(f"a timestamp has {VERSION_BYTES + 1} bytes, not {len(timestamp)}")
+            raise BadField(f"timestamp must be {VERSION_BYTES + 1} bytes long, got {len(timestamp)}")
 
     def _merge(self, request: Request, placement: Placement, merge: m.Merge) -> None:
         deadline_s, w = self._check_eventual(request, placement, merge.timeout_ms, merge.w)
@@ -311,7 +313,7 @@ class Admission:
             placement, merge.action, merge.content, merge.ttl_ms, expires_at_ms, merge.read
         )
         if merge.action in (m.PUT, m.DELETE) and crdt_op.tag == TAG_COUNTER:
-            raise BadField("only a strong operation may set a counter or delete it")
+            raise BadField("setting or deleting a counter requires strong consistency")
         request.weigh(merge.content)
         self._crdts.merge(request, placement.prefix + merge.name, placement, max(1, w), deadline_s, crdt_op)
 
@@ -324,22 +326,23 @@ class Admission:
         deadline_s, w = self._check_eventual(request, placement, message.timeout_ms, w)
         token = message.token
         if placement.store.type in TYPES:
-            raise BadField(f"the values of store {placement.store.name!r} merge: they take MERGE, not WRITE")
+            raise BadField(f"store {placement.store.name!r} holds CRDTs and does not accept plain writes")
         if len(token) not in (0, VERSION_BYTES):
-            raise BadField(f"a token has {VERSION_BYTES} bytes, not {len(token)}")
+            raise BadField(f"token must be {VERSION_BYTES} bytes long, got {len(token)}")
         if not is_plausible(version_timestamp(token), self._clock.wall_ms()):
-            raise BadField("the token is of a time that no clock shows: no node has given it")
+            raise BadField("invalid token: its timestamp is too far in the future to have been issued by a node")
         return EventualWrite(request, placement.prefix + message.name, placement, deadline_s, w, token)
 
     def _check_eventual(self, request: Request, placement: Placement, timeout_ms: int, w: int) -> tuple[float, int]:
-        """Validate an eventual write against its store's policy, and return its monotonic deadline and W. Raises
-        BadField.
+        """Validate an eventual write against its store's policy, and return its monotonic deadline and W.
+
+        Raises BadField.
         """
         self._check_timeout(timeout_ms)
         if placement.store.mix == "strong-only":
-            raise BadField(f'store {placement.store.name!r} takes strong writes only (mix = "strong-only")')
+            raise BadField(f'store {placement.store.name!r} accepts only strong writes (mix = "strong-only")')
         if not 0 <= w <= placement.store.replicas:
-            raise BadField(f"w is {w}; this store has {placement.store.replicas} replicas")
+            raise BadField(f"invalid w={w}: this store has {placement.store.replicas} replicas")
         return request.started_s + timeout_ms / 1000, w
 
     def _explain(self, request: Request, placement: Placement, explain: m.Explain) -> None:
@@ -349,16 +352,14 @@ class Admission:
 
     def _check_timeout(self, timeout_ms: int) -> None:
         if not 0 < timeout_ms <= self._timeout_ms_max:
-            raise BadField(f"the timeout is {timeout_ms} ms; allowed: 1 ms to {self._limits.timeout_s_max:g} s")
+            raise BadField(f"timeout must be 1 ms to {self._limits.timeout_s_max:g} s, got {timeout_ms} ms")
 
     # -- forwarding
 
     def _forward(self, request: Request, placement: Placement, message: Any) -> None:
         request.kind = _operation_label(message)
         if request.is_forwarded or isinstance(message, m.Watch):
-            request.fail(
-                "not-connected", "this node holds no copy of the key, and forwards only once; the rings differ"
-            )
+            request.fail("not-connected", "this node is not a replica of the key; the ring may have changed, so retry")
             return
         # a session read is served only by a replica's own copy, so forward it as a strong read
         if isinstance(message, m.SessionGet):
@@ -394,7 +395,8 @@ class Admission:
             else:
                 request.fail("deadline-exceeded" if reply is EXPIRED else "quorum-unreachable")
             return
-        request.fail("quorum-unreachable")
+        placement = self._peers.view.of(message.name)
+        request.fail_no_quorum(self._peers, placement, _replicas_needed(placement, message), is_write=has_effect)
 
 
 def _operation_label(message: Any) -> str:
@@ -402,10 +404,20 @@ def _operation_label(message: Any) -> str:
     return "strong get" if isinstance(message, m.Get) and message.strong else _KINDS[type(message)]
 
 
+def _replicas_needed(placement: Placement, message: Message) -> int:
+    """Return how many replicas must be reachable for a request to succeed."""
+    quorums = placement.quorums
+    if isinstance(message, m.Mutate):
+        return max(quorums.q1, quorums.q2, message.w)
+    if isinstance(message, m.Get):
+        return max(quorums.read if message.strong else 1, message.r)
+    return max(1, message.w) if isinstance(message, m.Write | m.Merge) else 1
+
+
 def _reply_after_fallback(request: Request, why: str, result: Result) -> None:
     if result.explanation is not None:
         result = result._replace(explanation={**result.explanation, "session": why})
-    request.reply_result(result)
+    request.reply_read_result(result)
 
 
 def _forward(number: int, epoch: int, message: Any) -> m.Forward:

@@ -64,8 +64,9 @@ class Authorizer:
 
 
 def _needs(message: Any) -> list[tuple[str, bytes]]:
-    """Return the (permission, name or name prefix) pairs that a request needs. An empty list means that any user may
-    make it.
+    """Return the (permission, name or name prefix) pairs that a request needs.
+
+    An empty list means that any user may make it.
     """
     match message:
         case m.Status() | m.ChangeMembership(what="") | m.AntiEntropyRequest(begin=0):
@@ -101,7 +102,7 @@ def refusal(user: User, permission: str, name: bytes) -> str:
     if user.is_allowed(permission, name):
         return ""
     if not name:
-        return f'user "{user.name}" may not do this: it takes a rule with do = "admin"'
+        return f'user "{user.name}" may not do this: it requires a rule with do = "admin"'
     store, _, key = name.decode("utf-8", "replace").partition("\0")
     keys = f'"{key:.80}" of' if key else "all of"
     return f'user "{user.name}" may not {"read" if permission == READ else "write"} {keys} store "{store:.80}"'

@@ -55,7 +55,9 @@ class Explanations:
     def explain(self, request: Request, placement: Placement, name: bytes) -> None:
         """Read the key's full state from every replica, and reply once all have responded or after a second."""
         if self._open >= _EXPLAINED_MAX:
-            request.fail("overloaded", f"this node explains {_EXPLAINED_MAX} keys already; ask again")
+            request.fail(
+                "overloaded", f"node limit of {_EXPLAINED_MAX} concurrent explain requests reached; retry later"
+            )
             return
         rpc = self._rpcs.begin(request)
         rpc.run(self._explain(rpc, request, placement, name))
@@ -72,9 +74,9 @@ class Explanations:
                     states[index] = state = parse_promise(reply)
                     fields[index] = _replica_report(state, reply.promised)
                 elif isinstance(reply, NoReply):
-                    fields[index] = {"error": "no answer in time" if reply is EXPIRED else "not connected"}
+                    fields[index] = {"error": "no reply in time" if reply is EXPIRED else "not connected"}
                 else:
-                    fields[index] = {"error": "refused to answer"}
+                    fields[index] = {"error": "rejected the request"}
         finally:
             self._open -= 1
         store, _, key = name.partition(b"\0")
@@ -95,9 +97,7 @@ class Explanations:
 
 
 def _transactions(request: Request, states: dict[int, ReplicaState], now_ms: int) -> dict[str, Any]:
-    """Return the report fields for the transaction that locks the key, and for the key's unresolved secondaries (R54,
-    R55).
-    """
+    """Return the report fields for the key's transaction intent and its unresolved secondaries (R54, R55)."""
     _, record = max((state.greatest for state in states.values()), key=itemgetter(0), default=(NO_BALLOT, NO_RECORD))
     window, report = DedupTable.decode(record.window), dict[str, Any]()
     if (intent := window.intent) is not None:
@@ -159,9 +159,7 @@ def _part(ballot: bytes, body: bytes) -> dict[str, Any] | None:
 
 
 def _operations(body: bytes) -> dict[str, int]:
-    """Return the number of operations in a CRDT by origin: a fragment of the node id (R85), or "rounds" for strong
-    ones.
-    """
+    """Count a CRDT's operations by origin: a fragment of the node id (R85), or "rounds" for strong operations."""
     counts = Counter[str]()
     for actor, number in decode(body[BODY_HEADER_BYTES:]).seen.items():
         counts[actor[8:13].hex() if any(actor[8:]) else "rounds"] += number
@@ -169,9 +167,7 @@ def _operations(body: bytes) -> dict[str, int]:
 
 
 def _describe_join(states: Iterable[ReplicaState]) -> dict[str, Any] | None:
-    """Describe the join of the replicas' CRDT states, as a Paxos round would compute it (R87); None for
-    a plain value.
-    """
+    """Describe the join of the replicas' CRDT states (R87), or return None for a plain value."""
     bodies = [visible_body(to_key_state(state)) for state in states]
     return _part(NO_BALLOT, reduce(join, bodies)) if any(map(is_crdt, bodies)) else None
 
@@ -194,24 +190,24 @@ def _digest(state: ReplicaState) -> str:
 def _strong_read(states: dict[int, ReplicaState], quorums: Quorums) -> str:
     """Describe what a strong read would do if it received these replica states."""
     if len(states) < quorums.read:
-        return "is refused: too few replicas answer"
+        return "is refused: too few replicas replied"
     if any(has_write_intent(to_key_state(state)) for state in states.values()):
-        return "waits for the transaction that holds the key, or ends it if nobody is at work on it"
+        return "waits for the transaction that locks the key, or resolves it if it was abandoned"
     read = FastRead(quorums)
     for index, state in states.items():
         reading = read.on_digest(index, make_digest(to_key_state(state), state.floor))
         if reading is Evidence.PROVED:
             return _describe_fast_read([to_key_state(reply) for reply in states.values()], read.ballot)
         if reading is Evidence.ROUND:
-            return "runs a round first, to take in what was written eventually"
-    return "runs a round, because no record is proved to be chosen"
+            return "runs a Paxos round first, to include an eventual write"
+    return "runs a Paxos round, because no value is proved to be chosen"
 
 
 def _describe_fast_read(key_states: list[KeyState], ballot: Ballot) -> str:
     """Describe the result of a strong read that completes in one round trip."""
     if not ballot:
-        return "answers at once: absent"
-    text = f"answers at once with ballot {ballot_text(ballot)}"
+        return "completes in one round trip: absent"
+    text = f"completes in one round trip with ballot {ballot_text(ballot)}"
     for key_state in key_states:
         for held, record in (
             (key_state.accepted_ballot, key_state.accepted),

@@ -45,7 +45,7 @@ persistent but harmless queue, which is half a second long on a slow machine.
 """
 WAIT_S: Final = 0.1
 """How much longer than usual rounds may take before fewer requests are started."""
-TEXT: Final = "this node is asked for more than it can do; try again later, and less often"
+TEXT: Final = "this node is overloaded; retry later and reduce the request rate"
 _SMOOTHING: Final = 0.1
 
 
@@ -134,7 +134,7 @@ class Backlog:
         while waiting and begun < self._share:
             request, message, deadline_s = waiting.popleft()
             if not request.link.is_open:
-                request.fail("not-connected", "the client has gone")
+                request.fail("not-connected", "the client has disconnected")
             elif now_s + takes_s >= deadline_s:
                 request.fail("deadline-exceeded")
             else:

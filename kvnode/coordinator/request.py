@@ -10,7 +10,8 @@ from typing import Any, Final
 from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
 from kvclient.wire.messages import Message
-from kvnode.cluster.peers import Link
+from kvnode.cluster.peers import Link, Peers
+from kvnode.cluster.view import Placement
 from kvnode.core.model import operation as op
 from kvnode.core.model.operation import Result
 from kvnode.metrics import NO_STORE, Statistics
@@ -19,25 +20,26 @@ _LARGE_BYTES: Final = 64 * 1024
 _SHORT_BYTES: Final = 512
 _FAILURES: Final = frozenset((m.Failed, m.Conflict, m.Fenced))
 
-_UNREAD: Final = (
-    "the answers before this one were not read yet, and take too much memory; ask for fewer large values at once"
-)
+_UNREAD: Final = "too many unread replies are queued for this connection; request fewer large values at once"
+_NO_QUORUM: Final = "quorum-unreachable"
+_WRITE_NOT_APPLIED: Final = "; the write was not applied"
 
 TEXTS: Final = {
-    "deadline-exceeded": "the time was up before anything was sent; nothing was applied",
-    "overloaded": "a queue, the key's request window or a replica's disk is full; try again later",
-    "quorum-unreachable": "too few replicas of the key are connected, so nothing was sent; try again when more are up",
-    "answered": "this operation was answered before, so it is not run again",
-    "crowded out": "so many others have changed the key since this operation was issued that its outcome is forgotten",
+    "deadline-exceeded": "the request timed out before it could run; nothing was applied",
+    "overloaded": "a queue, the key's deduplication table or a replica's disk is full; retry later",
+    _NO_QUORUM: "no quorum: too few replicas are available, or the ring is changing; nothing was applied",
+    "answered": "this operation has already completed and is not run again",
+    "crowded out": "the operation's outcome was evicted from the key's deduplication table by later writes",
     "too late to tell": "the operation's deadline passed too long ago for its outcome to be known",
-    "in doubt": "the change was sent and not acknowledged by enough replicas",
-    "sent once": "the operation was sent to replicas and not acknowledged by enough; repeated it might count twice",
-    "clock-skew": "this node's clock is too far from the others'; ask another node",
-    "being decided": "a transaction holds the key, and is being worked on",
-    "another operation": "this operation id has named another transaction; each needs an id of its own",
-    "other limits": "the nodes' configurations allow different sizes or steps; give all of them the same limits",
-    "internal": "the node failed while it worked on this request; its log says where, and nothing was applied",
+    "in doubt": "the write was sent, but too few replicas acknowledged it; it may or may not be applied",
+    "sent once": "the operation was sent, but too few replicas acknowledged it; a retry could apply it twice",
+    "clock-skew": "this node's clock is too far from the other nodes' clocks; try another node",
+    "being decided": "the key is locked by a transaction that is still in progress",
+    "another operation": "this operation id was already used for a different transaction; use a new id",
+    "other limits": "the nodes have different size or step limits; configure the same limits on all nodes",
+    "internal": "internal error on the node; nothing was applied. See the node's log for details",
 }
+"""The default message for each error code. The codes are part of the wire protocol."""
 
 
 class Request:
@@ -83,8 +85,9 @@ class Request:
             self.statistics.value_bytes_in_flight += len(content)
 
     def reply(self, message: Message) -> None:
-        """Send the reply and update the statistics. A second reply is dropped, because a timeout may have replied
-        first.
+        """Send the reply and update the statistics.
+
+        A second reply is dropped, because a timeout may have replied first.
         """
         if not self.is_open:
             return
@@ -125,9 +128,15 @@ class Request:
         """Reply that this attempt was not applied, or with `is_final`, that no attempt of the operation was."""
         self.reply(m.Failed(self.number, code, "not applied", int(is_final), text or TEXTS[code]))
 
+    def fail_no_quorum(self, peers: Peers, placement: Placement, needed: int, *, is_write: bool) -> None:
+        """Reply that nothing was applied because fewer than `needed` replicas are reachable."""
+        result = no_quorum_result(describe_no_quorum(peers, placement, needed))
+        self.fail(_NO_QUORUM, error_text(result, is_write=is_write))
+
     def reply_unknown(self, why: str = "in doubt") -> None:
-        """Reply that the outcome is unknown. For any `why` but the default, a retry cannot determine the outcome
-        either.
+        """Reply that the outcome is unknown.
+
+        For any `why` but the default, a retry cannot determine the outcome either.
         """
         self.reply(make_reply(self.number, Result(op.UNKNOWN, code=why)))
 
@@ -139,11 +148,45 @@ class Request:
             self.fail("internal")
 
     def reply_result(self, result: Result) -> None:
-        """Reply with the result of a Paxos round or a strong read."""
+        """Reply with the result of a strong write."""
         self.reply(make_reply(self.number, result))
 
+    def reply_read_result(self, result: Result) -> None:
+        """Reply with the result of a strong read."""
+        self.reply(make_reply(self.number, result, is_write=False))
 
-def make_reply(number: int, result: Result) -> m.Applied | m.ItemReply | m.Conflict | m.Fenced | m.Failed:
+
+def describe_no_quorum(peers: Peers, placement: Placement, needed: int) -> str:
+    """Return an error message with the number of reachable replicas and the names of those that are down.
+
+    Returns "" if `needed` of the current replicas are connected, because the failure then has another cause.
+    """
+    replicas = [index for index in placement.owners if placement.voters.members >> index & 1]
+    down = sorted(peers.view.names[index] for index in replicas if not peers.up >> index & 1)
+    reachable, needed = len(replicas) - len(down), min(needed, len(replicas))
+    if reachable >= needed:
+        return ""
+    subject = f"{down[0]} is" if len(down) == 1 else f"{', '.join(down[:-1])} and {down[-1]} are"
+    total = f"{len(replicas)} replica{'' if len(replicas) == 1 else 's'}"
+    return f"no quorum: {reachable} of {total} reachable, {needed} needed ({subject} down)"
+
+
+def no_quorum_result(description: str) -> Result:
+    """Return a "quorum-unreachable" result that carries a message from `describe_no_quorum`, for `error_text`."""
+    return Result(op.NOT_APPLIED, code=_NO_QUORUM, explanation={"error": description} if description else None)
+
+
+def error_text(result: Result, *, is_write: bool) -> str:
+    """Return the message for a failed result: its own description if it has one, or the default for its code."""
+    if result.explanation is None or "error" not in result.explanation:
+        return TEXTS[result.code]
+    description: str = result.explanation["error"]
+    return description + _WRITE_NOT_APPLIED if is_write else description
+
+
+def make_reply(
+    number: int, result: Result, *, is_write: bool = True
+) -> m.Applied | m.ItemReply | m.Conflict | m.Fenced | m.Failed:
     """Convert an operation's result to the reply message for request `number`."""
     kind, code = result.kind, result.code
     if kind is op.APPLIED:
@@ -155,7 +198,7 @@ def make_reply(number: int, result: Result) -> m.Applied | m.ItemReply | m.Confl
     if kind is op.FENCED:
         return m.Fenced(number, result.run)
     if kind is op.NOT_APPLIED:
-        return m.Failed(number, code, "not applied", int(result.is_final), TEXTS[code])
+        return m.Failed(number, code, "not applied", int(result.is_final), error_text(result, is_write=is_write))
     return m.Failed(number, "outcome-unknown", "unknown", int(code != "in doubt"), TEXTS[code])
 
 

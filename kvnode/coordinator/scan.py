@@ -42,10 +42,10 @@ _CAUGHT_UP_PART: Final = 0.25
 ring.
 """
 _NOT_CONFIRMED: Final = (
-    "too few replicas answer to say whether this node has everything, and a complete scan was asked for; start the"
-    " other nodes (kvnode status shows them) and try again"
+    "no quorum: a complete scan needs more replicas to confirm that this node is up to date; start the"
+    " nodes that are down (see `kvnode status`) and retry"
 )
-_ELSEWHERE: Final = "other nodes own some of these partitions by now"
+_ELSEWHERE: Final = "some of these partitions have moved to other nodes; retry the scan"
 """Error text for partitions that this node no longer replicates. An empty page would wrongly say that they have no
 keys.
 """
@@ -80,21 +80,20 @@ class Scans:
         self._stores = Stores(registers, runtime, self._errors)
 
     def scan(self, request: Request, scan: m.Scan) -> None:
-        """Reply with one sorted page of the keys in the requested partitions, or of store names if `scan.store` is
-        empty.
+        """Reply with one sorted page of the partitions' keys, or of store names if `scan.store` is empty.
 
         A page ends after `_STEPS` of work even if it is empty, and then carries the last key examined as a cursor. A
         client that does not set SCAN_STEPS gets its reply only once a key is found or the scan ends. A restarted node
         first waits for its hints (R65).
         """
         if not all(0 <= number < self._view.partitions for number in scan.partitions):
-            request.fail("invalid-request", f"partitions are numbers from 0 to {self._view.partitions - 1}")
+            request.fail("invalid-request", f"partition numbers must be 0 to {self._view.partitions - 1}")
             return
         if "\0" in scan.store:  # it would match keys of another store
-            request.fail("invalid-request", f"{scan.store!r:.80} is no name of a store")
+            request.fail("invalid-request", f"invalid store name {scan.store!r:.80}")
             return
         if not 0 < scan.limit <= self._page_max:
-            text = f"the limit is {scan.limit}; allowed: 1 to {self._page_max} (scan_page_max)"
+            text = f"limit must be 1 to {self._page_max} (scan_page_max), got {scan.limit}"
             request.fail("invalid-request", text)
             return
         resume = partial(self._errors.run, request, partial(self._scan, request, scan))
@@ -108,9 +107,7 @@ class Scans:
             self._dispatch(request, scan)
 
     def _confirm_ring(self, rpc: Rpc, request: Request, scan: m.Scan) -> Steps:
-        """Continue the scan once enough replicas confirm this node's ring to prove that no newer ring has taken a write
-        [J18].
-        """
+        """Continue the scan once enough replicas confirm the ring to rule out writes in a newer one [J18]."""
         view, until_s = self._view, self._clock.monotonic_s() + _CAUGHT_UP_PART * self._timeout_s
         while self._check_serves(request, scan):
             placements = [view.of_partition(scan.store, number) for number in set(scan.partitions)]
@@ -267,9 +264,7 @@ class _Names:
 
 
 def _after_store(name: bytes) -> bytes:
-    """Return a seek position after all keys of store `name` and before every later store. (A zero byte ends a store
-    name.)
-    """
+    """Return a seek position after all keys of store `name` (prefix `name + 0x00`) and before later stores."""
     return name + b"\x01"
 
 
@@ -305,8 +300,9 @@ class Stores:
                 return
 
     def _seek(self, listing: _Names, partition: bytes, start: bytes) -> None:
-        """Find the next store in `partition` with a readable key. After `ROWS` rows without one, save the position for
-        later.
+        """Find the next store in `partition` with a readable key.
+
+        After `ROWS` rows without one, save the position for later.
         """
         now_ms = self._runtime.clock.wall_ms()
         rows = self._registers.rows(partition + start, partition + listing.end)

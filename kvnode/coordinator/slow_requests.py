@@ -52,7 +52,7 @@ class SlowRequestQueue:
             queued = self._waiting.pop(link)
             if not link.is_open:
                 for request, _ in queued:
-                    request.fail("not-connected", "the client has gone")
+                    request.fail("not-connected", "the client has disconnected")
                 continue
             request, work = queued.popleft()
             if queued:

@@ -47,7 +47,7 @@ class Edits:
         """Return the steps encoded in `packed`, the content of a TRANSACT request. Raises BadField."""
         steps = parse_steps(packed)
         if len(steps) > 1 and placement.store.type in TYPES:
-            raise BadField(f"the values of store {placement.store.name!r} merge: they take one step at a time")
+            raise BadField(f"store {placement.store.name!r} holds CRDTs, which allow only one step per key")
         return tuple([
             self._parse_step(placement, action, check, etag, content, ttl_ms, issued_at_ms)
             for action, check, etag, content, ttl_ms in steps
@@ -68,13 +68,13 @@ class Edits:
         if action not in (m.PUT, m.DELETE, m.ADD):
             raise BadField(f"unknown action {action}")
         if action == m.PUT and not content:
-            raise BadField("a put without content; deleting is an action of its own")
+            raise BadField("a put requires a value; use delete to remove a key")
         self.check_content(b"" if action == m.ADD else content, ttl_ms)
         if action == m.DELETE:
             return Edit(check, version, b"", 0)
         if action == m.ADD:
             if len(content) != OPERAND_BYTES:
-                raise BadField(f"the operand of an add has {OPERAND_BYTES} bytes, not {len(content)}")
+                raise BadField(f"add operand must be {OPERAND_BYTES} bytes long, got {len(content)}")
             return Edit(check, version, b"", expires_at_ms, *operand_unpack(content))
         return Edit(check, version, content, expires_at_ms)
 
@@ -86,22 +86,22 @@ class Edits:
         self.check_content(content, ttl_ms)
         if len(content) + len(read) > bytes_max:  # parsing an operand too large to store would block the event loop
             raise BadField(
-                f"the operation has {len(content) + len(read)} bytes; where values merge it may have {bytes_max}"
-                " (merge_bytes_max): use one key for each part"
+                f"CRDT operation is too large: {len(content) + len(read)} bytes, limit {bytes_max}"
+                " (merge_bytes_max); split the value across several keys"
             )
         try:
             return parse_op(TYPES[store.type], action, content, expires_at_ms, bytes_max, read)
         except (KeyError, ValueError) as error:
-            raise BadField(f"the values of store {store.name!r} are of type {store.type!r}: {error}") from None
+            raise BadField(f"invalid operation for store {store.name!r} of type {store.type!r}: {error}") from None
 
     def check_content(self, content: bytes, ttl_ms: int) -> None:
         """Raise BadField unless the value's size, its content tag and the TTL are valid."""
         if len(content) > self._limits.value_bytes_max + 1:
-            raise BadField(f"the value has {len(content) - 1} bytes; allowed: {self._limits.value_bytes_max}")
+            raise BadField(f"value is too large: {len(content) - 1} bytes, limit {self._limits.value_bytes_max}")
         if content and content[0] > 1:
-            raise BadField(f"content tag {content[0]} is unknown; 0 is bytes, 1 is JSON")
+            raise BadField(f"unknown content tag {content[0]}; expected 0 (bytes) or 1 (JSON)")
         if not 0 <= ttl_ms <= TTL_MS_MAX:
-            raise BadField(f"the ttl is {ttl_ms} ms; allowed: 0 (never expires) to {TTL_MS_MAX} ms")
+            raise BadField(f"ttl must be 0 (never expires) to {TTL_MS_MAX} ms, got {ttl_ms} ms")
 
 
 def parse_transaction(mutate: m.Mutate) -> tuple[int, list[tuple[bytes, int, bytes]]]:
@@ -114,12 +114,14 @@ def parse_transaction(mutate: m.Mutate) -> tuple[int, list[tuple[bytes, int, byt
     try:
         since_ms, parts = msgpack.unpackb(mutate.content, max_array_len=STEPS_MAX)
         if type(since_ms) is not int or any(tuple(map(type, part)) != (bytes, int, bytes) for part in parts):
-            raise ValueError("a field is of another type")
+            raise ValueError("a field has the wrong type")
     except (TypeError, ValueError, msgpack.exceptions.UnpackException) as error:
-        raise BadField(f"a transaction is [since_ms, [[name, first_open, steps], ...]]: {error}") from None
+        raise BadField(
+            f"malformed transaction, expected [since_ms, [[name, first_incomplete, steps], ...]]: {error}"
+        ) from None
     names = [name for name, _, _ in parts]
     if len(names) < 2 or len(set(names)) < len(names) or names[0] != mutate.name:
-        raise BadField("a transaction over several keys names each of them once, and the decider first")
+        raise BadField("a multi-key transaction must list at least two distinct keys, with the primary first")
     return since_ms, [tuple(part) for part in parts]
 
 
@@ -128,11 +130,11 @@ def parse_steps(packed: bytes) -> list[list[Any]]:
     try:
         steps = msgpack.unpackb(packed, max_array_len=STEPS_MAX)
     except (ValueError, msgpack.exceptions.UnpackException) as error:
-        raise BadField(f"a transaction of at most {STEPS_MAX} steps was expected: {error}") from None
+        raise BadField(f"malformed transaction, expected at most {STEPS_MAX} steps: {error}") from None
     if type(steps) is not list or not steps:
         raise BadField("a transaction needs at least one step")
     if any(type(step) is not list or tuple(map(type, step)) != _FIELDS for step in steps):
-        raise BadField("a step of a transaction is action, check, etag, content, ttl in milliseconds")
+        raise BadField("malformed transaction step, expected [action, check, etag, content, ttl_ms]")
     return steps
 
 

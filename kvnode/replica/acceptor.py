@@ -107,7 +107,7 @@ class Acceptor:
         self._learn = learn
         self._max_offset_ms = hlc.max_offset_ms
         self._horizon = b""
-        """The HLC timestamp `max_offset` ahead of now, as bytes. It is recomputed when an Accept exceeds it."""
+        """The HLC timestamp `max_offset` in the future, as bytes. Recomputed when an Accept exceeds it."""
         self.superseded = 0
         """Number of eventual writes that were already superseded when they arrived (protocol section 7)."""
         self.stale = 0
@@ -147,7 +147,7 @@ class Acceptor:
         if verdict is _NACK:
             link.send(m.Nack(number, before))
         elif verdict is Verdict.SKEW:
-            text = "the ballot is further ahead of this node's clock than max_offset"
+            text = "the ballot is more than max_offset ahead of this node's clock"
             link.send(m.Refused(number, "clock-skew", text))
         elif register.pins or not self._ceiling.covers(ballot):
             self._ceiling.renew(ballot_ms(ballot))  # in the same group commit, so that later promises need no sync
@@ -172,9 +172,7 @@ class Acceptor:
             self.refuse(link, number, epoch)
             return
         if not is_body(body) or next_ballot <= ballot or len(next_ballot) != BALLOT_BYTES:
-            raise m.MessageError(
-                f"an accept of {len(body)} bytes of body, or with a next ballot that is none or not above its own"
-            )
+            raise m.MessageError(f"Accept has an invalid body ({len(body)} bytes) or an invalid next ballot")
         if window or is_crdt(body):
             check_record(ballot, body, window)
         if accept.commit:
@@ -194,7 +192,7 @@ class Acceptor:
         elif verdict is _NACK:
             link.send(m.Nack(number, register.promise))
         elif verdict is Verdict.SKEW:
-            text = "the promise asked for is further ahead of this node's clock than max_offset"
+            text = "the next ballot is more than max_offset ahead of this node's clock"
             link.send(m.Refused(number, "clock-skew", text))
         elif verdict is _UNSEEN:
             link.send(
@@ -227,7 +225,7 @@ class Acceptor:
             return
         commits = message.commits
         if len(commits) % 2:
-            raise m.MessageError("commits are key, ballot, key, ballot, ...")
+            raise m.MessageError("Commits must contain pairs of key and ballot")
         for key, ballot in zip(commits[::2], cast("list[Ballot]", commits[1::2]), strict=True):
             check_ballot(key, ballot)
             self._commit(link, key, ballot, NO_RECORD)
@@ -243,9 +241,7 @@ class Acceptor:
     # -- reads and the overlay
 
     def on_read(self, link: Link, read: m.Read) -> None:
-        """Handle Read: reply with the last durable state, in full or as a digest, without waiting for a
-        sync (R6, R20).
-        """
+        """Handle Read: reply with the last durable state, in full or as a digest, without a sync (R6, R20)."""
         number, epoch, key, what = read.number, read.epoch, read.key, read.what
         if epoch != self._view.epoch or len(key) < KEY_BYTES_MIN:
             self.refuse(link, number, epoch)
@@ -266,19 +262,17 @@ class Acceptor:
             return
         registers, keys = self._registers, read.keys
         if not all(map(registers.is_row_key, keys)):
-            raise m.MessageError("digests were asked for of what is no key")
+            raise m.MessageError("invalid row key in ReadMany")
         digests = [make_digest(registers.durable(key), registers.floors.get(key[:2], NO_BALLOT)) for key in keys]
         link.send(m.Digests(read.number, digests))
 
     def on_entry(self, link: Link, message: m.Entry | m.Repair) -> None:
-        """Handle an eventual write: store it if it is newer, and acknowledge once the resulting state is durable (R29,
-        R30).
-        """
+        """Handle an eventual write: store it if it is newer, and acknowledge once the result is durable (R29, R30)."""
         number, epoch, key, entry = message.number, message.epoch, message.key, Entry(message.entry)
         if not self.takes(link, number, epoch):
             return
         if len(key) < KEY_BYTES_MIN:
-            raise m.MessageError(f"a key of {len(key)} bytes")
+            raise m.MessageError(f"key is too short: {len(key)} bytes")
         check_entry(entry)
         version, now_ms = entry_version(entry), self._clock.wall_ms()
         timestamp = version_timestamp(version)
@@ -348,9 +342,7 @@ class Acceptor:
         return verdict
 
     def is_old(self, key: bytes, entry: Entry) -> bool:
-        """Return whether an eventual write is older than gc_grace, so that a delete that superseded it may be purged
-        (R37).
-        """
+        """Return whether an eventual write is older than gc_grace, so that it may predate a purged delete (R37)."""
         return self._clock.wall_ms() - timestamp_to_ms(version_timestamp(entry_version(entry))) > self._view.grace_ms(
             key
         )
@@ -402,11 +394,12 @@ class Acceptor:
             link.send(reply)
 
     def refuse(self, link: Link, number: int, epoch: int) -> None:
-        """Reject a request because of its epoch or a stalled disk. The request has had no effect, and
-        will have none.
+        """Reject a request because of its epoch or a stalled disk.
+
+        The request has had no effect, and will have none.
         """
         if epoch != self._view.epoch:
-            reason = (m.STALE_EPOCH, f"the ring's epoch here is {self._view.epoch}, not {epoch}")
+            reason = (m.STALE_EPOCH, f"epoch mismatch: this node is at {self._view.epoch}, the request at {epoch}")
         else:
             reason = ("overloaded", self.disk.reason())
         link.send(m.Refused(number, *reason))

@@ -33,9 +33,7 @@ class DiskSpace:
 
     @property
     def is_write_stalled(self) -> bool:
-        """Whether normal writes must be rejected, because free space is down to the reserve or the write backlog is too
-        long.
-        """
+        """Whether normal writes must be rejected: free space is down to the reserve, or the backlog is too long."""
         groups = self._groups
         return groups.backlog_bytes > BACKLOG_BYTES_MAX or not (groups.has_space or self._engine.writable)
 
@@ -46,9 +44,7 @@ class DiskSpace:
         return self._groups.backlog_bytes <= BACKLOG_BYTES_MAX and (engine.writable or engine.has_reserve)
 
     def may_purge(self, key_state: KeyState, now_ms: int) -> bool:
-        """Return whether a Paxos round may use the disk reserve because its key is deleted or expired on
-        this replica.
-        """
+        """Return whether a Paxos round may use the disk reserve because its key is locally deleted or expired."""
         body = visible_body(key_state)
         if not body or not self.may_free:
             return False
@@ -68,5 +64,5 @@ class DiskSpace:
     def reason(self) -> str:
         """Return the message that explains why writes are being rejected."""
         if not self._engine.writable:
-            return "the disk is full up to its reserve (disk_reserve_bytes)"
-        return f"{BACKLOG_BYTES_MAX} bytes wait for the disk already"
+            return "disk full: free space is down to the reserve (disk_reserve_bytes)"
+        return f"disk too slow: more than {BACKLOG_BYTES_MAX} bytes are waiting to be written"

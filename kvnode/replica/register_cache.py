@@ -109,9 +109,7 @@ class Undecided:
         self._since_s.pop(key, None)
 
     def oldest(self, before_s: float, count: int) -> list[bytes]:
-        """Among the first `count` tracked keys, remove and return those whose proposal was accepted
-        before `before_s`.
-        """
+        """Remove and return those of the first `count` keys whose proposal was accepted before `before_s`."""
         first = list(islice(self._since_s.items(), count))
         old = [key for key, since_s in first if since_s < before_s]
         for key in old:
@@ -151,8 +149,9 @@ class Registers:
         limits: Limits,
         restart_promise: Ballot,
     ) -> None:
-        """Create an empty cache. `is_row_key` validates each key before it is loaded, because keys come from other
-        nodes.
+        """Create an empty cache.
+
+        `is_row_key` validates each key before it is loaded, because keys come from other nodes.
         """
         self._engine = engine
         self.is_row_key = is_row_key
@@ -182,8 +181,9 @@ class Registers:
         self.undecided = Undecided(limits.undecided_max)
 
     def get(self, key: bytes) -> CachedRegister:
-        """Return the register of a row key, loading it if necessary. Raises DamagedRow, or MessageError for an invalid
-        key.
+        """Return the register of a row key, loading it if necessary.
+
+        Raises DamagedRow, or MessageError for an invalid key.
         """
         register = self._cache.get(key)
         if register is None:
@@ -271,7 +271,7 @@ class Registers:
 
     def _load(self, key: bytes) -> CachedRegister:
         if not self.is_row_key(key):
-            raise MessageError(f"a key of {len(key)} bytes is not the partition and name of any key")
+            raise MessageError(f"invalid row key ({len(key)} bytes)")
         promised = self._restart_promise
         if self.promise_base:
             promised = max(promised, self.promise_base.get(key[:2], NO_BALLOT))
@@ -373,9 +373,7 @@ class Registers:
         self._engine.remove(register.key, sync=True, callback=on_durable)
 
     def tick(self, now_s: float) -> None:
-        """Write some commits that have been only in memory for longer than `_UNWRITTEN_S`, so that they survive a
-        crash.
-        """
+        """Write some commits that have been unwritten for over `_UNWRITTEN_S`, so that they survive a crash."""
         if self._rowless:
             self._forget_rowless()
         before_s, left_bytes = now_s - _UNWRITTEN_S, _BYTES_PER_TICK

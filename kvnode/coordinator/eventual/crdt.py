@@ -17,7 +17,7 @@ from kvclient.wire.values import body_content, body_expires_ms, body_is_absent, 
 from kvnode.cluster.rpc import EXPIRED, MOVED_S, Rpc, RpcTable, Steps
 from kvnode.cluster.view import Placement
 from kvnode.coordinator.hints.handoff import Hints
-from kvnode.coordinator.request import Request
+from kvnode.coordinator.request import Request, error_text
 from kvnode.coordinator.strong.recovery import Recovery
 from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.model.crdt import CrdtOp, LimitExceeded, Origin, apply_op, make_overlay_entry
@@ -45,8 +45,9 @@ class CrdtWrites:
         hints: Hints,
         runtime: Runtime,
     ) -> None:
-        """Connect the collaborators. `since` is the earliest writer id of this node after which it has lost no writes
-        (R85).
+        """Connect the collaborators.
+
+        `since` is the earliest writer id of this node after which it has lost no writes (R85).
         """
         self._rpcs = rpcs
         self._peers = rpcs.peers
@@ -65,9 +66,7 @@ class CrdtWrites:
     def merge(
         self, request: Request, key: bytes, placement: Placement, w: int, deadline_s: float, crdt_op: CrdtOp
     ) -> None:
-        """Apply `crdt_op` locally, and reply with the new item once `w` replicas, including this one,
-        have stored it.
-        """
+        """Apply `crdt_op` locally, and reply with the new item once `w` replicas, including this one, have it."""
         rpc = self._rpcs.begin(request)
         rpc.run(self._merge(rpc, request, key, placement, w, deadline_s, crdt_op))
 
@@ -82,7 +81,7 @@ class CrdtWrites:
         crdt_op: CrdtOp,
     ) -> Steps:
         if not placement.voters.includes_at_least(self._peers.up, w):
-            request.fail("quorum-unreachable")
+            request.fail_no_quorum(self._peers, placement, w, is_write=True)
             return
         if self._registers.get(
             key
@@ -102,13 +101,13 @@ class CrdtWrites:
             result = yield
             # the expired value may not be durable yet, so the round may have missed it
             if result.code or self._has_expired(key):
-                request.fail(result.code or "overloaded")
+                request.fail(result.code or "overloaded", error_text(result, is_write=True) if result.code else "")
                 return
 
         if placement.epoch != self._peers.view.epoch:
             placement = rpc.place(key)
             if not placement.is_local:
-                request.fail("quorum-unreachable")
+                request.fail_no_quorum(self._peers, placement, w, is_write=True)
                 return
         # No other operation may run between this read and the write below, or both would get the same operation number.
         # For the same reason, start from the latest state, even if it is not durable yet.

@@ -33,7 +33,7 @@ from kvnode.cluster.validation import parse_promise, spread_version, to_key_stat
 from kvnode.cluster.view import Placement
 from kvnode.coordinator.eventual.watches import Watches
 from kvnode.coordinator.hints.handoff import Hints
-from kvnode.coordinator.request import Request
+from kvnode.coordinator.request import Request, error_text
 from kvnode.coordinator.strong.commits import Commits
 from kvnode.coordinator.strong.recovery import Recovery
 from kvnode.coordinator.strong.rounds import Strong
@@ -81,8 +81,9 @@ class EventualWrite:
         self.ttl_ms = 0
 
     def entry(self, version: Version, *, is_absent: bool) -> Entry:
-        """Build the overlay entry that replicas store for this write. `is_absent` is whether its base is
-        an absent key.
+        """Build the overlay entry that replicas store for this write.
+
+        `is_absent` is whether its base is an absent key.
         """
         created_ms = timestamp_to_ms(version_timestamp(version))
         expires_ms = created_ms + self.ttl_ms if self.ttl_ms and self.content else 0
@@ -188,8 +189,7 @@ class Eventual:
         refusal: str,
         may_be_kept: bool = False,
     ) -> Steps:
-        """Send `entry` to the replicas, and reply once W have stored it, including the local one unless it rejects the
-        write.
+        """Send `entry` to the replicas, and reply once W have stored it, including the local one if it can.
 
         If the ring changes and too few replicas remain in the write's epoch, the same entry is sent to the new replicas
         (R40).
@@ -237,7 +237,11 @@ class Eventual:
             if reply is EXPIRED or (not voters.includes_at_least(kept | left, w) and (kept or may_be_kept)):
                 request.reply_unknown()
                 return
-        request.fail(refusal if refusal in _REFUSALS else "quorum-unreachable")  # no replica has stored the write
+        # No replica has stored the write.
+        if refusal in _REFUSALS:
+            request.fail(refusal)
+        else:
+            request.fail_no_quorum(self._peers, write.placement, w, is_write=True)
 
     # -- timestamps
 
@@ -271,8 +275,9 @@ class Eventual:
         return request.is_open and self._can_reach(rpc, write)
 
     def _can_reach(self, rpc: Rpc, write: EventualWrite) -> bool:
-        """Return whether W replicas in the current ring are connected. If not, fail the request as not
-        applied (R67).
+        """Return whether W replicas in the current ring are connected.
+
+        If not, fail the request as not applied (R67).
         """
         if write.placement.epoch != self._peers.view.epoch:
             write.placement = rpc.place(write.key)
@@ -280,7 +285,7 @@ class Eventual:
             self._peers.up, max(1, write.w)
         )
         if not is_possible:
-            write.request.fail("quorum-unreachable")
+            write.request.fail_no_quorum(self._peers, write.placement, max(1, write.w), is_write=True)
         return is_possible
 
     def _stamp(self, write: EventualWrite, key_state: KeyState) -> tuple[Version, bool]:
@@ -327,7 +332,7 @@ class Eventual:
         self._strong.start_ready()
         result = yield
         if result.code:
-            write.request.fail(result.code)
+            write.request.fail(result.code, error_text(result, is_write=True))
             return None
         return bytes(result.body)
 
@@ -339,14 +344,14 @@ class Eventual:
         """
         request, timestamp, now_ms = write.request, version_timestamp(version), self._clock.wall_ms()
         if now_ms - timestamp_to_ms(timestamp) > 1000 * write.placement.store.gc_grace_s:
-            request.fail("invalid-request", "the timestamp is older than gc_grace: the key may have been purged since")
+            request.fail("invalid-request", "timestamp is older than gc_grace; the key may have been purged since")
         elif not is_plausible(timestamp, now_ms):
-            request.fail("invalid-request", "the timestamp is of a time that no clock shows: no node has given it")
+            request.fail("invalid-request", "invalid timestamp: too far in the future to have been issued by a node")
         elif _is_unconfirmed(version, self._registers.get(write.key).latest):
             body = yield from self._read_strongly(rpc, write)
             is_newer = body is not None and version_base_ballot(body_version(body)) < version_base_ballot(version)
             if is_newer and _is_unconfirmed(version, self._registers.get(write.key).latest):
-                request.fail("invalid-request", "the timestamp names a strong change that no replica knows")
+                request.fail("invalid-request", "invalid timestamp: it refers to a strong write that no replica has")
         return request.is_open
 
     # -- writes at a node that is not a replica
@@ -364,7 +369,7 @@ class Eventual:
         """
         request, placement = write.request, write.placement
         if version_base_ballot(write.token) > NO_BASE_BALLOT:
-            request.fail("quorum-unreachable")
+            request.fail_no_quorum(self._peers, placement, 1, is_write=True)
             return
         timestamp = self._hlc.issue(self._clock.wall_ms(), version_timestamp(write.token))
         version = version_eventual(NO_BASE_BALLOT, timestamp, self._hlc.writer)
@@ -372,7 +377,7 @@ class Eventual:
         rpc.renew(write.deadline_s)
         request.may_have_effect = True
         if not self._hints.keep(write.key, placement.others, entry, sync=is_synced, callback=partial(rpc.notify, None)):
-            request.fail("quorum-unreachable")
+            request.fail_no_quorum(self._peers, placement, 1, is_write=True)
         elif (yield) is None:
             request.reply(m.Applied(request.number, version, 0))
         else:
@@ -381,12 +386,10 @@ class Eventual:
     # -- reads
 
     def try_local_read(self, request: Request, key: bytes, seen: Version) -> str:
-        """Serve a session read from the local replica and return "", or return the reason why it needs a strong read
-        (R49).
-        """
+        """Serve a session read locally and return "", or return the reason why it needs a strong read (R49)."""
         key_state = self._registers.get(key).durable
         if self._registers.behind:
-            return "it is being sent what it missed while it was down"
+            return "it is still receiving the writes that it missed while it was down"
         if not (reason := local_read_obstacle(key_state, seen, self._clock.wall_ms())):
             self._reply(request, key_state.committed.body, self._local_only, ())
         return reason
@@ -401,7 +404,7 @@ class Eventual:
             else:
                 self._reply_from_local(request, key)
         elif not placement.voters.includes_at_least(self._peers.up, r):
-            request.fail("quorum-unreachable")
+            request.fail_no_quorum(self._peers, placement, r, is_write=False)
         else:
             rpc = self._rpcs.begin(request)
             rpc.run(self._read(rpc, request, key, placement, r, deadline_s))
@@ -470,7 +473,7 @@ class Eventual:
                     left, responders, states = placement.members, 0, {}
                     rpc.send(placement.owners, deadline_s, m.Read, key, m.READ_RECOVERED)
                 elif is_over:
-                    request.fail("quorum-unreachable")
+                    request.fail_no_quorum(self._peers, placement, r, is_write=False)
                 elif self._states_bytes > _STATES_BYTES_MAX and not placement.voters.includes_at_least(responders, r):
                     request.fail("overloaded")
                 if not request.is_open:
@@ -508,8 +511,9 @@ class Eventual:
         self._reply(request, body, tuple(bodies), tuple(repaired))
 
     def _repair(self, index: int, key: bytes, state: ReplicaState) -> bool:
-        """Send replica `index` the committed record and overlay entry in `state`. Return False if they could not be
-        sent.
+        """Send replica `index` the committed record and overlay entry in `state`.
+
+        Return False if they could not be sent.
         """
         ballot = NO_BALLOT if state.settled else state.committed_ballot
         if not self._commits.repair(index, key, ballot, state.committed, state.overlay):

@@ -44,8 +44,9 @@ class Watches:
         registers.listeners.append(self._on_change)
 
     def add(self, key: bytes, seen: Version, wait_s: float, callback: Callable[[], None]) -> None:
-        """Call `callback` once the key has a visible version above `seen`, or after `wait_s` seconds. Raises
-        DamagedRow.
+        """Call `callback` once the key has a visible version above `seen`, or after `wait_s` seconds.
+
+        Raises DamagedRow.
         """
         self._last = number = self._last + 1
         timer = self._timers.call_later(wait_s, partial(self._end, key, number))
@@ -54,9 +55,7 @@ class Watches:
         self._check(key)
 
     def leave(self, is_local: Callable[[bytes], bool]) -> None:
-        """End the watches of keys that this node no longer replicates, so that the clients retry at a
-        current replica.
-        """
+        """End the watches of keys that this node no longer replicates, so that their clients retry elsewhere."""
         gone = [key for key in self._waits if not is_local(key)]
         for number, key in enumerate(gone):
             self._timers.call_later(number // WATCHES_PER_ITERATION * _BATCH_PAUSE_S, partial(self._leave, key))
@@ -70,17 +69,13 @@ class Watches:
             self._check_soon(key)
 
     def _check_soon(self, key: bytes) -> None:
-        """Check the key in a later event-loop iteration, so that only the last of several batched writes
-        is reported.
-        """
+        """Check the key in a later event-loop iteration, so that a batch of writes is reported only once."""
         if key not in self._soon:
             self._soon.add(key)
             self._timers.call_soon(partial(self._check, key))
 
     def _check(self, key: bytes) -> None:
-        """Complete the key's watches that have a newer visible version, and check again after any pending write is
-        durable.
-        """
+        """Complete the key's watches that have a newer visible version, and recheck after pending writes."""
         self._soon.discard(key)
         waits = self._waits.get(key)
         if waits is None:

@@ -153,9 +153,7 @@ class Hints:
             self.unacked.acknowledge(index, sent_s)
 
     def on_refused(self, link: Link, refused: m.Refused) -> None:
-        """Handle a rejection: arrange hints for the updates that the node may have missed, and pass the reply to its
-        RPC.
-        """
+        """Handle a rejection: arrange hints for updates that the node may have missed, and notify the RPC."""
         if refused.code == m.STALE_EPOCH and not refused.number:  # an entry that no RPC waits for
             self._refusing |= 1 << link.index
         if refused.code in ("overloaded", "clock-skew"):
@@ -221,8 +219,9 @@ class Hints:
         self.queues.by_node[target].mark_repaired()
 
     def _backfill(self, target: int, now_s: float) -> None:
-        """Schedule hints for the recently sent keys that node `target` has not acknowledged. Later ticks
-        create them.
+        """Schedule hints for the recently sent keys that node `target` has not acknowledged.
+
+        Later ticks create them.
         """
         self.unacked.close(now_s)
         for keys in self.unacked.unacknowledged(target):
@@ -287,7 +286,7 @@ class Hints:
                 queue.requeue(key, first=True)
             if isinstance(reply, m.HintsReply):
                 self._delivering.discard(target)
-                text = f"{len(reply.outcomes)} outcomes, and {reply.wait_ms} ms to wait, for {len(keys)} hints"
+                text = f"invalid reply to {len(keys)} hints: {len(reply.outcomes)} outcomes, wait_ms={reply.wait_ms}"
                 raise m.MessageError(text)
             return TICK_S
         for key, outcome in zip(keys, reply.outcomes, strict=True):
@@ -303,8 +302,9 @@ class Hints:
         return max(min(reply.wait_ms / 1000, DEFICIT_MAX_S), self._budget.wait_s(), _LATER_S if is_refused else 0.0)
 
     def _gather(self, target: int, queue: HintQueue) -> tuple[list[list[bytes]], int]:
-        """Dequeue up to one batch of the oldest deliverable hints. Return the records to send and their
-        size in bytes.
+        """Dequeue up to one batch of the oldest deliverable hints.
+
+        Return the records to send and their size in bytes.
         """
         now_ms, view = self._clock.wall_ms(), self._view
         records: list[list[bytes]] = []
@@ -378,9 +378,7 @@ class Hints:
         return self._rows.is_loading or self.queues.total > 0
 
     def stats(self) -> dict[str, Any]:
-        """Return the STATUS fields: pending hints in total and by node, and the hints delivered or dropped since
-        startup.
-        """
+        """Return the STATUS fields: pending hints by node, and the hints delivered or dropped since startup."""
         queues = self.queues.by_node
         return {
             "hints": self.queues.total,

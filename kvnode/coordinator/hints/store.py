@@ -82,8 +82,9 @@ class HintStore:
     def load(
         self, queues: HintQueues, is_row_key: Callable[[bytes], bool], redirect: Callable[[bytes, Entry], None]
     ) -> None:
-        """Load the next batch of stored hints into `queues`. `redirect` receives the entries of hints for removed
-        nodes.
+        """Load the next batch of stored hints into `queues`.
+
+        `redirect` receives the entries of hints for removed nodes.
         """
         if self._left is None:
             return

@@ -38,8 +38,7 @@ class UnackedKeys:
         self._acked_s[index] = max(self._acked_s[index], sent_s - _SYNC_S)
 
     def tick(self, now_s: float, up: int) -> None:
-        """Close the current generation if it is due, and drop the generations that all connected nodes have
-        acknowledged.
+        """Close the current generation if it is due, and drop those that all connected nodes have acknowledged.
 
         `up` is the bitmask of the other nodes that are connected; no other node can acknowledge anything.
         """

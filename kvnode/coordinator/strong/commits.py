@@ -53,17 +53,13 @@ class Commits:
             self._send(_BATCH)
 
     def remind(self, key: bytes, ballot: Ballot, placement: Placement) -> None:
-        """Schedule a notification for a ballot that a read proved chosen but that some replica has only
-        accepted (R20).
-        """
+        """Schedule a notification for a ballot that a read proved chosen but a replica has only accepted (R20)."""
         pending = self._pending.get(key)
         if pending is None or pending[0] < ballot:
             self.add(key, ballot, placement)
 
     def take(self, key: bytes) -> Ballot:
-        """Remove and return the key's pending commit ballot, to piggyback it on an Accept; NO_BALLOT if
-        there is none.
-        """
+        """Remove and return the key's pending commit ballot to piggyback on an Accept, or NO_BALLOT."""
         pending = self._pending.pop(key, None)
         return pending[0] if pending else NO_BALLOT
 

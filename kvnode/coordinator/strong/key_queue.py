@@ -185,9 +185,7 @@ class KeyQueue:
     # -- timeouts
 
     def give_up(self, code: str, before_ms: int = NO_DEADLINE_MS) -> None:
-        """Fail the operations that are blocked by a transaction and whose deadline is before `before_ms` (by default,
-        all).
-        """
+        """Fail the blocked operations and prewrites whose deadline is before `before_ms` (by default, all of them)."""
         for operation in (*self.intends.values(), *(self.waiting if self.is_blocked else ())):
             if operation.deadline_ms < before_ms:
                 fail(operation, code)
@@ -210,18 +208,17 @@ def batch_size(waiting: list[Operation]) -> int:
 
 
 def _priority(operation: Operation) -> tuple[int, bytes, int]:
-    """Return the wound-wait priority of an operation's transaction, comparable with `Intent.priority`;
-    lower is older.
-    """
+    """Return the wound-wait priority of an operation's transaction, like `Intent.priority`; lower is older."""
     since_ms = operation.part.since_ms if isinstance(operation.part, Prewrite | CommitPrimary) else NO_DEADLINE_MS
     return since_ms, operation.series, operation.sequence
 
 
-def fail(operation: Operation, code: str, *, is_final: bool = False) -> None:
-    """Fail an operation: with an unknown outcome if its Accept may still be chosen, and otherwise as not
-    applied (R21).
+def fail(operation: Operation, code: str, *, is_final: bool = False, result: Result | None = None) -> None:
+    """Fail an operation: as unknown if its Accept may still be chosen, and otherwise as not applied (R21).
+
+    `result`, if given, replaces the plain "not applied" result with `code`.
     """
     if operation.may_be_chosen and not operation.is_read:
         operation.complete(_UNKNOWN)
     else:
-        operation.complete(Result(NOT_APPLIED, code=code, is_final=is_final))
+        operation.complete(result or Result(NOT_APPLIED, code=code, is_final=is_final))

@@ -40,9 +40,7 @@ class PromiseCache:
         self._bytes = 0
 
     def keep(self, key: bytes, cached: CachedPromise) -> None:
-        """Store the promise from a successful round, and evict the least recently used ones if the cache is over its
-        limits.
-        """
+        """Store the promise from a successful round, evicting the least recently used ones if necessary."""
         self.take(key)
         record = cached.record
         size_bytes = len(record.body) + len(record.window) + len(cached.overlay) + _PROMISE_BYTES

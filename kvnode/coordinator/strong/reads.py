@@ -46,10 +46,10 @@ _SAMPLES: Final = 128
 class _Step(Enum):
     """The next action of a read that has neither a result nor an error yet."""
 
-    WAIT = "wait for another answer"
-    AGAIN = "ask all once more"
-    ROUND = "let a round tell"
-    HEDGE = "it is time to ask more"
+    WAIT = "wait for another reply"
+    AGAIN = "query all replicas again"
+    ROUND = "fall back to a Paxos round"
+    HEDGE = "query the remaining replicas"
 
 
 _WAIT: Final = _Step.WAIT
@@ -65,11 +65,11 @@ class _Reading:
     __slots__ = (
         "first",
         "hedged_s",
-        "local",
         "is_hedged",
         "is_second",
         "key",
         "latest",
+        "local",
         "missing",
         "needed",
         "operations",
@@ -105,9 +105,7 @@ class _Reading:
 
     @property
     def is_stuck(self) -> bool:
-        """Whether a quorum has replied, but the read still needs a deciding digest or a record that may
-        never arrive.
-        """
+        """Whether a quorum has replied, but the read still needs a digest or a record that may never arrive."""
         return bool(self.missing) or (self.proof is not None and self.proof.is_inconclusive)
 
 
@@ -197,9 +195,7 @@ class StrongReads:
         return _WAIT
 
     def _on_event(self, reading: _Reading, index: int, reply: m.Message | NoReply | _Step) -> _Found:
-        """Handle any event of a read other than a digest: a full state, a hedge timer, a rejection or a
-        missing reply.
-        """
+        """Handle a read's other events: a full state, a hedge timer, a rejection or a missing reply."""
         if isinstance(reply, m.Promise):
             return self._on_state(reading, parse_promise(reply))
         if reply is _HEDGE:
@@ -233,8 +229,9 @@ class StrongReads:
     # -- evaluating replies
 
     def _on_digest(self, reading: _Reading, index: int, digest: bytes) -> _Found:
-        """Handle a replica's digest. If two replies suffice and it matches the local digest, the read ends without
-        parsing it.
+        """Handle a replica's digest.
+
+        If two replies suffice and it matches the local digest, the read ends without parsing it.
         """
         self._hedges_caused[index] = 0
         reading.latest = index
@@ -290,9 +287,7 @@ class StrongReads:
     # -- fetching the record
 
     def _record(self, reading: _Reading, ballot: Ballot) -> _Found:
-        """Return the result for the chosen `ballot` if its record is stored locally; otherwise request it from the
-        other replicas.
-        """
+        """Return the result for the chosen `ballot` if its record is local; otherwise start fetching the record."""
         key = reading.key
         if not ballot:
             return self._result(reading, b"")
@@ -309,8 +304,9 @@ class StrongReads:
         return _WAIT
 
     def _on_state(self, reading: _Reading, state: ReplicaState) -> _Found:
-        """Handle a replica's full state. If it has the missing record or a later committed one, commit that locally and
-        return it.
+        """Handle a replica's full state.
+
+        If it has the missing record or a later committed one, commit that locally and return it.
         """
         min_replies = reading.missing
         if state.committed_ballot >= min_replies:

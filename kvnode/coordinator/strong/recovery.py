@@ -83,9 +83,7 @@ class Recovery:
         self.learn_all((key,), deadline_s, lambda are_known: callback())
 
     def learn_all(self, keys: Collection[bytes], deadline_s: float, callback: Callback) -> None:
-        """Recover the distinct `keys` like `learn`, and call `callback` once with whether all of them
-        were recovered.
-        """
+        """Recover the distinct `keys` like `learn`, and call `callback` once with whether all were recovered."""
         now_s = self._clock.monotonic_s()
         until_s = now_s + _WAIT_FRACTION * (deadline_s - now_s)
         left, are_known = len(keys), True
@@ -101,15 +99,14 @@ class Recovery:
             self._enqueue(key, until_s, on_key)
 
     def check_status(self, key: bytes, callback: Callback) -> None:
-        """Query the outcome of the key's proposal in the background. `callback` receives whether the replies revealed
-        it.
+        """Query the outcome of the key's proposal in the background.
+
+        `callback` receives whether the replies revealed it.
         """
         self._enqueue(key, 0.0, callback)
 
     def when_caught_up(self, deadline_s: float, callback: Callable[[], None]) -> None:
-        """Call `callback` once this node has received all its hints, or `deadline_s` or the startup grace period has
-        passed.
-        """
+        """Call `callback` once all hints for this node have arrived, or `deadline_s` or the grace period has passed."""
         if self._registers.behind and self.is_starting:
             self._catching_up.append((deadline_s, callback))
         else:
@@ -202,8 +199,9 @@ class Recovery:
         )
 
     def _commit_chosen(self, key: bytes, ballot: Ballot) -> bool:
-        """Commit `ballot` locally as the latest chosen one and mark the key recovered. Return False if its record is
-        missing.
+        """Commit `ballot` locally as the latest chosen one and mark the key recovered.
+
+        Return False if its record is missing.
         """
         register = self._registers.get(key)
         if ballot > register.latest.committed_ballot:
@@ -265,9 +263,7 @@ class Recovery:
     # -- periodic work
 
     def tick(self, now_s: float) -> None:
-        """Stop expecting hints from nodes that are down, release waiters whose deadline has passed, and
-        retry queries.
-        """
+        """Stop expecting hints from nodes that are down, release expired waiters, and retry queries."""
         if self._registers.behind and not self.is_starting:
             self._registers.behind &= self._peers.up
         catching_up, self._catching_up = self._catching_up, []
@@ -292,7 +288,7 @@ def _parse_digests(rpc: Rpc, reply: m.Digests, count: int) -> list[Digest]:
     try:
         if len(reply.digests) == count:
             return [digest_parse(encoded) for encoded in reply.digests]
-        rpc.protocol_error = m.MessageError(f"{len(reply.digests)} digests of {count} keys")
+        rpc.protocol_error = m.MessageError(f"expected {count} digests, got {len(reply.digests)}")
     except ValueError as error:
-        rpc.protocol_error = m.MessageError(f"digests were asked for: {error}")
+        rpc.protocol_error = m.MessageError(f"malformed digest: {error}")
     return []

@@ -26,6 +26,7 @@ from kvnode.cluster.validation import parse_promise
 from kvnode.cluster.view import Placement
 from kvnode.config import Limits
 from kvnode.coordinator.hints.handoff import Hints
+from kvnode.coordinator.request import describe_no_quorum, no_quorum_result
 from kvnode.coordinator.strong.commits import Commits
 from kvnode.coordinator.strong.key_queue import BATCH_MAX, KeyQueue, batch_size, fail
 from kvnode.coordinator.strong.promise_cache import PromiseCache
@@ -143,8 +144,9 @@ class Strong:
         return queue
 
     def on_ended(self, key: bytes, code: str = "") -> None:
-        """Resume a key after an attempt to resolve its intent. A non-empty `code` fails the blocked operations with
-        that error.
+        """Resume a key after an attempt to resolve its intent.
+
+        A non-empty `code` fails the blocked operations with that error.
         """
         queue = self._queues.get(key)
         if queue is not None:
@@ -231,7 +233,7 @@ class Strong:
                 for operation in queue.batch:
                     operation.complete(found)
             elif found:
-                yield from self._give_up(queue, found)
+                yield from self._give_up(queue, found, is_quorum_read=True)
             else:
                 self._take_more(queue)
                 yield from self._round(queue)
@@ -273,9 +275,7 @@ class Strong:
         return queue.placement.is_local
 
     def _take_more(self, queue: KeyQueue) -> None:
-        """Add newly queued operations to a batch of reads that needs a Paxos round because its digests were
-        inconclusive (R20).
-        """
+        """Add newly queued operations to a batch of reads that is falling back to a Paxos round (R20)."""
         if not queue.batch[0].min_replies:
             count = min(BATCH_MAX - len(queue.batch), batch_size(queue.waiting))
             queue.batch, queue.waiting = queue.batch + queue.waiting[:count], queue.waiting[count:]
@@ -463,10 +463,15 @@ class Strong:
             return ""
         return queue.rejection_code if queue.rejection_code in ("overloaded", "clock-skew") else ""
 
-    def _give_up(self, queue: KeyQueue, code: str) -> Steps:
+    def _give_up(self, queue: KeyQueue, code: str, *, is_quorum_read: bool = False) -> Steps:
         """Fail the batch with `code`: as not applied, or as unknown if an Accept may still be chosen (R21)."""
+        result = None
+        if code == "quorum-unreachable" and queue.batch:
+            quorums = queue.placement.quorums
+            needed = max(quorums.read if is_quorum_read else max(quorums.q1, quorums.q2), queue.batch[0].min_replies)
+            result = no_quorum_result(describe_no_quorum(self._peers, queue.placement, needed))
         for operation in queue.batch:
-            fail(operation, code)
+            fail(operation, code, result=result)
         queue.forget_failures()
         if queue.waiting:
             yield 0.0  # yield to the event loop, because the next batches may fail just as fast

@@ -22,7 +22,7 @@ from kvclient.wire.messages import Message
 from kvnode.cluster.peers import Link
 from kvnode.cluster.rpc import EXPIRED, MOVED_S, Rpc, RpcTable, Steps
 from kvnode.config import Limits
-from kvnode.coordinator.request import make_reply, parse_reply
+from kvnode.coordinator.request import describe_no_quorum, make_reply, no_quorum_result, parse_reply
 from kvnode.coordinator.strong.key_queue import NO_DEADLINE_MS
 from kvnode.coordinator.strong.rounds import Strong
 from kvnode.coordinator.validation import BadField, Edits
@@ -147,8 +147,9 @@ class IntentResolver:
     # -- outgoing participant requests
 
     def send_all(self, calls: list[ParticipantCall], until_s: float) -> ParticipantCalls:
-        """Send each call to a replica of its key, with the monotonic deadline `until_s`. Return a handle to cancel
-        them.
+        """Send each call to a replica of its key, with the monotonic deadline `until_s`.
+
+        Return a handle to cancel them.
         """
         group = ParticipantCalls(calls)
         while calls and len(group.rpcs) < _AT_ONCE_MAX:
@@ -163,8 +164,7 @@ class IntentResolver:
             callback((yield from self._call(rpc, key, until_s, kind, *fields)))
 
     def _call(self, rpc: Rpc, key: bytes, until_s: float, kind: Any, *fields: Any) -> Generator[Any, Any, Result]:
-        """Send an idempotent transaction request to a replica of `key`, retrying until `until_s`, and return its
-        result.
+        """Send an idempotent transaction request to a replica of `key`, retrying until `until_s`.
 
         Without a quorum or a timely reply, the result is NOT_APPLIED with an error code.
         """
@@ -175,7 +175,8 @@ class IntentResolver:
         while (now_s := self._clock.monotonic_s()) < until_s:
             placement = rpc.place(key)
             if not placement.voters.can_complete_round(self._peers.up):
-                return Result(NOT_APPLIED, code="quorum-unreachable")
+                needed = max(placement.quorums.q1, placement.quorums.q2)
+                return no_quorum_result(describe_no_quorum(self._peers, placement, needed))
             owners = self._peers.suspected_last(
                 tuple(index for index in placement.owners if placement.voters.members >> index & 1)
             )
@@ -219,11 +220,13 @@ class IntentResolver:
         """Validate a transaction message, and queue its step on the local key."""
         view, key, number = self._peers.view, message.key, message.number
         if not view.is_row_key(key):
-            raise m.MessageError("a part of a transaction for what is no key")
+            raise m.MessageError("invalid row key in a transaction message")
         placement = view.of_key(key)
         if message.epoch != view.epoch or not placement.is_local:
             link.send(
-                m.Refused(number, m.STALE_EPOCH, f"this node goes by epoch {view.epoch}, or owns the key no more")
+                m.Refused(
+                    number, m.STALE_EPOCH, f"wrong epoch or not a replica of the key; the epoch here is {view.epoch}"
+                )
             )
             return
         try:

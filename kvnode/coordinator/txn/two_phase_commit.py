@@ -120,7 +120,7 @@ class Transactions:
         work = _Work(mutate, self._clock.monotonic_s() + left_s)
         self._read(work)
         if any(self._peers.nodes[index].version < m.MIN_VERSION_ATOMIC for index in self._peers.view.others):
-            raise BadField("some nodes are of a version without transactions over several keys: upgrade them first")
+            raise BadField("some nodes run a version without multi-key transactions; upgrade them first")
         rpc = self._rpcs.begin(request)
         rpc.run(self._coordinate(rpc, request, work))
 
@@ -128,25 +128,25 @@ class Transactions:
         """Parse and validate the request, and fill in `work`."""
         mutate, view = work.mutate, self._peers.view
         if mutate.attempt > ATTEMPT_MAX:  # its run numbers would not fit into a message
-            raise BadField(f"attempt {mutate.attempt} of a transaction; allowed: up to {ATTEMPT_MAX}")
+            raise BadField(f"transaction attempt number must be at most {ATTEMPT_MAX}, got {mutate.attempt}")
         if len(mutate.content) > self._bytes_max:
-            raise BadField(f"a transaction has at most {self._bytes_max} bytes, not {len(mutate.content)}")
+            raise BadField(f"transaction is too large: {len(mutate.content)} bytes, limit {self._bytes_max}")
         since_ms, parts = parse_transaction(mutate)
         count = 0
         for name, first_incomplete, packed in parts:
             place = view.of(name)
             steps = self._edits.parse_packed(place, packed, mutate.issued_at_ms)
             if any(step.amount is not None or (step.crdt_op and step.crdt_op.action not in _SETTING) for step in steps):
-                raise BadField("only a transaction on one key adds")
+                raise BadField("add is supported only in single-key transactions")
             work.steps = work.steps or steps
             work.keys.append(place.prefix + name)
             work.first_incompletes.append(first_incomplete)
             work.packed.append(packed)
             count += len(steps)
-        if count > STEPS_MAX or not all(
-            0 <= first_incomplete <= mutate.sequence for first_incomplete in work.first_incompletes
-        ):
-            raise BadField(f"a transaction has at most {STEPS_MAX} steps, not {count}, and marks up to its sequence")
+        if count > STEPS_MAX:
+            raise BadField(f"transaction has too many steps: {count}, limit {STEPS_MAX}")
+        if not all(0 <= first_incomplete <= mutate.sequence for first_incomplete in work.first_incompletes):
+            raise BadField("malformed transaction: a first incomplete sequence is negative or above its sequence")
         work.since_ms = min(since_ms, mutate.issued_at_ms) if since_ms > 0 else mutate.issued_at_ms
         work.digest = xxh3_64_digest(msgpack.packb([[name for name, _, _ in parts], work.packed]))
 
@@ -223,13 +223,15 @@ class Transactions:
     def _submit(
         self, rpc: Rpc, work: _Work, steps: tuple[Edit, ...], part: TxnStep, on_result: Callable[[Result], Next]
     ) -> None:
-        """Submit a transaction step to the primary, and notify `rpc` with a callable that passes the result to
-        `on_result`.
+        """Submit a transaction step to the primary.
+
+        When it completes, `rpc` receives a callable that passes the result to `on_result`.
         """
         mutate, key = work.mutate, work.keys[0]
         operation = Operation(
             steps, *work.name, mutate.attempt, work.first_incompletes[0], mutate.issued_at_ms,
-            mutate.deadline_ms + (0 if steps else _LAST_MS), lambda result: rpc.notify(partial(on_result, result)), part,
+            mutate.deadline_ms + (0 if steps else _LAST_MS),
+            lambda result: rpc.notify(partial(on_result, result)), part,
         )  # fmt: skip
         self._strong.submit_part(key, self._peers.view.of_key(key), operation)
         self._strong.start_ready()
@@ -242,9 +244,7 @@ class Transactions:
         return self._strong.piggybacked
 
     def resolve_secondaries(self, key: bytes, commit_record: CommitRecord) -> None:
-        """Resolve the remaining intents of a transaction committed on the primary `key`, whichever node
-        coordinated it.
-        """
+        """Resolve the remaining intents of a transaction that any coordinator committed on the primary `key`."""
         rpc = self._rpcs.begin()
         rpc.run(self._resolve(rpc, key, (commit_record.series, commit_record.sequence), commit_record.keys, []))
 
@@ -271,9 +271,7 @@ class Transactions:
             cleanup.part.names.append(name)
 
     def _drop_commit_records(self, key: bytes, cleanup: Operation) -> None:
-        """Drop the primary's resolved commit records in a round of their own, unless another round has
-        already done so.
-        """
+        """Drop the primary's resolved commit records, unless another round has already done so."""
         if self._strong.piggybacked.get(key) is cleanup:
             del self._strong.piggybacked[key]
             self._strong.submit_part(key, self._peers.view.of_key(key), cleanup)
@@ -291,7 +289,8 @@ def _prewrite_calls(rpc: Rpc, work: _Work, txn: TxnStateMachine) -> list[Partici
     return [
         (
             key, partial(on_prewrite, at), m.Prewrite,
-            (*work.name, run, mutate.issued_at_ms, mutate.deadline_ms, work.first_incompletes[at], *fixed, work.packed[at]),
+            (*work.name, run, mutate.issued_at_ms, mutate.deadline_ms, work.first_incompletes[at],
+             *fixed, work.packed[at]),
         )
         for at, key in enumerate(work.keys) if at
     ]  # fmt: skip

@@ -223,7 +223,7 @@ def test_correcting_a_majority_of_clocks_one_by_one_does_not_set_time_back(ahead
         cluster.correct(index)
         cluster.pass_s(60)
     caught_up_ms = 2 * HOUR_MS - max(cluster.aheads_ms)
-    assert 10_000 < caught_up_ms < 20_000, "a tenth of the time since most were right"
+    assert 10_000 < caught_up_ms < 20_000, "a tenth of the time since a majority was corrected"
 
 
 def test_time_is_correct_again_once_the_clocks_have_caught_up() -> None:

@@ -94,7 +94,7 @@ def test_an_error_while_handling_a_reply_fails_the_waiting_request(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def raising(*arguments: Any) -> None:
-        raise InjectedError("when all replicas had answered")
+        raise InjectedError("while handling a reply")
 
     monkeypatch.setattr(explain, "_replica_report", raising)
     failed_alone(world, world.request(0, m.Explain, name_of("k")))

@@ -171,7 +171,7 @@ def test_no_client_request_harms_a_node_or_a_link_between_nodes(seed: int) -> No
 def test_no_message_from_a_node_stops_another_node(seed: int) -> None:
     world = HostileNodes(seed)
     world.attack()
-    assert world.ended, "else nothing was malformed"
+    assert world.ended, "the fuzzer must have produced a malformed message"
     calls = [world.request(index, m.Status) for index in range(4)]
     world.run(1.0)
     assert [call.reply.stats["state"] for call in calls] == ["serving"] * 4

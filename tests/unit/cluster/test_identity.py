@@ -127,7 +127,7 @@ def test_a_directory_with_a_lower_generation_than_reported_is_rejected(
         assert (refusal is not None) is is_refused
         if refusal is not None:
             assert refusal[0] == "identity"
-            assert "but 'n1' has heard from it at age 8" in refusal[1]
+            assert "but 'n1' has seen generation 8" in refusal[1]
         fixture.engine.crash()
         fixture.start()  # the reported generation survives a restart
 
@@ -198,7 +198,7 @@ def test_a_non_member_is_rejected_and_remembered_as_a_candidate() -> None:
     assert "`kvnode join n9`" in refusal[1]
     assert [candidate.node.node_id for candidate, _ in fixture.members.candidates()] == [900]
     fixture.members.tick(100.0)
-    assert not fixture.members.candidates(), "it has not asked for long"
+    assert not fixture.members.candidates(), "it has stopped trying to connect"
 
 
 def test_a_welcome_must_come_from_the_node_that_was_dialled() -> None:
@@ -243,9 +243,7 @@ def test_a_node_of_an_older_version_is_checked_with_the_legacy_digest() -> None:
 
 
 def test_a_replaced_directory_cannot_rejoin_under_its_name() -> None:
-    """R44: it is still a member of its own outdated ring, so it would accept eventual writes that no
-    other node gets.
-    """
+    """R44: it is still in its own outdated ring, so it would accept eventual writes that no other node gets."""
     fixture = Fixture()
     view = fixture.members._view
     view.adopt(view.membership._replace(number=3, former=(200,)))
@@ -254,4 +252,4 @@ def test_a_replaced_directory_cannot_rejoin_under_its_name() -> None:
     refusal = fixture.members.check_handshake(fixture.stats())
     assert refusal is not None
     assert refusal[0] == "identity"
-    assert refusal[1].startswith("n2 was replaced: ring 3 has another directory under its name")
+    assert refusal[1].startswith("n2 was replaced: ring 3 has a different data directory under that name")

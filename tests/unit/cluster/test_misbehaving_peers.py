@@ -23,9 +23,9 @@ FOLLOWING = ballot_make(1_700_000_000_000 << 16, 1, 1, 2)
 BODY = body_pack(version_strong(BALLOT, 0), 0, 0, b"\0v")
 ENTRY = entry_make(body_pack(version_eventual(NO_BALLOT, 1_700_000_000_000 << 16, 1), 0, 0, b"\0v"), absent=True)
 NO_ROW_KEYS = {
-    "of a meta value": b"\xff\xffceiling",
-    "of no partition": b"\x0f\xffdefault\0k",
-    "of another partition": b"\0\0default\0k",
+    "meta value": b"\xff\xffceiling",
+    "invalid partition": b"\x0f\xffdefault\0k",
+    "wrong partition": b"\0\0default\0k",
     "without a store": b"\0\0nameless",
     "not UTF-8": b"\0\x05default\0\xff\xfe",
 }

@@ -57,7 +57,7 @@ def test_an_acceptor_rarely_needs_a_sync_for_a_promise() -> None:
     for number in range(20):
         world.put(f"key{number}", b"v", a)
         world.run(0.02)
-    assert world.hosts[b].engine.syncs - syncs <= 20 + 4, "one for each accept, and now and then one for a promise"
+    assert world.hosts[b].engine.syncs - syncs <= 20 + 4, "one sync per Accept, and a few for promises"
 
 
 def test_a_local_clock_far_ahead_does_not_raise_the_ceiling() -> None:

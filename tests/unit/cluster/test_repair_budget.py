@@ -49,8 +49,9 @@ def test_repair_slows_down_while_client_latency_is_high() -> None:
 
 
 def test_latency_is_evaluated_sooner_when_there_are_more_requests() -> None:
-    """Every eighth request is timed. An observation ends at twenty samples, after between a quarter of a second and one
-    second.
+    """Every eighth request is timed.
+
+    An observation ends at twenty samples, after between a quarter of a second and one second.
     """
     clock = ManualClock(0.0)
     statistics = Statistics(clock)
@@ -64,7 +65,7 @@ def test_latency_is_evaluated_sooner_when_there_are_more_requests() -> None:
         assert pace.stats()["allowed"] == expected
     clock.now_s += 0.5
     pace.tick(clock.now_s)
-    assert pace.stats()["allowed"] > 0.25, "nobody is there to be hurt"
+    assert pace.stats()["allowed"] > 0.25, "the budget recovers without client traffic"
 
 
 def test_background_work_slows_down_while_hints_arrive() -> None:
@@ -72,7 +73,7 @@ def test_background_work_slows_down_while_hints_arrive() -> None:
     pace = RepairBudget(Limits(), clock, Statistics(clock))
     assert pace.slowness == 1.0
     pace.charge(100)
-    assert pace.slowness == 1.0, "that was no hint"
+    assert pace.slowness == 1.0, "only hints slow background work down"
     assert pace.charge_incoming(100, 1) == 0.0
     assert pace.slowness == 8.0
     pace.budget.share = 0.5

@@ -27,15 +27,15 @@ def run_ticks(unreachable: dict[int, Unreachable], *, until_s: int, begin_s: int
 def test_a_starting_node_logs_which_nodes_it_waits_for_and_why(caplog: pytest.LogCaptureFixture) -> None:
     run_ticks({0: REFUSED, 2: ("db3:7401", 100.0, "")}, until_s=100 + int(FIRST_S) + 1)
     assert caplog.messages == [
-        "this node does not serve yet; it waits for: n1 at db1:7401 for 3 s (connection refused);"
-        " n3 at db3:7401 for 3 s (no answer yet)"
+        "not serving yet, waiting for: n1 at db1:7401 for 3 s (connection refused);"
+        " n3 at db3:7401 for 3 s (no reply yet)"
     ]
 
 
 def test_a_serving_node_logs_the_nodes_that_it_cannot_reach(caplog: pytest.LogCaptureFixture) -> None:
     """It never lists itself."""
-    run_ticks({1: REFUSED, 2: ("db3:7401", 90.0, "no answer")}, until_s=101, serves=True)
-    assert caplog.messages == ["cannot reach: n3 at db3:7401 for 10 s (no answer)"]
+    run_ticks({1: REFUSED, 2: ("db3:7401", 90.0, "timed out")}, until_s=101, serves=True)
+    assert caplog.messages == ["cannot reach: n3 at db3:7401 for 10 s (timed out)"]
 
 
 def test_only_eight_unreachable_nodes_are_named_and_the_rest_are_counted(caplog: pytest.LogCaptureFixture) -> None:

@@ -28,7 +28,7 @@ def refused(call: Call, world: World, sent: list[int]) -> None:
     world.run()
     assert (call.code, call.outcome) == ("invalid-request", "not applied")
     assert sent == []
-    assert call.reply.text, "an error says what was wrong"
+    assert call.reply.text, "the error has a message"
     for index in range(3):
         assert not world.hosts[index].engine.load(world.row_key("k"))
         assert world.hosts[index].node.statistics.in_flight == 0
@@ -75,8 +75,8 @@ def test_a_get_with_an_invalid_field_is_rejected(strong: int, r: int, timeout_ms
 
 
 GOOD: dict[str, Any] = {
-    "series": SERIES, "sequence": 5, "attempt": 1, "first_incomplete": 0, "issued": 0, "deadline": 1000, "action": m.PUT,
-    "check": 0, "etag": "", "content": b"\0v", "ttl": 0, "w": 0,
+    "series": SERIES, "sequence": 5, "attempt": 1, "first_incomplete": 0, "issued": 0, "deadline": 1000,
+    "action": m.PUT, "check": 0, "etag": "", "content": b"\0v", "ttl": 0, "w": 0,
 }  # fmt: skip
 
 
@@ -112,9 +112,7 @@ def test_a_mutation_with_an_invalid_field_is_rejected(field: str, value: Any) ->
 
 @pytest.mark.parametrize(("ahead_ms", "code"), [(0, ""), (3_600_000, ""), (3_600_001, "clock-skew")])
 def test_a_mutation_issued_far_in_the_future_fails_with_clock_skew(ahead_ms: int, code: str) -> None:
-    """R4: the client got its time from another node, so one of the two nodes' clocks is wrong; the client retries
-    elsewhere.
-    """
+    """R4: the client got its time from another node, so one of the two clocks is wrong; it retries elsewhere."""
     world, _ = spied()
     call = mutated(world, issued=ahead_ms)
     world.run()

@@ -47,7 +47,7 @@ def test_the_sample_requests_cover_every_request_type() -> None:
 @pytest.mark.parametrize("request_", REQUESTS, ids=lambda request: type(request).__name__)
 def test_each_request_type_needs_its_permission_and_status_needs_none(request_: Any) -> None:
     world = World()
-    assert (error_code(world, make_user("nobody", []), request_) == m.DENIED) == (type(request_) is not m.Status)
+    assert (error_code(world, make_user("guest", []), request_) == m.DENIED) == (type(request_) is not m.Status)
     reader = make_user("reader", [("read", "orders", "")])
     is_more = type(request_) in WRITES | ADMINS or (type(request_) is m.Scan and not request_.store)
     assert (error_code(world, reader, request_) == m.DENIED) == is_more
@@ -95,11 +95,11 @@ def test_a_denial_is_final_only_for_the_first_attempt() -> None:
     """R21: earlier attempts may have arrived before the permission was revoked."""
     world = World()
     for attempt in (1, 2):
-        call = Call(1, user=make_user("nobody", []))
+        call = Call(1, user=make_user("guest", []))
         mutate = m.Mutate(1, NAME, b"session1", 1, attempt, 1, 1, 5001, m.PUT, 0, "", b"\0x", 0, 0)
         world.hosts[0].node.on_batch(call, [mutate])
         assert call.refusal == ("denied", "not applied", int(attempt == 1))
-        assert call.reply.text == 'user "nobody" may not write "eu-1" of store "orders"'
+        assert call.reply.text == 'user "guest" may not write "eu-1" of store "orders"'
 
 
 @pytest.mark.parametrize(("amount", "ttl_ms", "may"), [(1, 0, True), (-1, 0, False), (2**62, 0, False), (1, 5, False)])

@@ -185,8 +185,8 @@ def test_slow_requests_run_one_per_iteration_and_round_robin_by_client() -> None
     scan = m.Scan(0, "default", "", list(range(16)), "", 1000, 0)
     node.on_batch(greedy, [copy(scan) for _ in range(50)])
     node.on_batch(modest, [m.Status(1), m.Get(2, name_of("k"), 0, 1, 1000, 0), m.AntiEntropyRequest(3, 0, "")])
-    assert order == ["greedy", "modest"], "one question at once, and what is no costly question"
-    assert greedy.requests == 49, "those that wait count as in flight"
+    assert order == ["greedy", "modest"], "only one slow request and the get run immediately"
+    assert greedy.requests == 49, "queued requests count as in flight"
     world.run()
     assert order[2:6] == ["greedy", "modest", "greedy", "modest"]
     node.on_batch(greedy, [copy(scan) for _ in range(50)])
@@ -215,7 +215,7 @@ def test_explain_reports_every_replica_and_whether_they_agree() -> None:
     settle(world)
     stats = explained(world)
     assert stats["agree"]
-    assert "at once" in stats["strong_read"]
+    assert "in one round trip" in stats["strong_read"]
     assert [bool(replica["committed"]) for replica in stats["replicas"]] == [True] * 3
     assert [replica["settled"] for replica in stats["replicas"]] == [False] * 3
     assert not stats["strong_read"].endswith("deleted")
@@ -233,7 +233,7 @@ def test_explain_names_the_replicas_that_do_not_reply() -> None:
     names = [world.config.nodes[index].id for index in (a, b, c)]
     by_name = {replica["node"]: replica for replica in stats["replicas"]}
     assert by_name[names[1]]["error"] == "not connected"
-    assert by_name[names[2]]["error"] == "no answer in time"
+    assert by_name[names[2]]["error"] == "no reply in time"
     assert (stats["agree"], stats["differ"]) == (False, False)
     assert "too few" in stats["strong_read"]
 
@@ -242,7 +242,7 @@ def test_explain_reports_an_overlay_and_undecided_proposals() -> None:
     world, a, _, c = trio(old=b"old")
     world.write("k", b"w", a, w=3)
     world.run()
-    assert "written eventually" in explained(world)["strong_read"]
+    assert "an eventual write" in explained(world)["strong_read"]
     propose_and_die(world, c, lambda: world.put("k", b"maybe", c))
     stats = explained(world)
     assert (stats["agree"], stats["differ"]) == (False, True)

@@ -28,8 +28,9 @@ def test_an_up_to_date_replica_serves_a_session_read_locally() -> None:
 
 
 def test_a_replica_that_is_behind_the_session_reads_strongly() -> None:
-    """The commit notification is delayed. The writer's session sees the write; another session may see
-    the old value.
+    """The commit notification is delayed.
+
+    The writer's session sees the write; another session may see the old value.
     """
     world, a, b, _ = trio(old=b"old")
     notifications = catch(world, m.Commits, m.Commit)

@@ -166,7 +166,7 @@ def test_hints_count_against_the_repair_budget_of_the_receiver() -> None:
     assert charged
     assert charged[0] > len(make_entry(world))
     assert charged[1:] == [1]
-    assert replies == [taken(m.HINT_TAKEN, wait_ms=250)], "and the sender is asked to wait"
+    assert replies == [taken(m.HINT_TAKEN, wait_ms=250)], "the reply requests a pause"
 
 
 def test_a_batch_gets_one_reply_with_an_outcome_for_each_hint() -> None:

@@ -225,11 +225,11 @@ def test_a_committed_key_is_listed_before_its_first_row_is_on_disk() -> None:
         engine.put(row_key(number), key_state, sync=True, callback=partial(register.on_durable, key_state))
         if number == 1:
             run(callbacks)
-    assert listed(registers) == [row_key(1)], "a proposal is nobody's to see"
+    assert listed(registers) == [row_key(1)], "a proposal is not listed"
     registers.commit(row_key(3), BALLOTS[1], NO_RECORD)
     assert listed(registers) == [row_key(1), row_key(3)]
     run(callbacks)
-    assert listed(registers) == [row_key(1), row_key(3)], "no key comes twice"
+    assert listed(registers) == [row_key(1), row_key(3)], "no key is listed twice"
     registers.tick(0.0)
     assert not registers._rowless
 

@@ -105,9 +105,7 @@ def test_a_concurrent_eventual_operation_is_applied_on_top_of_a_strong_one() -> 
 
 
 def read_after_two_replicas_have_more() -> Any:
-    """Read at a coordinator with a cached promise, while the other replicas hold an add from a node with
-    a slow clock.
-    """
+    """Read at a coordinator with a cached promise, while the others hold an add from a slow clock."""
     world = a_world(commit_delay_s=5.0)
     world.set_clock(1, -400)
     strong_add(world, 1)
@@ -164,8 +162,8 @@ def test_a_restarted_node_keeps_its_actor_id_unless_it_may_have_lost_writes(*, i
     add(world, 0, 100)
     call = world.get("k", 0, strong=False, r=3)
     world.run(1.0)
-    assert crdt_value(call) == 111, "all that any replica shows (R87)"
-    assert values(world) == [111, 111, 111], "and who lacked some of it was sent that"
+    assert crdt_value(call) == 111, "the join of all replicas (R87)"
+    assert values(world) == [111, 111, 111], "the read repaired the other replicas"
 
 
 def test_two_operations_in_one_iteration_get_distinct_operation_numbers() -> None:
@@ -233,9 +231,7 @@ def test_a_set_keeps_elements_that_a_removal_has_not_observed() -> None:
 
 
 def test_siblings_are_kept_until_a_put_has_read_them() -> None:
-    """R84, R88: a put replaces the siblings that its client has read, even at a replica that has not
-    received them yet.
-    """
+    """R84, R88: a put replaces the siblings that its client has read, even at a replica that lacks them."""
     world = a_world("siblings")
     world.cut(0, 1)
     world.cut(0, 2)
@@ -339,7 +335,7 @@ def test_forged_causal_contexts_stop_no_node() -> None:
     for first in (0, 200, 400):
         merge(world, first // 200, m.PUT, b"\0%d" % first, read=forged_context(range(first, first + 200), 1 << 32))
     world.run(3.0)
-    assert values(world, strong=True) == values(world), "nor does it part the replicas"
+    assert values(world, strong=True) == values(world), "the replicas still converge"
 
 
 @pytest.mark.parametrize("was_away", [True, False])

@@ -38,7 +38,7 @@ def test_a_write_is_hinted_for_all_replicas_and_delivered() -> None:
     for index in owners:
         assert read_local(world, index) == b"v"
     assert world.hosts[outsider].node.stats()["hints"] == 0
-    assert world.read("k") == b"v", "and a strong read folds it in"
+    assert world.read("k") == b"v", "a strong read includes it"
 
 
 def test_a_hinted_write_is_durable_when_it_is_acknowledged() -> None:

@@ -29,9 +29,7 @@ def written(world: World, value: bytes, at: int, **options: Any) -> Call:
 
 @pytest.mark.parametrize("field", ["token", "stamp"])
 def test_a_client_cannot_exhaust_the_timestamp_range(field: str) -> None:
-    """R2, R25: a write needs a timestamp above the current one, so a client must not supply the highest
-    possible one.
-    """
+    """R2, R25: a write needs a timestamp above the current one, so a client must not supply the maximum."""
     world, a, _, _ = trio()
     last = bytes(28) + (TIMESTAMP_MAX - 1).to_bytes(8, "big") + bytes(8)
     made_up = written(world, b"made up", a, **{field: last if field == "token" else b"\1" + last})
@@ -65,9 +63,7 @@ def test_an_acknowledged_write_survives_a_crash_of_all_replicas() -> None:
 
 
 def test_a_write_stored_on_fewer_than_w_replicas_is_unknown() -> None:
-    """R21: a write that is stored on at least one replica spreads to the others, so it must not be
-    reported as failed.
-    """
+    """R21: a write stored on one replica spreads to the others, so it must not be reported as failed."""
     world, a, b, c = trio()
     lost = catch(world, m.Entry, target=b), catch(world, m.Entry, target=c)
     call = world.write("k", b"v", a, w=2)
@@ -237,9 +233,7 @@ def test_other_replicas_acknowledge_a_write_if_the_coordinators_disk_is_full() -
 
 @pytest.mark.parametrize("w", [1, 2, 3])
 def test_a_write_is_not_applied_if_all_disks_are_full(w: int) -> None:
-    """R21, R68: a coordinator with a full disk requests acknowledgements from the others, so the outcome
-    is definite.
-    """
+    """R21, R68: a coordinator with a full disk waits for the other replicas, so the outcome is definite."""
     world, a, b, c = trio()
     for index in (a, b, c):
         world.hosts[index].engine.writable = False
@@ -275,7 +269,7 @@ def test_a_forged_timestamp_is_rejected_before_anything_is_sent() -> None:
     call = world.write("k", b"v", a, stamp=stamp_with(world, FORGED_BALLOT))
     world.run()
     assert (call.code, call.outcome) == ("invalid-request", "not applied")
-    assert call.reply.is_final == 0, "an earlier sending of a true stamp may have been applied: nothing is settled"
+    assert call.reply.is_final == 0, "an earlier attempt with a valid timestamp may have been applied"
     assert not sent.messages
     sent.stop()
     put(world, b"new", b)
@@ -314,8 +308,9 @@ def test_a_write_waiting_for_an_undecided_proposal_fails_at_its_deadline() -> No
 
 @pytest.mark.parametrize("strong", [True, False])
 def test_a_write_is_not_superseded_by_a_delete_that_its_client_has_seen(strong: bool) -> None:
-    """R7, section 3: an absent key has a version too. A client that has read it must not lose to it on a lagging
-    replica.
+    """R7, section 3: an absent key has a version too.
+
+    A client that has read it must not lose to it on a lagging replica.
     """
     world, a, b, c = trio()
     put(world, b"old", b)

@@ -142,7 +142,7 @@ def test_acknowledged_writes_do_not_become_hints_when_a_link_is_lost() -> None:
         world.run(1.0)
         beat(world, a, b, c)
     world.run(0.1)
-    assert world.hosts[a].node.hints.unacked.held == 0, "and takes no memory any more"
+    assert world.hosts[a].node.hints.unacked.held == 0, "acknowledged keys are no longer tracked"
     world.cut(a, c)
     world.run(0.1)
     assert pending(world, a) == 0
@@ -211,7 +211,7 @@ def test_a_replica_whose_disk_was_full_later_receives_the_rejected_write() -> No
     for _ in range(5):
         beat(world, a, b, c)
         world.run(1.0)
-    assert pending(world, a) == 1, "it refuses the hint as well"
+    assert pending(world, a) == 1, "the replica rejects the hint too"
     world.hosts[c].engine.writable = True
     beat(world, a, b, c)
     world.run(2.0)

@@ -29,7 +29,7 @@ def test_a_heartbeat_acknowledges_keys_sent_a_second_before_it() -> None:
     recent.acknowledge(1, 12.5)
     assert unacked_keys(recent, 1) == [b"12"]
     recent.acknowledge(1, 11.0)
-    assert unacked_keys(recent, 1) == [b"12"], "an answer that comes late takes nothing back"
+    assert unacked_keys(recent, 1) == [b"12"], "a late reply does not undo an acknowledgement"
     assert len(unacked_keys(recent, 2)) == 3
 
 

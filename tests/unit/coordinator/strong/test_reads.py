@@ -83,8 +83,9 @@ def test_a_record_that_is_missing_locally_is_fetched_and_stored() -> None:
 
 
 def test_a_read_completes_if_a_replica_goes_silent_during_the_fetch() -> None:
-    """The digest that proves the ballot comes from b. Then b pauses, and the others hold the record under later
-    proposals.
+    """The digest that proves the ballot comes from b.
+
+    Then b pauses, and the others hold the record under later proposals.
     """
     world, a, b, c = trio()
     with isolated(world, c):

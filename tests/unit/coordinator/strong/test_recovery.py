@@ -84,9 +84,7 @@ def test_an_eventual_write_after_a_crash_is_not_undone(stamped: bool) -> None:
 
 
 def test_an_eventual_write_is_not_undone_after_the_previous_coordinator_crashed() -> None:
-    """The other replicas have accepted the acknowledged record but got no commit notification, so they query each
-    other.
-    """
+    """The other replicas accepted the record but got no commit notification, so they query each other."""
     world, a, b, c = trio(old=b"older")
     catch(world, m.Commits, m.Commit, source=a)
     put(world, b"old", a)
@@ -101,7 +99,7 @@ def test_hundreds_of_keys_are_recovered_in_one_query_per_replica() -> None:
     calls = [world.get(key, 0, strong=False) for key in KEYS]
     world.run()
     assert [call.value for call in calls] == [b"v"] * len(KEYS)
-    assert len(queries) == 4, "two messages of up to 256 keys to each of two owners"
+    assert len(queries) == 4, "two messages of up to 256 keys to each of two replicas"
     assert not others
 
 
@@ -249,7 +247,7 @@ def test_a_restarted_node_stops_querying_once_its_hints_are_delivered() -> None:
         put(world, b"v", b, key)
     world.restart(a)
     call = world.request(a, m.Scan, "default", "", list(range(16)), "", 1000, 0)
-    assert call.reply is None, "a scan waits for what was missed"
+    assert call.reply is None, "a scan waits for pending hints"
     world.run(3.0)
     page = call.reply
     assert len(page.rows) == len(KEYS)

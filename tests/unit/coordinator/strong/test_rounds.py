@@ -176,8 +176,9 @@ def test_full_disks_on_a_majority_reject_a_write_immediately() -> None:
 
 @pytest.mark.parametrize("full", [2, 3])
 def test_an_accept_rejected_by_full_disks_is_not_applied_only_if_all_reject_it(full: int) -> None:
-    """R21, R68: the cached promise skips the Prepare, so the Accept itself is rejected. If one replica may have
-    accepted it, the outcome is unknown.
+    """R21, R68: the cached promise skips the Prepare, so the Accept itself is rejected.
+
+    If one replica may have accepted it, the outcome is unknown.
     """
     world, a, b, c = trio(old=b"old")
     for index in (c, b, a)[:full]:
@@ -225,8 +226,9 @@ def test_a_node_can_write_immediately_after_its_clock_is_corrected() -> None:
 
 
 def test_a_late_retry_learns_the_outcome_of_the_first_attempt() -> None:
-    """R24: an operation never runs after its deadline. Its retry is served from the deduplication table, and the tick
-    does not time it out.
+    """R24: an operation never runs after its deadline.
+
+    Its retry is served from the deduplication table, and the tick does not time it out.
     """
     world, a, b, _ = trio()
     issued = world.now_ms()
@@ -256,8 +258,9 @@ def test_a_late_retry_of_an_operation_that_never_ran_is_finally_not_applied() ->
 
 @pytest.mark.parametrize("timeout_ms", [5000, 3_600_000])
 def test_many_clients_with_one_write_each_cannot_block_a_key(timeout_ms: int) -> None:
-    """R24: no write is rejected. A retry whose outcome was evicted is neither reported as "not applied"
-    nor run again.
+    """R24: no write is rejected.
+
+    A retry whose outcome was evicted is neither reported as "not applied" nor run again.
     """
     world, a, b, _ = trio()
     issued = world.now_ms()
@@ -369,8 +372,9 @@ def test_a_failed_retry_does_not_hide_an_eventual_write_that_it_has_not_seen() -
 
 
 def test_stalled_disks_do_not_let_key_queues_pile_up() -> None:
-    """Operations on many different keys wait for disks that never complete. They time out, and the
-    queues stay bounded.
+    """Operations on many different keys wait for disks that never complete.
+
+    They time out, and the queues stay bounded.
     """
     world = World(3, limits=Limits(requests_in_flight_max=16))
     a, b, _ = world.owners("k")
