@@ -2,8 +2,10 @@
 """A minimal fault-injection script: kill a node under load and check that no acknowledged write is lost.
 
 Copy it as a starting point. The other process faults are "pause", "resume" and "restart". For network faults, start the
-cluster with `daemon.cluster(config, "--proxied")`, then call `statefile.ask(directory, 10, do="cut", links=[["n1",
-"n2"], ["n2", "n1"]])`, and later `do="heal"`.
+cluster with `daemon.cluster(config, "--proxied")` and call:
+
+    statefile.send_request(directory, 10, do="cut", links=[["n1", "n2"], ["n2", "n1"]])
+    statefile.send_request(directory, 10, do="heal")
 """
 
 import argparse
