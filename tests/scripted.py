@@ -210,7 +210,7 @@ class ScriptedCluster:
         self._set_clocks()
         call = Call(message.number)
         self.world.hosts[at].node.on_batch(call, [received(message)])
-        reply = finished(self.world, call).answer
+        reply = finished(self.world, call).reply
         if type(reply) is m.Applied:
             self.versions.add(reply.version)
         return reply

@@ -330,7 +330,7 @@ class Kv(Session):
             reason in `error`.
 
         Raises:
-            AccessDenied: The user is not allowed to query node status.
+            AccessDenied: A node denied access to this user.
             InvalidRequest: `timeout` is invalid.
         """
         self._cluster.check_loop()
@@ -358,7 +358,7 @@ class Kv(Session):
             The verdict, with the state of each node.
 
         Raises:
-            AccessDenied: The user is not allowed to query node status.
+            AccessDenied: A node denied access to this user.
             InvalidRequest: `timeout` is invalid.
         """
         stats = await self.status(timeout=timeout)

@@ -23,6 +23,7 @@ from kvclient.ops.atomically import Transaction, TxnRetryLoop
 from kvclient.ops.batch import each, unique_keys
 from kvclient.ops.explain import explain_key
 from kvclient.ops.read import cached_or_session
+from kvclient.ops.transact import KeySteps
 from kvclient.ops.update import Update
 from kvclient.ops.update_queue import UpdateQueue
 from kvclient.ops.write import Mutation
@@ -789,7 +790,7 @@ class Store:
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
         return TxnRetryLoop(self._cluster, self._seen, self._part, timeout_s)
 
-    def _part(self, label: Any, operations: Operations = ()) -> transact.KeySteps:
+    def _part(self, label: Any, operations: Operations = ()) -> KeySteps:
         """Build a transaction's steps for one key, given as a string or as `(store, key)`. Raises InvalidRequest."""
         store, key = label if isinstance(label, tuple) and len(label) == 2 else (self._name, label)
         if store != self._name:
@@ -799,7 +800,7 @@ class Store:
         steps = transact.make_steps(operations, self._ttl_ms, is_first_write=self._plans.write.first_write)
         if self.type != "value" and len(steps) > 1:
             raise InvalidRequest(f"store {store!r} holds CRDTs and allows only one operation per key in a transaction")
-        return transact.KeySteps(label, key, name, steps)
+        return KeySteps(label, key, name, steps)
 
     def _row_name(self, key: str) -> bytes:
         if get_running_loop() is not self._loop:

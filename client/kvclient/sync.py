@@ -645,7 +645,7 @@ class Kv(Session):
             The verdict, with the state of each node.
 
         Raises:
-            AccessDenied: The user is not allowed to query node status.
+            AccessDenied: A node denied access to this user.
             InvalidRequest: `timeout` is invalid.
         """
         thread = self._shared.here()

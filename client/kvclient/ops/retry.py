@@ -182,7 +182,7 @@ async def get(cluster: ConnectionPool, message: Get, deadline_s: float) -> ItemR
 async def read(
     cluster: ConnectionPool, message: Get, deadline_s: float, link: NodeConnection | None, reply: Reply
 ) -> ItemReply:
-    """Retry a read whose first attempt ended with `answer`, until a node returns an item."""
+    """Retry a read whose first attempt ended with `reply`, until a node returns an item."""
     failover = Failover(cluster, message.name, deadline_s)
     while not isinstance(reply, ItemReply):
         error = failover.note(link, reply)
@@ -248,14 +248,6 @@ class WriteRetryLoop:
 
         Raises OutcomeUnknown, or another KvError if the write was definitely not applied.
         """
-        try:
-            return await self._retry(link, reply, expected)
-        except QuorumUnreachable as error:
-            if error.outcome == "not applied":  # a node can speak only for one attempt, the client for all of them
-                error.args = (f"{error}; the write was not applied",)
-            raise
-
-    async def _retry(self, link: NodeConnection | None, reply: Reply, expected: tuple[type[Kind], ...]) -> Kind:
         failover = Failover(self.cluster, self.message.name, self.deadline_s)
         while not isinstance(reply, expected):
             error = failover.note(link, reply)
@@ -323,7 +315,9 @@ class WriteRetryLoop:
         """Build the OutcomeUnknown to raise when `error` ends a write that may have been applied."""
         remedy = "retry with its operation id" if self.operation_id else "read the key to check"
         is_once = isinstance(self.message, Merge)  # a repeated CRDT operation would be applied twice
-        reason = f"the write may or may not be applied ({error})"
+        # A node's no-quorum message says "not applied", which is true only of the attempt that the node rejected.
+        cause = "no quorum to check on an earlier attempt" if isinstance(error, QuorumUnreachable) else error
+        reason = f"the write may or may not be applied ({cause})"
         unknown = OutcomeUnknown(f"{reason}: {remedy}", self.operation_id, retryable=not is_once)
         if self.operation_id:
             unknown.reason = reason

@@ -111,7 +111,7 @@ def test_an_empty_set_of_seeds_is_rejected() -> None:
 
 
 def test_starting_a_thread_is_rejected() -> None:
-    with pytest.raises(NotImplementedError, match="no threads"):
+    with pytest.raises(NotImplementedError, match="threads cannot be simulated"):
         simulated(lambda sim: asyncio.to_thread(print))
 
 
