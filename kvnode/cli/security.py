@@ -16,7 +16,6 @@ from kvnode.cli.options import config_option, data_dir_option
 from kvnode.config import Config
 from kvnode.config.security import check_user_name
 from kvnode.local import plan, statefile
-from kvnode.security.authentication import hash_token
 from kvnode.util import files
 
 TOKEN_BYTES = 32
@@ -84,6 +83,8 @@ def token(name: str, out: Path | None) -> None:
     The cluster file stores only the token's digest; the lines to add to it are printed to stderr. A user may have two
     digests while a token is being rotated.
     """
+    from kvnode.security.authentication import hash_token  # imported lazily because it loads the storage engine
+
     check_user_name(name)
     made = secrets.token_urlsafe(TOKEN_BYTES)
     if out is None:
