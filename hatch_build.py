@@ -1,12 +1,10 @@
-"""Compiles the busiest modules to C when a wheel is built, if this machine can.
+"""Build hook that compiles the modules on the request path to C with mypyc.
 
-Decides: which modules are compiled, where the results lie in the wheel, and what happens where nothing can be compiled.
-Leaves to mypyc: how.  The source stays the one truth: a compiled module does what its Python file does, about twice as
-fast, and CI runs the tests against both.  An editable install is never compiled, so what is edited is what runs.
+A compiled module behaves like its Python source, and CI runs the tests against both. An editable install is never
+compiled, so edits take effect at once.
 
-Where nothing can be compiled the wheel is pure Python, and one sentence says so: whoever installs a store wants it to
-run.  `KVNODE_COMPILE` in the environment decides otherwise: with 1 that is an error, for whoever publishes wheels, and
-with 0 nothing is compiled (docs/decisions/0006).
+Without a working C compiler the build prints a warning and produces a pure Python wheel. `KVNODE_COMPILE=1` makes that
+an error, for published wheels, and `KVNODE_COMPILE=0` skips compilation (docs/development/decisions/0006).
 """
 
 from __future__ import annotations
@@ -44,8 +42,8 @@ COMPILED = (
     "kvnode/storage/group_commit.py",
     "kvnode/storage/row_codec.py",
 )
-"""What a request passes through in a node, and what the client does per message.  The rest of the client stays Python:
-users subclass, patch and pickle it, and mypyc drops the cause of an exception (`raise ... from`)."""
+"""The node's request path and the client's per-message code. The rest of the client stays Python, because users
+subclass, patch and pickle it, and mypyc drops the cause of an exception (`raise ... from`)."""
 
 
 class CompileHook(BuildHookInterface[Any]):
@@ -54,16 +52,16 @@ class CompileHook(BuildHookInterface[Any]):
     PLUGIN_NAME = "custom"
 
     def dependencies(self) -> list[str]:
-        """Return what the build needs beside the build backend: compiling reads the types of what we import.
+        """Return the extra build requirements. mypyc needs the runtime dependencies to read their types.
 
-        An isolated editable install gets them too, for nothing: nobody says here which kind of build it will be.
+        An isolated editable install gets them too, because this hook is not told the kind of build.
         """
         if _switch() == "0" or _obstacle():
             return []
         return ["mypy>=1.15", "setuptools>=77", *self.metadata.core.dependencies]
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        """Compile, and tell the builder where the results are.  `version` is "standard" or "editable"."""
+        """Compile, and add the results to the wheel.  `version` is "standard" or "editable"."""
         if version == "editable":
             return
         build_data["force_include"][str(ROOT / "client/kvnode.pth")] = "kvnode.pth"
@@ -74,7 +72,7 @@ class CompileHook(BuildHookInterface[Any]):
         if obstacle and _switch() == "1":
             raise SystemExit(f"KVNODE_COMPILE=1, but kvnode cannot be compiled: {obstacle}")
         if obstacle:
-            self.app.display_warning(f"kvnode stays pure Python, which takes half as much CPU time again: {obstacle}")
+            self.app.display_warning(f"kvnode stays pure Python, which needs about 50% more CPU time: {obstacle}")
 
     def _compile(self, build_data: dict[str, Any]) -> str:
         """Add compiled modules; return why there are none, or "" if there are."""
@@ -95,12 +93,12 @@ class CompileHook(BuildHookInterface[Any]):
 def _switch() -> str:
     switch = os.environ.get("KVNODE_COMPILE", "")
     if switch not in ("", "0", "1"):
-        raise SystemExit(f"KVNODE_COMPILE is {switch!r}; 1 insists on a compiled wheel, 0 leaves it pure Python")
+        raise SystemExit(f"KVNODE_COMPILE is {switch!r}; use 1 to require a compiled wheel or 0 for pure Python")
     return switch
 
 
 def _obstacle() -> str:
-    """Return why this machine compiles no extension of Python, or "" if it does: found out before a minute is spent."""
+    """Return why this machine cannot compile a Python extension, or "" if it can. This fails faster than a build."""
     compiler = os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc"
     headers = (f"-I{sysconfig.get_path(name)}" for name in ("include", "platinclude"))
     command = [*shlex.split(compiler), *headers, "-fsyntax-only", "-x", "c", "-"]
@@ -109,8 +107,8 @@ def _obstacle() -> str:
     except OSError:
         return f"there is no C compiler ({compiler}); on Debian: apt install gcc python3-dev"
     if tried.returncode:
-        said = tried.stderr.strip().partition("\n")[0] or f"exit code {tried.returncode}"
-        return f"the C compiler ({compiler}) cannot build for Python ({said}); on Debian: apt install gcc python3-dev"
+        reason = tried.stderr.strip().partition("\n")[0] or f"exit code {tried.returncode}"
+        return f"the C compiler ({compiler}) cannot build for Python ({reason}); on Debian: apt install gcc python3-dev"
     return ""
 
 
@@ -129,13 +127,13 @@ def compiled_sources() -> list[str]:
 
 
 def compile_to(scratch: Path) -> None:
-    """Compile the modules of `COMPILED` into `scratch`/library.  In a process of its own: mypyc keeps global state."""
+    """Compile the modules of `COMPILED` into `scratch`/library.  Run it in its own process: mypyc keeps global state."""
     from mypyc.build import mypycify
     from setuptools import Distribution  # type: ignore[import-untyped]
     from setuptools.command.build_ext import build_ext  # type: ignore[import-untyped]
 
     class BuildOnAllCores(build_ext):  # type: ignore[misc]
-        """As the original, which compiles one file after the other."""
+        """Like `build_ext`, but compiles the files in parallel."""
 
         def build_extension(self, ext: Any) -> None:
             compile_files = self.compiler.compile

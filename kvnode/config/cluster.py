@@ -139,6 +139,10 @@ class Limits:
         """Maximum number of accepted sockets: clients, pending handshakes and connections that are closing."""
         return self.connections_max + 2 * self.handshakes_max
 
+    # The names of these two properties in release 0.2.
+    strangers_max = handshakes_max
+    places_max = sockets_max
+
 
 @dataclass(frozen=True)
 class NodeConfig:

@@ -92,6 +92,8 @@ def _class(cls: griffe.Class, documented: list[str]) -> Iterator[str]:
     bases = [base for base in cls.mro() if base.name in documented]
     inherited = {name for base in bases for name in base.all_members} - set(cls.members)
     members = {name: one for name, one in cls.all_members.items() if name[0] != "_" and name not in inherited}
+    wrapped = {name: method for name, one in members.items() if (method := _wrapped_method(cls, one))}
+    members |= wrapped
     if "dataclass" in cls.labels:
         yield code(_signature(cls.name, cls.parameters, ""), "python")
     yield from _docstring(cls)
@@ -107,11 +109,20 @@ def _class(cls: griffe.Class, documented: list[str]) -> Iterator[str]:
     for name, one in members.items():
         if isinstance(one, griffe.Function | griffe.Alias) and one.is_function:
             yield f"### {cls.name}.{name}"
-            yield from _function(one)
+            yield from _function(one, is_blocking=name in wrapped)
 
 
-def _function(function: griffe.Function | griffe.Alias) -> Iterator[str]:
-    head = f"{'async ' if 'async' in function.labels else ''}def {function.name}"
+def _wrapped_method(cls: griffe.Class, member: griffe.Object | griffe.Alias) -> griffe.Function | None:
+    """Return the async method behind a sync one that is declared as `get = _blocking(AsyncStore.get)`."""
+    value = getattr(member, "value", None) if member.is_attribute else None
+    if not isinstance(value, griffe.ExprCall) or str(value.function) != "_blocking":
+        return None
+    method: griffe.Function = _loader().modules_collection[f"kvclient.{cls.name}.{member.name}"]
+    return method
+
+
+def _function(function: griffe.Function | griffe.Alias, *, is_blocking: bool = False) -> Iterator[str]:
+    head = f"{'async ' if 'async' in function.labels and not is_blocking else ''}def {function.name}"
     yield code(_signature(head, function.parameters, f" -> {function.returns}" if function.returns else ""), "python")
     yield from _docstring(function)
 
@@ -133,7 +144,7 @@ def _docstring(thing: griffe.Object | griffe.Alias) -> Iterator[str]:
     if thing.docstring is None:
         return
     options = {"warnings": False, "returns_multiple_items": False, "returns_named_value": False}
-    for section in thing.docstring.parse("google", **options):  # type: ignore[arg-type]
+    for section in thing.docstring.parse("google", **options):
         match section:
             case griffe.DocstringSectionText():
                 yield from _text(section.value)
