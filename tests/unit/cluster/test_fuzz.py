@@ -23,7 +23,7 @@ from kvnode.core.paxos.register import InvariantViolation
 
 SEEDS = range(20)
 STEPS = 150
-TWO_RECORDS = ("two records with one ballot", "another record than was accepted")
+TWO_RECORDS = ("two records with one ballot", "a record that differs from the accepted one")
 MERGING = {"counter": (m.ADD, b"\x015"), "set": (m.ADD, b'\x01["a"]'), "siblings": (m.PUT, b"\0v")}
 
 

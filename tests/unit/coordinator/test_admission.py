@@ -277,7 +277,7 @@ def test_a_request_is_forwarded_only_once() -> None:
     world.post(other, outside, m.Forward(9, m.Get(1, NAME, 1, 1, 1000, 0)))
     world.run()
     [(_, _, forwarded)] = replies
-    assert (forwarded.number, forwarded.reply.code) == (9, "not-connected")
+    assert (forwarded.number, forwarded.answer.code) == (9, "not-connected")
 
 
 # -- limits and node states

@@ -297,4 +297,4 @@ def test_status_requests_are_not_counted_as_operations() -> None:
         world.run(1.0)
     stats = call.reply.stats
     assert (stats["ops"], stats["ops_per_s"]) == ({}, 0.0)
-    assert world.hosts[0].node.statistics.answered == 0
+    assert world.hosts[0].node.statistics.completed == 0

@@ -64,7 +64,7 @@ def test_an_eventual_write_is_reported_only_once_it_is_durable(is_there_before: 
     world.write("k", b"v", a)
     world.run()
     waiting = waiting or watch(world, b)
-    assert waiting.complete is None
+    assert waiting.reply is None
     world.release_disk(b)
     world.run()
     assert waiting.value == b"v"
