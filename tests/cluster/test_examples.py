@@ -1,98 +1,241 @@
-"""What the documents show runs: programs, also on what they left behind the first time, and blocks of commands."""
+"""Runs the commands and programs of the README, the tutorials and the how-to guides, and the other example programs.
+
+The blocks of one page run in order, in a fresh directory that has cluster.toml and `.venv`, on free ports.
+
+- An `sh` block runs command by command. The working directory and exported variables carry over.
+- A `python` block is a complete program.
+- A `console` block is not run. Its prompts name hosts (`db1$`), and its page says that it needs several hosts.
+- A block that follows `<!-- tested by: PATH -->` or `<!-- not run: REASON -->` is not run.
+
+Every command and program must exit with code 0, or with N if it has the comment `# exit code N`. Its output must
+contain the TEXT of each comment `# prints: TEXT`.
+"""
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 from textwrap import dedent
-from typing import Any
 
 import pytest
-from processes import kvnode
+from markdown_it import MarkdownIt
+from processes import ROOT, RealCluster, kvnode
 
 import kvclient
+from kvnode.local import statefile
 from kvnode.local.plan import free_ports
 
-ROOT = Path(__file__).parents[2]
-DOCUMENTS = ("README.md", "docs/patterns.md", "docs/dapr.md", "docs/operations.md")
-ELSEWHERE = {
-    "scripts/demo": ".ci/run",
-    "scripts/test": ".ci/run",
-    "scripts/kill_node.py": "test_scripts.py",
-    "scripts/chaos.py": ".ci/run, for a minute",
-    "scripts/simulate.py": "tests/simulation",
-    "kvnode component": "tests/dapr/test_component.py",
-    "kvnode watch": "test_cli.py",
-    "dapr run": "tests/dapr/test_sidecar.py, where Dapr is installed",
-}
-"""Commands that take long, or do not end, and who runs them."""
-PATIENCE_S = 60.0
+README = ROOT / "README.md"
+PAGES = [README, *sorted(ROOT.glob("docs/tutorial/*.md")), *sorted(ROOT.glob("docs/how-to/*.md"))]
+ADDRESS = "127.0.0.1:7401"
+DEFAULT_PORTS = ("7401", "7402", "7403", "3500", "50001")
+COMMAND_TIMEOUT_S = 180.0
+CONVERGENCE_TIMEOUT_S = 60.0
+"""How long a read is repeated until it prints the expected text, because an eventual read may lag."""
+
+RUN_LANGUAGES = {"sh", "python"}
+DATA_LANGUAGES = {"text", "toml", "yaml", "json", "ini", "mermaid", "promql"}
+MARKER = re.compile(r"<!--\s*(tested by|not run):\s*(\S.*?)\s*-->\s*", re.DOTALL)
+HOST_PROMPT = re.compile(r"[\w.@-]+[$#] ")
+SEVERAL_HOSTS = re.compile(r"(several|multiple|separate|more\s+than\s+one)\s+(host|machine)", re.IGNORECASE)
+INSTALLS = re.compile(r"^[^#\n]*(\bpip3? (un)?install\b|-m venv\b)", re.MULTILINE)
+READS = re.compile(r"kvnode (get|scan|status)\b")
 
 
-def blocks(document: str, language: str) -> list[str]:
-    return re.findall(rf"^```{language}\n(.*?)^```", (ROOT / document).read_text(), re.MULTILINE | re.DOTALL)
+@dataclass(frozen=True)
+class Block:
+    """A fenced code block, with the kind and the text of the marker comment before it, if there is one."""
+
+    line: int
+    language: str
+    code: str
+    marker: str = ""
+    detail: str = ""
+
+    @property
+    def is_run(self) -> bool:
+        return self.language in RUN_LANGUAGES and not self.marker
 
 
-def programs() -> list[str]:
-    _, _, rest = (kvclient.__doc__ or "").partition("A complete program::\n")
-    return [
-        *blocks("README.md", "python"),
-        *blocks("docs/patterns.md", "python"),
-        dedent(rest[: rest.index("asyncio.run(main())") + len("asyncio.run(main())")]),
-    ]
+def parse_blocks(text: str) -> list[Block]:
+    blocks = []
+    for before, token in pairwise([None, *MarkdownIt().parse(text)]):
+        if token.type == "fence":
+            marker = MARKER.search(before.content) if before and before.type == "html_block" else None
+            blocks.append(Block(token.map[0] + 1, token.info, token.content, *(marker.groups() if marker else ())))
+    return blocks
 
 
-@pytest.mark.parametrize(
-    ("program", "says"),
-    list(zip(programs(), ["2 {'items': ['tea', 'milk']}", "now Ada", "['tea']", "it exists already"], strict=True)),
-    ids=["README, first", "README", "patterns", "kvclient"],
-)
-def test_an_example_runs_twice(shared_cluster: Any, program: str, says: str) -> None:
-    assert "127.0.0.1:7401" in program
-    program = program.replace("127.0.0.1:7401", shared_cluster.addresses[0])
-    for _ in range(2):
-        done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
-        assert (done.returncode, done.stderr) == (0, "")
-    assert says in done.stdout
+def find_problems(text: str) -> Iterator[str]:
+    """Yield a message for each block that is neither run nor properly marked."""
+    for block in parse_blocks(text):
+        if block.marker == "tested by":
+            for path in re.split(r"[,\s]+", block.detail):
+                if not (ROOT / path).is_file():
+                    yield f"line {block.line}: {path} does not exist"
+        elif block.marker or block.language in DATA_LANGUAGES:
+            continue
+        elif block.language == "console":
+            if not (HOST_PROMPT.match(block.code) and SEVERAL_HOSTS.search(text)):
+                yield f'line {block.line}: a console block needs host prompts and a page that says "several hosts"'
+        elif not block.is_run:
+            yield f"line {block.line}: a block in language {block.language!r} is not run; use sh, python or text"
+        elif block.language == "sh" and INSTALLS.search(block.code):
+            yield f"line {block.line}: this would modify the environment of the tests; mark the block"
 
 
-def commands() -> list[tuple[str, ...]]:
-    """Return the blocks of commands that are run here."""
-    found = [text for document in DOCUMENTS for text in blocks(document, "sh")]
-    here = [tuple(line for line in text.splitlines() if not line.startswith(tuple(ELSEWHERE))) for text in found]
-    return [block for block in here if any("kvnode" in line for line in block)]
+def split_commands(code: str) -> Iterator[str]:
+    """Yield each command of a shell block. Backslashes, open quotes and here-documents continue a command."""
+    command = ""
+    for line in code.splitlines(keepends=True):
+        command += line
+        syntax = subprocess.run(["bash", "-n"], input=command, capture_output=True, text=True, check=False)
+        if not (syntax.stderr or line.endswith("\\\n")):
+            if command.strip() and not command.lstrip().startswith("#"):
+                yield command
+            command = ""
+    assert not command, f"incomplete command: {command}"
+
+
+def missing_output(code: str, output: str) -> list[str]:
+    """Return the texts of the `# prints:` comments in `code` that `output` lacks. "4" does not match "14" or "-4"."""
+    expected = re.findall(r"# prints: (.*\S)", code)
+    return [text for text in expected if not re.search(rf"(?<![\w-]){re.escape(text)}(?!\w)", output)]
+
+
+class Terminal:
+    """A reader's terminal in a directory that looks like a clone with an active virtual environment."""
+
+    def __init__(self, scratch: Path) -> None:
+        self._ports = dict(zip(DEFAULT_PORTS, map(str, free_ports(len(DEFAULT_PORTS))), strict=True))
+        self._saved = scratch / "environment"
+        directory = scratch / "clone"
+        directory.mkdir()
+        config = re.sub(r"^# (http_port|grpc_port)", r"\1", (ROOT / "cluster.toml").read_text(), flags=re.MULTILINE)
+        (directory / "cluster.toml").write_text(self._remap(config))
+        (directory / ".venv").symlink_to(sys.prefix)
+        path = os.pathsep.join((str(Path(sys.prefix, "bin")), os.environ["PATH"]))
+        self._environment = {**os.environ, "PATH": path, "PWD": str(directory)}
+
+    def run(self, block: Block) -> None:
+        code = self._remap(block.code)
+        if block.language == "python":
+            self._check(code, [sys.executable, "-c", code])
+            return
+        for command in split_commands(code):
+            self._check(
+                command, ["bash", "-o", "pipefail", "-c", f"trap 'env -0 >\"$0\"' EXIT\n{command}", self._saved]
+            )
+            self._environment = dict(entry.split("=", 1) for entry in self._saved.read_text().split("\0") if entry)
+
+    def _remap(self, text: str) -> str:
+        return re.sub(rf"\b({'|'.join(DEFAULT_PORTS)})\b", lambda found: self._ports[found[1]], text)
+
+    def _check(self, code: str, arguments: list[str | Path]) -> None:
+        exit_code = re.search(r"# exit code (\d+)", code)
+        deadline_s = time.monotonic() + CONVERGENCE_TIMEOUT_S
+        while True:
+            done = subprocess.run(
+                arguments,
+                cwd=self._environment["PWD"],
+                env=self._environment,
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                text=True,
+                timeout=COMMAND_TIMEOUT_S,
+                check=False,
+            )
+            output = done.stdout + done.stderr
+            assert done.returncode == (int(exit_code[1]) if exit_code else 0), f"{code}\n{output}"
+            if not missing_output(code, output):
+                return
+            assert READS.match(code), f"{code}\nprinted {output}"
+            assert time.monotonic() < deadline_s, f"{code}\nstill prints {output}"
 
 
 @pytest.fixture
-def checkout(tmp_path: Path) -> Any:
-    """A folder that looks like a checkout after the README's two commands, and what gives a text its ports."""
-    defaults = ["7401", "7402", "7403", "3500", "50001"]
-    ports = dict(zip(defaults, map(str, free_ports(len(defaults))), strict=True))
-
-    def moved(text: str) -> str:
-        return re.sub(rf"\b({'|'.join(defaults)})\b", lambda found: ports[found[1]], text)
-
-    config = moved((ROOT / "cluster.toml").read_text())
-    (tmp_path / "cluster.toml").write_text(re.sub(r"^# (http_port|grpc_port)", r"\1", config, flags=re.M))
-    (tmp_path / ".venv").symlink_to(sys.prefix)
-    yield tmp_path, moved
-    kvnode("down", cwd=tmp_path)
+def terminal(tmp_path: Path) -> Iterator[Terminal]:
+    """A terminal for one page. Any cluster that the page leaves running is stopped."""
+    yield Terminal(tmp_path)
+    for directory, _, _ in list(os.walk(tmp_path)):
+        if statefile.is_supervised(Path(directory)):
+            kvnode("down", "--data-dir", directory)
 
 
-@pytest.mark.parametrize("block", commands(), ids=lambda block: block[0].split("#")[0].strip()[:40])
-def test_the_commands_of_the_documents_do_what_their_comments_say(checkout: Any, block: tuple[str, ...]) -> None:
-    directory, moved = checkout
-    for line in block:
-        command, _, comment = moved(line).partition("  #")
-        promised = re.match(r' ("[^"]*")', comment)
-        deadline = time.monotonic() + PATIENCE_S
-        while True:
-            shell = f"source .venv/bin/activate && {command}"
-            done = subprocess.run(["bash", "-c", shell], cwd=directory, capture_output=True, text=True, check=False)
-            assert done.returncode == 0, f"{line}\n{done.stdout}{done.stderr}"
-            if promised is None or done.stdout.strip() == promised[1]:
-                break
-            assert time.monotonic() < deadline, f"{line}\nsays {done.stdout}"
+def page_id(page: Path) -> str:
+    return str(page.relative_to(ROOT))
+
+
+@pytest.mark.parametrize("page", PAGES, ids=page_id)
+def test_every_block_is_run_or_marked(page: Path) -> None:
+    assert list(find_problems(page.read_text())) == []
+
+
+@pytest.mark.parametrize(
+    "page",
+    [
+        pytest.param(page, marks=() if page == README else pytest.mark.slow, id=page_id(page))
+        for page in PAGES
+        if any(block.is_run for block in parse_blocks(page.read_text()))
+    ],
+)
+def test_a_page_runs_as_written(terminal: Terminal, page: Path) -> None:
+    for block in parse_blocks(page.read_text()):
+        if block.is_run:
+            terminal.run(block)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "```bash\nkvnode up\n```",
+        "```console\n$ kvnode up\n```\nThis needs several hosts.",
+        "```console\ndb1$ kvnode up\n```",
+        "<!-- tested by: tests/missing.py -->\n```sh\nkvnode up\n```",
+        "```sh\npip install .\n```",
+    ],
+)
+def test_an_unchecked_block_is_reported(text: str) -> None:
+    assert len(list(find_problems(text))) == 1
+
+
+@pytest.mark.parametrize("code", ["false", "true  # exit code 3", "echo 14  # prints: 4", "echo 'open"])
+def test_a_command_that_contradicts_its_page_fails(terminal: Terminal, code: str) -> None:
+    with pytest.raises(AssertionError):
+        terminal.run(Block(1, "sh", code))
+
+
+def run_twice(cluster: RealCluster, program: str) -> str:
+    """Run a program, run it again on the data that it left, and return the output of the second run."""
+    command = [sys.executable, "-c", program.replace(ADDRESS, cluster.addresses[0])]
+    for _ in range(2):
+        done = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False)
+        assert (done.returncode, done.stderr) == (0, "")
+    return done.stdout
+
+
+def test_the_program_in_the_client_docstring_runs_twice(shared_cluster: RealCluster) -> None:
+    found = re.search(r"A complete program::\n(.*?asyncio\.run\(main\(\)\))", kvclient.__doc__ or "", re.DOTALL)
+    assert found is not None
+    assert ADDRESS in found[1]
+    assert "it exists already" in run_twice(shared_cluster, dedent(found[1]))
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        pytest.param(block.code, id=f"{page_id(page)}:{block.line}")
+        for page in [ROOT / "client/README.md", *sorted(ROOT.glob("docs/explanation/*.md"))]
+        for block in parse_blocks(page.read_text())
+        if block.is_run and block.language == "python" and ADDRESS in block.code
+    ],
+)
+def test_a_program_on_another_page_runs_twice(shared_cluster: RealCluster, program: str) -> None:
+    assert missing_output(program, run_twice(shared_cluster, program)) == []
