@@ -280,7 +280,7 @@ class Node:
         await self.listener.start()
         await self.dialer.start()
         self.runtime.timers.call_later(self.config.limits.heartbeat_s, self._stop_waiting)
-        self._sweep()
+        self._tick()
         self.repair.anti_entropy.start()
         self._serve_if_allowed()
 
@@ -381,7 +381,7 @@ class Node:
         await idle
         timer.cancel()
 
-    def _sweep(self) -> None:
+    def _tick(self) -> None:
         """Run the periodic work of all components. One shared timer checks all deadlines."""
         if self.state == "stopped":
             return
@@ -403,7 +403,7 @@ class Node:
                 f"this node has left with ring {number}; its data is transferred and its directory can be deleted"
             )
         self.clock.on_offsets(self.peers.offsets_ms(), 1 + len(self.view.others))
-        self.runtime.timers.call_later(TICK_S, self._sweep)
+        self.runtime.timers.call_later(TICK_S, self._tick)
 
     def _persist_time(self) -> None:
         """Persist the cluster time with each new generation, so that it is no older than the data

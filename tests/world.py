@@ -197,7 +197,7 @@ class World:
 
         node.state, node.admission.is_serving = "serving", True
         node.repair.streaming.enter(node.repair.streaming.start)
-        node._sweep()
+        node._tick()
         return host
 
     def set_clock(self, index: int, offset_ms: int) -> None:

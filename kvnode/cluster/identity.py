@@ -198,7 +198,7 @@ class Identities:
                 " partitions, and the replicas, q1, q2 and type of each store must be the same on all nodes"
             )
         other = ProcessIdentity(name, fields["node_id"], fields["incarnation"], fields["process"])
-        return self._check_identity(other) or self._judge_age(other, fields, is_welcome=bool(expected_name))
+        return self._check_identity(other) or self._check_generation(other, fields, is_welcome=bool(expected_name))
 
     def _check_member(self, fields: dict[str, Any]) -> tuple[str, str] | None:
         """Return the rejection for a node that is not a member or is no longer one (R44), or None."""
@@ -261,7 +261,9 @@ class Identities:
             " data directory is a copy or an old backup; use the latest original directory, or replace the node"
         )
 
-    def _judge_age(self, other: ProcessIdentity, fields: dict[str, Any], *, is_welcome: bool) -> tuple[str, str] | None:
+    def _check_generation(
+        self, other: ProcessIdentity, fields: dict[str, Any], *, is_welcome: bool
+    ) -> tuple[str, str] | None:
         known, reported = self._bindings.get(other.name), self._generations.get(other.name, 0)
         is_same_process = known is not None and known.process == other.process
         if is_same_process and is_welcome:

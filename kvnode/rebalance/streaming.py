@@ -84,11 +84,11 @@ class Streaming:
         """Number of partitions that this node must receive in the current ring."""
         self._lacking: dict[int, set[Voters]] = {}
         """The partitions that were incomplete at the last check, each with the voter sets of its keys."""
-        self._noted: dict[int, dict[str, Ballot]] = {}
+        self._durable: dict[int, dict[str, Ballot]] = {}
         """For each partition, the nodes that finished streaming it and their highest promised ballots, as stored on
         disk.
         """
-        self._heard: dict[int, dict[str, Ballot]] = {}
+        self._received: dict[int, dict[str, Ballot]] = {}
         """The same, but including updates that are not yet on disk."""
         self._promised = NO_BALLOT
         """Upper bound on the ballots that this node promised in earlier rings, excluding promises stored in rows."""
@@ -104,10 +104,10 @@ class Streaming:
         for name, row in self._engine.scan_meta(_HANDED):
             epoch, senders = msgpack.unpackb(row)
             if epoch == self._view.epoch:
-                self._noted[int(name[len(_HANDED) :])] = {
+                self._durable[int(name[len(_HANDED) :])] = {
                     sender: Ballot(promised) for sender, promised in senders.items()
                 }
-        self._heard = dict(self._noted)
+        self._received = dict(self._durable)
         self._expect()
         if self._view.membership.is_joint:
             self._registers.when_written(self._begin)
@@ -156,10 +156,10 @@ class Streaming:
 
     def on_epoch(self) -> None:
         """Reset the progress for a new ring, then start streaming if it is joint, or cleanup if it is not."""
-        for partition in self._heard:
+        for partition in self._received:
             self._engine.remove_meta(f"{_HANDED}{partition}", sync=False, callback=None)
-        self._noted.clear()
-        self._heard.clear()
+        self._durable.clear()
+        self._received.clear()
         self._expect()
         with closing(self._engine.scan(RING_PREFIX, RING_PREFIX + b"\xff")) as scan:
             for key, _ in list(scan):
@@ -226,7 +226,8 @@ class Streaming:
             if undecided and not (yield from self._decide(delivery.rpc, undecided)):
                 return False
             records = [
-                _whole(key, self._registers.durable(key) if key in undecided else image) for key, image in outgoing
+                _record_to_stream(key, self._registers.durable(key) if key in undecided else image)
+                for key, image in outgoing
             ]
             if not (yield from self._responder.send(delivery, [record for record in records if any(record[1:])])):
                 return False
@@ -279,13 +280,13 @@ class Streaming:
             raise m.MessageError(
                 f"partition {partition} was streamed with invalid ballot {m.short_repr(message.promised)}"
             )
-        received = {**self._heard.get(partition, {}), self._view.names[link.index]: message.promised}
-        self._heard[partition] = received
+        received = {**self._received.get(partition, {}), self._view.names[link.index]: message.promised}
+        self._received[partition] = received
         row = msgpack.packb([message.epoch, {name: bytes(promised) for name, promised in received.items()}])
 
         def on_durable() -> None:  # all earlier writes are now durable too
             if self._view.epoch == message.epoch:
-                self._noted[partition] = received
+                self._durable[partition] = received
             link.send(m.RecordsReply(number, 0))
 
         self._engine.put_meta(f"{_HANDED}{partition}", row, sync=True, callback=on_durable)
@@ -294,7 +295,7 @@ class Streaming:
         """Return the number of partitions received completely, and the total number to receive."""
         names, local = self._view.names, self._view.local_bit
         for partition, voters in list(self._lacking.items()):
-            sources = sum(1 << names.index(name) for name in self._noted.get(partition, {})) | local
+            sources = sum(1 << names.index(name) for name in self._durable.get(partition, {})) | local
             if all(each.has_enough_sources(sources) for each in voters):
                 del self._lacking[partition]
         return self._expected - len(self._lacking), self._expected
@@ -316,7 +317,7 @@ class Streaming:
     @property
     def promised(self) -> Ballot:
         """The highest ballot promised by this node or by any node that has streamed a partition to it."""
-        return max([self._promised, *[ballot for senders in self._noted.values() for ballot in senders.values()]])
+        return max([self._promised, *[ballot for senders in self._durable.values() for ballot in senders.values()]])
 
     # -- cleanup
 
@@ -399,7 +400,7 @@ class Streaming:
         }
 
 
-def _whole(key: bytes, image: KeyState) -> list[bytes]:
+def _record_to_stream(key: bytes, image: KeyState) -> list[bytes]:
     """Return the record to stream for a key, even if it is a settled tombstone.
 
     The new replica anchors and settles the tombstone by itself (R35).

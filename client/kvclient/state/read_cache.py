@@ -32,19 +32,19 @@ _OVERHEAD_BYTES: Final = 600
 class _Entry:
     """A cache entry: a completed read, or one that is still in flight."""
 
-    __slots__ = ("answer", "began_s", "plan", "size_bytes")
+    __slots__ = ("reply", "began_s", "plan", "size_bytes")
 
     def __init__(self, began_s: float, plan: ReadPlan, reply: asyncio.Future[ItemReply | KvError | None]) -> None:
         self.began_s = began_s
         self.plan = plan
         """The consistency of the read. The entry can serve reads that require the same or less."""
-        self.answer = reply
+        self.reply = reply
         """Resolves to None if the caller that sent the request gave up; the other callers then retry."""
         self.size_bytes = 0
 
     def is_before(self, version: Version) -> bool:
         """Return whether the reply has arrived and its version is older than `version`."""
-        found = self.answer.result() if self.answer.done() else None
+        found = self.reply.result() if self.reply.done() else None
         return isinstance(found, ItemReply) and body_version(found.body) < version
 
 
@@ -71,13 +71,13 @@ class ReadCache:
     ) -> ItemReply:
         """Return a cached reply at most `max_age_s` old with at least version `seen`, or call `fetch` for a new one."""
         while (known := self._find(name, plan, seen, max_age_s)) is not None:
-            if not known.answer.done():
-                await asyncio.wait((known.answer,), timeout=max(0.0, deadline_s - self._loop.time()))
-                if not known.answer.done():
+            if not known.reply.done():
+                await asyncio.wait((known.reply,), timeout=max(0.0, deadline_s - self._loop.time()))
+                if not known.reply.done():
                     raise DeadlineExceeded(
                         "timed out waiting for a read of the same key that is shared with another call"
                     )
-            reply = known.answer.result()
+            reply = known.reply.result()
             if isinstance(reply, KvError):
                 raise copy.copy(reply) from reply.__cause__
             if reply is not None and not known.is_before(seen):
@@ -107,7 +107,7 @@ class ReadCache:
                 outcome = error
             raise
         finally:
-            known.answer.set_result(outcome)
+            known.reply.set_result(outcome)
             if self._known.get(name) is known:
                 self._keep(name, known)
 
@@ -117,14 +117,14 @@ class ReadCache:
         if before is None or not body:
             return
         made = _Entry(began_s, plan, self._loop.create_future())
-        made.answer.set_result(ItemReply(0, body, {}))
-        is_later = before.answer.done() and not before.is_before(body_version(body))  # a newer write finished first
+        made.reply.set_result(ItemReply(0, body, {}))
+        is_later = before.reply.done() and not before.is_before(body_version(body))  # a newer write finished first
         self._known[name] = known = before if is_later else made
         self._keep(name, known)
 
     def _keep(self, name: bytes, known: _Entry) -> None:
         """Account for a completed entry and evict others to make room, or drop it if its read failed."""
-        found = known.answer.result()
+        found = known.reply.result()
         if not isinstance(found, ItemReply):
             self._forget(name)
             return

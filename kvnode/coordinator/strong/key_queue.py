@@ -45,7 +45,7 @@ class KeyQueue:
         "batch",
         "endings",
         "holder",
-        "intends",
+        "prewrites",
         "is_blocked",
         "is_starting",
         "key",
@@ -67,7 +67,7 @@ class KeyQueue:
         self.placement = placement
         self.rpc: Rpc
         self.waiting: list[Operation] = []
-        self.intends: dict[TxnId, Operation] = {}
+        self.prewrites: dict[TxnId, Operation] = {}
         """The prewrite of each transaction that waits to lock the key; only its latest run is kept."""
         self.endings: list[Operation] = []
         """Status checks and intent resolutions. They end transactions, so they never wait for one."""
@@ -105,7 +105,7 @@ class KeyQueue:
     @property
     def is_idle(self) -> bool:
         """True if no operation is queued."""
-        return not (self.waiting or self.intends or self.endings)
+        return not (self.waiting or self.prewrites or self.endings)
 
     def add_part(self, operation: Operation, prewrites_max: int) -> None:
         """Queue a step of a multi-key transaction.
@@ -117,13 +117,13 @@ class KeyQueue:
         part, name = operation.part, operation.name
         if isinstance(part, Prewrite):
             self._fence(name, part.run)
-            if (later := self.intends.get(name)) is not None:
+            if (later := self.prewrites.get(name)) is not None:
                 assert isinstance(later.part, Prewrite)
                 operation.complete(Result(FENCED, run=later.part.run))
-            elif len(self.intends) >= prewrites_max and not self._is_locked_by(name):
+            elif len(self.prewrites) >= prewrites_max and not self._is_locked_by(name):
                 operation.complete(Result(NOT_APPLIED, code="overloaded"))
             else:
-                self.intends[name] = operation
+                self.prewrites[name] = operation
         elif isinstance(part, CheckTxnStatus | ResolveIntent):
             if isinstance(part, ResolveIntent) and not part.is_applied:
                 self._fence(name, part.run)
@@ -137,9 +137,9 @@ class KeyQueue:
 
     def _fence(self, name: TxnId, run: int) -> None:
         """Reply FENCED to the transaction's queued prewrite, if its run number is at most `run`."""
-        waiting = self.intends.get(name)
+        waiting = self.prewrites.get(name)
         if waiting is not None and isinstance(waiting.part, Prewrite) and waiting.part.run <= run:
-            del self.intends[name]
+            del self.prewrites[name]
             waiting.complete(Result(FENCED, run=waiting.part.run))
 
     def requeue(self, operations: list[Operation]) -> None:
@@ -148,7 +148,7 @@ class KeyQueue:
         if len(plain) < len(operations):
             for operation in operations:
                 if operation.part is not None and operation.on_result is not None:
-                    self.add_part(operation, len(self.intends) + 1)
+                    self.add_part(operation, len(self.prewrites) + 1)
         self.waiting[:0] = plain
 
     # -- batching
@@ -159,8 +159,8 @@ class KeyQueue:
         if len(self.batch) > 1:
             count = batch_size(self.batch)
             self.batch, self.waiting = self.batch[:count], self.batch[count:]
-        if self.intends and not (self.batch and self.batch[0].min_replies):
-            self.batch.append(self.intends.pop(min(self.intends, key=lambda name: _priority(self.intends[name]))))
+        if self.prewrites and not (self.batch and self.batch[0].min_replies):
+            self.batch.append(self.prewrites.pop(min(self.prewrites, key=lambda name: _priority(self.prewrites[name]))))
 
     def take_while_locked(self, intent: Intent) -> None:
         """Move the operations that may run despite `intent` into `batch`.
@@ -168,7 +168,7 @@ class KeyQueue:
         These are a prewrite of the same transaction, or else reads if the intent only checks the key and does not write
         it.
         """
-        own = self.intends.pop(intent.name, None)
+        own = self.prewrites.pop(intent.name, None)
         self.batch = [own] if own is not None else []
         if own is None and not intent.body and self.holder is None:
             self.batch = [each for each in self.waiting if each.is_read and not each.min_replies]
@@ -178,7 +178,7 @@ class KeyQueue:
         """Return whether a transaction older than the owner of `intent` is waiting for the key."""
         return any(
             _priority(each) < intent.priority
-            for each in (*self.waiting, *self.intends.values())
+            for each in (*self.waiting, *self.prewrites.values())
             if each.part is not None
         )
 
@@ -186,10 +186,10 @@ class KeyQueue:
 
     def give_up(self, code: str, before_ms: int = NO_DEADLINE_MS) -> None:
         """Fail the blocked operations and prewrites whose deadline is before `before_ms` (by default, all of them)."""
-        for operation in (*self.intends.values(), *(self.waiting if self.is_blocked else ())):
+        for operation in (*self.prewrites.values(), *(self.waiting if self.is_blocked else ())):
             if operation.deadline_ms < before_ms:
                 fail(operation, code)
-        self.intends = {name: each for name, each in self.intends.items() if each.on_result is not None}
+        self.prewrites = {name: each for name, each in self.prewrites.items() if each.on_result is not None}
         self.waiting = [each for each in self.waiting if each.on_result is not None]
 
 

@@ -506,7 +506,7 @@ class Strong:
                 queue.waiting = [
                     op for op in queue.waiting if op.deadline_ms >= now_ms or not self._end_if_late(queue, op)
                 ]
-                if queue.intends or queue.is_blocked:
+                if queue.prewrites or queue.is_blocked:
                     queue.give_up("deadline-exceeded", now_ms)
                     if queue.is_blocked and queue.is_idle:
                         del self._queues[queue.key]
@@ -526,7 +526,7 @@ class Strong:
     def fail_all(self) -> None:
         """Fail all queued and running operations. Called when draining the node has taken too long."""
         for queue in list(self._queues.values()):
-            for operation in (*queue.waiting, *queue.intends.values(), *queue.endings, *queue.batch):
+            for operation in (*queue.waiting, *queue.prewrites.values(), *queue.endings, *queue.batch):
                 _expire(operation)
 
 

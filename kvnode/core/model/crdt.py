@@ -223,7 +223,7 @@ def join(one: bytes, other: bytes) -> bytes:
         return one if seen != right.seen else max(one, other)
     if seen == right.seen:
         return other
-    dots = _left(left, right) | _left(right, left)
+    dots = _surviving_dots(left, right) | _surviving_dots(right, left)
     timestamp = max(version_timestamp(body_version(one)), version_timestamp(body_version(other)))
     times = max(body_times(one), body_times(other), key=lambda times: (times[1], times[0] or _NEVER))
     return _pack(seen, encode(State(left.tag, seen, dots)), timestamp, times)
@@ -233,7 +233,7 @@ def _union(one: dict[Actor, int], other: dict[Actor, int]) -> dict[Actor, int]:
     return one | {actor: number for actor, number in other.items() if number > one.get(actor, 0)}
 
 
-def _left(state: State, other: State) -> Dots:
+def _surviving_dots(state: State, other: State) -> Dots:
     """Return the dots of `state` that survive a join. A dot that `other` has seen but lacks was removed."""
     return {
         dot: dot_value

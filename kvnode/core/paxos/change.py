@@ -136,7 +136,7 @@ def mutate(key: WorkingState, operation: Operation) -> Result:
     if key.is_locked:
         return LOCKED
     if max(key.ballot_ms, key.now_ms) > operation.deadline_ms:
-        return _too_late(key, operation)
+        return _reject_late(key, operation)
     if key.window.may_have_forgotten(operation.created_at_ms, operation.deadline_ms, key.ballot_ms):
         return _reject_evicted(operation)
     if not key.window.make_room(operation.series, operation.first_incomplete, operation.created_at_ms, key.ballot_ms):
@@ -156,7 +156,7 @@ def _repeat(key: WorkingState, known: Completed) -> Result:
     return Result(APPLIED, version=known.version if is_known else key.version)
 
 
-def _too_late(key: WorkingState, operation: Operation) -> Result:
+def _reject_late(key: WorkingState, operation: Operation) -> Result:
     """Reject an operation that is past its deadline (R24).
 
     The rejection is final only if this round's ballot, once chosen, excludes every round that could still run the

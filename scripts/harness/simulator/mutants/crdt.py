@@ -57,7 +57,7 @@ def merge_keeps_removed_elements(patch: Patcher) -> None:
     def left(state: Any, other: Any) -> Any:
         return {dot: x for dot, x in state.dots.items() if dot in other.dots or dot[1] >= other.seen.get(dot[0], 0)}
 
-    patch.setattr(crdt, "_left", left)
+    patch.setattr(crdt, "_surviving_dots", left)
 
 
 def removal_does_not_advance_version_vector(patch: Patcher) -> None:

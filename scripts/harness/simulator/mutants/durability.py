@@ -41,7 +41,7 @@ def promises_are_never_synced(patch: Patcher) -> None:
 
 
 def stale_data_directory_is_not_detected(patch: Patcher) -> None:
-    patch.setattr("kvnode.cluster.identity.Identities._judge_age", lambda *arguments, **options: None)
+    patch.setattr("kvnode.cluster.identity.Identities._check_generation", lambda *arguments, **options: None)
 
 
 def reply_before_sync(patch: Patcher) -> None:

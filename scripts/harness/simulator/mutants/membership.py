@@ -160,7 +160,7 @@ def streaming_skips_records_without_value(patch: Patcher) -> None:
         known = key_state._replace(settled=False)
         return make_repair_record(key, EMPTY_KEY_STATE if version_is_absent(known.committed.version) else known)
 
-    patch.setattr("kvnode.rebalance.streaming._whole", whole)
+    patch.setattr("kvnode.rebalance.streaming._record_to_stream", whole)
 
 
 def streaming_skips_pending_writes(patch: Patcher) -> None:
@@ -172,7 +172,7 @@ def streamed_data_counts_before_sync(patch: Patcher) -> None:
 
     def count(streaming: Any, link: Any, message: Any) -> None:
         on_handed(streaming, link, message)
-        streaming._noted |= streaming._heard
+        streaming._durable |= streaming._received
 
     patch.setattr(Streaming, "on_handed", count)
 

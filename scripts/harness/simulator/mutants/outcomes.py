@@ -48,7 +48,7 @@ def deadline_rejection_is_always_final(patch: Patcher) -> None:
         key.must_accept = key.must_accept or not operation.is_first_try
         return Result(NOT_APPLIED, code="deadline-exceeded", is_final=True)
 
-    patch.setattr("kvnode.core.paxos.change._too_late", too_late)
+    patch.setattr("kvnode.core.paxos.change._reject_late", too_late)
 
 
 def wall_clock_replaces_ballot_time(patch: Patcher) -> None:

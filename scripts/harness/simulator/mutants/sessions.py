@@ -80,7 +80,7 @@ def cache_keeps_read_overtaken_by_write(patch: Patcher) -> None:
 
     def except_pending_reads(cache: ReadCache, name: bytes, *rest: Any) -> None:
         known = cache._known.get(name)
-        if known is None or known.answer.done():
+        if known is None or known.reply.done():
             written(cache, name, *rest)
 
     patch.setattr(ReadCache, "on_written", except_pending_reads)

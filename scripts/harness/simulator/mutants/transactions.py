@@ -244,10 +244,10 @@ def lock_holder_waits_in_queue(patch: Patcher) -> None:
     take_held = KeyQueue.take_while_locked
 
     def mutated(queue: KeyQueue, intent: Any) -> None:
-        own = queue.intends.pop(intent.name, None)
+        own = queue.prewrites.pop(intent.name, None)
         take_held(queue, intent)
         if own is not None:
-            queue.intends[intent.name] = own
+            queue.prewrites[intent.name] = own
 
     patch.setattr(KeyQueue, "take_while_locked", mutated)
 
