@@ -284,7 +284,7 @@ def _detail(key: str, error: KvError) -> str:
     """Describe `error` without mentioning key prefixes or operation ids, which a Dapr caller does not know."""
     if isinstance(error, EtagMismatch):
         current = "does not exist" if error.current is None else f"has the ETag {error.current.etag}"
-        return f"{key!r:.80} {current}, so the write's condition failed: read the key again before retrying"
+        return f"{key!r:.80} {current}, so the write's condition does not hold: read the key again"
     if isinstance(error, OutcomeUnknown):
         reason = f" ({error.__cause__})" if isinstance(error.__cause__, KvError) else ""
         return f"the outcome of the write is unknown{reason}: read the key to check its current value"

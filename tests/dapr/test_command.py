@@ -44,11 +44,11 @@ def directory(tmp_path: Path) -> Path:
         (["--host", ""], 'the option host = "" (a string) is out of bounds'),
         (
             ["--host", "0.0.0.0"],
-            "can be reached from other machines, and whoever does could read and change everything",
+            "is reachable from other machines, which could read and change all data without a token",
         ),
         (["--resources-path", "HERE/components"], 'component "orders": spec.type is "state.redis"'),
         (["--resources-path", "HERE/nowhere"], "/nowhere cannot be read: No such file"),
-        (["--config", "HERE/other.toml"], "other.toml: there is no such file"),
+        (["--config", "HERE/other.toml"], "other.toml: no such file"),
         (["--http-port", "65536"], "Invalid value for '--http-port'"),
     ],
 )

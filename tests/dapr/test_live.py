@@ -76,7 +76,7 @@ def test_nothing_is_served_without_the_token_or_to_other_sites(playground: RealC
         ("GET", "explain?store=default&key=other||k", 400, "||"),
         ("GET", "explain?store=default", 400, "required"),
         ("GET", "faults/kill?node=n1", 404, ""),  # A GET must have no side effects.
-        ("POST", "faults/down?node=n1", 400, "no fault 'down'"),
+        ("POST", "faults/down?node=n1", 400, "unknown fault 'down'"),
         ("POST", "faults/kill?node=gateway", 400, "the nodes are n1, n2, n3"),
     ],
 )

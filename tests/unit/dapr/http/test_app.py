@@ -67,7 +67,7 @@ async def test_an_add_works_in_saves_binary_writes_and_transactions(http: httpx.
     assert (saved.status_code, current.text) == (204, "17")
     refused = await http.post("/v1.0/state/s", json=[{**added, "value": -18}])
     assert (refused.status_code, refused.headers["x-outcome"]) == (409, "not-applied")
-    assert "-18 was not added: 17 stands there" in refused.json()["message"]
+    assert "cannot add -18: the value is 17" in refused.json()["message"]
 
 
 WRITES = ("ERR_STATE_SAVE", "ERR_STATE_DELETE", "ERR_STATE_TRANSACTION")
