@@ -1,4 +1,4 @@
-# Prometheus alert rules.  They expect the nodes to be scraped as job "kvnode".  docs/monitoring.md has a runbook for each.
+# Prometheus alert rules for nodes that are scraped as job "kvnode". docs/how-to/monitor.md has a runbook for each.
 groups:
   - name: kvnode
     rules:
@@ -9,7 +9,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} {{ with $labels.peer }}cannot reach {{ . }}{{ else }}cannot be scraped{{ end }}"
           description: Run `kvnode status`. Start the node or fix the network; if its disk is lost, use `kvnode replace`.
-          runbook: docs/monitoring.md#kvnodedown
+          runbook: docs/how-to/monitor.md#kvnodedown
       - alert: KvnodeNoQuorum
         expr: kvnode_partitions_without_quorum > 0 or max by (job) (up{job="kvnode"}) == 0 or absent(up{job="kvnode"})
         for: 1m
@@ -17,7 +17,7 @@ groups:
         annotations:
           summary: "Strong operations are failing on {{ or $labels.instance \"every node\" }}"
           description: Restart the nodes that `kvnode status` reports as down, with their existing data directories.
-          runbook: docs/monitoring.md#kvnodenoquorum
+          runbook: docs/how-to/monitor.md#kvnodenoquorum
       - alert: KvnodeRequestsFailing
         expr: >
           sum by (job, instance) (rate(kvnode_requests_total{outcome!~"ok|conflict"}[5m]))
@@ -27,7 +27,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.instance }} are failing"
           description: Check kvnode_refusals_total by reason.
-          runbook: docs/monitoring.md#kvnoderequestsfailing
+          runbook: docs/how-to/monitor.md#kvnoderequestsfailing
       - alert: KvnodeSlow
         expr: >
           histogram_quantile(0.99,
@@ -37,7 +37,7 @@ groups:
         annotations:
           summary: "The p99 latency of {{ $labels.instance }} is {{ $value | humanizeDuration }}"
           description: Compare queue time, sync time and peer round-trip times, and run `kvnode hot` to find hot keys.
-          runbook: docs/monitoring.md#kvnodeslow
+          runbook: docs/how-to/monitor.md#kvnodeslow
       - alert: KvnodeDiskFilling
         expr: >
           kvnode_disk_free_bytes < 2 * kvnode_disk_reserve_bytes
@@ -47,7 +47,7 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} is nearly full, or will be full within four hours"
           description: Enlarge the disk, or add a node with `kvnode join`.
-          runbook: docs/monitoring.md#kvnodediskfilling
+          runbook: docs/how-to/monitor.md#kvnodediskfilling
       - alert: KvnodeHealingStuck
         expr: kvnode_hints > 0 or kvnode_tombstones_blocked > 0 or kvnode_ring_changing == 1
         for: 1h
@@ -55,7 +55,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has waited an hour to deliver hints, purge tombstones or complete a membership change"
           description: "`kvnode status --wide` and `kvnode ring` show which node it is waiting for."
-          runbook: docs/monitoring.md#kvnodehealingstuck
+          runbook: docs/how-to/monitor.md#kvnodehealingstuck
       - alert: KvnodeClockSkew
         expr: abs(kvnode_clock_offset_seconds) > 0.25
         for: 5m
@@ -63,7 +63,7 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.instance }} differs from the cluster median by {{ $value | humanizeDuration }}"
           description: Fix time synchronization on that host.
-          runbook: docs/monitoring.md#kvnodeclockskew
+          runbook: docs/how-to/monitor.md#kvnodeclockskew
       - alert: KvnodeCertificateExpiring
         expr: (kvnode_certificate_expiry_timestamp_seconds - time()) / 86400 < 14
         for: 10m
@@ -71,4 +71,4 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanize }} days"
           description: Run `kvnode certs` on the machine that has the CA's key, and copy the new files to the node.
-          runbook: docs/monitoring.md#kvnodecertificateexpiring
+          runbook: docs/how-to/monitor.md#kvnodecertificateexpiring

@@ -1,4 +1,5 @@
-# A three-node cluster. Requires your image, the ConfigMap "kvnode" and the Secret "kvnode-certs"; see docs/install.md.
+# A three-node cluster. Requires your image, the ConfigMap "kvnode" and the Secret "kvnode-certs".
+# See docs/how-to/install.md.
 apiVersion: v1
 kind: Service
 metadata:

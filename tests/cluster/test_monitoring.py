@@ -28,7 +28,8 @@ from kvnode.security.authentication import hash_token
 
 ALERTS = ROOT / "scripts/deploy/alerts.yaml"
 RULES = yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]
-PAGE = ROOT / "docs/monitoring.md"
+GUIDE = ROOT / "docs/how-to/monitor.md"
+REFERENCE = ROOT / "docs/reference/metrics.md"
 
 
 def urls(cluster: RealCluster) -> list[str]:
@@ -96,8 +97,12 @@ def test_docs_list_exactly_the_exported_metrics_and_alerts(samples: list[Sample]
     def families(text: str) -> set[str]:
         return set(re.findall(r"\b((?:kvnode|process)_\w+?)(?:_bucket|_count|_sum)?\b", text))
 
-    assert families(PAGE.read_text()) == families(" ".join(each.name for each in samples))
-    assert re.findall(r"^### (Kvnode\w+)", PAGE.read_text(), re.MULTILINE) == [rule["alert"] for rule in RULES]
+    exported, guide = families(" ".join(each.name for each in samples)), GUIDE.read_text()
+    assert families(REFERENCE.read_text()) == exported
+    assert families(guide) <= exported
+    assert re.findall(r"^### (Kvnode\w+)", guide, re.MULTILINE) == [rule["alert"] for rule in RULES]
+    for rule in RULES:
+        assert rule["annotations"]["runbook"] == f"{GUIDE.relative_to(ROOT)}#{rule['alert'].lower()}"
 
 
 TROUBLES = [

@@ -127,11 +127,11 @@ def test_a_node_is_ready_alone_and_tells_systemd_when_it_serves_and_stops(tmp_pa
         manager.bind("")
         manager.settimeout(60)
         first = start("n1", "@" + manager.getsockname()[1:].decode())
-        assert manager.recv(1024) == b"STATUS=waits for the other nodes"
+        assert manager.recv(1024) == b"STATUS=waiting for the other nodes"
         assert manager.recv(1024) == b"READY=1"
         start("n2", "")
         start("n3", "")
-        assert manager.recv(1024).startswith(b"STATUS=kvnode n1 serves on")
+        assert manager.recv(1024).startswith(b"STATUS=kvnode n1 is serving on")
         first.terminate()
         assert manager.recv(1024) == b"STOPPING=1\nSTATUS=draining"
         assert first.wait(60) == 0
@@ -148,6 +148,7 @@ def test_a_manager_that_is_gone_is_only_logged(
 # -- Kubernetes
 
 
+@pytest.mark.extras
 def test_the_manifest_fits_its_schema() -> None:
     kubernetes_validate = pytest.importorskip("kubernetes_validate", reason="needs .ci/requirements.lock")
     version = kubernetes_validate.utils.latest_version()
