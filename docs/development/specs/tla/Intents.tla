@@ -1,5 +1,5 @@
 ------------------------------ MODULE Intents ------------------------------
-(* Transactions over several keys (R53-R58 of ../protocol.md).                *)
+(* Transactions over several keys (R53-R58 of the protocol  ).                *)
 (*                                                                            *)
 (* One key of a transaction, its decider, takes its change and the decision   *)
 (* in one round.  The others, its followers, carry an intent from the check   *)

@@ -1,7 +1,7 @@
 ------------------------------ MODULE Follower ------------------------------
 (* One follower of a transaction at the level of its three replicas: what an  *)
 (* intent in the record does to rounds, fast reads (R20), answers on evidence *)
-(* (R17) and eventual writes (R7, R15).  ../protocol.md, R54, R55.            *)
+(* (R17) and eventual writes (R7, R15).  the protocol  , R54, R55.            *)
 (*                                                                            *)
 (* i installs the intent of t; once that is chosen, t may be decided and      *)
 (* answered; f and g finish it (its coordinator, and somebody who met it).    *)
