@@ -16,7 +16,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from operator import length_hint
 from statistics import median_low
@@ -55,6 +55,7 @@ from kvnode.core.acl import User
 from kvnode.core.load import Load
 from kvnode.core.membership import Epoch
 from kvnode.core.model.hlc import HybridClock, writer_id
+from kvnode.core.model.intents import Intent
 from kvnode.core.model.version import BallotIssuer
 from kvnode.metrics import Statistics
 from kvnode.net.connection import Link, Refusal
@@ -84,6 +85,24 @@ _PRIVATE: Final = ("incarnation", "process", "found", "age", "ring", "placing")
 _log: Final = logging.getLogger("kvnode")
 
 
+@dataclass(frozen=True, kw_only=True)
+class ProcessHooks:
+    """The callbacks through which a node reports to the process that runs it."""
+
+    on_serving: Callable[[], None]
+    """Called when the node starts to serve."""
+    on_ring: Callable[[], None]
+    """Called when the node adopts a new ring."""
+    on_waiting: Callable[[str], None]
+    """Called with the peer's explanation when the node is rejected until an operator admits it."""
+    on_refusal: Callable[[str], None]
+    """Called with the peer's explanation when the node's identity is rejected. The process must stop (R1)."""
+    on_left: Callable[[str], None]
+    """Called with a log message once the node has left the cluster and transferred all its data."""
+    stats: Callable[[], dict[str, Any]]
+    """Returns the process's fields of STATUS."""
+
+
 class Node:
     """One node of the cluster. It owns all components, and implements the network's `Handler` and `PeerHandler`."""
 
@@ -94,6 +113,7 @@ class Node:
         engine: Engine,
         runtime: Runtime,
         credentials: Credentials,
+        hooks: ProcessHooks,
         *,
         is_new: bool,
         since: int = 0,
@@ -114,8 +134,10 @@ class Node:
         self.clock = clock = ClusterClock(runtime.clock, limits.max_offset_ms, confirmed_ms)
         self.runtime = runtime = Runtime(clock, runtime.rng, runtime.timers)
         self.engine = engine
-        self.generation = DirectoryGeneration(engine, clock)
-        self.generation.on_put = self._persist_time
+        self.generation = DirectoryGeneration(
+            engine, clock, on_put=self._persist_time, on_raised=self._broadcast_generation
+        )
+        self._hooks = hooks
         self._credentials = credentials
         self.audit = audit = Audit(config.security.audit, clock.monotonic_s)
         self.authenticator, self._authorizer = Authenticator(config, audit, credentials.trusts), Authorizer(audit)
@@ -129,20 +151,8 @@ class Node:
         """Clients that have not been sent the current ring yet."""
         self._table_for_clients = table_for_clients(config, self.view)
         self.state = "joining"
-        self.on_serving: Callable[[], None] = lambda: None
-        self.on_refusal: Callable[[str], None] = _log.error
-        self.process_stats: Callable[[], dict[str, Any]] = dict
-        self.on_ring: Callable[[], None] = lambda: None
-        """Called when the node adopts a new ring."""
-        self.on_left: Callable[[str], None] = _log.info
-        """Called with a log message once this node has left the cluster and transferred all its data."""
-        self.on_waiting: Callable[[str], None] = _log.warning
-        """Called with the peer's explanation when this node is rejected until an operator admits it."""
         self._waiting_reason = ""
         """The latest reason that a peer gave for not admitting this node."""
-        self.epochs.on_nodes = self.on_nodes
-        self.epochs.enter = self.repair.streaming.enter
-        self.epochs.on_epoch = self.on_epoch
         self._started_s = clock.monotonic_s()
         self._votes: dict[type[Message], Callable[[Any, Any], None]] = {}
         """The handlers for `_VOTES`, withheld while peers may still reject this node (R1)."""
@@ -151,8 +161,9 @@ class Node:
         """Create the listener, the dialer, the loopback link and the RPC layer."""
         nodes, view, limits, runtime = self.config.nodes, self.view, self.config.limits, self.runtime
         local, credentials = nodes[view.local], self._credentials
-        self.listener = Listener(local.listens_on, local.port, self, limits, runtime, credentials.accepted)
-        self.listener.on_tls_failure = lambda link: self.audit.refuse("refused", link, link.reason)
+        self.listener = Listener(
+            local.listens_on, local.port, self, limits, runtime, credentials.accepted, self._on_tls_failure
+        )
         self._dialled = dialled
         self.dialer = Dialer(
             self._addresses(), self, limits, runtime, lambda link: credentials.dialled(link, view.names[link.index])
@@ -164,7 +175,14 @@ class Node:
         self.peers = Peers(view, limits, self.statistics, self.generation, self.dialer)
         self.peers.on_up(view.local, LoopbackLink(view.local, self._table))
         self.rpcs = RpcTable(self.peers, runtime)
-        self.epochs = Epochs(self.peers, self.engine, self.identities.own)
+        self.epochs = Epochs(
+            self.peers,
+            self.engine,
+            self.identities.own,
+            on_nodes=self.on_nodes,
+            enter=self._enter_ring,
+            on_epoch=self.on_epoch,
+        )
         self.unreachable_log = UnreachableLog(view, self._outage)
 
     def _on_not_member(self) -> None:
@@ -208,16 +226,17 @@ class Node:
         self.budget = budget = RepairBudget(limits, clock, statistics)
         disk = DiskSpace(engine)
         self.registers = registers = Registers(
-            engine, view.is_row_key, limits, max(ceiling.restart_promise, view.membership.base)
+            engine, view.is_row_key, view.owns, limits, max(ceiling.restart_promise, view.membership.base)
         )
-        registers.owns = view.owns
         if identity.incarnation > 1:
             registers.behind = sum(1 << index for index in view.others)
 
         self.hints = hints = Hints(rpcs, registers, engine, budget, runtime, limits)
         self.commits = commits = Commits(peers, registers, hints, budget, runtime.timers, limits)
         reads = StrongReads(rpcs, registers, commits, statistics, runtime, limits)
-        self.strong = strong = Strong(rpcs, registers, ceiling, commits, hints, reads, runtime, limits)
+        self.strong = strong = Strong(
+            rpcs, registers, ceiling, commits, hints, reads, runtime, limits, self._on_blocked
+        )
         self.intent_resolver = intent_resolver = IntentResolver(rpcs, registers, strong, runtime, limits)
         self.transactions = Transactions(rpcs, registers, strong, intent_resolver, runtime, limits)
         self.recovery = recovery = Recovery(rpcs, registers, strong, runtime)
@@ -244,6 +263,9 @@ class Node:
             rpcs, strong, eventual, crdts, self.transactions, scans, Explanations(rpcs, clock),
             slow_requests, self.repair, statistics, runtime, limits, self.stats, self._authorizer,
         )  # fmt: skip
+
+    def _on_blocked(self, key: bytes, intent: Intent, is_older: bool) -> None:
+        self.intent_resolver.resolve(key, intent, is_older)
 
     def _handlers(self) -> dict[type[Message], Callable[[Any, Any], None]]:
         replies = (
@@ -276,7 +298,6 @@ class Node:
             self.dialer.follow(self._addresses())
         # Clear stale rows before streamed data and hints arrive.
         self.repair.streaming.enter(self.repair.streaming.start)
-        self.generation.on_raised = self._broadcast_generation
         await self.listener.start()
         await self.dialer.start()
         self.runtime.timers.call_later(self.config.limits.heartbeat_s, self._stop_waiting)
@@ -293,6 +314,9 @@ class Node:
             self._on_not_member()
         self.dialer.follow(self._addresses())
 
+    def _enter_ring(self, callback: Callable[[], None]) -> None:
+        self.repair.streaming.enter(callback)
+
     def on_epoch(self) -> None:
         """Start participating in a new ring, effective from this loop iteration."""
         self.registers.promise_all(self.view.membership.base)
@@ -306,7 +330,7 @@ class Node:
             self._announce_ring()
             self.eventual.watches.leave(lambda key: self.view.of_key(key).is_local)
         self.repair.on_epoch()
-        self.on_ring()
+        self._hooks.on_ring()
         self._serve_if_allowed()  # peers may have recorded its identity before it learned that it is a member
 
     def _announce_ring(self) -> None:
@@ -330,7 +354,7 @@ class Node:
             self.state = "serving"
             self._table.update(self._votes)
             self.admission.is_serving = True
-            self.on_serving()
+            self._hooks.on_serving()
 
     def _hold_votes(self) -> None:
         """Reject vote requests until this node serves.
@@ -399,7 +423,7 @@ class Node:
         if self.state == "leaving" and not (self.repair.streaming.leaving or self.hints.has_pending):
             self.state = "left"
             number = self.view.membership.number
-            self.on_left(
+            self._hooks.on_left(
                 f"this node has left with ring {number}; its data is transferred and its directory can be deleted"
             )
         self.clock.on_offsets(self.peers.offsets_ms(), 1 + len(self.view.others))
@@ -436,6 +460,9 @@ class Node:
         self.dialer.nudge(link.index)
 
         self.identities.bind(hello, lambda: callback(self._welcome(to_client=False)))
+
+    def _on_tls_failure(self, link: Link) -> None:
+        self.audit.refuse("refused", link, link.reason)
 
     def reauthenticate(self) -> None:
         """Close all links that would no longer pass authentication (S7)."""
@@ -574,11 +601,11 @@ class Node:
             self.identities.is_new = True  # whatever its own ring says, a majority must admit it before it serves
             if text != self._waiting_reason:
                 self._waiting_reason = text
-                self.on_waiting(text)
+                self._hooks.on_waiting(text)
             return
         _log.error("node %s rejected this node: %s", self.view.names[index], text)
         if code == "identity":
-            self.on_refusal(text)
+            self._hooks.on_refusal(text)
 
     # -- status
 
@@ -643,5 +670,5 @@ class Node:
             "incarnation": self.identities.own.incarnation,
             "age": self.generation.durable,
             "uptime_s": round(clock.monotonic_s() - self._started_s, 3),
-            **self.process_stats(),
+            **self._hooks.stats(),
         }

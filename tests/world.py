@@ -12,6 +12,7 @@ wait in one queue per directed link. Rows are stored in a `MemoryEngine`, so a c
 from __future__ import annotations
 
 import itertools
+import logging
 import random
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -30,7 +31,7 @@ from kvnode.cluster.view import EPOCH, initial_epoch
 from kvnode.config import Config, Limits, NodeConfig, StoreConfig, local
 from kvnode.core.membership import Epoch
 from kvnode.core.paxos.register import Register
-from kvnode.node import Node
+from kvnode.node import Node, ProcessHooks
 from kvnode.runtime import Runtime
 from kvnode.simulation.plaintext import PlaintextCredentials
 from kvnode.storage.memory import MemoryDisk, MemoryEngine
@@ -38,6 +39,16 @@ from kvnode.storage.memory import MemoryDisk, MemoryEngine
 SERIES = b"session1"
 _read = m.reader(m.BETWEEN_NODES, m.CLIENT_REQUESTS, m.CLIENT_REPLIES)
 _sequences = itertools.count(1)
+
+_log = logging.getLogger("kvnode")
+_HOOKS = ProcessHooks(
+    on_serving=lambda: None,
+    on_ring=lambda: None,
+    on_waiting=_log.warning,
+    on_refusal=_log.error,
+    on_left=_log.info,
+    stats=dict,
+)
 
 
 def unpack(packed: bytes) -> Any:
@@ -191,7 +202,9 @@ class World:
         name, process = self.config.nodes[index].id, self.rng.getrandbits(32)
         identity = ProcessIdentity(name, _id_of(index), incarnation, process)
         runtime = Runtime(clock, self.rng, timers)
-        node = Node(self.config, identity, engine, runtime, PlaintextCredentials(), is_new=False, first=self._first)
+        node = Node(
+            self.config, identity, engine, runtime, PlaintextCredentials(), _HOOKS, is_new=False, first=self._first
+        )
         node.rpcs.errors.on_internal_error = raise_again
         host = _Host(node, engine, clock, timers, incarnation=incarnation)
 

@@ -41,19 +41,30 @@ def parse_decision(body: bytes) -> Epoch:
 class Epochs:
     """Moves one node to newer rings as it learns of them."""
 
-    def __init__(self, peers: Peers, engine: Engine, own: ProcessIdentity) -> None:
+    def __init__(
+        self,
+        peers: Peers,
+        engine: Engine,
+        own: ProcessIdentity,
+        *,
+        on_nodes: Callable[[], None],
+        enter: Callable[[Callable[[], None]], None],
+        on_epoch: Callable[[], None],
+    ) -> None:
+        """Start in the epoch of the peers' view.
+
+        For each new ring, `on_nodes` is called as soon as the view has adopted it. `enter` then prepares this node for
+        the ring, and calls its argument, `on_epoch`, once the node may take part.
+        """
         self._peers = peers
         self._view = peers.view
         self._engine = engine
         self._own = own
         self._latest = self._view.epoch
         """Number of the newest epoch that is on disk or being written."""
-        self.on_nodes: Callable[[], None] = lambda: None
-        """Called as soon as the view has adopted a new ring."""
-        self.enter: Callable[[Callable[[], None]], None] = lambda callback: callback()
-        """Prepares this node for the new ring, and calls its argument once the node may take part."""
-        self.on_epoch: Callable[[], None] = lambda: None
-        """Called once this node may take part in the new ring."""
+        self._on_nodes = on_nodes
+        self._enter = enter
+        self._on_epoch = on_epoch
 
     def on_ring(self, link: Link, message: m.Ring) -> None:
         """Handle another node's ring: adopt it if it is newer, and reply with the local ring if it is older.
@@ -104,8 +115,8 @@ class Epochs:
             return
         _log.info("ring %d: %s", epoch.number, describe(epoch))
         self._view.adopt(epoch)
-        self.on_nodes()
-        self.enter(self.on_epoch)
+        self._on_nodes()
+        self._enter(self._on_epoch)
 
     def send_ring(self, link: Link) -> None:
         """Send the current ring to a node with a different epoch, so that the node that is behind catches up."""

@@ -61,8 +61,8 @@ class ErrorBoundary:
     def __init__(self) -> None:
         self.count = 0
         """Number of requests that have failed with an internal error."""
-        self.on_internal_error: Callable[[Exception], None] = lambda error: None
-        """Called first for each confined exception. Tests re-raise here, so that no error goes unnoticed."""
+        self.on_internal_error: Callable[[Exception], None] | None = None
+        """An optional observer of each confined exception. Tests re-raise here, so that no error goes unnoticed."""
         self._kinds: set[tuple[type, str, int]] = set()
 
     def run(self, owner: ErrorOwner, work: Callable[[], object]) -> None:
@@ -79,7 +79,8 @@ class ErrorBoundary:
         fail_owner = getattr(owner, "on_internal_error", None)
         if is_fatal or fail_owner is None:
             raise error
-        self.on_internal_error(error)
+        if self.on_internal_error is not None:
+            self.on_internal_error(error)
         self.count += 1
         kind = (type(error), *path[-1])
         if kind not in self._kinds and len(self._kinds) < _KINDS_MAX:

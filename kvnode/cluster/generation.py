@@ -40,21 +40,26 @@ _META: Final = "age"
 class DirectoryGeneration:
     """A durable counter of the periods in which this node's data directory was modified."""
 
-    def __init__(self, engine: Engine, clock: Clock) -> None:
+    def __init__(
+        self, engine: Engine, clock: Clock, *, on_put: Callable[[], None], on_raised: Callable[[int], None]
+    ) -> None:
+        """Load the stored generation.
+
+        `on_put` is called when a new generation is written, so that related values can join the same group commit.
+        `on_raised` is called with each new generation once it is durable.
+        """
         stored = engine.load_meta(_META)
         self.found = int.from_bytes(stored, "big") if stored else 0
         """The generation that was on disk when this process started."""
         self.durable = self.found
         self.is_noted = False
         """True if something was written since the last increment and the next increment is not due yet."""
-        self.on_raised: Callable[[int], None] = lambda generation: None
-        """Called with each new generation once it is durable."""
-        self.on_put: Callable[[], None] = lambda: None
-        """Called when a new generation is written, so that related values can join the same group commit."""
         self.commit_s = 0.0
         """Time in seconds that the last generation took to become durable."""
         self._engine = engine
         self._clock = clock
+        self._on_put = on_put
+        self._on_raised = on_raised
         self._put = self.found
         self._next_s = clock.monotonic_s()
 
@@ -82,7 +87,7 @@ class DirectoryGeneration:
         def on_durable() -> None:
             self.durable = generation
             self.commit_s = self._clock.monotonic_s() - now_s
-            self.on_raised(generation)
+            self._on_raised(generation)
 
         self._engine.put_meta(_META, generation.to_bytes(8, "big"), sync=True, callback=on_durable)
-        self.on_put()
+        self._on_put()

@@ -66,10 +66,16 @@ class Listener:
         limits: Limits,
         runtime: Runtime,
         wrap: Callable[[Link], asyncio.Protocol],
+        on_tls_failure: Callable[[Link], None],
     ) -> None:
-        """Create a listener. `wrap` returns the protocol, such as TLS, to put between a link and its transport."""
+        """Create a listener.
+
+        `wrap` returns the protocol, such as TLS, to put between a link and its transport. `on_tls_failure` is called
+        with a link that failed at the TLS level before the handler could authenticate it.
+        """
         self.host, self.port = host, port
         self._wrap = wrap
+        self._on_tls_failure = on_tls_failure
         self._handler, self._limits, self._runtime = handler, limits, runtime
         shortest_s = min(limits.handshake_timeout_s, limits.frame_timeout_s, limits.link_silence_s)
         self._ticker = LinkTicker(runtime, min(1.0, shortest_s / 4), self._update_buffers)
@@ -80,8 +86,6 @@ class Listener:
         """Number of admitted links, from both clients and nodes."""
         self.turned_away = 0
         """Number of connections that were rejected or evicted because of a connection limit."""
-        self.on_tls_failure: Callable[[Link], None] = lambda link: None
-        """Called with a link that failed at the TLS level before the handler could authenticate it."""
         self._server: asyncio.Server | None = None
         self._logged_s = float("-inf")
         self._unlogged = 0
@@ -196,7 +200,7 @@ class Listener:
         """Release an admitted link's resources and notify the handler, or log why a link was never admitted."""
         if not link.is_admitted:
             if link.code == "tls" and not link.closed_by_peer:
-                self.on_tls_failure(link)
+                self._on_tls_failure(link)
             if not link.closed_by_peer and link.code != "lost":
                 self._log(f"rejected a connection: {link.code}: {link.reason}")
             return

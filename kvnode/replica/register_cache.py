@@ -146,17 +146,18 @@ class Registers:
         self,
         engine: Engine,
         is_row_key: Callable[[bytes], bool],
+        owns: Callable[[bytes], bool],
         limits: Limits,
         restart_promise: Ballot,
     ) -> None:
         """Create an empty cache.
 
-        `is_row_key` validates each key before it is loaded, because keys come from other nodes.
+        `is_row_key` validates each key before it is loaded, because keys come from other nodes. `owns` returns whether
+        this node is a current or future replica of a key.
         """
         self._engine = engine
         self.is_row_key = is_row_key
-        self.owns: Callable[[bytes], bool] = lambda key: True
-        """Returns whether this node is a current or future replica of a key."""
+        self.owns = owns
         self._registers_max = limits.registers_max
         self._register_bytes_max = limits.register_bytes_max
         # a plain dict can take O(n) to find its first key

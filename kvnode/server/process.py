@@ -32,7 +32,7 @@ from kvnode.cluster.identity import ProcessIdentity
 from kvnode.config import METRICS_VARIABLE, Config, is_loopback
 from kvnode.monitoring.routes import Routes
 from kvnode.monitoring.server import Server
-from kvnode.node import Node
+from kvnode.node import Node, ProcessHooks
 from kvnode.runtime import RealClock, Runtime, real_runtime
 from kvnode.security.credentials import Credentials
 from kvnode.server import bootstrap, systemd
@@ -123,18 +123,23 @@ async def run(config: Config, node_id: str, reread: Callable[[], Config], *, acc
         identity = ProcessIdentity(node_id, kept.node_id, kept.incarnation, runtime.rng.getrandbits(63))
         peers = partial(_peers, os.environ.get(PEERS_VARIABLE, ""), node_id)
         is_new = not kept.is_bound
-        node = Node(
-            config, identity, engine, runtime, credentials, is_new=is_new, since=kept.since, dialled=peers, first=first
+        stopped = asyncio.Event()
+        hooks = ProcessHooks(
+            on_serving=lambda: _announce(node, directory),
+            on_ring=lambda: directory.save_ring(bootstrap.make_snapshot(node.view.membership)),
+            on_waiting=lambda text: _report_state(f"kvnode {node_id} is waiting to join: {text}"),
+            on_refusal=die,
+            on_left=partial(_leave, stopped),
+            stats=lambda: process_stats() | _security_stats(config, credentials),
         )
+        node: Node = Node(
+            config, identity, engine, runtime, credentials, hooks,
+            is_new=is_new, since=kept.since, dialled=peers, first=first,
+        )  # fmt: skip
         if difference := bootstrap.difference(config, node.view.membership.ring):
             _log.warning("%s", difference)
-        node.on_refusal = die
-        node.process_stats = lambda: process_stats() | _security_stats(config, credentials)
-        node.on_waiting = lambda text: _report_state(f"kvnode {node_id} is waiting to join: {text}")
-        node.on_serving = lambda: _announce(node, directory)
-        node.on_ring = lambda: directory.save_ring(bootstrap.make_snapshot(node.view.membership))
         async with _monitored(node, credentials, *metrics_address):
-            await _serve(node, loop, partial(_reload, node, credentials), reread)
+            await _serve(node, loop, stopped, partial(_reload, node, credentials), reread)
         directory.mark_clean()
     finally:
         directory.close()
@@ -241,16 +246,18 @@ def _keep_previous_on_error() -> Iterator[None]:
         _log.error("reload failed, keeping the previous settings: %s", error)
 
 
+def _leave(stopped: asyncio.Event, message: str) -> None:
+    _log.info("%s", message)
+    stopped.set()
+
+
 async def _serve(
-    node: Node, loop: asyncio.AbstractEventLoop, reload: Callable[..., None], reread: Callable[[], Config]
+    node: Node,
+    loop: asyncio.AbstractEventLoop,
+    stopped: asyncio.Event,
+    reload: Callable[..., None],
+    reread: Callable[[], Config],
 ) -> None:
-    stopped = asyncio.Event()
-
-    def leave(message: str) -> None:
-        _log.info("%s", message)
-        stopped.set()
-
-    node.on_left = leave
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopped.set)
     sys.setswitchinterval(SWITCH_INTERVAL_S)

@@ -49,7 +49,7 @@ class SimDisk(MemoryDisk):
         self.is_damaged = False
         """True once a fault was injected that the node may detect when it reads."""
         self._is_stalled = self._is_full = False
-        self.on_change: Callable[[], None] = lambda: None
+        self.on_change: Callable[[], None] | None = None
         self.on_written: OnRow | None = None
         """Called for every written row, synced or not; such a row survives a process kill. A deleted row is passed as
         empty.
@@ -66,7 +66,8 @@ class SimDisk(MemoryDisk):
     @is_stalled.setter
     def is_stalled(self, is_held: bool) -> None:
         self._is_stalled = is_held
-        self.on_change()
+        if self.on_change is not None:
+            self.on_change()
 
     @property
     def is_full(self) -> bool:
@@ -76,7 +77,8 @@ class SimDisk(MemoryDisk):
     @is_full.setter
     def is_full(self, is_full: bool) -> None:
         self._is_full = is_full
-        self.on_change()
+        if self.on_change is not None:
+            self.on_change()
 
     def write(self, group: Group) -> None:
         """Write a group without syncing it, and notify `on_written`."""
@@ -210,7 +212,7 @@ class SimEngine(MemoryEngine):
         completes with probability 0.5 and all groups survive.
         """
         disk = self.disk
-        disk.on_change = lambda: None
+        disk.on_change = None
         if self._group is not None and self._group.sync and disk.rng.random() < 0.5:
             disk.sync()
         self._group = None

@@ -41,7 +41,7 @@ from kvclient import runtime as client_runtime
 from kvnode.cluster.identity import ProcessIdentity
 from kvnode.config import Config
 from kvnode.coordinator.hints.handoff import Hints
-from kvnode.node import Node
+from kvnode.node import Node, ProcessHooks
 from kvnode.security.credentials import Credentials
 from kvnode.simulation.clocks import SimClock, sim_runtime
 from kvnode.simulation.disks import OnRow, SimDisk, SimEngine
@@ -159,7 +159,8 @@ class SimHost:
         """Replace the disk with an empty one, so that the next process has a new node id. The node must be down."""
         assert self.process is None, f"{self.name} is running; stop it first"
         world, before = self.world, self.disk
-        world.on_disk_lost(self.replica)
+        if world.on_disk_lost is not None:
+            world.on_disk_lost(self.replica)
         self.replica = world.replicas
         world.replicas += 1
         self.disk = SimDisk(self.replica, before.rng)
@@ -187,13 +188,18 @@ class SimHost:
         runtime = sim_runtime(loop, process, self.clock)
         self.since, self.is_clean = self.since if self.is_clean and self.since else self.incarnation, False
         credentials = cast(Credentials, PlaintextCredentials())
+        hooks = ProcessHooks(
+            on_serving=partial(self._on_serving, process),
+            on_ring=lambda: None,
+            on_waiting=logging.getLogger("kvnode").warning,
+            on_refusal=partial(self._on_refusal, process),
+            on_left=lambda text: self._on_left(process),
+            stats=dict,
+        )
         self.node = Node(
-            self.config, identity, self.engine, runtime, credentials, is_new=not self.is_bound, since=self.since
+            self.config, identity, self.engine, runtime, credentials, hooks, is_new=not self.is_bound, since=self.since
         )
         self.node.rpcs.errors.on_internal_error = _reraise
-        self.node.on_serving = partial(self._on_serving, process)
-        self.node.on_refusal = lambda text: self._on_refusal(process, text)
-        self.node.on_left = lambda text: self._on_left(process)
 
     async def _serve_until_stopped(self, node: Node) -> None:
         await node.start()
@@ -316,7 +322,7 @@ class SimWorld:
         self.replicas = len(self.hosts)
         """Number of disks created so far, including replaced ones."""
         self.clients: dict[str, SimProcess] = {}
-        self.on_disk_lost: Callable[[int], None] = lambda replica: None
+        self.on_disk_lost: Callable[[int], None] | None = None
         """Called with the replica number of a disk that is permanently lost."""
         self.on_event: Callable[..., None] | None = None
         """Called for each event, for display, with its kind, its time and its details, all as strings."""

@@ -128,7 +128,7 @@ class NodeConnection(asyncio.Protocol):
         self.welcomed: asyncio.Future[dict[str, Any]] = self.loop.create_future()
         self.lost: asyncio.Future[str] = self.loop.create_future()
         """Resolves to the reason when the connection has closed."""
-        self.on_welcome: Callable[[dict[str, Any]], None] = lambda stats: None
+        self.on_welcome: Callable[[dict[str, Any]], None] | None = None
         """Called with each later WELCOME, which announces a membership change. May raise NotConnected if
         it is invalid.
         """
@@ -389,7 +389,8 @@ class NodeConnection(asyncio.Protocol):
         try:
             self._check_welcome(stats)
             self.is_serving = stats["serving"]
-            self.on_welcome(stats)
+            if self.on_welcome is not None:
+                self.on_welcome(stats)
         except (KeyError, TypeError, NotConnected) as error:
             self._reject(f"it sent an invalid WELCOME update: {error}")
 

@@ -76,7 +76,13 @@ class Strong:
         reads: StrongReads,
         runtime: Runtime,
         limits: Limits,
+        on_blocked: Callable[[bytes, Intent, bool], None],
     ) -> None:
+        """Connect the collaborators.
+
+        `on_blocked` is called when an intent blocks a key, with the key, the intent, and whether an older transaction
+        is waiting.
+        """
         self._rpcs = rpcs
         self._peers = rpcs.peers
         self._registers = registers
@@ -88,10 +94,7 @@ class Strong:
         self._limits = limits
         self._queues: dict[bytes, KeyQueue] = {}
         self._promises = PromiseCache(limits.cached_promises_max, limits.register_bytes_max // 2)
-        self.on_blocked: Callable[[bytes, Intent, bool], None] = lambda key, intent, is_older: None
-        """Called with (key, intent, is_older) when an intent blocks a key; `is_older` is whether an older transaction
-        is waiting.
-        """
+        self._on_blocked = on_blocked
         self.piggybacked: dict[bytes, Operation] = {}
         """Low-priority operations to piggyback on each key's next round; they do not justify a round of their own."""
         self.ready: list[KeyQueue] = []
@@ -253,7 +256,7 @@ class Strong:
             if queue.batch:
                 return True
             queue.is_blocked = True
-            self.on_blocked(queue.key, intent, queue.has_older(intent))
+            self._on_blocked(queue.key, intent, queue.has_older(intent))
             return False
         now_ms = self._clock.wall_ms()
         queue.waiting = [

@@ -85,7 +85,6 @@ class IntentResolver:
         self._polling: dict[bytes, float] = {}
         """Blocked keys that are being polled, each with the monotonic time at which polling began."""
         self._resolving: set[bytes] = set()
-        strong.on_blocked = self.resolve
 
     # -- blocked keys
 

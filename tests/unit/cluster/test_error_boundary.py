@@ -30,7 +30,7 @@ def world() -> World:
     """Three nodes that survive internal errors, as they do in production."""
     world = World(3)
     for host in world.hosts:
-        host.node.rpcs.errors.on_internal_error = lambda error: None
+        host.node.rpcs.errors.on_internal_error = None
     return world
 
 
@@ -103,7 +103,7 @@ def test_an_error_while_handling_a_reply_fails_the_waiting_request(
 def test_an_error_in_a_forwarded_request_fails_only_that_request(poisoned: None) -> None:
     world = World(4)
     for host in world.hosts:
-        host.node.rpcs.errors.on_internal_error = lambda error: None
+        host.node.rpcs.errors.on_internal_error = None
     outsider = next(index for index in range(4) if index not in world.owners("k"))
     failed_alone(world, world.put("k", POISON, at=outsider))
 

@@ -126,7 +126,7 @@ class HostileNodes(Fuzzed):
 
     def _start(self, *arguments: Any) -> Any:
         host = super()._start(*arguments)
-        host.node.rpcs.errors.on_internal_error = lambda error: None  # a corrupted value may fail a request
+        host.node.rpcs.errors.on_internal_error = None  # a corrupted value may fail a request
         return host
 
     def post(self, source: int, target: int, message: Any) -> bool:

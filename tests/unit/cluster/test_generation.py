@@ -24,9 +24,10 @@ class Fixture:
     def start(self) -> None:
         self.soon.clear()
         self.engine = MemoryEngine(self.soon.append, print, self.disk)
-        self.generation = DirectoryGeneration(self.engine, self.clock)
         self.reported: list[int] = []
-        self.generation.on_raised = self.reported.append
+        self.generation = DirectoryGeneration(
+            self.engine, self.clock, on_put=lambda: None, on_raised=self.reported.append
+        )
 
     def run_pending(self) -> None:
         while self.soon:

@@ -29,7 +29,9 @@ class Fixture:
 
     def start(self, *, is_new: bool = False) -> None:
         self.engine = MemoryEngine(self.soon.append, print, self.disk)
-        self.generation = DirectoryGeneration(self.engine, self.clock)
+        self.generation = DirectoryGeneration(
+            self.engine, self.clock, on_put=lambda: None, on_raised=lambda generation: None
+        )
         self.members = Identities(
             self.config, View(self.config, 0), self.own, self.engine, self.generation, is_new=is_new
         )

@@ -32,7 +32,9 @@ class Measured:
 
 def make_peers() -> Peers:
     clock, config = ManualClock(), local(3)
-    age = DirectoryGeneration(MemoryEngine(lambda callback: None, print), clock)
+    age = DirectoryGeneration(
+        MemoryEngine(lambda callback: None, print), clock, on_put=lambda: None, on_raised=lambda generation: None
+    )
     return Peers(View(config, 0), config.limits, Statistics(clock), age, Measured())
 
 

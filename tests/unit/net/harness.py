@@ -231,7 +231,7 @@ class ListenerFixture:
 async def open_listener(**limits: Any) -> AsyncIterator[ListenerFixture]:
     runtime, clock, timers = manual_runtime()
     handler = RecordingHandler()
-    listener = Listener("127.0.0.1", 0, handler, Limits(**limits), runtime, mode.accepted)
+    listener = Listener("127.0.0.1", 0, handler, Limits(**limits), runtime, mode.accepted, lambda link: None)
     await listener.start()
     server = ListenerFixture(listener, handler, clock, timers)
     try:

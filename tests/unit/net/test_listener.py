@@ -570,6 +570,7 @@ async def test_port_in_use_raises_an_error_that_names_the_address(server: Listen
         Limits(),
         manual_runtime()[0],
         PlaintextCredentials().accepted,
+        lambda link: None,
     )
     with pytest.raises(
         AddressError, match=f"cannot listen on 127.0.0.1:{server.listener.port}: the address is in use by "
@@ -581,7 +582,13 @@ async def test_port_in_use_raises_an_error_that_names_the_address(server: Listen
 async def test_non_local_host_raises_an_error_that_names_it(server: ListenerFixture, host: str) -> None:
     with pytest.raises(AddressError, match=f"cannot listen on {host}:7401"):
         await Listener(
-            host, 7401, server.handler, Limits(), manual_runtime()[0], PlaintextCredentials().accepted
+            host,
+            7401,
+            server.handler,
+            Limits(),
+            manual_runtime()[0],
+            PlaintextCredentials().accepted,
+            lambda link: None,
         ).start()
 
 

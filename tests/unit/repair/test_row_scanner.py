@@ -34,7 +34,7 @@ class Bench:
         for key in self.keys:
             self.engine.put(key, row(1), sync=True, callback=None)
         self.settle()
-        self.registers = Registers(self.engine, lambda key: True, Limits(), NO_BALLOT)
+        self.registers = Registers(self.engine, lambda key: True, lambda key: True, Limits(), NO_BALLOT)
         self.listener, self.other = Listener(), Listener()
         self.scan = RowScanner(self.registers, Random(1), 60.0, [self.listener, self.other], 0.0)
 

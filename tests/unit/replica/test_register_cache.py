@@ -153,7 +153,7 @@ def bare() -> tuple[Registers, MemoryEngine, list[Callable[[], None]]]:
     """Return a register cache, its storage engine, and the engine's pending callbacks."""
     callbacks: list[Callable[[], None]] = []
     engine = MemoryEngine(callbacks.append, pytest.fail)
-    return Registers(engine, lambda key: True, Limits(), NO_BALLOT), engine, callbacks
+    return Registers(engine, lambda key: True, lambda key: True, Limits(), NO_BALLOT), engine, callbacks
 
 
 def committed_in_memory(count: int) -> tuple[Registers, MemoryEngine, list[Callable[[], None]]]:
