@@ -5,7 +5,7 @@ Coins buy minutes, a reminder uses them up, and a timer prints the balance. Each
 and each coin has a sequence number, so a caller can safely retry a payment whose outcome is unknown. A reminder
 survives when the actor moves to another host. A timer does not, so the actor registers it on each activation.
 
-Run it with a sidecar; see "Actors and workflows" in docs/dapr.md.  Needs `pip install 'dapr[fastapi]'`, 1.19 or later.
+Run it with a sidecar, as in docs/how-to/use-dapr.md. Needs `pip install 'dapr[fastapi]'`, 1.19 or later.
 """
 
 import os

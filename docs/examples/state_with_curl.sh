@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Dapr's state API with curl: save, get, delete, compare-and-set and create-if-absent.
+# Dapr's state API with curl: save, get, delete, compare-and-swap and create-if-absent.
 # Start a cluster with `kvnode up`, then run this.
 set -euo pipefail
 state="${DAPR_HTTP_ENDPOINT:-http://127.0.0.1:3500}/v1.0/state/statestore"
@@ -13,7 +13,7 @@ echo "order-4 is $(curl --silent --fail "$state/order-4?consistency=strong")"
 curl --silent --fail --request DELETE "$state/order-4?consistency=strong"
 echo "after the delete the status is $(status "$state/order-4?consistency=strong")" # 204: the key does not exist
 
-# Increment a shared counter with compare-and-set: write with the ETag that was read, and retry on a mismatch
+# Increment a shared counter with compare-and-swap: write with the ETag that was read, and retry on a mismatch
 add_one() {
     local response count etag code
     while true; do

@@ -1,5 +1,5 @@
 // Dapr's JavaScript SDK (`npm install @dapr/dapr`) without a sidecar, over HTTP and over gRPC:
-// save, get, delete, compare-and-set and create-if-absent.
+// save, get, delete, compare-and-swap and create-if-absent.
 // Start a cluster with `kvnode up`, then run `node state_with_dapr_sdk.mjs`.
 import assert from "node:assert/strict";
 import dapr from "@dapr/dapr";
@@ -37,7 +37,7 @@ async function saveGetDelete(client, name) {
   assert.ok(!gone);
 }
 
-// Increment a shared counter with compare-and-set: write with the ETag that was read, and retry on a mismatch.
+// Increment a shared counter with compare-and-swap: write with the ETag that was read, and retry on a mismatch.
 async function addOne(client, key) {
   for (;;) {
     const { data, etag } = await read(client, key);

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Dapr's Python SDK (`pip install dapr`) without a sidecar: save, get, delete, compare-and-set and create-if-absent.
+"""Dapr's Python SDK (`pip install dapr`) without a sidecar: save, get, delete, compare-and-swap and create-if-absent.
 
 Start a cluster with `kvnode up`, then run this.
 """
@@ -30,7 +30,7 @@ def save_get_delete(dapr: DaprClient) -> None:
 
 
 def add_one(dapr: DaprClient, key: str) -> None:
-    """Increment a shared counter with compare-and-set: write with the ETag that was read, and retry on a mismatch."""
+    """Increment a shared counter with compare-and-swap: write with the ETag that was read, and retry on a mismatch."""
     while True:
         read = dapr.get_state(STORE, key, state_metadata=STRONG)
         count = int(read.data or b"0")

@@ -1,4 +1,4 @@
-// Dapr's state API with the built-in fetch (Node.js 18 or later, or a browser): save, get, delete, compare-and-set and
+// Dapr's state API with the built-in fetch (Node.js 18 or later, or a browser): save, get, delete, compare-and-swap and
 // create-if-absent. Start a cluster with `kvnode up`, then run `node state_with_fetch.mjs`.
 import assert from "node:assert/strict";
 
@@ -20,7 +20,7 @@ async function saveGetDelete() {
   assert.equal(gone.status, 204);
 }
 
-// Increment a shared counter with compare-and-set: write with the ETag that was read, and retry on a mismatch.
+// Increment a shared counter with compare-and-swap: write with the ETag that was read, and retry on a mismatch.
 async function addOne(key) {
   for (;;) {
     const read = await get(key);

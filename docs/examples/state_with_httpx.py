@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Dapr's state API with `httpx` and asyncio: save, get, delete, compare-and-set and create-if-absent.
+"""Dapr's state API with `httpx` and asyncio: save, get, delete, compare-and-swap and create-if-absent.
 
 Start a cluster with `kvnode up`, then run this.
 """
@@ -27,7 +27,7 @@ async def save_get_delete(http: httpx.AsyncClient) -> None:
 
 
 async def add_one(http: httpx.AsyncClient, key: str) -> None:
-    """Increment a shared counter with compare-and-set: write with the ETag that was read, and retry on a mismatch."""
+    """Increment a shared counter with compare-and-swap: write with the ETag that was read, and retry on a mismatch."""
     while True:
         read = await http.get(f"{STATE}/{key}", params=STRONG)
         count = read.json() if read.status_code == 200 else 0

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Dapr's state API with `requests`: save, get, delete, compare-and-set and create-if-absent.
+"""Dapr's state API with `requests`: save, get, delete, compare-and-swap and create-if-absent.
 
 Start a cluster with `kvnode up`, then run this.
 """
@@ -28,7 +28,7 @@ def save_get_delete() -> None:
 
 
 def add_one(key: str) -> None:
-    """Increment a shared counter with compare-and-set: write with the ETag that was read, and retry on a mismatch."""
+    """Increment a shared counter with compare-and-swap: write with the ETag that was read, and retry on a mismatch."""
     while True:
         read = requests.get(f"{STATE}/{key}", params={"consistency": "strong"})
         count = read.json() if read.status_code == 200 else 0

@@ -4,7 +4,7 @@
 The workflow completes despite crashes. If this program crashes, restart it with the same workflow name: only the shops
 that have not responded yet are queried again.
 
-Run it with a sidecar; see "Actors and workflows" in docs/dapr.md.  Needs `pip install dapr`, 1.19 or later.
+Run it with a sidecar, as in docs/how-to/use-dapr.md. Needs `pip install dapr`, 1.19 or later.
 """
 
 import sys

@@ -20,7 +20,7 @@ from kvnode.config import MERGING_STORES, local
 from kvnode.local import plan, statefile
 from kvnode.testing.real import Processes, RealFaults
 
-PAGE = Path(__file__).parents[2] / "docs" / "testing-your-program.md"
+PAGE = Path(__file__).parents[2] / "docs" / "how-to" / "test-your-program.md"
 BLOCKS = dict(re.findall(r"```python\n# (.*?)\n(.*?)```", PAGE.read_text(), re.DOTALL))
 
 

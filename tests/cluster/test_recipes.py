@@ -1,4 +1,4 @@
-"""The programs in docs/examples that use `kvclient`, as they stand, and what they promise when something dies."""
+"""Runs the `kvclient` programs in docs/examples, and checks their guarantees when a process is killed."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ import pytest
 import kvclient
 
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
-SAYS = {
-    "cache": "100 asked, and the page was made 1 time(s)",
+OUTPUTS = {
+    "cache": "100 requests, and the page was rendered 1 time(s)",
     "rate_limiter": "5 of 8 requests may pass",
     "transfer": "ada has 70\nbob has 130",
     "web_sessions": "ada has {'tea': 2, 'milk': 1}\nand is logged out",
@@ -27,8 +27,8 @@ SAYS = {
 LONG_RUNNING = {"job_queue", "leader"}
 
 
-def started(cluster: Any, name: str, *arguments: str) -> subprocess.Popen[str]:
-    """Start a program as it stands, but for the address of the cluster."""
+def start(cluster: Any, name: str, *arguments: str) -> subprocess.Popen[str]:
+    """Start an example with only its cluster address changed."""
     program, count = re.subn("127.0.0.1:7401", ",".join(cluster.addresses), (EXAMPLES / f"{name}.py").read_text())
     assert count == 1
     return subprocess.Popen([sys.executable, "-c", program, *arguments], stdout=subprocess.PIPE, text=True)
@@ -36,8 +36,8 @@ def started(cluster: Any, name: str, *arguments: str) -> subprocess.Popen[str]:
 
 @contextmanager
 def running(cluster: Any, name: str, *arguments: str) -> Iterator[tuple[subprocess.Popen[str], Callable[[str], None]]]:
-    """Run a program until the block ends, or is `kill`ed there; the second is what waits until it prints something."""
-    with started(cluster, name, *arguments) as process:
+    """Run an example until the block ends. Yields its process and a function that waits for a line of output."""
+    with start(cluster, name, *arguments) as process:
         lines = process.stdout or iter(())
 
         def wait_for(text: str) -> None:
@@ -49,43 +49,46 @@ def running(cluster: Any, name: str, *arguments: str) -> Iterator[tuple[subproce
             process.kill()
 
 
-def functions_of(name: str) -> SimpleNamespace:
+def load_example(name: str) -> SimpleNamespace:
     return SimpleNamespace(**runpy.run_path(str(EXAMPLES / f"{name}.py")))
 
 
-@pytest.mark.parametrize("name", SAYS)
-def test_a_recipe_does_what_it_says_and_again_on_what_it_left_behind(shared_cluster: Any, name: str) -> None:
+@pytest.mark.parametrize("name", OUTPUTS)
+def test_a_recipe_prints_the_expected_output_on_two_runs(shared_cluster: Any, name: str) -> None:
     for _ in range(2):
-        with started(shared_cluster, name) as program:
-            shown, _ = program.communicate(timeout=60)
-        assert (program.returncode, shown.strip()) == (0, SAYS[name])
+        with start(shared_cluster, name) as program:
+            output, _ = program.communicate(timeout=60)
+        assert (program.returncode, output.strip()) == (0, OUTPUTS[name])
 
 
 def test_every_recipe_is_run_here() -> None:
-    """The others are run in `tests/dapr`."""
-    of_dapr = {"actor_with_dapr", "workflow_with_dapr", "state_with_dapr_sdk"}
-    others = {path.stem for path in EXAMPLES.glob("*.py")} - {*SAYS, *LONG_RUNNING}
-    assert others == {"state_with_requests", "state_with_httpx", *of_dapr}
+    """The remaining examples are run in `tests/dapr`."""
+    dapr = {"actor_with_dapr", "workflow_with_dapr", "state_with_dapr_sdk"}
+    others = {path.stem for path in EXAMPLES.glob("*.py")} - {*OUTPUTS, *LONG_RUNNING}
+    assert others == {"state_with_requests", "state_with_httpx", *dapr}
 
 
 def test_another_process_leads_when_the_leader_is_killed(shared_cluster: Any) -> None:
-    with running(shared_cluster, "leader") as (_, told), running(shared_cluster, "leader", "ada") as (ada, from_ada):
+    with (
+        running(shared_cluster, "leader") as (_, follower),
+        running(shared_cluster, "leader", "ada") as (ada, from_ada),
+    ):
         from_ada("ada leads")
-        told("leader: ada")
+        follower("leader: ada")
         with running(shared_cluster, "leader", "bob") as (_, from_bob):
             ada.kill()
             from_bob("bob leads")
-            told("leader: bob")
+            follower("leader: bob")
 
 
 async def test_a_job_whose_worker_is_killed_is_done_by_another(shared_cluster: Any) -> None:
-    recipe = functions_of("job_queue")
+    recipe = load_example("job_queue")
     async with kvclient.connect(shared_cluster.addresses) as kv:
         jobs = kv.store("jobs", consistency="strong")
         with running(shared_cluster, "job_queue") as (_, from_worker):
             await recipe.submit(jobs, "long", 3600)
             await recipe.submit(jobs, "long", 3600)  # the same name is the same job
-            await asyncio.to_thread(from_worker, "begins to wait 3600")
+            await asyncio.to_thread(from_worker, "started waiting 3600")
         done: asyncio.Queue[Any] = asyncio.Queue()
         worker = asyncio.create_task(recipe.work(jobs, done.put))
         assert await done.get() == 3600
@@ -95,7 +98,7 @@ async def test_a_job_whose_worker_is_killed_is_done_by_another(shared_cluster: A
 
 
 async def test_no_cent_is_lost_or_made_when_a_node_is_killed_in_the_middle_of_transfers(cluster: Any) -> None:
-    recipe, names = functions_of("transfer"), ["ada", "bob", "cy"]
+    recipe, names = load_example("transfer"), ["ada", "bob", "cy"]
     async with kvclient.connect(cluster.addresses) as kv:
         accounts = kv.store("accounts")
         await accounts.transact(dict.fromkeys(names, kvclient.Put(1000)))
@@ -107,15 +110,15 @@ async def test_no_cent_is_lost_or_made_when_a_node_is_killed_in_the_middle_of_tr
                         await recipe.transfer(kv, f"{sender}/{number}", sender, to, cents)
                         break
 
-        async def look() -> None:
+        async def check_total() -> None:
             while True:
                 with suppress(kvclient.KvError):
                     assert sum(item.value for item in (await accounts.snapshot(names)).values()) == 3000
                 await asyncio.sleep(0.02)
 
-        looking = asyncio.ensure_future(look())
+        checking = asyncio.ensure_future(check_total())
         payments = [pay("ada", "bob", 3), pay("bob", "ada", 1), pay("cy", "ada", 10)]
         await asyncio.gather(*payments, asyncio.to_thread(cluster.control, "kill", "n2"))
-        assert not looking.done()
-        looking.cancel()
+        assert not checking.done()
+        checking.cancel()
         assert [item.value for item in (await accounts.snapshot(names)).values()] == [1160, 1040, 800]

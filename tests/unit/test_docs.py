@@ -1,4 +1,4 @@
-"""The documents are a site: every link leads somewhere, and the pages can be read one after the other."""
+"""Checks the documentation's links, its index, and the references to it from code."""
 
 from __future__ import annotations
 
@@ -12,47 +12,71 @@ from markdown_it import MarkdownIt
 from markdown_it.token import Token
 
 ROOT = Path(__file__).parents[2]
-CONTENTS = ROOT / "docs" / "README.md"
+INDEX = ROOT / "docs" / "README.md"
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("client/*.md"), *ROOT.glob("docs/**/*.md")])
+SOURCES = ("kvnode", "client/kvclient", "scripts", "tests", "docs/examples", ".ci")
 
 
-def parsed(page: Path) -> list[Token]:
+def parse(page: Path) -> list[Token]:
     return MarkdownIt().enable("table").parse(page.read_text())
 
 
-def links_of(page: Path) -> list[str]:
-    """Return where a page's links and pictures lead, but for other sites."""
-    found = [part.attrs.get("href") or part.attrs.get("src") for block in parsed(page) for part in block.children or ()]
+def local_links(page: Path) -> list[str]:
+    """Return the targets of a page's links and images, except those on other sites."""
+    found = [part.attrs.get("href") or part.attrs.get("src") for block in parse(page) for part in block.children or ()]
     return [unquote(link) for link in found if link and not urlsplit(link).scheme]
 
 
-def anchors_of(page: Path) -> set[str]:
-    """Return the names that GitHub gives to its headings."""
-    titles = [title.content for opening, title in pairwise(parsed(page)) if opening.type == "heading_open"]
+def anchors(page: Path) -> set[str]:
+    """Return the anchors that GitHub generates for a page's headings."""
+    titles = [title.content for opening, title in pairwise(parse(page)) if opening.type == "heading_open"]
     return {re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles}
 
 
-def dead_links_of(page: Path) -> list[str]:
+def find_dead_links(page: Path) -> list[str]:
     def is_dead(link: str) -> bool:
         file, _, anchor = link.partition("#")
         target = page.parent / file if file else page
-        return not target.exists() or (bool(anchor) and anchor not in anchors_of(target))
+        return not target.exists() or (bool(anchor) and anchor not in anchors(target))
 
-    return list(filter(is_dead, links_of(page)))
+    return list(filter(is_dead, local_links(page)))
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_every_link_leads_to_a_file_and_a_heading_that_are_there(page: Path) -> None:
-    assert dead_links_of(page) == []
+def test_every_link_points_to_an_existing_file_and_heading(page: Path) -> None:
+    assert find_dead_links(page) == []
 
 
 def test_a_dead_link_is_found(tmp_path: Path) -> None:
     (page := tmp_path / "a.md").write_text("# Is `it` well?\n[a](#is-it-well) [b](a.md#ill) ![c](c.svg) `[d](code)`")
-    assert dead_links_of(page) == ["a.md#ill", "c.svg"]
+    assert find_dead_links(page) == ["a.md#ill", "c.svg"]
 
 
-def test_the_contents_name_every_page_and_each_leads_to_the_next() -> None:
-    order = [link for link in links_of(CONTENTS) if re.fullmatch(r"[\w-]+\.md", link)]
-    assert sorted([*order, CONTENTS.name]) == sorted(page.name for page in CONTENTS.parent.glob("*.md"))
-    for page, following in pairwise([*order, CONTENTS.name]):
-        assert links_of(CONTENTS.with_name(page))[-1] == following, page
+def test_the_index_lists_every_page() -> None:
+    """Decision records and specifications are listed by their directory."""
+    listed = {(INDEX.parent / link.partition("#")[0]).resolve() for link in local_links(INDEX)}
+    pages = {page.resolve() for page in INDEX.parent.rglob("*.md") if page != INDEX}
+    assert sorted(page for page in pages if page not in listed and listed.isdisjoint(page.parents)) == []
+
+
+def test_every_page_that_code_or_configuration_mentions_exists() -> None:
+    files = [path for source in SOURCES for path in (ROOT / source).rglob("*") if "__pycache__" not in path.parts]
+    files += [*ROOT.glob("*.toml"), *ROOT.glob("*.py"), *ROOT.glob("client/*.toml")]
+    missing = [
+        f"{path.relative_to(ROOT)}: {mention[0]}"
+        for path in files
+        if path.is_file() and path.suffix != ".so"
+        for mention in re.finditer(r"\b(docs/[\w/-]+\.md)(?:#([\w-]+))?", path.read_text(errors="replace"))
+        if not (ROOT / mention[1]).is_file() or (mention[2] and mention[2] not in anchors(ROOT / mention[1]))
+    ]
+    assert missing == []
+
+
+def test_the_readme_figures_match_the_performance_page() -> None:
+    headlines = re.findall(
+        r"^\| (\w+)[^|]* \| ([\d,]+) \| ([\d,]+) \| ([\d.]+) \|", (ROOT / "README.md").read_text(), re.MULTILINE
+    )
+    assert headlines
+    page = (ROOT / "docs/explanation/performance.md").read_text()
+    for headline in headlines:
+        assert re.search(r"[^|]*".join(rf"\| {re.escape(cell)}\b" for cell in headline), page), headline
