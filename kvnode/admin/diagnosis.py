@@ -200,7 +200,7 @@ def _security(nodes: Sequence[Stats]) -> Iterator[str]:
             yield (
                 f"the certificate of {node['node']} expires in {node['certificate_days']:g} days: run `kvnode certs` on"
                 " the machine with ca.key and copy the new certificate to the node (if none is issued, the CA itself is"
-                " expiring; see docs/security.md)"
+                " expiring; see docs/how-to/secure.md)"
             )
 
 

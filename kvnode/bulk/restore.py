@@ -85,8 +85,8 @@ async def _open_checkpoint(kv: Kv, job: ImportJob, stores: list[str], source: So
                     old.close()
                 raise InvalidRequest(
                     f"the cluster is not empty (store {store!r} has key {item.key!r:.80}), and {path} records no"
-                    " interrupted restore of this backup into it; restore into a new cluster, or see docs/backup.md for"
-                    " how to import a backup"
+                    " interrupted restore of this backup into it; restore into a new cluster, or see"
+                    " docs/how-to/back-up.md for how to import a backup"
                 )
             output.notice(f"resuming the interrupted restore after line {old.done:,}")
             return old

@@ -50,7 +50,7 @@ def test_an_export_reproduces_the_imported_lines(shared_cluster: Any, tmp_path: 
 
 async def fill(kv: kvclient.Kv) -> None:
     """Write every kind of value, in several stores."""
-    forever, expiring = kv.store("forever"), kv.store("expiring/é \x01", ttl=3600)
+    forever, expiring = kv.store("forever"), kv.store("perishable/é \x01", ttl=3600)
     texts = ("0.10000000000000000555", "9" * 5000, '{"a":\n1.0}', '"\\ud83d\x7f\u2028"', " null ", "-0.0")
     for number, text in enumerate(texts):
         await forever.put(f"json{number}\n\t\u202e", kvclient.RawJson(text), consistency="strong")
@@ -294,7 +294,7 @@ async def test_a_backup_is_restored_after_every_disk_is_deleted(
         assert (done.returncode, "resuming the interrupted restore" in done.stderr) == (0, True), done.stderr
         assert parse_report(done)["before"] + parse_report(done)["written"] == len(expected)
         async with kvclient.connect(new.addresses) as kv:
-            for store, given in {"default": 7, "statestore": 0, "forever": 0, "expiring/é \x01": 0}.items():
+            for store, given in {"default": 7, "statestore": 0, "forever": 0, "perishable/é \x01": 0}.items():
                 expected[store, "lock-tokens"] = [(b"%d" % (given + 2**32), True)], None
             assert await everything(kv) == expected
         again = new.kvnode("restore", str(file))
