@@ -1,6 +1,6 @@
 """A node of a replicated key-value store, and the tools that run a cluster of such nodes.
 
-ARCHITECTURE.md describes the packages. docs/protocol.md defines the numbered rules that the code cites, such as R12.
+ARCHITECTURE.md describes the packages. docs/reference/protocol.md defines the rules that the code cites, such as R12.
 """
 
 import sys
@@ -18,7 +18,7 @@ def is_compiled() -> bool:
 
 
 def _import_client() -> str:
-    """Import the `kvclient` that this package was built with, and return their common version (docs/decisions/0009)."""
+    """Import the `kvclient` that this package was built with, and return their common version (decision 0009)."""
     own = Path(__file__).with_name("_client")  # exists only in a wheel
     if own.is_dir():
         sys.path.insert(0, str(own))

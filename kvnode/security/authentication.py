@@ -21,7 +21,7 @@ from kvnode.core.acl import User, make_user
 from kvnode.net.connection import Link
 from kvnode.security.audit import Anonymous, Audit
 
-_REMEDY = "pass ca=... with cert=... and key=..., or token=... (docs/security.md)"
+_REMEDY = "pass ca=... with cert=... and key=..., or token=... (docs/how-to/secure.md)"
 
 
 class DeniedError(Exception):

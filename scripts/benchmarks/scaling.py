@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measure the overhead that grows with cluster size, for docs/scaling.md.
+"""Measure the overhead that grows with cluster size, for docs/explanation/performance.md.
 
 The first table covers the rings of large clusters: how evenly keys are distributed, how long a node takes to compute
 the ring at start-up, and the size and client CPU cost of the routing table that each node sends to each client. The

@@ -1,4 +1,4 @@
-"""Dapr actors and workflows, configured as in docs/dapr.md, on a cluster whose nodes fail.
+"""Dapr actors and workflows, configured as in docs/how-to/use-dapr.md, on a cluster whose nodes fail.
 
 Skipped unless Dapr's runtime is on the PATH.
 """
@@ -22,7 +22,7 @@ from sidecars import needs, run_actor_services, run_component, run_sidecar
 
 pytestmark = needs("daprd", "placement", "scheduler")
 
-SECTION = (ROOT / "docs/dapr.md").read_text().partition("\n## Actors and workflows\n")[2]
+SECTION = (ROOT / "docs/how-to/use-dapr.md").read_text().partition("\n## Actors and workflows\n")[2]
 SHOPS = 50
 
 App = tuple[httpx.Client, IO[str]]

@@ -198,7 +198,6 @@ def test_an_attribute_name_cannot_inject_a_header(new_gateway: Any) -> None:
     ids=["cross-site", "origin header only", "dns rebinding"],
 )
 def test_a_cross_site_page_cannot_read_write_or_delete(http: Http, key: str, page: dict[str, str]) -> None:
-    """S10"""
     http.save({"key": key, "value": "safe"}, store="strong")
     delete = {"operations": [{"operation": "delete", "request": {"key": key}}]}
     responses = (

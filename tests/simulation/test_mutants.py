@@ -1,4 +1,4 @@
-"""Mutation tests: the simulator and its checkers catch every mutant within its budget of seeds (docs/testing.md)."""
+"""Mutation tests: the simulator and its checkers catch every mutant within its budget of seeds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The simulator seeds that CI runs. Use `scripts/simulate.py` to run more (docs/testing.md)."""
+"""The simulator seeds that CI runs. Use `scripts/simulate.py` to run more (docs/development/testing.md)."""
 
 from __future__ import annotations
 

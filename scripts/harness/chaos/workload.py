@@ -3,7 +3,7 @@
 Half of the clients connect to a single node, so that every node coordinates requests, including an isolated one. The
 others use normal `kvclient` routing. Within each half, some clients use only strong operations, some wait for one
 replica (to show what remains available when strong operations fail), and some wait for up to three replicas. See
-docs/testing.md.
+docs/development/testing.md.
 """
 
 from __future__ import annotations

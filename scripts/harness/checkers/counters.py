@@ -6,7 +6,7 @@ For a key that is only incremented and read, a strong or final read must lie bet
 acknowledged before it began and the sum of those invoked before it ended. No two positive increments may return the
 same value.
 
-Jepsen's counter checker uses the same bounds. See docs/testing.md.
+Jepsen's counter checker uses the same bounds. See docs/development/testing.md.
 """
 
 from __future__ import annotations

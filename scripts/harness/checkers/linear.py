@@ -3,10 +3,10 @@
 - *linear* checks keys that only strong operations modify. There must be a total order, with each operation taking
   effect between its invocation and its response, in which a plain register gives every response (Herlihy and Wing,
   1990).
-- *mixed* checks keys that eventual writes also modify, following section 3 of docs/protocol.md. An eventual write
+- *mixed* checks keys that eventual writes also modify, following section 3 of the protocol. An eventual write
   *floats*: acknowledged or not, it becomes visible to strong operations at most once, at any time after its invocation,
   but never after a strong mutation that was invoked after the write's acknowledgement (P4). The reference is `lincheck`
-  with `ew_deadline` in docs/model/regmodel.py.
+  with `ew_deadline` in docs/development/specs/model/regmodel.py.
 
 In both, eventual reads constrain strong operations: a strong write whose value such a read returned was already chosen.
 """

@@ -70,7 +70,7 @@ def strong_steps(history: KeyHistory) -> Iterator[Step]:
     """Yield the steps of all strong operations on a key.
 
     A write that has an unknown outcome but also an end time took effect by then or never; `shrink` creates such writes.
-    An eventual read never returns an unchosen proposal (docs/protocol.md, section 3). A strong write whose value such a
+    An eventual read never returns an unchosen proposal (protocol, section 3). A strong write whose value such a
     read returned was therefore chosen by then, and every later operation sees it or a successor.
     """
     observed = _eventual_read_times(history)

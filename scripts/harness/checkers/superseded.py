@@ -7,7 +7,7 @@ check always finishes, in about O(n log n).
 
 A final read also must not miss all acknowledged eventual writes, because each is on W disks.
 
-Sources: docs/protocol.md, section 3, R34 and P4. Checking against acknowledged updates in linear time is D. Rystsov's
+Sources: the protocol's section 3, R34 and P4. Checking against acknowledged updates in linear time is D. Rystsov's
 idea (rystsov/perseus and related projects).
 """
 

@@ -1,4 +1,4 @@
-"""Tests of histories that mix eventual writes with strong operations, as specified in docs/protocol.md, section 3."""
+"""Tests of histories that mix eventual writes with strong operations (docs/reference/protocol.md, section 3)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from scripts.harness.checkers.linear import MIXED, finding, is_linearizable, ver
 from scripts.harness.checkers.operation import Operation, Value
 from scripts.harness.checkers.search import Verdict
 
-MODEL = Path(__file__).parents[3] / "docs" / "model" / "regmodel.py"
+MODEL = Path(__file__).parents[3] / "docs/development/specs/model" / "regmodel.py"
 
 
 @pytest.mark.parametrize(
@@ -145,7 +145,7 @@ def _numbers(values: set[Value]) -> dict[Value, int]:
 
 
 def explained_by_the_model(regmodel: ModuleType, operations: list[Operation]) -> bool:
-    """Return the verdict of `lincheck` in docs/model, with the deadline rule for eventual writes enabled."""
+    """Return the verdict of `lincheck` in regmodel.py, with the deadline rule for eventual writes enabled."""
     numbers = _numbers({value for one in operations for value in (one.value, one.saw)})
     etags = by_key(operations)[0].etags
     requested: list[dict[str, object]] = []

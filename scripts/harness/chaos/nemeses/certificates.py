@@ -1,4 +1,4 @@
-"""Nemeses that rotate certificates and the CA under load, following the steps in docs/security.md (S7).
+"""Nemeses that rotate certificates and the CA under load, following the steps in docs/how-to/secure.md (S7).
 
 A step completes when every node has reloaded its files, so a node that is down or paused delays the next step. At the
 end, each node must present its new certificate to a client that trusts only the current CA.

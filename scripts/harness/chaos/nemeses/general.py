@@ -1,4 +1,4 @@
-"""Process, network and clock nemeses, each with the guarantee that must hold during it (see docs/testing.md).
+"""Process, network and clock nemeses, each with the guarantee that must hold during it.
 
 Each nemesis removes its own faults before it returns. Two nemeses that use the same resource would undo each other's
 faults, so only nemeses with disjoint resources run in pairs.
