@@ -55,7 +55,8 @@ async def run(settings: GatewaySettings, console: Console | None = None) -> None
     def announce(http: str, grpc: str) -> None:
         gc.collect()
         gc.freeze()
-        logs.announce(f"kvnode gateway serves {'HTTPS' if settings.tls else 'HTTP'} on {http} and gRPC on {grpc}")
+        addresses = f"{'HTTPS' if settings.tls else 'HTTP'} on {http} and gRPC on {grpc}"
+        logs.announce(logs.readiness_line("gateway", logs.SERVES, addresses))
 
     await serve(settings, stopped, announce, console)
 

@@ -19,9 +19,6 @@ from kvnode.local.statefile import LocalError, NodeState
 from kvnode.util import files, logs
 
 LOG_LINES = 5
-_SERVING = (b"is serving ", b"serves ")
-_WAITING = (b"is waiting ", b"waits ")
-"""How a readiness line on stdout continues after "kvnode NAME ". The wording varies by process and release."""
 
 Reporter = Callable[[str], None]
 Phase = Literal["starting", "serving", "waiting", "paused", "stopping", "down"]
@@ -101,11 +98,10 @@ class Child:
         """Yield the phases that the process announces on stdout (`logs.announce`), until it is serving or exits."""
         assert process.stdout is not None
         async for line in process.stdout:
-            state = line.removeprefix(f"kvnode {self.name} ".encode())
-            if state.startswith(_SERVING):
+            if line.startswith(logs.readiness_line(self.name, logs.SERVES, "").encode()):
                 yield "serving"
                 return
-            if state.startswith(_WAITING):
+            if line.startswith(logs.readiness_line(self.name, logs.WAITS, "").encode()):
                 yield "waiting"
 
     def log_tail(self) -> str:

@@ -127,7 +127,7 @@ async def run(config: Config, node_id: str, reread: Callable[[], Config], *, acc
         hooks = ProcessHooks(
             on_serving=lambda: _announce(node, directory),
             on_ring=lambda: directory.save_ring(bootstrap.make_snapshot(node.view.membership)),
-            on_waiting=lambda text: _report_state(f"kvnode {node_id} is waiting to join: {text}"),
+            on_waiting=lambda text: _report_state(logs.readiness_line(node_id, logs.WAITS, f"to join: {text}")),
             on_refusal=die,
             on_left=partial(_leave, stopped),
             stats=lambda: process_stats() | _security_stats(config, credentials),
@@ -311,7 +311,7 @@ def _announce(node: Node, directory: DataDirectory) -> None:
     )  # first, so that a directory that has served always has a ring snapshot
     directory.mark_bound()
     address = node.config.nodes[node.view.local]
-    _report_state(f"kvnode {address.id} is serving on {address.address}")
+    _report_state(logs.readiness_line(address.id, logs.SERVES, f"on {address.address}"))
 
 
 def _report_state(state: str) -> None:

@@ -20,6 +20,8 @@ from kvnode.util.sanitize import sanitize, sanitize_line
 LEVELS = ("debug", "info", "warning", "error")
 LEVEL_VARIABLE = "KVNODE_LOG_LEVEL"
 JSON_VARIABLE = "KVNODE_LOG_JSON"
+SERVES, WAITS = "serves", "waits"
+"""The states in a readiness line. They must not change: a supervisor of an earlier release may start this process."""
 _LIBRARIES = ("asyncio", "grpc", "uvicorn")
 """Libraries whose info messages duplicate those of kvnode."""
 _HEAD = re.compile(r"\S+Z [A-Z]+ +\S+ ")
@@ -100,6 +102,11 @@ def log_version(what: str) -> None:
     """Log the startup line: the kvnode version, followed by `what`, a description of this process."""
     version = f"{__version__}{' (compiled)' if is_compiled() else ''}"
     logging.getLogger("kvnode").info("kvnode %s: %s", version, what)
+
+
+def readiness_line(name: str, state: str, detail: str) -> str:
+    """Return the line with which the process `name` reports its state, `SERVES` or `WAITS`, to its parent."""
+    return f"kvnode {name} {state} {detail}"
 
 
 def announce(message: str) -> None:

@@ -535,7 +535,7 @@ def test_possible_data_loss_blocks_startup_until_accepted_and_is_then_logged(tmp
     finally:
         command("down", "--config", config)
     running = start("node", "n1", "--config", config, "--accept-data-loss")
-    assert "is serving on" in running.stdout.readline()
+    assert "serves on" in running.stdout.readline()
     running.send_signal(signal.SIGTERM)
     assert result in running.communicate(timeout=60)[1]
     assert running.returncode == 0

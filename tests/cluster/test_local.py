@@ -30,7 +30,7 @@ if mode == "ignores-sigterm":
 if mode == "broken":
     sys.exit("kvnode: its data directory belongs to another cluster")
 print("started with", *sys.argv[3:], file=sys.stderr, flush=True)
-print(f"kvnode {name} is serving on nowhere", flush=True)
+print(f"kvnode {name} serves on nowhere", flush=True)
 while True:
     time.sleep(60)
 """

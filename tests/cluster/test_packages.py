@@ -131,7 +131,7 @@ def test_a_node_is_ready_alone_and_tells_systemd_when_it_serves_and_stops(tmp_pa
         assert manager.recv(1024) == b"READY=1"
         start("n2", "")
         start("n3", "")
-        assert manager.recv(1024).startswith(b"STATUS=kvnode n1 is serving on")
+        assert manager.recv(1024).startswith(b"STATUS=kvnode n1 serves on")
         first.terminate()
         assert manager.recv(1024) == b"STOPPING=1\nSTATUS=draining"
         assert first.wait(60) == 0

@@ -152,6 +152,7 @@ async def page(playground: RealCluster) -> AsyncIterator[Page]:
     assert wrong == []
 
 
+@pytest.mark.extras
 async def test_a_hot_key_links_to_its_replicas_and_markup_is_escaped(page: Page, playground: RealCluster) -> None:
     key = MARKUP + "k" * 200
     async with kvclient.connect(playground.addresses) as kv, asyncio.timeout(60):
@@ -170,6 +171,7 @@ async def test_a_hot_key_links_to_its_replicas_and_markup_is_escaped(page: Page,
         assert await page.evaluate("document.documentElement.scrollWidth") <= width
 
 
+@pytest.mark.extras
 async def test_faults_can_be_injected_and_removed_by_keyboard(page: Page, playground: RealCluster) -> None:
     headline = page.locator("#headline")
     await page.get_by_label("Kill n3").press("Enter")
@@ -186,6 +188,7 @@ async def test_faults_can_be_injected_and_removed_by_keyboard(page: Page, playgr
     await expect(headline).to_have_text("Healthy")
 
 
+@pytest.mark.extras
 async def test_the_page_reports_a_lost_gateway_and_reconnects(page: Page, playground: RealCluster) -> None:
     playground.control("kill", "gateway")
     await expect(page.locator("#headline")).to_have_text("Disconnected")

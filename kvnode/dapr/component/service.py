@@ -301,7 +301,7 @@ async def run(settings: ComponentSettings) -> None:
         loop.add_signal_handler(number, stopped.set)
 
     def announce(path: Path) -> None:
-        logs.announce(f"kvnode component serves state.{path.stem} at {path}")
+        logs.announce(logs.readiness_line("component", logs.SERVES, f"state.{path.stem} at {path}"))
 
     await serve(settings, stopped, announce)
 
