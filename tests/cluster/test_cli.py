@@ -406,6 +406,7 @@ def test_status_distinguishes_serving_paused_and_dead_nodes(cluster: Any) -> Non
     assert cluster.kvnode("status").returncode == 0
 
 
+@pytest.mark.slow
 def test_a_strong_write_without_a_majority_exits_with_code_4(cluster: Any) -> None:
     cluster.kvnode("kill", "n2")
     cluster.kvnode("kill", "n3")
@@ -430,6 +431,7 @@ def test_an_unacknowledged_strong_write_exits_with_code_5(new_cluster: Any) -> N
         assert "may or may not" in error_line(done, 5)
 
 
+@pytest.mark.slow
 def test_killed_nodes_cannot_be_killed_again_and_restart_with_their_data(cluster: Any) -> None:
     """R65: all nodes are killed right after a write."""
     names = ("n1", "n2", "n3")
@@ -512,6 +514,7 @@ def power_cut(identity: Path) -> None:
     identity.write_text(json.dumps(stats))
 
 
+@pytest.mark.slow
 def test_possible_data_loss_blocks_startup_until_accepted_and_is_then_logged(tmp_path: Path, command: Run) -> None:
     """R48: `up` passes the flag on for one start only, and the node logs what may be lost."""
     path = small_config(tmp_path)
@@ -562,6 +565,7 @@ def test_an_unwritable_data_directory_is_reported(tmp_path: Path, command: Run) 
     assert str(directory) in error_line(done, 1)
 
 
+@pytest.mark.slow
 def test_up_with_more_nodes_than_the_file_adds_them(tmp_path: Path, command: Run) -> None:
     config = str(small_config(tmp_path))
     try:

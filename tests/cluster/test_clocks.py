@@ -92,6 +92,7 @@ async def test_writes_succeed_after_clocks_are_corrected_and_after_restarts(cloc
         assert [item.value for key in ("strong", "eventual") if (item := await kv.get(key))] == ["restarted"] * 2
 
 
+@pytest.mark.slow
 async def test_strong_writes_continue_with_one_clock_minutes_ahead_and_after_restart(clocks: Clocks) -> None:
     """R4: at most the requests to the affected node are rejected, and only briefly."""
     async with kvclient.connect(clocks.cluster.addresses) as kv:
@@ -103,6 +104,7 @@ async def test_strong_writes_continue_with_one_clock_minutes_ahead_and_after_res
         assert (await put_for(kv, 1))[0] > 10
 
 
+@pytest.mark.slow
 async def test_strong_writes_continue_after_two_clocks_jump_ahead_in_sequence(clocks: Clocks) -> None:
     """Each node continues from its time before the jump, so it issues no promises or timestamps in the future."""
     async with kvclient.connect(clocks.cluster.addresses) as kv:

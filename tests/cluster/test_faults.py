@@ -14,6 +14,8 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
+import pytest
+
 import kvclient
 from kvclient import Item, KvError, OutcomeUnknown
 
@@ -153,6 +155,7 @@ async def test_no_acknowledged_write_is_lost_when_nodes_are_killed_paused_or_res
         await _check(kv, history)
 
 
+@pytest.mark.slow
 async def test_killing_a_majority_at_once_loses_no_write(cluster: Any) -> None:
     """R45, R11: two of three nodes are killed under load, then the third. All recover from their disks."""
     async with kvclient.connect(cluster.addresses) as kv:

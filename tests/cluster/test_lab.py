@@ -48,6 +48,7 @@ def test_misspelled_experiment_name_gets_a_suggestion() -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
+@pytest.mark.slow
 def test_interrupted_interactive_run_leaves_no_processes_or_files(number: int, tmp_path: Path) -> None:
     ours, theirs = pty.openpty()
     with (

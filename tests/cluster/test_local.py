@@ -234,6 +234,7 @@ async def test_a_data_directory_with_a_long_path_still_has_a_control_socket(tmp_
     assert not Path(state.socket).parent.exists()
 
 
+@pytest.mark.slow
 def test_a_detached_start_uses_the_edited_cluster_file(tmp_path: Path) -> None:
     """It must not use the data directory's previous configuration, which may have been less restrictive."""
     config = plan.on_free_ports(configuration.local(1, tmp_path / "data"))

@@ -44,6 +44,7 @@ def report(output: str) -> list[str]:
     return re.findall(r"^E +(.*)", output, re.MULTILINE)
 
 
+@pytest.mark.slow
 def test_the_checkout_bug_is_found_and_replayed_from_its_seed(shop: Path) -> None:
     found = report(run(shop, "pytest test_simulated.py", fails=True))
     assert re.fullmatch(r"assert 7\d == 80", found[0])
@@ -51,6 +52,7 @@ def test_the_checkout_bug_is_found_and_replayed_from_its_seed(shop: Path) -> Non
     assert report(run(shop, found[-1].removeprefix("Replay it: "), fails=True)) == found
 
 
+@pytest.mark.slow
 def test_the_fixed_checkout_passes_the_same_seeds(shop: Path) -> None:
     (shop / "shop.py").write_text(BLOCKS["shop.py"] + BLOCKS["shop.py, a new place()"])
     assert "1 passed" in run(shop, "pytest test_simulated.py")

@@ -110,6 +110,7 @@ def test_a_node_that_lost_its_disk_is_rebuilt_from_the_others(filled: Any) -> No
     assert [filled.kvnode("get", f"key/{number}", "--at", "n3").stdout for number in (0, 1)] == ["0\n", "1\n"]
 
 
+@pytest.mark.slow
 def test_a_change_without_a_majority_is_rejected(filled: Any) -> None:
     """R39: a ring is decided by a majority."""
     for name in ("n2", "n3"):
@@ -121,6 +122,7 @@ def test_a_change_without_a_majority_is_rejected(filled: Any) -> None:
     assert filled.kvnode("replace", "n2", "n4").returncode == 0
 
 
+@pytest.mark.slow
 def test_a_cluster_grows_shrinks_and_restarts_with_its_current_members(filled: Any) -> None:
     done = filled.kvnode("join", "n4", "--dry-run")
     assert (done.returncode, names(filled)) == (0, ["n1", "n2", "n3"])
@@ -142,6 +144,7 @@ def test_a_cluster_grows_shrinks_and_restarts_with_its_current_members(filled: A
     assert filled.kvnode("status").returncode == 0
 
 
+@pytest.mark.slow
 def test_a_join_blocked_by_an_unresponsive_node_can_be_aborted_and_retried(filled: Any) -> None:
     """R43: aborting does not depend on the joining node."""
     statefile.send_request(filled.directory, 60, do="start", node="n4", like="")
@@ -167,6 +170,7 @@ def test_a_join_blocked_by_an_unresponsive_node_can_be_aborted_and_retried(fille
     assert filled.kvnode("status").returncode == 0
 
 
+@pytest.mark.slow
 async def test_a_client_follows_membership_changes_without_errors(filled: Any) -> None:
     """R39: membership changes are invisible to applications."""
     has_ended = asyncio.Event()
@@ -210,6 +214,7 @@ async def test_a_client_follows_membership_changes_without_errors(filled: Any) -
                 await asyncio.sleep(0.1)
 
 
+@pytest.mark.slow
 def test_a_node_that_changes_its_address_is_found_at_the_new_one(filled: Any) -> None:
     """R44: a node's address is not part of its identity."""
     file = filled.directory / "cluster.toml"
@@ -221,6 +226,7 @@ def test_a_node_that_changes_its_address_is_found_at_the_new_one(filled: Any) ->
     assert filled.kvnode("status").returncode == 0
 
 
+@pytest.mark.slow
 def test_apply_updates_the_ring_from_an_edited_cluster_file(filled: Any, tmp_path: Path) -> None:
     """Reduce the replica count to two and raise it again. The fixture checks that no key is lost."""
     file, config = tmp_path / "cluster.toml", filled.config

@@ -380,6 +380,7 @@ def test_a_down_node_does_not_hide_another_nodes_rejection(
         asyncio.run(probe.change(addresses, "", leave))
 
 
+@pytest.mark.slow
 async def test_certificate_and_ca_rotation_under_load_causes_no_errors(tmp_path: Path) -> None:
     with run_cluster(tmp_path / "cluster", users=USERS) as cluster:
         config, done, stop = cluster.config, [0, 0], asyncio.Event()

@@ -122,6 +122,7 @@ def test_a_file_may_be_imported_again(shared_cluster: Any, tmp_path: Path) -> No
     assert json.loads(shared_cluster.kvnode("get", "twice/000003").stdout)["n"] == 3
 
 
+@pytest.mark.slow
 def test_a_killed_import_resumes_from_its_checkpoint(cluster: Any, tmp_path: Path) -> None:
     file = write_lines(tmp_path / "in.jsonl", 10_000, pad=200)
     journal = Path(f"{file}.kvnode-import")
@@ -150,6 +151,7 @@ def test_an_interrupted_import_prints_how_to_resume(cluster: Any, tmp_path: Path
     assert "again" in message
 
 
+@pytest.mark.slow
 async def test_an_import_survives_the_death_of_a_node(cluster: Any, tmp_path: Path) -> None:
     file = write_lines(tmp_path / "in.jsonl", 5000)
     importer = cluster.start("import", str(file), "--json")
@@ -165,6 +167,7 @@ async def test_an_import_survives_the_death_of_a_node(cluster: Any, tmp_path: Pa
     assert [item.value["n"] if isinstance(item, kvclient.Item) else item for item in items.values()] == [*range(5000)]
 
 
+@pytest.mark.slow
 def test_an_import_without_a_majority_reports_counts_and_can_resume(cluster: Any, tmp_path: Path) -> None:
     file = write_lines(tmp_path / "in.jsonl", 300)
     cluster.control("kill", "n2")
@@ -261,6 +264,7 @@ def test_a_missing_file_is_rejected(shared_cluster: Any, tmp_path: Path) -> None
     assert "No such file" in missing.stderr
 
 
+@pytest.mark.slow
 async def test_a_backup_is_restored_after_every_disk_is_deleted(
     new_cluster: Callable[..., Any], tmp_path: Path
 ) -> None:

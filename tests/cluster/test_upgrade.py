@@ -41,6 +41,7 @@ def write_cluster_file(path: Path) -> None:
     path.write_text("".join(['[cluster]\nname = "c"\n', *nodes, '[stores.counters]\ntype = "counter"\n']))
 
 
+@pytest.mark.slow
 def test_a_cluster_is_upgraded_and_rolled_back_under_load(tmp_path: Path, installed_before: Path) -> None:
     write_cluster_file(tmp_path / "cluster.toml")
     versions = dict.fromkeys(NAMES, BEFORE)

@@ -86,6 +86,7 @@ def node_packages(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
+@pytest.mark.slow
 def test_the_javascript_sdk_example_runs_over_http_and_grpc(
     gateway: Gateway, node_packages: Path, tmp_path: Path
 ) -> None:

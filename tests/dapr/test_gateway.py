@@ -183,6 +183,7 @@ def wait_until(http: httpx.Client, status: int) -> None:
         time.sleep(0.05)
 
 
+@pytest.mark.slow
 def test_the_gateway_survives_a_cluster_restart_and_stops_without_losing_writes(tmp_path: Path) -> None:
     writers = Writers()
     with run_cluster(tmp_path / "cluster") as cluster:

@@ -90,6 +90,7 @@ def test_invalid_requests_are_rejected(
 
 
 @pytest.mark.parametrize("is_admin", [True, False])
+@pytest.mark.slow
 def test_the_page_has_the_permissions_of_the_gateways_user(tmp_path: Path, is_admin: bool) -> None:
     users = {"admin": ADMIN, "gateway": ADMIN if is_admin else UserConfig(may=(Rule("write", "default", "app||a"),))}
     with proxied(tmp_path, 1, security=SecurityConfig("users"), users=users) as cluster, caller(cluster) as http:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import httpx
+import pytest
 from gateways import make_settings, run_gateway
 from processes import run_cluster
 
@@ -114,6 +115,7 @@ class Race:
             time.sleep(0.02)
 
 
+@pytest.mark.slow
 def test_each_race_has_one_winner_while_a_node_is_killed_and_restarted(tmp_path: Path) -> None:
     race = Race()
     with run_cluster(tmp_path / "cluster") as cluster, ExitStack() as stack:

@@ -236,6 +236,7 @@ def test_the_sdk_may_stop_a_gateway_that_allows_it(settings: GatewaySettings) ->
 ORDERS = 99
 
 
+@pytest.mark.slow
 def test_outcomes_are_accurate_when_nodes_are_paused_or_killed(tmp_path: Path) -> None:
     with (
         run_cluster(tmp_path / "cluster") as cluster,

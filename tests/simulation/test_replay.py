@@ -39,6 +39,7 @@ def test_the_same_seed_gives_the_same_run(seed: int) -> None:
     assert first.history == second.history
 
 
+@pytest.mark.slow
 def test_the_same_seed_gives_the_same_run_in_every_interpreter() -> None:
     """No order may depend on memory addresses or string hashes."""
     here = [run(draw(seed)).digest for seed in SEEDS]
@@ -53,6 +54,7 @@ def test_scenario_round_trips_through_json(seed: int) -> None:
 
 
 @pytest.mark.patches
+@pytest.mark.slow
 def test_failure_can_be_shrunk_and_explained() -> None:
     failed = next(verdict for seed in range(50) if (verdict := run_with_mutant(draw(seed), MUTANT)).problem)
     with apply_mutant(MUTANT):

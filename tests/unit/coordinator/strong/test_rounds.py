@@ -71,6 +71,7 @@ def test_a_repeated_write_needs_one_round_trip() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
+@pytest.mark.slow
 def test_dueling_coordinators_make_progress(seed: int) -> None:
     """R18: rounds back off with jitter, and every increment of every coordinator is applied once."""
     world, *owners = trio(seed)
