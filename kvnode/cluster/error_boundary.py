@@ -2,7 +2,7 @@
 
 Client input can fail only its own request. The traceback is logged once for each kind of error. The request's
 `ErrorOwner` reports the outcome to the client (R21), because it knows whether anything was sent. The node stops if its
-own state may be corrupt. See docs/decisions/0007 for the reasoning.
+own state may be corrupt. See docs/development/decisions/0007 for the reasoning.
 
 Exceptions are caught only at the entry points of request work, each of which names the owner: admission
 (`coordinator.admission`), the resumption of an RPC (`rpc`), the start of a queued slow request

@@ -291,7 +291,7 @@ def _warn_of_exposure(node: Node) -> None:
     if exposed and node.config.security.clients != "users":
         _log.warning(
             'anyone who can reach %s port %d can read and change all data, because [security] clients = "%s"; restrict'
-            ' network access, or set clients = "users" (docs/security.md)',
+            ' network access, or set clients = "users" (docs/how-to/secure.md)',
             ", ".join(exposed),
             own.port,
             node.config.security.clients,
