@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from operator import length_hint
 from statistics import median_low
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 from kvclient.wire import messages as m
 from kvclient.wire.messages import Message
@@ -33,7 +33,7 @@ from kvnode.cluster.identity import CANDIDATE, Identities, ProcessIdentity
 from kvnode.cluster.peers import TICK_S, LoopbackLink, Peers
 from kvnode.cluster.promise_ceiling import Ceiling
 from kvnode.cluster.repair_budget import RepairBudget
-from kvnode.cluster.rpc import RpcTable
+from kvnode.cluster.rpc import ReplyMessage, RpcTable
 from kvnode.cluster.unreachable_log import Unreachable, UnreachableLog
 from kvnode.cluster.view import View, table_for_clients
 from kvnode.config import DEFAULT_STORE, Config
@@ -268,17 +268,13 @@ class Node:
         self.intent_resolver.resolve(key, intent, is_older)
 
     def _handlers(self) -> dict[type[Message], Callable[[Any, Any], None]]:
-        replies = (
-            m.Promise, m.Accepted, m.Nack, m.UnseenOverlay, m.Digest, m.Digests, m.Written, m.ForwardReply,
-            m.PurgeReply, m.HintsReply, m.TreeDiff, m.TreeKeysReply, m.RecordsReply, m.CheckCommitsReply,
-        )  # fmt: skip
         return {
             **self.acceptor.handlers(),
             **self.tombstones.handlers(),
             **self.admission.handlers(),
             **self.intent_resolver.handlers(),
             **self.repair.handlers(),
-            **dict.fromkeys(replies, self.rpcs.on_reply),
+            **dict.fromkeys(get_args(ReplyMessage), self.rpcs.on_reply),
             m.UnknownBallot: self.commits.on_unknown_ballot,
             m.Refused: self.hints.on_refused,
             m.PendingHints: lambda link, message: self.recovery.on_pending_hints(link.index, message.hints),

@@ -4,12 +4,13 @@ An RPC is a generator that sends requests through its `Rpc` object and yields to
 
     rpc.send(owners, until_s, m.Read, key, m.READ_STATE)     # send without waiting
     for _ in owners:
-        index, reply = yield                                 # wait for the next reply
-    yield 0.2                                                # sleep for 0.2 seconds
+        index, reply = yield NEXT_REPLY                      # wait for the next reply
+    yield from sleep(0.2)
+    result = yield from inbox.get()                          # wait for a callback to call `inbox.put`
 
 Each addressed node produces exactly one reply: its message, or a `NoReply` in its place. Replies that arrive while the
 generator is running or sleeping are buffered. Sending a new request cancels the previous one, and late replies to that
-are dropped. Any other event that the generator waits for is delivered with `rpc.notify`.
+are dropped. Every request waits for replies, so that wait is a plain `yield`, which allocates no generator.
 
 An RPC belongs to the epoch in which it began. After a membership change, other nodes reject its requests until it looks
 up its key again with `place` (R40).
@@ -24,8 +25,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Generator, Iterable
 from enum import Enum
-from functools import partial
-from typing import Any, Final, TypeVarTuple
+from typing import Final, Generic, TypeVar, TypeVarTuple
 
 from kvclient.wire import messages as m
 from kvnode.cluster.error_boundary import ErrorBoundary, ErrorOwner
@@ -35,6 +35,14 @@ from kvnode.cluster.view import Placement
 from kvnode.runtime import Runtime
 
 Fields = TypeVarTuple("Fields")
+T = TypeVar("T")
+
+ReplyMessage = (
+    m.Promise | m.Accepted | m.Nack | m.UnseenOverlay | m.Digest | m.Digests | m.Written | m.ForwardReply | m.Refused
+    | m.PurgeReply | m.HintsReply | m.TreeDiff | m.TreeKeysReply | m.RecordsReply | m.CheckCommitsReply
+    | m.ProgressReply
+)  # fmt: skip
+"""The messages with which a node replies to the request of an RPC."""
 
 
 class NoReply(Enum):
@@ -43,6 +51,8 @@ class NoReply(Enum):
     UNSENT = "the request could not be sent"
     LOST = "the link was lost before the reply arrived"
     EXPIRED = "the request timed out"
+    SLOW = "the replies are still outstanding, and it is time to ask other nodes as well"
+    STALLED = "the replies are still outstanding, and it is time to continue without them"
 
 
 UNSENT: Final = NoReply.UNSENT
@@ -53,10 +63,20 @@ MOVED_S: Final = 0.01
 """Delay before an RPC that met a newer ring looks up its key's replicas again."""
 
 
-Steps = Generator[Any, Any, None]
-"""The generator of an RPC. It yields None to wait or a number of seconds to sleep, and receives (node index, m.Message
-| NoReply).
-"""
+Reply = tuple[int, m.Message | NoReply]
+"""The index of a node, and its reply or the reason why there is none."""
+Waiting = Generator[float | None, Reply, T]
+"""A part of an RPC that may wait, and returns a `T`. Call it with `yield from`."""
+Steps = Generator[float | None, Reply, None]
+"""The generator of an RPC, or a part of it that returns nothing."""
+
+NEXT_REPLY: Final = None
+"""Yield this to wait for the next `Reply`."""
+
+
+def sleep(delay_s: float) -> Steps:
+    """Pause the RPC for `delay_s` seconds, or until the next event-loop iteration if the delay is zero."""
+    yield delay_s
 
 
 class Rpc:
@@ -79,7 +99,7 @@ class Rpc:
         self._rpcs = rpcs
         self._steps: Steps | None = None
         self._is_waiting = False
-        self._replies: list[Any] = []
+        self._replies: list[Reply] = []
         self.owner = owner
         self.epoch = rpcs.peers.view.epoch
         """The epoch that the RPC's requests carry."""
@@ -169,7 +189,7 @@ class Rpc:
             return reply.code == m.STALE_EPOCH
         return (reply is LOST or reply is UNSENT) and self.epoch != self._rpcs.peers.view.epoch
 
-    def take_replies(self) -> list[Any]:
+    def take_replies(self) -> list[Reply]:
         """Return and clear the replies that were buffered while the generator slept."""
         replies, self._replies = self._replies, []
         return replies
@@ -181,12 +201,16 @@ class Rpc:
         self._steps = steps
         self._resume(None)
 
-    def notify(self, reply: Any) -> None:
-        """Resume the generator with a value that it is waiting for, or buffer the value if it is not waiting yet."""
+    def notify(self, reply: Reply) -> None:
+        """Resume the generator with `reply`, or buffer the reply if the generator is not waiting."""
         if self._is_waiting:
             self._resume(reply)
         else:
             self._replies.append(reply)
+
+    def wake(self) -> None:
+        """Resume a generator that is sleeping, or waiting in an `Inbox`."""
+        self._resume(None)
 
     def end(self) -> None:
         """Cancel the RPC: the generator is not resumed again, and outstanding replies are dropped."""
@@ -197,20 +221,20 @@ class Rpc:
             del self._rpcs.open[self.number]
             self.number = 0
 
-    def _resume(self, reply: Any) -> None:
-        """Send `reply` into the generator, and run it until it sleeps, ends, or has to wait for a reply."""
+    def _resume(self, reply: Reply | None) -> None:
+        """Resume the generator, with `reply` if there is one, and run it until it sleeps, ends, or has to wait."""
         steps = self._steps
         if steps is None or self._rpcs.is_stopped:
             return
         self._is_waiting = False
         try:
-            step = steps.send(reply)
+            step = next(steps) if reply is None else steps.send(reply)
             while step is None and self._replies:
                 step = steps.send(self._replies.pop(0))
             if step is None:
                 self._is_waiting = True
             else:
-                self._rpcs.pause(partial(self._resume, None), step)
+                self._rpcs.pause(self.wake, step)
         except StopIteration:
             self.end()
         except Exception as error:
@@ -234,7 +258,7 @@ class Rpc:
                 self._replies.append((index, reply))
 
     def expire(self) -> None:
-        """Time out: deliver EXPIRED for each outstanding reply, or once if the generator is waiting for a `notify`."""
+        """Time out: deliver EXPIRED for each outstanding reply, or once if the generator waits in an `Inbox`."""
         pending, number = self.pending, self.number
         self.until_s = math.inf
         if not pending and self._is_waiting:
@@ -250,6 +274,41 @@ class Rpc:
         if self.pending & bit:
             self.pending ^= bit
             self.notify((index, reason))
+
+
+class Inbox(Generic[T]):
+    """A queue through which callbacks pass values to an RPC, such as the result of an operation.
+
+    Each kind of wait has its own inbox, so a late value cannot be mistaken for a reply or for another value.
+    """
+
+    def __init__(self, rpc: Rpc) -> None:
+        self._rpc = rpc
+        self._values: list[T] = []
+        self._is_awaited = False
+
+    def put(self, value: T) -> None:
+        """Add a value, and resume the RPC if it is waiting for one."""
+        self._values.append(value)
+        if self._is_awaited:
+            self._rpc.wake()
+
+    def get(self) -> Waiting[T]:
+        """Return the oldest value, waiting for it if necessary. The producer must have its own deadline."""
+        while not self._values:
+            yield from self._wait()
+        return self._values.pop(0)
+
+    def get_before_deadline(self) -> Waiting[T | None]:
+        """Like `get`, but return None if the RPC's deadline passes first. No replies may be outstanding."""
+        if not self._values:
+            yield from self._wait()
+        return self._values.pop(0) if self._values else None
+
+    def _wait(self) -> Steps:
+        self._is_awaited = True
+        yield NEXT_REPLY
+        self._is_awaited = False
 
 
 class RpcTable:
@@ -275,7 +334,7 @@ class RpcTable:
         else:
             self._timers.call_soon(resume)
 
-    def on_reply(self, link: Link, reply: Any) -> None:
+    def on_reply(self, link: Link, reply: ReplyMessage) -> None:
         """Validate a reply and deliver it to the RPC that sent the request. A reply to a finished RPC is dropped."""
         rpc = self.open.get(reply.number)
         if rpc is not None:

@@ -18,7 +18,7 @@ from kvclient.wire.crdt import TAG_COUNTER, TYPES
 from kvclient.wire.messages import Message
 from kvclient.wire.values import VERSION_BYTES
 from kvnode.cluster.peers import ClientLink, Link
-from kvnode.cluster.rpc import EXPIRED, UNSENT, Rpc, RpcTable, Steps
+from kvnode.cluster.rpc import EXPIRED, NEXT_REPLY, UNSENT, Rpc, RpcTable, Steps
 from kvnode.cluster.view import BadName, Placement
 from kvnode.config import Limits
 from kvnode.coordinator.authorization import Authorizer
@@ -383,7 +383,7 @@ class Admission:
         for target in owners:
             request.may_have_effect = has_effect
             rpc.send((target,), request.started_s + timeout_s, _forward, message)
-            _, reply = yield
+            _, reply = yield NEXT_REPLY
             if isinstance(reply, m.ForwardReply):
                 reply.answer.number = request.number
                 request.reply(reply.answer)

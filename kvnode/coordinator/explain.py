@@ -19,7 +19,7 @@ from kvclient.wire import messages as m
 from kvclient.wire.crdt import TAG_SIBLINGS, decode
 from kvclient.wire.values import BODY_HEADER_BYTES, NO_BALLOT, Ballot, body_expires_ms, format_etag
 from kvnode.cluster.peers import ClientLink
-from kvnode.cluster.rpc import EXPIRED, NoReply, Rpc, RpcTable, Steps
+from kvnode.cluster.rpc import EXPIRED, NEXT_REPLY, NoReply, Rpc, RpcTable, Steps
 from kvnode.cluster.validation import parse_promise, to_key_state
 from kvnode.cluster.view import Placement
 from kvnode.coordinator.request import Request
@@ -69,7 +69,7 @@ class Explanations:
             until_s = self._clock.monotonic_s() + _EXPLAIN_S
             rpc.send(owners, until_s, m.Read, placement.prefix + name, m.READ_STATE)
             for _ in owners:
-                index, reply = yield
+                index, reply = yield NEXT_REPLY
                 if isinstance(reply, m.Promise):
                     states[index] = state = parse_promise(reply)
                     fields[index] = _replica_report(state, reply.promised)

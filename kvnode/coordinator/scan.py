@@ -21,7 +21,7 @@ from typing import Final
 from kvclient.wire import messages as m
 from kvnode.cluster.error_boundary import ErrorBoundary
 from kvnode.cluster.peers import Link
-from kvnode.cluster.rpc import MOVED_S, Rpc, RpcTable, Steps
+from kvnode.cluster.rpc import MOVED_S, NEXT_REPLY, Rpc, RpcTable, Steps, sleep
 from kvnode.config import Limits
 from kvnode.coordinator.request import Request
 from kvnode.coordinator.slow_requests import SlowRequestQueue
@@ -117,7 +117,7 @@ class Scans:
             rpc.epoch = view.membership.number
             rpc.send(others, until_s, m.ReadMany, _NO_KEYS)  # only nodes in this epoch reply (R40)
             while (lacking := {voters for voters in lacking if not voters.can_scan(agreeing)}) and outstanding:
-                index, reply = yield
+                index, reply = yield NEXT_REPLY
                 outstanding -= 1
                 if isinstance(reply, m.Digests):
                     agreeing |= 1 << index
@@ -129,7 +129,7 @@ class Scans:
             if is_cut_off or self._clock.monotonic_s() >= until_s:
                 request.fail("quorum-unreachable", _NOT_CONFIRMED)
                 return
-            yield MOVED_S
+            yield from sleep(MOVED_S)
 
     def _dispatch(self, request: Request, scan: m.Scan) -> None:
         if scan.store:

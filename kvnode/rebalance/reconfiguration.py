@@ -12,7 +12,6 @@ See also `kvnode.core.membership`, which computes the new ring, `streaming`, whi
 
 from __future__ import annotations
 
-from collections.abc import Generator
 from itertools import chain
 from math import inf
 from typing import Any, Final
@@ -22,7 +21,7 @@ from kvclient.wire.values import NO_VERSION, Ballot
 from kvnode.cluster.epochs import Epochs, parse_decision
 from kvnode.cluster.identity import Identities
 from kvnode.cluster.peers import Link
-from kvnode.cluster.rpc import Rpc, RpcTable, Steps
+from kvnode.cluster.rpc import NEXT_REPLY, Inbox, Rpc, RpcTable, Steps, Waiting
 from kvnode.cluster.validation import is_ballot
 from kvnode.cluster.view import ring_key
 from kvnode.coordinator.request import Request
@@ -70,7 +69,7 @@ class Reconfiguration:
 
     def handlers(self) -> dict[type[m.Message], Any]:
         """Return the handlers of this component, by message type."""
-        return {m.Progress: self.on_progress, m.ProgressReply: self._rpcs.on_reply}
+        return {m.Progress: self.on_progress}
 
     # -- progress reports
 
@@ -95,14 +94,14 @@ class Reconfiguration:
             ],
         }
 
-    def _gather(self, rpc: Rpc) -> Generator[Any, Any, Reports]:
+    def _gather(self, rpc: Rpc) -> Waiting[Reports]:
         """Collect the progress reports of this node and of all peers that reply, by node name."""
         names = self._view.names
         reports = {names[self._view.local]: self.report()}
         others = tuple(index for index in self._view.others if names[index] not in self._outdated())
         rpc.send(others, self._clock.monotonic_s() + _REPORT_S, _progress)
         for _ in others:
-            index, reply = yield
+            index, reply = yield NEXT_REPLY
             if isinstance(reply, m.ProgressReply):
                 reports[names[index]] = _checked(reply.stats)
         return reports
@@ -144,7 +143,7 @@ class Reconfiguration:
             count, nodes = (up & voters.members).bit_count(), voters.members.bit_count()
             raise ChangeRejected(
                 f"{count} of {nodes} nodes are reachable, but a membership change needs a majority; start more nodes,"
-                ' or see "A machine is dead" in docs/operations.md'
+                ' or see "Replace a dead machine" in docs/how-to/change-membership.md'
             )
         if change.what == "abort":
             return membership.abort_change(epoch)
@@ -286,18 +285,18 @@ class Reconfiguration:
 
     # -- proposing the next ring
 
-    def _propose(self, rpc: Rpc, epoch: Epoch) -> Generator[Any, Any, str]:
+    def _propose(self, rpc: Rpc, epoch: Epoch) -> Waiting[str]:
         """Propose `epoch` as the successor of the current ring. Returns "" if it was chosen, or else an
         error message.
         """
         key, now_ms = ring_key(self._view.membership.number), self._clock.wall_ms()
         edit = Edit(CHECK_ABSENT, NO_VERSION, b"\0" + epoch.pack(), 0)
         series = self._rng.getrandbits(64).to_bytes(8, "big")
-        operation = Operation((edit,), series, 1, 1, 1, now_ms, now_ms + _PROPOSE_MS, rpc.notify)
+        results: Inbox[Result] = Inbox(rpc)
+        operation = Operation((edit,), series, 1, 1, 1, now_ms, now_ms + _PROPOSE_MS, results.put)
         rpc.renew(inf)
-        self._strong.submit(key, self._view.of_key(key), operation)
-        self._strong.start_ready()
-        result: Result = yield
+        self._strong.execute(key, self._view.of_key(key), operation)
+        result = yield from results.get()
         if result.kind == APPLIED:
             self._epochs.take(epoch)
             return ""

@@ -25,14 +25,14 @@ import msgpack  # type: ignore[import-untyped]
 from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.cluster.peers import Link
-from kvnode.cluster.rpc import Rpc, RpcTable, Steps
+from kvnode.cluster.rpc import NEXT_REPLY, Inbox, Rpc, RpcTable, Steps, Waiting, sleep
 from kvnode.cluster.validation import is_ballot
 from kvnode.cluster.view import EPOCH, RING_PREFIX, Placement
 from kvnode.coordinator.strong.rounds import Strong
-from kvnode.core.model.operation import ACCEPT_AGAIN
+from kvnode.core.model.operation import ACCEPT_AGAIN, Result
 from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, KeyState
 from kvnode.core.quorum import Voters
-from kvnode.repair.anti_entropy.responder import REPLY_TIMEOUT_S, Delivery, Responder, Sending
+from kvnode.repair.anti_entropy.responder import REPLY_TIMEOUT_S, Delivery, Responder
 from kvnode.replica.acceptor import Acceptor, make_repair_record
 from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Clock
@@ -149,7 +149,7 @@ class Streaming:
                             overlay=image.overlay
                         )  # an eventual write may exist only here
                         self._engine.put(key, stored, sync=False, callback=None)
-                yield _PAUSE_S
+                yield from sleep(_PAUSE_S)
                 if self._view.membership.number != number:
                     return
         callback()
@@ -212,9 +212,9 @@ class Streaming:
             while not (yield from self._stream_partition(delivery, partition)):
                 if delivery.rpc.epoch != self._view.epoch:
                     return
-                yield _RETRY_S
+                yield from sleep(_RETRY_S)
 
-    def _stream_partition(self, delivery: Delivery, partition: int) -> Sending:
+    def _stream_partition(self, delivery: Delivery, partition: int) -> Waiting[bool]:
         """Stream this node's state of one partition to a new replica. Returns False if that must be retried."""
         prefix, promised = partition.to_bytes(2, "big"), self._promised
         after, is_last = prefix, False
@@ -233,7 +233,7 @@ class Streaming:
                 return False
             if not is_last:
                 after = rows[-1][0] + b"\0"
-                yield _PAUSE_S
+                yield from sleep(_PAUSE_S)
         reply = yield from self._responder.request(delivery, m.PartitionStreamed, partition, promised)
         return isinstance(reply, m.RecordsReply)
 
@@ -242,13 +242,14 @@ class Streaming:
         voters = self._view.of_key(key).voters
         return bool(voters.joining >> index & 1 and voters.members >> self._view.local & 1)
 
-    def _decide(self, rpc: Rpc, undecided: dict[bytes, Ballot]) -> Generator[Any, Any, bool]:
+    def _decide(self, rpc: Rpc, undecided: dict[bytes, Ballot]) -> Waiting[bool]:
         """Wait until the given proposals are decided. Returns False if the ring changes first.
 
         Usually their coordinators finish them. Otherwise the replicas run a round in the joint ring, with staggered
         starts: simultaneous rounds would preempt each other and any writer of the key.
         """
         left, since_s = dict(undecided), self._clock.monotonic_s()
+        results: Inbox[Result] = Inbox(rpc)
         while rpc.epoch == self._view.epoch:
             for key, ballot in list(left.items()):
                 image = self._registers.known(key)
@@ -258,13 +259,13 @@ class Streaming:
                 return True
             periods = (self._clock.monotonic_s() - since_s) / _STAGGER_S
             begun = sum(
-                self._strong.resolve(key, placement, ACCEPT_AGAIN, rpc.notify)
+                self._strong.resolve(key, placement, ACCEPT_AGAIN, results.put)
                 for key in left
                 if periods > 1 + (placement := self._view.of_key(key)).owners.index(self._view.local)
             )
             for _ in range(begun):
-                yield
-            yield _UNDECIDED_S
+                yield from results.get_before_deadline()
+            yield from sleep(_UNDECIDED_S)
         return False
 
     # -- receiving
@@ -339,7 +340,7 @@ class Streaming:
 
         Stops if the ring changes, because the node may then replicate them again.
         """
-        yield 0.0
+        yield from sleep(0.0)
         local = self._view.local_bit
         while self.leaving and self._view.membership.number == number:
             for rows in self._scan_rows(self.leaving[0], lambda placement: not placement.members & local):
@@ -347,12 +348,12 @@ class Streaming:
                     while entries and self._view.membership.number == number:
                         entries = yield from self._return_entries(rpc, entries)
                         if entries:
-                            yield _RETRY_S
+                            yield from sleep(_RETRY_S)
                 if self._view.membership.number != number:
                     return
                 for key, _ in rows:
                     self._registers.drop(key)
-                yield _PAUSE_S
+                yield from sleep(_PAUSE_S)
                 if self._view.membership.number != number:
                     return
             self.leaving.pop(0)
@@ -379,7 +380,7 @@ class Streaming:
                 found.setdefault(self._view.of_key(key).voters, {})[key] = image.overlay
         return list(found.values())
 
-    def _return_entries(self, rpc: Rpc, entries: dict[bytes, Entry]) -> Generator[Any, Any, dict[bytes, Entry]]:
+    def _return_entries(self, rpc: Rpc, entries: dict[bytes, Entry]) -> Waiting[dict[bytes, Entry]]:
         """Send eventual writes that may exist only here to their replicas, and return those that no majority stored."""
         placement = rpc.place(next(iter(entries)))
         majority = len(placement.owners) // 2 + 1
@@ -387,7 +388,7 @@ class Streaming:
         rpc.send(placement.owners, self._clock.monotonic_s() + REPLY_TIMEOUT_S, m.Hints, fields)
         stored = dict.fromkeys(entries, 0)
         for _ in placement.owners:
-            index, reply = yield
+            index, reply = yield NEXT_REPLY
             if isinstance(reply, m.HintsReply):
                 for key, outcome in zip(entries, reply.outcomes, strict=False):
                     stored[key] |= (outcome != m.HINT_LATER) << index

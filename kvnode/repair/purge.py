@@ -20,14 +20,13 @@ and links. `kvnode.replica.tombstones` implements the replica side.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Generator
 from functools import partial
 from typing import Any, Final
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import Ballot, body_expires_ms, body_is_absent
 from kvnode.cluster.repair_budget import RepairBudget
-from kvnode.cluster.rpc import Rpc, RpcTable, Steps
+from kvnode.cluster.rpc import NEXT_REPLY, Rpc, RpcTable, Steps, Waiting
 from kvnode.cluster.view import Placement
 from kvnode.config import Limits
 from kvnode.coordinator.strong.rounds import Strong
@@ -283,7 +282,7 @@ class Purge:
 
     def _run_step(
         self, rpc: Rpc, replicas: tuple[int, ...], kind: type[m.PurgeStep], key: bytes, ballot: Ballot
-    ) -> Generator[Any, Any, int]:
+    ) -> Waiting[int]:
         """Send one purge step to the given replicas, all of which must perform it.
 
         Returns the shortest time, in milliseconds, for which any of them has had the tombstone anchored. If one fails
@@ -292,9 +291,9 @@ class Purge:
         age_ms = _INFINITE_MS
         rpc.send(replicas, self._clock.monotonic_s() + _REPLY_TIMEOUT_S, kind, key, ballot)
         for _ in replicas:
-            index, reply = yield
+            index, reply = yield NEXT_REPLY
             outcome = reply.outcome if isinstance(reply, m.PurgeReply) else m.PURGE_SOON
-            if outcome == m.PURGE_DONE:
+            if isinstance(reply, m.PurgeReply) and outcome == m.PURGE_DONE:
                 age_ms = min(age_ms, reply.age_ms)
             elif outcome != m.PURGE_GONE or kind is m.Anchor or not self._has_settled(key, ballot):
                 is_new = outcome == m.PURGE_SOON and kind is m.Settle and self._has_settled(key, ballot)

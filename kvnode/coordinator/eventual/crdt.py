@@ -9,12 +9,10 @@ outcome uses a strong operation.
 
 from __future__ import annotations
 
-from functools import partial
-
 from kvclient.wire import messages as m
 from kvclient.wire.crdt import TAG_SIBLINGS, decode
 from kvclient.wire.values import body_content, body_expires_ms, body_is_absent, body_version
-from kvnode.cluster.rpc import EXPIRED, MOVED_S, Rpc, RpcTable, Steps
+from kvnode.cluster.rpc import EXPIRED, MOVED_S, NEXT_REPLY, Rpc, RpcTable, Steps, sleep
 from kvnode.cluster.view import Placement
 from kvnode.coordinator.hints.handoff import Hints
 from kvnode.coordinator.request import Request, error_text
@@ -23,7 +21,6 @@ from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.model.crdt import CrdtOp, LimitExceeded, Origin, apply_op, make_overlay_entry
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.hlc import HybridClock
-from kvnode.core.model.operation import read_operation
 from kvnode.core.model.record import Entry, entry_version
 from kvnode.core.model.version import version_timestamp
 from kvnode.core.paxos.register import visible_body
@@ -83,22 +80,17 @@ class CrdtWrites:
         if not placement.voters.includes_at_least(self._peers.up, w):
             request.fail_no_quorum(self._peers, placement, w, is_write=True)
             return
-        if self._registers.get(
-            key
-        ).needs_recovery:  # or a removal could miss elements that this node served before a restart (R65)
-            self._recovery.learn(key, deadline_s, partial(rpc.notify, None))
-            yield
-        if has_write_intent(
-            self._registers.get(key).latest
-        ):  # or a removal could miss elements that a committed transaction added
+        # Without these waits, a removal could miss elements that this node served before a restart (R65), or that a
+        # committed transaction added.
+        if self._registers.get(key).needs_recovery:
+            yield from self._recovery.until_learned(rpc, key, deadline_s)
+        if has_write_intent(self._registers.get(key).latest):
             yield from self._strong.until_free(rpc, key, deadline_s)
         # only a Paxos round can expire the value on all replicas; operations that it missed then count towards a new
         # value
         if self._has_expired(key):
-            now_ms, left_s = self._clock.wall_ms(), deadline_s - self._clock.monotonic_s()
-            self._strong.submit(key, placement, read_operation(now_ms, max(0, int(left_s * 1000)), rpc.notify))
-            self._strong.start_ready()
-            result = yield
+            left_s = deadline_s - self._clock.monotonic_s()
+            result = yield from self._strong.read(rpc, key, placement, max(0, int(left_s * 1000)))
             # the expired value may not be durable yet, so the round may have missed it
             if result.code or self._has_expired(key):
                 request.fail(result.code or "overloaded", error_text(result, is_write=True) if result.code else "")
@@ -129,7 +121,7 @@ class CrdtWrites:
         rpc.send((self._local,), deadline_s, m.Entry, key, entry)
         # rejected locally; other replicas must not get an operation that this node lacks
         if entry_version(register.latest.overlay) != body_version(body):
-            _, refusal = yield
+            _, refusal = yield NEXT_REPLY
             is_elsewhere = rpc.has_moved(refusal)  # this node is not active in the current ring yet
             code = refusal.code if isinstance(refusal, m.Refused) else "overloaded"
             request.fail("quorum-unreachable" if is_elsewhere else code)
@@ -155,7 +147,7 @@ class CrdtWrites:
         """Wait until `w` replicas, including this one, have acknowledged the entry that was sent to them, and reply."""
         kept, deadline_s, has_moved = 0, rpc.until_s, False
         while not placement.voters.includes_at_least(kept, w) or not kept >> self._local & 1:
-            index, reply = yield
+            index, reply = yield NEXT_REPLY
             kept |= isinstance(reply, m.Written) << index
             has_moved = has_moved or rpc.has_moved(reply)
             possible = kept | rpc.pending
@@ -164,7 +156,7 @@ class CrdtWrites:
             if reply is EXPIRED or not has_moved or self._clock.monotonic_s() >= deadline_s:
                 request.reply_unknown("sent once")
                 return
-            yield MOVED_S  # resending is safe, because joining the same state twice changes nothing
+            yield from sleep(MOVED_S)  # resending is safe, because joining the same state twice changes nothing
             placement, kept, has_moved = rpc.place(key), 0, False
             rpc.send(placement.owners, deadline_s, m.Entry, key, entry)
         request.reply(m.ItemReply(request.number, body, {}))

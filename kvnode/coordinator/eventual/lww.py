@@ -11,9 +11,8 @@ token supplied by a client is used only once its base is known to be chosen (R7)
 
 from __future__ import annotations
 
-from collections.abc import Generator
 from functools import partial, reduce
-from typing import Any, Final
+from typing import Final
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import (
@@ -28,7 +27,7 @@ from kvclient.wire.values import (
     body_pack,
     body_version,
 )
-from kvnode.cluster.rpc import EXPIRED, LOST, MOVED_S, UNSENT, Rpc, RpcTable, Steps
+from kvnode.cluster.rpc import EXPIRED, LOST, MOVED_S, NEXT_REPLY, UNSENT, Inbox, Rpc, RpcTable, Steps, Waiting, sleep
 from kvnode.cluster.validation import parse_promise, spread_version, to_key_state
 from kvnode.cluster.view import Placement
 from kvnode.coordinator.eventual.watches import Watches
@@ -40,7 +39,6 @@ from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.model.crdt import is_crdt, join, make_overlay_entry
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.hlc import HybridClock, is_plausible, timestamp_to_ms
-from kvnode.core.model.operation import read_operation
 from kvnode.core.model.record import NO_RECORD, Entry, KeyState, entry_is_absent_based, entry_make, entry_version
 from kvnode.core.model.version import version_base_ballot, version_eventual, version_is_absent, version_timestamp
 from kvnode.core.paxos.proposer import ReplicaState
@@ -172,7 +170,7 @@ class Eventual:
         # The local acknowledgement is enough, and the next read here sees the write. The other replicas do not reply.
         may_be_kept = peers.send(placement.others, m.Entry(0, placement.epoch, key, entry)) != 0
         rpc.send(self._local_only, write.deadline_s, m.Entry, key, entry)
-        _, reply = yield
+        _, reply = yield NEXT_REPLY
         if isinstance(reply, m.Written):
             request.reply(m.Applied(request.number, version, reply.superseded))
         elif isinstance(reply, m.Refused):
@@ -205,7 +203,7 @@ class Eventual:
             write.placement.others if refusal else write.placement.owners, write.deadline_s, m.Entry, write.key, entry
         )
         while left:
-            index, reply = yield
+            index, reply = yield NEXT_REPLY
             left &= ~(1 << index)
             if isinstance(reply, m.Written):
                 kept |= 1 << index
@@ -228,7 +226,7 @@ class Eventual:
                 and not voters.includes_at_least(kept | left, w)
                 and self._clock.monotonic_s() < write.deadline_s
             ):
-                yield MOVED_S
+                yield from sleep(MOVED_S)
                 placement = write.placement = rpc.place(write.key)
                 may_be_kept = may_be_kept or kept > 0
                 left, kept, has_moved = placement.members, 0, False
@@ -260,7 +258,7 @@ class Eventual:
             or has_write_intent(latest)
         )
 
-    def _wait_until_clear(self, rpc: Rpc, write: EventualWrite) -> Generator[Any, Any, bool]:
+    def _wait_until_clear(self, rpc: Rpc, write: EventualWrite) -> Waiting[bool]:
         """Wait until the write can be assigned its version. Return False if the request has failed meanwhile."""
         key, request = write.key, write.request
         if not self._can_reach(rpc, write):
@@ -310,33 +308,28 @@ class Eventual:
         grace_until_s = now_s + _UNDECIDED_WAIT_S
         while register.latest.committed_ballot < awaited:
             if register.needs_recovery or now_s >= grace_until_s:
-                self._recovery.learn(write.key, write.deadline_s, partial(rpc.notify, None))
-                yield
+                yield from self._recovery.until_learned(rpc, write.key, write.deadline_s)
                 return
-            yield _UNDECIDED_STEP_S
+            yield from sleep(_UNDECIDED_STEP_S)
             register, now_s = self._registers.get(write.key), self._clock.monotonic_s()
             if now_s > write.deadline_s:
                 write.request.fail("deadline-exceeded")
             if not (write.request.is_open and self._can_reach(rpc, write)):
                 return
 
-    def _read_strongly(self, rpc: Rpc, write: EventualWrite) -> Generator[Any, Any, bytes | None]:
+    def _read_strongly(self, rpc: Rpc, write: EventualWrite) -> Waiting[bytes | None]:
         """Read the key strongly, which also commits the chosen record locally, and return its body.
 
         If the read fails, fail the request and return None.
         """
-        now_ms = self._clock.wall_ms()
         remaining_ms = max(0, int((write.deadline_s - self._clock.monotonic_s()) * 1000))
-        read = read_operation(now_ms, remaining_ms, rpc.notify)
-        self._strong.submit(write.key, write.placement, read)
-        self._strong.start_ready()
-        result = yield
+        result = yield from self._strong.read(rpc, write.key, write.placement, remaining_ms)
         if result.code:
             write.request.fail(result.code, error_text(result, is_write=True))
             return None
-        return bytes(result.body)
+        return result.body
 
-    def _is_acceptable(self, rpc: Rpc, write: EventualWrite, version: Version) -> Generator[Any, Any, bool]:
+    def _is_acceptable(self, rpc: Rpc, write: EventualWrite, version: Version) -> Waiting[bool]:
         """Return whether the client-supplied `version` is valid; if it is not, fail the request.
 
         A client may resend a write with the same version any number of times (R25). A version that no coordinator
@@ -376,9 +369,10 @@ class Eventual:
         entry, is_synced = write.entry(version, is_absent=True), placement.store.durability == "fsync"
         rpc.renew(write.deadline_s)
         request.may_have_effect = True
-        if not self._hints.keep(write.key, placement.others, entry, sync=is_synced, callback=partial(rpc.notify, None)):
+        stored: Inbox[bool] = Inbox(rpc)
+        if not self._hints.keep(write.key, placement.others, entry, sync=is_synced, callback=partial(stored.put, True)):
             request.fail_no_quorum(self._peers, placement, 1, is_write=True)
-        elif (yield) is None:
+        elif (yield from stored.get_before_deadline()):
             request.reply(m.Applied(request.number, version, 0))
         else:
             request.reply_unknown()
@@ -429,8 +423,7 @@ class Eventual:
 
     def _read_when_recovered(self, rpc: Rpc, request: Request, key: bytes, deadline_s: float) -> Steps:
         if self._registers.get(key).needs_recovery:
-            self._recovery.learn(key, deadline_s, partial(rpc.notify, None))
-            yield
+            yield from self._recovery.until_learned(rpc, key, deadline_s)
         if has_write_intent(self._registers.get(key).latest):
             yield from self._strong.until_free(rpc, key, deadline_s)
         self._reply_from_local(request, key)
@@ -455,7 +448,7 @@ class Eventual:
         rpc.send(placement.owners, deadline_s, m.Read, key, m.READ_RECOVERED)
         try:
             while not placement.voters.includes_at_least(responders, r):
-                index, reply = yield
+                index, reply = yield NEXT_REPLY
                 left &= ~(1 << index)
                 if isinstance(reply, m.Promise):
                     responders |= 1 << index
@@ -468,7 +461,7 @@ class Eventual:
                 if reply is EXPIRED:
                     request.fail("deadline-exceeded")
                 elif is_over and has_moved and self._clock.monotonic_s() < deadline_s:
-                    yield MOVED_S
+                    yield from sleep(MOVED_S)
                     placement, has_moved = rpc.place(key), False
                     left, responders, states = placement.members, 0, {}
                     rpc.send(placement.owners, deadline_s, m.Read, key, m.READ_RECOVERED)

@@ -29,7 +29,7 @@ from typing import Any, Final
 from kvclient.wire import messages as m
 from kvnode.cluster.peers import TICK_S, Link
 from kvnode.cluster.repair_budget import RepairBudget
-from kvnode.cluster.rpc import NoReply, Rpc, RpcTable, Steps
+from kvnode.cluster.rpc import NEXT_REPLY, NoReply, Rpc, RpcTable, Steps, sleep
 from kvnode.config import Limits
 from kvnode.coordinator.hints.store import HintStore
 from kvnode.coordinator.hints.unacked import UnackedKeys
@@ -269,10 +269,10 @@ class Hints:
                 fields = [field for record in records for field in record]
                 if rpc.send((target,), self._clock.monotonic_s() + _REPLY_S, m.Hints, fields):
                     self._budget.charge(size_bytes, len(records))
-                _, reply = yield
+                _, reply = yield NEXT_REPLY
                 wait_s = self._on_reply(target, [key for key, *_ in records], reply)
             if wait_s > 0.0:
-                yield wait_s
+                yield from sleep(wait_s)
         self._delivering.discard(target)
 
     def _on_reply(self, target: int, keys: list[bytes], reply: m.Message | NoReply) -> float:

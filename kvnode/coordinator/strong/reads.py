@@ -12,7 +12,6 @@ Reads that are queued together for a key share one quorum read. A read never joi
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Generator
 from enum import Enum
 from itertools import islice
 from math import inf
@@ -20,7 +19,7 @@ from typing import Any, Final
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, body_expires_ms, body_is_absent
-from kvnode.cluster.rpc import EXPIRED, NoReply, Rpc, RpcTable
+from kvnode.cluster.rpc import EXPIRED, NEXT_REPLY, NoReply, Rpc, RpcTable, Waiting, sleep
 from kvnode.cluster.validation import parse_promise
 from kvnode.cluster.view import Placement
 from kvnode.config import Limits
@@ -49,13 +48,13 @@ class _Step(Enum):
     WAIT = "wait for another reply"
     AGAIN = "query all replicas again"
     ROUND = "fall back to a Paxos round"
-    HEDGE = "query the remaining replicas"
 
 
 _WAIT: Final = _Step.WAIT
 _AGAIN: Final = _Step.AGAIN
 _ROUND: Final = _Step.ROUND
-_HEDGE: Final = _Step.HEDGE
+_SLOW: Final = NoReply.SLOW
+_STALLED: Final = NoReply.STALLED
 _Found = Result | str | _Step
 
 
@@ -138,9 +137,7 @@ class StrongReads:
         self._is_armed = False
         self._rotation = 0
 
-    def read(
-        self, rpc: Rpc, key: bytes, placement: Placement, operations: list[Operation]
-    ) -> Generator[Any, Any, Result | str]:
+    def read(self, rpc: Rpc, key: bytes, placement: Placement, operations: list[Operation]) -> Waiting[Result | str]:
         """Read `key` for a batch of operations (R20).
 
         Returns the result, an error code, or "" if the read needs a Paxos round.
@@ -150,7 +147,7 @@ class StrongReads:
             found = self._begin(reading)
             while found is _WAIT or found is _AGAIN:
                 if found is _WAIT:
-                    index, reply = yield
+                    index, reply = yield NEXT_REPLY
                     if isinstance(reply, m.Digest):
                         found = self._on_digest(reading, index, reply.digest)
                     else:
@@ -159,7 +156,7 @@ class StrongReads:
                     found = _ROUND
                 else:  # all replicas replied but prove nothing; give the concurrent write time to finish
                     self._forget(rpc)
-                    yield self._limits.hedge_min_s
+                    yield from sleep(self._limits.hedge_min_s)
                     if placement.epoch != self._peers.view.membership.number:
                         return ""  # the ring has changed, and the local copy may have been dropped (R40)
                     reading.queried, reading.proof, reading.missing = 0, None, NO_BALLOT
@@ -194,14 +191,14 @@ class StrongReads:
             return self._evaluate(reading, self._begin_proof(reading))
         return _WAIT
 
-    def _on_event(self, reading: _Reading, index: int, reply: m.Message | NoReply | _Step) -> _Found:
+    def _on_event(self, reading: _Reading, index: int, reply: m.Message | NoReply) -> _Found:
         """Handle a read's other events: a full state, a hedge timer, a rejection or a missing reply."""
         if isinstance(reply, m.Promise):
             return self._on_state(reading, parse_promise(reply))
-        if reply is _HEDGE:
+        if reply is _SLOW:
             self._hedge(reading)
             return _WAIT
-        if reply is _ROUND or (isinstance(reply, m.Refused) and reading.rpc.has_moved(reply)):
+        if reply is _STALLED or (isinstance(reply, m.Refused) and reading.rpc.has_moved(reply)):
             return _ROUND  # a round retries until this node has the newer ring
         return "deadline-exceeded" if reply is EXPIRED else self._without(reading, index)
 
@@ -370,10 +367,10 @@ class StrongReads:
         for rpc, reading in list(islice(self._open.items(), _HEDGES_PER_TICK)):
             if now_s - reading.started_s < self.hedge.delay_s:
                 break
-            rpc.notify((self._local, _HEDGE))
+            rpc.notify((self._local, _SLOW))
         for rpc, reading in list(self._hedged.items()):
             if reading.is_stuck and now_s - reading.hedged_s >= self._limits.hedge_max_s:
-                rpc.notify((self._local, _ROUND))
+                rpc.notify((self._local, _STALLED))
         self._is_armed = bool(self._open or self._hedged)
         if self._is_armed:
             self._timers.call_later(self.hedge.delay_s, self._check_hedges)

@@ -25,7 +25,7 @@ from typing import Final
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT, Ballot
-from kvnode.cluster.rpc import Rpc, RpcTable, Steps
+from kvnode.cluster.rpc import NEXT_REPLY, Inbox, Rpc, RpcTable, Steps
 from kvnode.cluster.view import Placement
 from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.model.operation import ACCEPT_AGAIN, Result, read_operation
@@ -81,6 +81,12 @@ class Recovery:
     def learn(self, key: bytes, deadline_s: float, callback: Callable[[], None]) -> None:
         """Recover `key`, and call `callback` when that is done or a request with this deadline can wait no longer."""
         self.learn_all((key,), deadline_s, lambda are_known: callback())
+
+    def until_learned(self, rpc: Rpc, key: bytes, deadline_s: float) -> Steps:
+        """Like `learn`, as a step of `rpc`."""
+        done: Inbox[bool] = Inbox(rpc)
+        self.learn(key, deadline_s, partial(done.put, True))
+        yield from done.get()
 
     def learn_all(self, keys: Collection[bytes], deadline_s: float, callback: Callback) -> None:
         """Recover the distinct `keys` like `learn`, and call `callback` once with whether all were recovered."""
@@ -151,7 +157,7 @@ class Recovery:
                 )
             if not left or not outstanding:
                 break
-            index, reply = yield
+            index, reply = yield NEXT_REPLY
             outstanding -= 1
             if isinstance(reply, m.Digests) and (digests := _parse_digests(rpc, reply, len(keys))):
                 replies[index] = digests
@@ -228,8 +234,7 @@ class Recovery:
                 self._retry_later(key)
             return
         now_ms = self._clock.wall_ms()
-        self._strong.submit(key, placement, read_operation(now_ms, remaining_ms, on_result, copies))
-        self._strong.start_ready()
+        self._strong.execute(key, placement, read_operation(now_ms, remaining_ms, on_result, copies))
 
     def _on_result(self, key: bytes, result: Result) -> None:
         if result.code:

@@ -21,7 +21,7 @@ from typing import Any, Final
 from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT
 from kvnode.cluster.promise_ceiling import Ceiling
-from kvnode.cluster.rpc import EXPIRED, MOVED_S, NoReply, Rpc, RpcTable, Steps
+from kvnode.cluster.rpc import EXPIRED, MOVED_S, NEXT_REPLY, Inbox, NoReply, Rpc, RpcTable, Steps, Waiting, sleep
 from kvnode.cluster.validation import parse_promise
 from kvnode.cluster.view import Placement
 from kvnode.config import Limits
@@ -115,7 +115,7 @@ class Strong:
     # -- submitting operations
 
     def submit(self, key: bytes, placement: Placement, operation: Operation) -> None:
-        """Queue an operation for `key`. The caller must call `start_ready` after submitting all that it has.
+        """Queue an operation from a frame of messages. The dispatcher calls `start_ready` at the end of the frame.
 
         Operations that are submitted before `start_ready`, or while the key is busy, share the next round.
         """
@@ -130,11 +130,25 @@ class Strong:
             self._unblock(queue)
 
     def submit_part(self, key: bytes, placement: Placement, operation: Operation) -> None:
-        """Queue a step of a multi-key transaction for `key`. The caller must call `start_ready` afterwards."""
+        """Like `submit`, for a step of a multi-key transaction."""
         queue = self._queues.get(key) or self._open(key, placement, operation)
         if queue is not None:
             queue.add_part(operation, self._limits.key_queue_max)
             self._unblock(queue)
+
+    def execute(self, key: bytes, placement: Placement, operation: Operation) -> None:
+        """Queue an operation or a transaction step of this node, and start it unless the key is busy."""
+        if operation.part is None:
+            self.submit(key, placement, operation)
+        else:
+            self.submit_part(key, placement, operation)
+        self.start_ready()
+
+    def read(self, rpc: Rpc, key: bytes, placement: Placement, timeout_ms: int) -> Waiting[Result]:
+        """Run a strong read of `key` as a step of `rpc`, and return its result."""
+        results: Inbox[Result] = Inbox(rpc)
+        self.execute(key, placement, read_operation(self._clock.wall_ms(), timeout_ms, results.put))
+        return (yield from results.get())
 
     def _open(self, key: bytes, placement: Placement, operation: Operation) -> KeyQueue | None:
         """Create the key's queue. If the node has too many queues, reject `operation` and return None."""
@@ -157,6 +171,7 @@ class Strong:
             if queue.is_blocked and code:
                 queue.give_up(code)
             self._unblock(queue)
+        self.start_ready()
 
     def until_free(self, rpc: Rpc, key: bytes, deadline_s: float) -> Steps:
         """Make an eventual operation wait until the intent on its key is resolved, by running a strong read (R56).
@@ -166,10 +181,7 @@ class Strong:
         """
         rpc.renew(inf)
         left_s = min(_INTENT_WAIT_S, deadline_s - self._clock.monotonic_s())
-        read = read_operation(self._clock.wall_ms(), max(1, int(left_s * 1000)), rpc.notify)
-        self.submit(key, rpc.place(key), read)
-        self.start_ready()
-        yield
+        yield from self.read(rpc, key, rpc.place(key), max(1, int(left_s * 1000)))
 
     def _unblock(self, queue: KeyQueue) -> None:
         if queue.is_blocked:
@@ -308,7 +320,7 @@ class Strong:
             if voters.lacks_only_joining(self._peers.up, min_replies):
                 queue.requeue(queue.batch)
                 queue.batch = []
-                yield MOVED_S
+                yield from sleep(MOVED_S)
             else:
                 yield from self._give_up(queue, "quorum-unreachable")
             return
@@ -323,7 +335,7 @@ class Strong:
         queue.until_s = self._until_s(queue)
         step = Next.WAIT
         while step is Next.WAIT:
-            index, reply = yield
+            index, reply = yield NEXT_REPLY
             step = self._on_reply(queue, round_, index, reply)
             if step is Next.PROPOSE:
                 self._propose(queue, round_)
@@ -439,9 +451,9 @@ class Strong:
             queue.batch = []
             limits = self._limits
             longest_s = min(limits.backoff_max_s, limits.backoff_min_s * 2.0 ** min(queue.attempts, 16))
-            yield longest_s * self._rng.random()
+            yield from sleep(longest_s * self._rng.random())
         elif code == "overloaded" and any(op.may_be_chosen and not op.is_read for op in queue.batch):
-            yield _LAST_REFUSAL_S
+            yield from sleep(_LAST_REFUSAL_S)
         for index, reply in queue.rpc.take_replies():
             if not isinstance(reply, m.Accepted | NoReply):
                 round_.on_refused(index)
@@ -477,7 +489,7 @@ class Strong:
             fail(operation, code, result=result)
         queue.forget_failures()
         if queue.waiting:
-            yield 0.0  # yield to the event loop, because the next batches may fail just as fast
+            yield from sleep(0.0)  # yield to the event loop, because the next batches may fail just as fast
 
     def on_internal_error(self, queue: KeyQueue) -> None:
         """Abort the key's running batch after an internal error.

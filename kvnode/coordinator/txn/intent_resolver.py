@@ -13,14 +13,14 @@ key, and `strong.key_queue` holds the blocked operations.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
 from kvclient.wire import messages as m
 from kvclient.wire.messages import Message
 from kvnode.cluster.peers import Link
-from kvnode.cluster.rpc import EXPIRED, MOVED_S, Rpc, RpcTable, Steps
+from kvnode.cluster.rpc import EXPIRED, MOVED_S, NEXT_REPLY, Inbox, Rpc, RpcTable, Steps, Waiting, sleep
 from kvnode.config import Limits
 from kvnode.coordinator.request import describe_no_quorum, make_reply, no_quorum_result, parse_reply
 from kvnode.coordinator.strong.key_queue import NO_DEADLINE_MS
@@ -52,8 +52,10 @@ _STATUS_S: Final = 2.0
 _AT_ONCE_MAX: Final = 256
 """Maximum number of concurrent participant requests of one transaction."""
 
-ParticipantCall = tuple[bytes, Callable[[Result], None], Any, tuple[Any, ...]]
-"""A request to one key of a transaction: the row key, the result callback, the message type and its fields."""
+MakeRequest = Callable[[int, int, bytes], m.TxnRequest]
+"""Builds a participant request from its request number, its epoch and the row key."""
+ParticipantCall = tuple[bytes, Callable[[Result], None], MakeRequest]
+"""A request to one key of a transaction: the row key, the result callback and the message."""
 
 
 class ParticipantCalls:
@@ -110,7 +112,7 @@ class IntentResolver:
         intent = latest_intent(self._registers.get(key).latest)
         if intent is None:
             del self._polling[key]
-            self._resume(key)
+            self._strong.on_ended(key)
         elif self._clock.monotonic_s() - since_s < _GRACE_S * 2 ** min(restarts(intent.run), _DOUBLINGS_MAX):
             self._timers.call_later(_POLL_S, partial(self._poll, key))
         else:
@@ -125,23 +127,18 @@ class IntentResolver:
     def _resolve(self, rpc: Rpc, key: bytes, intent: Intent, *, is_older: bool) -> Steps:
         """Query the transaction's status at its primary, and resolve its intent on `key` if the outcome is known."""
         until_s = self._clock.monotonic_s() + _STATUS_S
-        fields = (*intent.name, intent.run, intent.issued_ms, intent.deadline_ms, int(is_older))
-        status = yield from self._call(rpc, intent.txn_primary, until_s, m.CheckTxnStatus, *fields)
+        status = yield from self._call(rpc, intent.txn_primary, until_s, _status_request(intent, is_older))
         code = ""
         if status.kind in (APPLIED, FENCED):
             part = ResolveIntent(status.kind is APPLIED, status.run)
-            operation = Operation((), *intent.name, 1, 0, 0, NO_DEADLINE_MS, rpc.notify, part)
-            self._strong.submit_part(key, self._peers.view.of_key(key), operation)
-            self._strong.start_ready()
-            yield
+            results: Inbox[Result] = Inbox(rpc)
+            operation = Operation((), *intent.name, 1, 0, 0, NO_DEADLINE_MS, results.put, part)
+            self._strong.execute(key, self._peers.view.of_key(key), operation)
+            yield from results.get_before_deadline()
         elif status.code != "being decided":
             code = "quorum-unreachable"
         self._resolving.discard(key)
-        self._resume(key, code)
-
-    def _resume(self, key: bytes, code: str = "") -> None:
         self._strong.on_ended(key, code)
-        self._strong.start_ready()
 
     # -- outgoing participant requests
 
@@ -159,10 +156,10 @@ class IntentResolver:
 
     def _run_calls(self, rpc: Rpc, calls: ParticipantCalls, until_s: float) -> Steps:
         while calls.left:
-            key, callback, kind, fields = calls.left.pop()
-            callback((yield from self._call(rpc, key, until_s, kind, *fields)))
+            key, callback, make_request = calls.left.pop()
+            callback((yield from self._call(rpc, key, until_s, make_request)))
 
-    def _call(self, rpc: Rpc, key: bytes, until_s: float, kind: Any, *fields: Any) -> Generator[Any, Any, Result]:
+    def _call(self, rpc: Rpc, key: bytes, until_s: float, make_request: MakeRequest) -> Waiting[Result]:
         """Send an idempotent transaction request to a replica of `key`, retrying until `until_s`.
 
         Without a quorum or a timely reply, the result is NOT_APPLIED with an error code.
@@ -179,14 +176,14 @@ class IntentResolver:
             owners = self._peers.suspected_last(
                 tuple(index for index in placement.owners if placement.voters.members >> index & 1)
             )
-            rpc.send((owners[refusals % len(owners)],), min(until_s, now_s + _REPLY_S), kind, key, *fields)
-            self._strong.start_ready()
-            _, reply = yield
+            rpc.send((owners[refusals % len(owners)],), min(until_s, now_s + _REPLY_S), make_request, key)
+            self._strong.start_ready()  # a request to this node arrives outside any frame
+            _, reply = yield NEXT_REPLY
             if isinstance(reply, m.ForwardReply):
                 return parse_reply(reply.answer)
             if reply is not EXPIRED:
                 refusals += not rpc.has_moved(reply)
-                yield MOVED_S
+                yield from sleep(MOVED_S)
         return Result(NOT_APPLIED, code="deadline-exceeded")
 
     # -- incoming participant requests
@@ -239,6 +236,12 @@ class IntentResolver:
             partial(_send_result, link, number), part,
         )  # fmt: skip
         self._strong.submit_part(key, placement, operation)
+
+
+def _status_request(intent: Intent, is_older: bool) -> MakeRequest:
+    return lambda number, epoch, key: m.CheckTxnStatus(
+        number, epoch, key, *intent.name, intent.run, intent.issued_ms, intent.deadline_ms, int(is_older)
+    )
 
 
 def _send_result(link: Link, number: int, result: Result) -> None:

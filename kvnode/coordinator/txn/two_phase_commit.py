@@ -15,16 +15,16 @@ key in `core.txn.participant`, and conflict handling in `intent_resolver`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Generator
+from collections.abc import Callable, Container
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import msgpack  # type: ignore[import-untyped]
 from xxhash import xxh3_64_digest
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import Version
-from kvnode.cluster.rpc import Rpc, RpcTable, Steps
+from kvnode.cluster.rpc import Inbox, Rpc, RpcTable, Steps, Waiting, sleep
 from kvnode.config import Limits
 from kvnode.coordinator.request import Request, make_reply
 from kvnode.coordinator.strong.key_queue import NO_DEADLINE_MS
@@ -42,7 +42,6 @@ from kvnode.core.model.operation import (
     Operation,
     Result,
     TxnStep,
-    read_operation,
 )
 from kvnode.core.paxos.key_state import precondition_fails
 from kvnode.core.paxos.register import visible_body
@@ -67,6 +66,9 @@ _RESOLVE_S: Final = 5.0
 """How long the coordinator tries to resolve the secondaries. After that, any request that meets an
 intent resolves it.
 """
+
+_Event = Callable[[], Next]
+"""Feeds one result into a transaction's state machine, and returns the next step."""
 
 
 class _Work:
@@ -175,36 +177,33 @@ class Transactions:
             calls = _resolve_calls(work.keys[1:], work.name, txn.refused_up_to, lambda at, result: None)
             self.intent_resolver.send_all(calls, self._now_s() + _RESOLVE_S)
 
-    def _run(self, rpc: Rpc, work: _Work, txn: TxnStateMachine) -> Generator[Any, Any, Next]:
-        """Drive the state machine `txn` until the transaction ends, and return its final step.
-
-        Each value sent to `rpc.notify` is a callable that feeds one result into `txn` and returns the next step.
-        """
+    def _run(self, rpc: Rpc, work: _Work, txn: TxnStateMachine) -> Waiting[Next]:
+        """Drive the state machine `txn` until the transaction ends, and return its final step."""
+        events: Inbox[_Event] = Inbox(rpc)
         step, calls = Next.PREWRITE, ParticipantCalls([])
         while step < Next.APPLIED:
             if step is not Next.WAIT:
                 calls.end()
             if step is Next.PREWRITE:
                 self.intent_resolver.coordinating[work.name] = txn.run
-                calls = self.intent_resolver.send_all(_prewrite_calls(rpc, work, txn), work.deadline_s)
+                calls = self.intent_resolver.send_all(_prewrite_calls(events, work, txn), work.deadline_s)
             elif step is Next.COMMIT_PRIMARY:
                 decide = CommitPrimary(txn.run, work.since_ms, work.keys[1:])
-                self._submit(rpc, work, work.steps, decide, txn.on_commit_result)
+                self._submit(events, work, work.steps, decide, txn.on_commit_result)
             elif step is Next.CHECK_STATUS:
                 check = CheckTxnStatus(txn.run_to_fence, work.mutate.deadline_ms)
-                self._submit(rpc, work, (), check, txn.on_status_result)
-            step = (yield)()
+                self._submit(events, work, (), check, txn.on_status_result)
+            step = (yield from events.get())()
             if step is Next.PREWRITE:
                 doublings = min(max(0, restarts(txn.run) - _RESTARTS_AT_ONCE), _DOUBLINGS_MAX)
-                yield _PAUSE_S * 2**doublings * self._rng.random()
+                yield from sleep(_PAUSE_S * 2**doublings * self._rng.random())
         calls.end()
-        rpc.take_replies()  # discard late replies from secondaries
         return step
 
     def _now_s(self) -> float:
         return self._clock.monotonic_s()
 
-    def _sure_conflict(self, rpc: Rpc, work: _Work) -> Generator[Any, Any, bytes | None]:
+    def _sure_conflict(self, rpc: Rpc, work: _Work) -> Waiting[bytes | None]:
         """Return the primary's current body if its precondition fails, and otherwise None.
 
         This avoids prewriting the secondaries of a transaction that cannot commit. The strong read is made only if the
@@ -214,27 +213,25 @@ class Transactions:
         if not precondition_fails(work.steps, visible_body(self._registers.get(key).durable)):
             return None
         timeout_ms = max(1, work.mutate.deadline_ms - self._clock.wall_ms())
-        read = read_operation(self._clock.wall_ms(), timeout_ms, rpc.notify)
-        self._strong.submit(key, self._peers.view.of_key(key), read)
-        self._strong.start_ready()
-        result = yield
+        result = yield from self._strong.read(rpc, key, self._peers.view.of_key(key), timeout_ms)
         return result.body if result.kind is VALUE and precondition_fails(work.steps, result.body) else None
 
     def _submit(
-        self, rpc: Rpc, work: _Work, steps: tuple[Edit, ...], part: TxnStep, on_result: Callable[[Result], Next]
+        self,
+        events: Inbox[_Event],
+        work: _Work,
+        steps: tuple[Edit, ...],
+        part: TxnStep,
+        on_result: Callable[[Result], Next],
     ) -> None:
-        """Submit a transaction step to the primary.
-
-        When it completes, `rpc` receives a callable that passes the result to `on_result`.
-        """
+        """Submit a transaction step to the primary. When it completes, an event passes its result to `on_result`."""
         mutate, key = work.mutate, work.keys[0]
         operation = Operation(
             steps, *work.name, mutate.attempt, work.first_incompletes[0], mutate.issued_at_ms,
             mutate.deadline_ms + (0 if steps else _LAST_MS),
-            lambda result: rpc.notify(partial(on_result, result)), part,
+            lambda result: events.put(partial(on_result, result)), part,
         )  # fmt: skip
-        self._strong.submit_part(key, self._peers.view.of_key(key), operation)
-        self._strong.start_ready()
+        self._strong.execute(key, self._peers.view.of_key(key), operation)
 
     # -- resolving secondaries
 
@@ -253,11 +250,12 @@ class Transactions:
 
         If `versions` is not empty, the new version of each secondary is stored in it.
         """
-        calls = _resolve_calls(secondaries, name, 0, lambda at, result: rpc.notify((at, result)))
+        results: Inbox[tuple[int, Result]] = Inbox(rpc)
+        calls = _resolve_calls(secondaries, name, 0, lambda at, result: results.put((at, result)))
         self.intent_resolver.send_all(calls, self._now_s() + _RESOLVE_S)
         is_done = True
         for _ in secondaries:
-            at, result = yield
+            at, result = yield from results.get()
             is_done = is_done and result.kind is APPLIED
             if versions:
                 versions[at] = result.version or versions[at]
@@ -274,26 +272,23 @@ class Transactions:
         """Drop the primary's resolved commit records, unless another round has already done so."""
         if self._strong.piggybacked.get(key) is cleanup:
             del self._strong.piggybacked[key]
-            self._strong.submit_part(key, self._peers.view.of_key(key), cleanup)
-            self._strong.start_ready()
+            self._strong.execute(key, self._peers.view.of_key(key), cleanup)
 
 
-def _prewrite_calls(rpc: Rpc, work: _Work, txn: TxnStateMachine) -> list[ParticipantCall]:
+def _prewrite_calls(events: Inbox[_Event], work: _Work, txn: TxnStateMachine) -> list[ParticipantCall]:
     """Build the Prewrite request to each secondary for the current run."""
     mutate, run = work.mutate, txn.run
 
     def on_prewrite(at: int, result: Result) -> None:
-        rpc.notify(partial(txn.on_prewrite_result, at, run, result))
+        events.put(partial(txn.on_prewrite_result, at, run, result))
 
-    fixed = work.since_ms, work.digest, work.keys[0]
-    return [
-        (
-            key, partial(on_prewrite, at), m.Prewrite,
-            (*work.name, run, mutate.issued_at_ms, mutate.deadline_ms, work.first_incompletes[at],
-             *fixed, work.packed[at]),
-        )
-        for at, key in enumerate(work.keys) if at
-    ]  # fmt: skip
+    def make_request(at: int, number: int, epoch: int, key: bytes) -> m.TxnRequest:
+        return m.Prewrite(
+            number, epoch, key, *work.name, run, mutate.issued_at_ms, mutate.deadline_ms, work.first_incompletes[at],
+            work.since_ms, work.digest, work.keys[0], work.packed[at],
+        )  # fmt: skip
+
+    return [(key, partial(on_prewrite, at), partial(make_request, at)) for at, key in enumerate(work.keys) if at]
 
 
 def _resolve_calls(
@@ -304,8 +299,11 @@ def _resolve_calls(
     With `refused_up_to` 0 the intents are committed; otherwise runs up to that number are aborted. `callback` receives
     the key's position in the transaction and the result.
     """
-    fields = (*name, refused_up_to, 0, 0, int(not refused_up_to))
-    return [(key, partial(callback, at), m.ResolveIntent, fields) for at, key in enumerate(secondaries, 1)]
+
+    def make_request(number: int, epoch: int, key: bytes) -> m.TxnRequest:
+        return m.ResolveIntent(number, epoch, key, *name, refused_up_to, 0, 0, int(not refused_up_to))
+
+    return [(key, partial(callback, at), make_request) for at, key in enumerate(secondaries, 1)]
 
 
 def _make_final_reply(number: int, txn: TxnStateMachine, step: Next) -> m.Message:

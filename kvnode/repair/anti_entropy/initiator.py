@@ -16,17 +16,17 @@ Hinted handoff is cheaper, so a session with a reconnected peer waits a limited 
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable
+from collections.abc import Iterable
 from typing import Any
 
 from kvclient.wire import messages as m
-from kvnode.cluster.rpc import RpcTable, Steps
+from kvnode.cluster.rpc import RpcTable, Steps, Waiting, sleep
 from kvnode.config import Limits
 from kvnode.coordinator.hints.handoff import Hints
 from kvnode.coordinator.strong.recovery import Recovery
 from kvnode.core.merkle import BITS_MAX, LEVELS, children, comparison_levels, item_hash, shorten
 from kvnode.repair.anti_entropy import codec
-from kvnode.repair.anti_entropy.responder import Delivery, Responder, Sending
+from kvnode.repair.anti_entropy.responder import Delivery, Responder
 from kvnode.repair.anti_entropy.trees import Trees
 from kvnode.runtime import Clock
 
@@ -48,7 +48,6 @@ _TRIES_MAX = 30
 
 Range = tuple[int, int]
 """A range, identified by (replication factor, partition)."""
-Differing = Generator[Any, Any, "list[Range] | None"]
 
 
 class AntiEntropy:
@@ -116,11 +115,11 @@ class AntiEntropy:
         """Build all trees, then keep rebuilding them one partition at a time, with a full pass every
         `tree_rebuild_s`.
         """
-        yield 0.0
+        yield from sleep(0.0)
         yield from self._trees.build_all()
         while partitions := self._trees.partitions:
             for partition in partitions:
-                yield self._rebuild_s / len(partitions)
+                yield from sleep(self._rebuild_s / len(partitions))
                 yield from self._trees.build(partition)
 
     def on_peer_up(self, index: int) -> None:
@@ -155,7 +154,7 @@ class AntiEntropy:
         rpc.run(self._run_exclusively(Delivery(rpc, index), store))
 
     def _run_exclusively(self, delivery: Delivery, store: str) -> Steps:
-        yield 0.0
+        yield from sleep(0.0)
         try:
             yield from self._session(delivery, store)
         finally:
@@ -223,13 +222,13 @@ class AntiEntropy:
         elif not manual.is_running:
             partner.on_failure(now_s)
         elif manual.may_retry(index) and self._peers.up >> index & 1:
-            yield RETRY_S
+            yield from sleep(RETRY_S)
             manual.waiting.append(index)
         else:
             manual.failed.append(self._names[index])
         manual.current = 0
 
-    def _until_equal(self, delivery: Delivery, ranges: list[Range], store: str, manual: ManualRepair) -> Sending:
+    def _until_equal(self, delivery: Delivery, ranges: list[Range], store: str, manual: ManualRepair) -> Waiting[bool]:
         """Repair `ranges` until they match or no progress is made. Returns False if the peer is silent or not ready."""
         for attempt in range(_ROUNDS_MAX):
             differing = yield from self._differing(delivery, ranges)
@@ -239,7 +238,7 @@ class AntiEntropy:
                 return True
             if attempt == 0:
                 manual.current = len(ranges) - len(differing)
-                yield _SETTLE_S
+                yield from sleep(_SETTLE_S)
             else:
                 changed = delivery.changed
                 if attempt == 1:
@@ -254,7 +253,7 @@ class AntiEntropy:
             ranges = differing
         return True
 
-    def _differing(self, delivery: Delivery, ranges: list[Range]) -> Differing:
+    def _differing(self, delivery: Delivery, ranges: list[Range]) -> Waiting[list[Range] | None]:
         """Return those of `ranges` whose roots differ on the peer, or None if it does not reply or is not ready."""
         roots = []
         for copies, partition in ranges:
@@ -270,7 +269,7 @@ class AntiEntropy:
         self._partners[delivery.index].bits = reply.bits
         return [ranges[number] for number in codec.unpack_numbers(reply.numbers, len(ranges))]
 
-    def _repair_range(self, delivery: Delivery, range_id: Range, store: str, *, sends_all: bool) -> Sending:
+    def _repair_range(self, delivery: Delivery, range_id: Range, store: str, *, sends_all: bool) -> Waiting[bool]:
         """Descend both trees of one range and exchange the differing keys. Returns False if that fails."""
         tree = self._trees.get(*range_id)
         if tree is None:
@@ -310,7 +309,7 @@ class AntiEntropy:
         salt: int,
         *,
         sends_all: bool,
-    ) -> Sending:
+    ) -> Waiting[bool]:
         """List the keys under the given tree nodes for the peer, which sends its newer records, then send those it
         lacks.
         """
@@ -318,7 +317,7 @@ class AntiEntropy:
         summaries: list[bytes] = []
         for rows in self._responder.read(*range_id, level, frozenset(numbers), store):
             if isinstance(rows, float):
-                yield rows
+                yield from sleep(rows)
                 continue
             for key, position, image in rows:
                 item = item_hash(key, image)

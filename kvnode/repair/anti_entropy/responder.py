@@ -17,14 +17,14 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator
-from typing import Any, cast
+from typing import Any
 
 from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
 from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.cluster.peers import Link
 from kvnode.cluster.repair_budget import RepairBudget
-from kvnode.cluster.rpc import Fields, NoReply, Rpc, RpcTable, Steps
+from kvnode.cluster.rpc import NEXT_REPLY, Fields, NoReply, Rpc, RpcTable, Steps, Waiting, sleep
 from kvnode.cluster.validation import check_ballot, check_records
 from kvnode.cluster.view import BadName
 from kvnode.core.merkle import children, item_hash, key_position, shorten
@@ -46,10 +46,6 @@ _COMMITS_PER_OPERATION = 4
 """Commit notifications per operation of the repair budget. They are cheap because they change only memory."""
 _SKIPPED_BATCHES_MAX = 15
 """Maximum number of consecutive batches that skip commit notifications."""
-
-Requesting = Generator[Any, Any, "m.Message | NoReply"]
-Sending = Generator[Any, Any, bool]
-Notifying = Generator[Any, Any, "list[list[bytes]] | None"]
 
 
 class Delivery:
@@ -172,7 +168,7 @@ class Responder:
         rpc.run(self._handle_list(Delivery(rpc, link.index), link, message))
 
     def _handle_list(self, delivery: Delivery, link: Link, message: m.TreeKeys) -> Steps:
-        yield 0.0
+        yield from sleep(0.0)
         try:
             yield from self._list(delivery, link, message)
         finally:
@@ -186,7 +182,7 @@ class Responder:
         batch: list[list[bytes]] = []
         for rows in self.read(message.copies, message.partition, message.level, tree_nodes, message.store):
             if isinstance(rows, float):
-                yield rows
+                yield from sleep(rows)
                 continue
             for key, position, image in rows:
                 should_send, should_fetch = _sync_directions(
@@ -233,7 +229,7 @@ class Responder:
 
     # -- record transfer
 
-    def send(self, delivery: Delivery, records: Iterable[list[bytes]]) -> Sending:
+    def send(self, delivery: Delivery, records: Iterable[list[bytes]]) -> Waiting[bool]:
         """Send records in batches, paced by the repair budget. Returns False if the peer does not reply."""
         batch: list[list[bytes]] = []
         batch_bytes = 0
@@ -251,7 +247,7 @@ class Responder:
         for key in keys:
             yield make_repair_record(key, self._registers.durable(key))
 
-    def _send_batch(self, delivery: Delivery, batch: list[list[bytes]]) -> Sending:
+    def _send_batch(self, delivery: Delivery, batch: list[list[bytes]]) -> Waiting[bool]:
         if delivery.skip_commits:
             delivery.skip_commits -= 1
         else:
@@ -267,7 +263,7 @@ class Responder:
             self._on_sent(delivery, len(batch), reply.changed)
         return True
 
-    def _send_commits(self, delivery: Delivery, batch: list[list[bytes]]) -> Notifying:
+    def _send_commits(self, delivery: Delivery, batch: list[list[bytes]]) -> Waiting[list[list[bytes]] | None]:
         """Send commit notifications for the records without an overlay, and return the records that must still be sent.
 
         Returns None if the peer does not reply.
@@ -293,10 +289,10 @@ class Responder:
 
     def _request_paced(
         self, delivery: Delivery, kind: Callable[[int, int, list[bytes]], m.Message], fields: list[bytes], cost: int
-    ) -> Requesting:
+    ) -> Waiting[m.Message | NoReply]:
         """Wait until the repair budget allows `cost` operations, then send a request and return its reply."""
         while not self._budget.take(_size_bytes(fields), cost):
-            yield self._budget.wait_s()
+            yield from sleep(self._budget.wait_s())
         return (yield from self.request(delivery, kind, fields))
 
     def _on_sent(self, delivery: Delivery, count: int, changed: int) -> None:
@@ -372,12 +368,12 @@ class Responder:
 
     def request(
         self, delivery: Delivery, kind: Callable[[int, int, *Fields], m.Message], *fields: *Fields
-    ) -> Requesting:
+    ) -> Waiting[m.Message | NoReply]:
         """Send a request to the transfer's peer, count it as anti-entropy traffic, and return the reply."""
         if delivery.rpc.send((delivery.index,), self._clock.monotonic_s() + REPLY_TIMEOUT_S, kind, *fields):
             self._count(kind(0, 0, *fields))
-        _, reply = yield
-        return cast("m.Message | NoReply", reply)
+        _, reply = yield NEXT_REPLY
+        return reply
 
     def _send_reply(self, link: Link, reply: m.Message) -> None:
         if link.send(reply):

@@ -17,10 +17,10 @@ detects bit rot (R46), and detects trees that have drifted from their rows.
 from __future__ import annotations
 
 import logging
-from collections.abc import Generator
 from typing import Final
 
 from kvnode.cluster.repair_budget import RepairBudget
+from kvnode.cluster.rpc import Steps, Waiting, sleep
 from kvnode.cluster.view import View
 from kvnode.config import Config
 from kvnode.core.merkle import BITS_MAX, LEVELS, MerkleTree, item_hash, key_position
@@ -38,7 +38,6 @@ _BARRIER_S: Final = 0.005
 _CHANGES_MAX: Final = 65_536
 _BARRIER_META: Final = "trees/barrier"
 
-Pauses = Generator[float, None, None]
 
 _log: Final = logging.getLogger(__name__)
 
@@ -169,13 +168,13 @@ class Trees:
 
     # -- building from the rows
 
-    def build_all(self) -> Pauses:
-        """Build all missing trees, yielding the seconds to pause between steps. Raises DamagedRow."""
+    def build_all(self) -> Steps:
+        """Build all missing trees, pausing between steps. Raises DamagedRow."""
         while missing := self.missing:
             if not (yield from self.build(missing[0])):
-                yield 1.0
+                yield from sleep(1.0)
 
-    def build(self, partition: int) -> Generator[float, None, bool]:
+    def build(self, partition: int) -> Waiting[bool]:
         """Build or rebuild a partition's trees. Returns False if the ring or too many keys changed meanwhile."""
         building = self._building = _Building(
             partition, {copies: MerkleTree(self.bits) for copies in self._owned[partition]}
@@ -198,7 +197,7 @@ class Trees:
             if len(building.changes) > _CHANGES_MAX:
                 self._building = None
                 return False
-            yield self.pause_s()
+            yield from sleep(self.pause_s())
             if self._building is not building:
                 return False  # the ring has changed
         building.finish()
@@ -206,7 +205,7 @@ class Trees:
         self._replace(partition, building.trees)
         return True
 
-    def _until_written(self) -> Pauses:
+    def _until_written(self) -> Steps:
         """Wait until all rows written so far are on disk."""
         arrived: list[bool] = []
         engine = self._engine
@@ -214,9 +213,9 @@ class Trees:
             if engine.writable:
                 engine.put_meta(_BARRIER_META, b"", sync=False, callback=lambda: arrived.append(True))
                 while not arrived:
-                    yield _BARRIER_S
+                    yield from sleep(_BARRIER_S)
             else:
-                yield 1.0
+                yield from sleep(1.0)
 
     def _replace(self, partition: int, trees: dict[int, MerkleTree]) -> None:
         known = self._trees[partition]

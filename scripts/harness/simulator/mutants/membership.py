@@ -80,10 +80,10 @@ def non_participant_proposes_under_wrong_epoch(patch: Patcher) -> None:
 
     def under_its_own_number(change: Any, rpc: Any, epoch: Any) -> Any:
         steps = propose(change, rpc, epoch)
-        with Patcher() as now:
-            now.setattr("kvnode.rebalance.reconfiguration.ring_key", lambda number: ring_key(change._view.epoch))
-            next(steps)
         try:
+            with Patcher() as now:
+                now.setattr("kvnode.rebalance.reconfiguration.ring_key", lambda number: ring_key(change._view.epoch))
+                next(steps)
             while True:
                 steps.send((yield))
         except StopIteration as end:
