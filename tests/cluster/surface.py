@@ -1,7 +1,7 @@
-"""Lists the public surface of the installed kvnode, one fact per line, using only interfaces that every release has.
+"""Lists the public surface of the installed kvnode, one entry per line, using only interfaces that every release has.
 
 To record a release, run this with the release installed: `python surface.py tests/cluster/releases/VERSION`.
-`test_surface.py` checks that every recorded fact still holds.
+`test_surface.py` checks that every recorded entry still holds.
 """
 
 import dataclasses
@@ -58,7 +58,7 @@ DEPENDS_ON_TIMING = re.compile(
 """JSON fields whose children exist only at some moments."""
 
 
-def signature_facts(name, function):
+def signature_entries(name, function):
     try:
         parameters = [one for one in inspect.signature(function).parameters.values() if one.name != "self"]
     except (TypeError, ValueError):
@@ -72,30 +72,30 @@ def signature_facts(name, function):
             yield f"python {name} accepts {one.name}="
 
 
-def object_facts(name, thing):
+def object_entries(name, thing):
     yield f"python {name}{' is async' if inspect.iscoroutinefunction(thing) else ''}"
     if inspect.isfunction(thing):
-        yield from signature_facts(name, thing)
+        yield from signature_entries(name, thing)
     elif inspect.isclass(thing):
         if issubclass(thing, Exception):
             yield from (f"python {name} is caught as {base.__name__}" for base in thing.__mro__[1:-2])
         if thing.__name__ not in NOT_CONSTRUCTED_BY_USERS:
-            yield from signature_facts(name, thing)
+            yield from signature_entries(name, thing)
         for member in dir(thing):
             if not member.startswith("_") and not hasattr(Exception, member):
                 value = getattr(thing, member, None)
-                yield from object_facts(f"{name}.{member}", value if inspect.isfunction(value) else None)
+                yield from object_entries(f"{name}.{member}", value if inspect.isfunction(value) else None)
 
 
-def python_facts():
+def python_entries():
     for module in map(import_module, MODULES):
         own = [name for name, value in vars(module).items() if str(getattr(value, "__module__", "")) == module.__name__]
         for name in getattr(module, "__all__", own):
             if not name.startswith("_"):
-                yield from object_facts(f"{module.__name__}.{name}", getattr(module, name))
+                yield from object_entries(f"{module.__name__}.{name}", getattr(module, name))
 
 
-def command_facts():
+def command_entries():
     group = sys.modules[import_module("kvnode.cli").main.__module__].cli
     for name, command in {"": group, **group.commands}.items():
         parameters = command.get_params(click.Context(command))
@@ -118,13 +118,13 @@ def json_paths(value, path=""):
             yield from json_paths(child, f"{path}[]")
 
 
-def setting_facts():
+def setting_entries():
     settings = config.local(3)
     settings = dataclasses.replace(settings, metrics=dataclasses.replace(settings.metrics, port=1, host="localhost"))
     return (f"setting {path}" for path in json_paths(tomllib.loads(settings.to_toml())))
 
 
-def running_facts(directory, ports):
+def running_entries(directory, ports):
     """Yield the exit codes, JSON fields, metrics and routes of a cluster that is started in `directory`."""
 
     def run(line):
@@ -168,8 +168,8 @@ def running_facts(directory, ports):
         run("down")
 
 
-def static_facts():
-    return {*python_facts(), *command_facts(), *setting_facts()}
+def static_entries():
+    return {*python_entries(), *command_entries(), *setting_entries()}
 
 
 def picklable_objects(kv):
@@ -192,13 +192,13 @@ def record(target):
     import kvclient.sync
 
     with tempfile.TemporaryDirectory() as directory:
-        facts, ports = static_facts(), free_ports(5)
-        for fact in running_facts(Path(directory), ports):
-            facts.add(fact)
-            if fact == "route node GET /livez":  # the cluster is still running
+        entries, ports = static_entries(), free_ports(5)
+        for entry in running_entries(Path(directory), ports):
+            entries.add(entry)
+            if entry == "route node GET /livez":  # the cluster is still running
                 with kvclient.sync.connect(f"127.0.0.1:{ports[0]}") as kv:
                     (target / "objects.pickle").write_bytes(pickle.dumps(picklable_objects(kv)))
-    (target / "surface.txt").write_text("".join(f"{fact}\n" for fact in sorted(facts)))
+    (target / "surface.txt").write_text("".join(f"{entry}\n" for entry in sorted(entries)))
 
 
 if __name__ == "__main__":

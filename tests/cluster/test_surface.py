@@ -15,19 +15,19 @@ STATIC = ("python ", "command ", "setting ")
 
 
 def recorded():
-    return {fact for release in RELEASES for fact in (release / "surface.txt").read_text().splitlines()}
+    return {entry for release in RELEASES for entry in (release / "surface.txt").read_text().splitlines()}
 
 
 def test_released_python_names_commands_and_settings_still_exist():
-    expected = {fact for fact in recorded() if fact.startswith(STATIC)}
+    expected = {entry for entry in recorded() if entry.startswith(STATIC)}
     assert expected
-    assert sorted(expected - surface.static_facts()) == []
+    assert sorted(expected - surface.static_entries()) == []
 
 
 def test_released_exit_codes_json_fields_metrics_and_routes_still_exist(tmp_path):
-    expected = {fact for fact in recorded() if not fact.startswith(STATIC)}
+    expected = {entry for entry in recorded() if not entry.startswith(STATIC)}
     assert expected
-    assert sorted(expected - set(surface.running_facts(tmp_path, free_ports(5)))) == []
+    assert sorted(expected - set(surface.running_entries(tmp_path, free_ports(5)))) == []
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
