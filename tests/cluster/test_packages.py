@@ -1,4 +1,4 @@
-"""The wheels and the files of scripts/deploy.  What needs root or minutes is left to check.py there."""
+"""The wheels and the files of scripts/deploy. Checks that need root or take minutes are in check.py there."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_a_node_never_runs_with_a_client_of_another_version(wheels: dict[str, Zi
 
 
 @pytest.mark.parametrize(
-    ("owner", "reader", "mode", "mend"),
+    ("owner", "reader", "mode", "remedy"),
     [
         (0, 7, 0o440, ""),
         (0, 7, 0o640, ""),
@@ -83,15 +83,17 @@ def test_a_node_never_runs_with_a_client_of_another_version(wheels: dict[str, Zi
         (8, 7, 0o640, "chmod 600"),
     ],
 )
-def test_only_root_may_lend_a_key_to_a_group(owner: int, reader: int, mode: int, mend: str, tmp_path: Path) -> None:
+def test_only_a_root_owned_key_may_be_group_readable(
+    owner: int, reader: int, mode: int, remedy: str, tmp_path: Path
+) -> None:
     """S8."""
     key = tmp_path / "n1.key"
     key.write_bytes(b"secret")
-    with pytest.MonkeyPatch.context() as patch:  # only root could give the file away
+    with pytest.MonkeyPatch.context() as patch:  # only root could change the owner
         patch.setattr(Path, "stat", lambda _: os.stat_result((mode, 0, 0, 1, owner, 7, 0, 0, 0, 0)))
         patch.setattr(os, "geteuid", lambda: reader)
-        if mend:
-            with pytest.raises(ConfigError, match=mend):
+        if remedy:
+            with pytest.raises(ConfigError, match=remedy):
                 files.read_key(key)
         else:
             assert files.read_key(key) == b"secret"
@@ -101,7 +103,7 @@ def test_only_root_may_lend_a_key_to_a_group(owner: int, reader: int, mode: int,
 
 
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd-analyze")
-def test_systemd_finds_no_fault_with_the_unit(tmp_path: Path) -> None:
+def test_systemd_accepts_the_unit_file(tmp_path: Path) -> None:
     unit = tmp_path / "kvnode@n1.service"
     text = (DEPLOY / "kvnode@.service").read_text().replace("/opt/kvnode/bin", sysconfig.get_path("scripts"))
     unit.write_text(text)
@@ -113,7 +115,7 @@ def test_systemd_finds_no_fault_with_the_unit(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs abstract sockets")
-def test_a_node_is_ready_alone_and_tells_systemd_when_it_serves_and_stops(tmp_path: Path) -> None:
+def test_a_node_notifies_systemd_when_it_starts_serves_and_stops(tmp_path: Path) -> None:
     file = tmp_path / "cluster.toml"
     file.write_text(plan.on_free_ports(configuration.local(3, tmp_path / "data")).to_toml())
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager, ExitStack() as stack:
@@ -137,7 +139,7 @@ def test_a_node_is_ready_alone_and_tells_systemd_when_it_serves_and_stops(tmp_pa
         assert first.wait(60) == 0
 
 
-def test_a_manager_that_is_gone_is_only_logged(
+def test_a_failed_systemd_notification_is_only_logged(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setenv("NOTIFY_SOCKET", "/nowhere")

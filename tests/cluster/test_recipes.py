@@ -97,7 +97,7 @@ async def test_a_job_whose_worker_is_killed_is_done_by_another(shared_cluster: A
         worker.cancel()
 
 
-async def test_no_cent_is_lost_or_made_when_a_node_is_killed_in_the_middle_of_transfers(cluster: Any) -> None:
+async def test_transfers_preserve_the_total_when_a_node_is_killed(cluster: Any) -> None:
     recipe, names = load_example("transfer"), ["ada", "bob", "cy"]
     async with kvclient.connect(cluster.addresses) as kv:
         accounts = kv.store("accounts")
