@@ -336,7 +336,7 @@ class MergingStore(Store):
         else:
             message = Merge(0, name, plan.w, int(timeout_s * 1000) or 1, action, content, ttl_ms, read)
             reply = await write.merge(self._cluster, message, timeout_s)
-        body: bytes = reply.version if isinstance(reply, Applied) else reply.body
+        body: bytes = reply.crdt_body() if isinstance(reply, Applied) else reply.body
         if isinstance(reply, Conflict):
             raise OperationRefused(
                 f"{key!r:.80} in store {self._name!r} would exceed its size limit: split it over several keys",

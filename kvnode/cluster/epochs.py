@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final
 
 from kvclient.wire import messages as m
-from kvclient.wire.values import body_content
+from kvclient.wire.values import body_content, content_payload
 from kvnode.cluster.identity import ProcessIdentity
 from kvnode.cluster.peers import Link, Peers
 from kvnode.cluster.view import RING_PREFIX
@@ -35,7 +35,7 @@ def load_epoch(engine: Engine) -> Epoch | None:
 
 def parse_decision(body: bytes) -> Epoch:
     """Return the epoch stored in the body of a ring-change record (R39)."""
-    return unpack(body_content(body)[1:])
+    return unpack(content_payload(body_content(body)))
 
 
 class Epochs:

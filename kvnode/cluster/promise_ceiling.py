@@ -13,7 +13,7 @@ from typing import Final
 from kvclient.wire.values import Ballot
 from kvnode.cluster.generation import DirectoryGeneration
 from kvnode.core.model.hlc import timestamp_from_ms, timestamp_to_ms
-from kvnode.core.model.version import BallotIssuer, ballot_greatest_at
+from kvnode.core.model.version import BallotIssuer, ballot_greatest_at, ballot_timestamp
 from kvnode.runtime import Clock
 from kvnode.storage.engine import Engine
 
@@ -47,7 +47,7 @@ class Ceiling:
 
     def covers(self, ballot: Ballot) -> bool:
         """Return whether `ballot` is within the durable ceiling, so that promising it needs no disk sync (R11)."""
-        return int.from_bytes(ballot[:8], "big") <= self.durable
+        return ballot_timestamp(ballot) <= self.durable
 
     def renew(self, now_ms: int) -> None:
         """Raise the ceiling in the open group commit, so that the next promises need no sync.

@@ -12,36 +12,23 @@ from typing import Any, Final
 from kvclient.wire import messages as m
 from kvclient.wire.crdt import decode
 from kvclient.wire.values import (
-    BALLOT_BYTES,
-    BODY_HEADER_BYTES,
     ENTRY_ABSENT,
     ENTRY_CRDT,
     NO_BALLOT,
     NO_VERSION,
     Ballot,
     Version,
+    body_content,
     body_version,
 )
 from kvnode.core.model.crdt import is_crdt
-from kvnode.core.model.dedup import ENTRY_BYTES as WINDOW_ENTRY_BYTES
-from kvnode.core.model.hlc import TIMESTAMP_MAX
-from kvnode.core.model.intents import validate_txn_state
-from kvnode.core.model.record import Entry, KeyState, Record
+from kvnode.core.model.dedup import check_txn_state, has_txn_state
+from kvnode.core.model.record import ENTRY_BODY_AT, Entry, KeyState, Record, entry_flags
+from kvnode.core.model.version import is_ballot, is_body
 from kvnode.core.paxos.proposer import ReplicaState
 
 KEY_BYTES_MIN: Final = 5
 """Size of the shortest row key: 2 bytes of partition, a 1-byte store name, a zero byte and a 1-byte key."""
-_FIRST_BYTE_MAX: Final = TIMESTAMP_MAX >> 56
-
-
-def is_ballot(ballot: bytes) -> bool:
-    """Return whether `ballot` has the right size and a timestamp in the valid range, so that a higher ballot exists."""
-    return len(ballot) == BALLOT_BYTES and ballot[0] <= _FIRST_BYTE_MAX
-
-
-def is_body(body: bytes, at: int = 0) -> bool:
-    """Return whether the body at offset `at` has a full header and a version with valid timestamps."""
-    return len(body) >= at + BODY_HEADER_BYTES and body[at] | body[at + BALLOT_BYTES] <= _FIRST_BYTE_MAX
 
 
 def check_ballot(key: bytes, ballot: bytes) -> None:
@@ -67,19 +54,19 @@ def check_entry(entry: bytes) -> None:
 
     The range check ensures that a later write can always get a higher timestamp.
     """
-    if not is_body(entry, 1):
+    if not is_body(entry, ENTRY_BODY_AT):
         raise m.MessageError(f"overlay entry of {len(entry)} bytes is too short or has an invalid timestamp")
-    has_crdt = is_crdt(entry, 1)
-    if entry[0] > ENTRY_ABSENT | ENTRY_CRDT or has_crdt != bool(entry[0] & ENTRY_CRDT):
-        raise m.MessageError(f"overlay entry flags {entry[0]} do not match its content")
+    has_crdt, flags = is_crdt(entry, ENTRY_BODY_AT), entry_flags(Entry(entry))
+    if flags > ENTRY_ABSENT | ENTRY_CRDT or has_crdt != bool(flags & ENTRY_CRDT):
+        raise m.MessageError(f"overlay entry flags {flags} do not match its content")
     if has_crdt:
-        _check_state(entry, 1)
+        _check_state(entry, ENTRY_BODY_AT)
 
 
 def _check_state(body: bytes, at: int = 0) -> None:
     """Raise MessageError if the CRDT state in the body at offset `at` cannot be decoded."""
     try:
-        decode(body[at + BODY_HEADER_BYTES :])
+        decode(body_content(body, at))
     except ValueError as error:
         raise m.MessageError(str(error)) from None
 
@@ -92,9 +79,9 @@ def check_record(ballot: bytes, body: bytes, window: bytes) -> None:
     is_record = is_ballot(ballot) and is_body(body)
     if not (is_record or not (ballot or body)):
         raise m.MessageError(f"record has an invalid ballot ({len(ballot)} bytes) or body ({len(body)} bytes)")
-    if len(window) % WINDOW_ENTRY_BYTES:
+    if has_txn_state(window):
         try:
-            validate_txn_state(window, WINDOW_ENTRY_BYTES)
+            check_txn_state(window)
         except ValueError as error:
             raise m.MessageError(str(error)) from None
     if is_crdt(body):

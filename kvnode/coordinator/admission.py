@@ -16,7 +16,7 @@ from typing import Any, Final, Protocol, cast
 from kvclient.wire import messages as m
 from kvclient.wire.crdt import TAG_COUNTER, TYPES
 from kvclient.wire.messages import Message
-from kvclient.wire.values import VERSION_BYTES
+from kvclient.wire.values import STAMP_BYTES, VERSION_BYTES
 from kvnode.cluster.peers import ClientLink, Link
 from kvnode.cluster.rpc import EXPIRED, NEXT_REPLY, UNSENT, Rpc, RpcTable, Steps
 from kvnode.cluster.view import BadName, Placement
@@ -301,10 +301,10 @@ class Admission:
         request.weigh(message.content)
         if not placement.is_local:
             self._eventual.keep(write)
-        elif len(timestamp) in (0, VERSION_BYTES + 1):
+        elif len(timestamp) in (0, STAMP_BYTES):
             self._eventual.write(write, timestamp)
         else:
-            raise BadField(f"timestamp must be {VERSION_BYTES + 1} bytes long, got {len(timestamp)}")
+            raise BadField(f"timestamp must be {STAMP_BYTES} bytes long, got {len(timestamp)}")
 
     def _merge(self, request: Request, placement: Placement, merge: m.Merge) -> None:
         deadline_s, w = self._check_eventual(request, placement, merge.timeout_ms, merge.w)

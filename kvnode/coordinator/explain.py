@@ -17,7 +17,19 @@ from xxhash import xxh3_64_intdigest
 
 from kvclient.wire import messages as m
 from kvclient.wire.crdt import TAG_SIBLINGS, decode
-from kvclient.wire.values import BODY_HEADER_BYTES, NO_BALLOT, Ballot, body_expires_ms, format_etag
+from kvclient.wire.values import (
+    NO_BALLOT,
+    TAG_JSON,
+    Ballot,
+    body_content,
+    body_expires_ms,
+    body_header,
+    body_preview,
+    body_version,
+    content_pack,
+    content_payload,
+    format_etag,
+)
 from kvnode.cluster.peers import ClientLink
 from kvnode.cluster.rpc import EXPIRED, NEXT_REPLY, NoReply, Rpc, RpcTable, Steps
 from kvnode.cluster.validation import parse_promise, to_key_state
@@ -26,7 +38,7 @@ from kvnode.coordinator.request import Request
 from kvnode.core.acl import READ
 from kvnode.core.model.crdt import is_crdt, join
 from kvnode.core.model.dedup import DedupTable, has_write_intent
-from kvnode.core.model.record import NO_RECORD, KeyState, entry_version
+from kvnode.core.model.record import NO_RECORD, KeyState, entry_body, entry_version
 from kvnode.core.model.version import ballot_text, version_text
 from kvnode.core.paxos.proposer import ReplicaState
 from kvnode.core.paxos.quorum_read import Evidence, FastRead
@@ -132,7 +144,7 @@ def _replica_report(state: ReplicaState, promised: Ballot) -> dict[str, Any]:
         "shows": _part(NO_BALLOT, visible_body(to_key_state(state))),
         "accepted": _part(state.accepted_ballot, state.accepted.body),
         "committed": _part(state.committed_ballot, state.committed.body),
-        "overlay": _part(NO_BALLOT, state.overlay[1:]),
+        "overlay": _part(NO_BALLOT, entry_body(state.overlay)),
         "settled": state.settled,
         "promised": ballot_text(promised),
     }
@@ -141,16 +153,15 @@ def _replica_report(state: ReplicaState, promised: Ballot) -> dict[str, Any]:
 def _part(ballot: bytes, body: bytes) -> dict[str, Any] | None:
     if not body:
         return None
-    version, merged = body[:44], {}
+    version, merged = body_version(body), {}
     if is_crdt(body):
         merged = {"operations": _operations(body)}
-        body = body[:BODY_HEADER_BYTES] + _crdt_content(body)
-    size = len(body) - BODY_HEADER_BYTES - 1
-    content = body[BODY_HEADER_BYTES : BODY_HEADER_BYTES + _PREFIX_BYTES + 1]  # copying the whole value would be slow
+        body = body_header(body) + _crdt_content(body)
+    prefix, size = body_preview(body, _PREFIX_BYTES)  # copying the whole value would be slow
     what = "deleted" if size < 0 else f"{size} byte{'' if size == 1 else 's'}"
-    fields: dict[str, Any] = {"version": version_text(version), "etag": format_etag(version), "value": what, **merged}  # type: ignore[arg-type]
+    fields: dict[str, Any] = {"version": version_text(version), "etag": format_etag(version), "value": what, **merged}
     if size >= 0:  # the prefix may end in the middle of a character
-        begin = _UTF8("backslashreplace").decode(content[1:], final=size <= _PREFIX_BYTES)
+        begin = _UTF8("backslashreplace").decode(prefix, final=size <= _PREFIX_BYTES)
         fields["begins"] = begin + ("..." if size > _PREFIX_BYTES else "")
     expires_ms = body_expires_ms(body)
     if size >= 0 and expires_ms:
@@ -161,7 +172,7 @@ def _part(ballot: bytes, body: bytes) -> dict[str, Any] | None:
 def _operations(body: bytes) -> dict[str, int]:
     """Count a CRDT's operations by origin: a fragment of the node id (R85), or "rounds" for strong operations."""
     counts = Counter[str]()
-    for actor, number in decode(body[BODY_HEADER_BYTES:]).seen.items():
+    for actor, number in decode(body_content(body)).seen.items():
         counts[actor[8:13].hex() if any(actor[8:]) else "rounds"] += number
     return dict(sorted(counts.items()))
 
@@ -174,11 +185,12 @@ def _describe_join(states: Iterable[ReplicaState]) -> dict[str, Any] | None:
 
 def _crdt_content(body: bytes) -> bytes:
     """Return the value of a CRDT as plain content for display. Siblings are joined with " | "."""
-    state = decode(body[BODY_HEADER_BYTES:])
+    state = decode(body_content(body))
     if not state.value:
         return b""
     siblings = state.tag == TAG_SIBLINGS
-    return b"\1" + (b" | ".join(each[1:] for each in state.value) if siblings else msgspec.json.encode(state.value))
+    payload = b" | ".join(map(content_payload, state.value)) if siblings else msgspec.json.encode(state.value)
+    return content_pack(TAG_JSON, payload)
 
 
 def _digest(state: ReplicaState) -> str:

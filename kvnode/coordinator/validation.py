@@ -12,7 +12,7 @@ import msgpack  # type: ignore[import-untyped]
 from kvclient.wire import messages as m
 from kvclient.wire.crdt import TYPES
 from kvclient.wire.integers import OPERAND_BYTES, operand_unpack
-from kvclient.wire.values import NO_VERSION, TTL_MS_MAX, Version, parse_etag
+from kvclient.wire.values import NO_VERSION, TAG_JSON, TTL_MS_MAX, Version, content_tag, parse_etag
 from kvnode.cluster.view import Placement
 from kvnode.config import Limits
 from kvnode.core.model.crdt import CrdtOp, parse_op
@@ -98,8 +98,8 @@ class Edits:
         """Raise BadField unless the value's size, its content tag and the TTL are valid."""
         if len(content) > self._limits.value_bytes_max + 1:
             raise BadField(f"value is too large: {len(content) - 1} bytes, limit {self._limits.value_bytes_max}")
-        if content and content[0] > 1:
-            raise BadField(f"unknown content tag {content[0]}; expected 0 (bytes) or 1 (JSON)")
+        if content_tag(content) > TAG_JSON:
+            raise BadField(f"unknown content tag {content_tag(content)}; expected 0 (bytes) or 1 (JSON)")
         if not 0 <= ttl_ms <= TTL_MS_MAX:
             raise BadField(f"ttl must be 0 (never expires) to {TTL_MS_MAX} ms, got {ttl_ms} ms")
 

@@ -21,8 +21,8 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-from kvclient.wire.values import BODY_HEADER_BYTES, EMPTY_CRDT, body_is_absent
-from kvnode.core.model.record import KeyState
+from kvclient.wire.values import body_is_absent, body_version
+from kvnode.core.model.record import ENTRY_BODY_AT, KeyState, entry_version
 from kvnode.core.paxos.register import visible_body
 
 LEVELS: Final = (6, 9, 12)
@@ -45,15 +45,18 @@ def item_hash(key: bytes, state: KeyState) -> int:
     body, overlay, settled = state.committed.body, state.overlay, state.settled
     if overlay:
         if settled or not body:
-            item, has_value = xxh3_64_intdigest(key + overlay[1:45], 1), not body_is_absent(overlay, 1)
+            item, has_value = (
+                xxh3_64_intdigest(key + entry_version(overlay), 1),
+                not body_is_absent(overlay, ENTRY_BODY_AT),
+            )
         else:
-            item = xxh3_64_intdigest(key + body[:44] + overlay[1:45], 1)
+            item = xxh3_64_intdigest(key + body_version(body) + entry_version(overlay), 1)
             has_value = not body_is_absent(visible_body(state))
     elif settled or not body:
         return 0
     else:
-        item = xxh3_64_intdigest(key + body[:44])
-        has_value = len(body) > BODY_HEADER_BYTES and body[BODY_HEADER_BYTES] < EMPTY_CRDT  # `body_is_absent`, inlined
+        item = xxh3_64_intdigest(key + body_version(body))
+        has_value = not body_is_absent(body)
     return item | 1 if has_value else item & ~1
 
 

@@ -17,18 +17,18 @@ from math import inf
 from typing import Any, Final
 
 from kvclient.wire import messages as m
-from kvclient.wire.values import NO_VERSION, Ballot
+from kvclient.wire.values import NO_VERSION, TAG_BYTES, Ballot, content_pack
 from kvnode.cluster.epochs import Epochs, parse_decision
 from kvnode.cluster.identity import Identities
 from kvnode.cluster.peers import Link
 from kvnode.cluster.rpc import NEXT_REPLY, Inbox, Rpc, RpcTable, Steps, Waiting
-from kvnode.cluster.validation import is_ballot
 from kvnode.cluster.view import ring_key
 from kvnode.coordinator.request import Request
 from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core import membership
 from kvnode.core.membership import Candidate, ChangeRejected, Epoch
 from kvnode.core.model.operation import APPLIED, CHECK_ABSENT, CONFLICT, Edit, Operation, Result
+from kvnode.core.model.version import is_ballot
 from kvnode.core.ring import RingNode, RingRecord
 from kvnode.rebalance.streaming import Streaming
 from kvnode.runtime import Runtime
@@ -290,7 +290,7 @@ class Reconfiguration:
         error message.
         """
         key, now_ms = ring_key(self._view.membership.number), self._clock.wall_ms()
-        edit = Edit(CHECK_ABSENT, NO_VERSION, b"\0" + epoch.pack(), 0)
+        edit = Edit(CHECK_ABSENT, NO_VERSION, content_pack(TAG_BYTES, epoch.pack()), 0)
         series = self._rng.getrandbits(64).to_bytes(8, "big")
         results: Inbox[Result] = Inbox(rpc)
         operation = Operation((edit,), series, 1, 1, 1, now_ms, now_ms + _PROPOSE_MS, results.put)

@@ -26,11 +26,11 @@ from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.cluster.peers import Link
 from kvnode.cluster.rpc import NEXT_REPLY, Inbox, Rpc, RpcTable, Steps, Waiting, sleep
-from kvnode.cluster.validation import is_ballot
 from kvnode.cluster.view import EPOCH, RING_PREFIX, Placement
 from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.model.operation import ACCEPT_AGAIN, Result
 from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, KeyState
+from kvnode.core.model.version import is_ballot
 from kvnode.core.quorum import Voters
 from kvnode.repair.anti_entropy.responder import REPLY_TIMEOUT_S, Delivery, Responder
 from kvnode.replica.acceptor import Acceptor, make_repair_record

@@ -32,7 +32,7 @@ from kvnode.config import Limits
 from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.model.dedup import DedupTable
 from kvnode.core.model.operation import ANCHOR, RESOLVE, Result
-from kvnode.core.model.record import KeyState
+from kvnode.core.model.record import ENTRY_BODY_AT, KeyState
 from kvnode.core.paxos.register import visible_body
 from kvnode.replica.register_cache import Registers, is_expiring
 from kvnode.runtime import Runtime
@@ -96,7 +96,7 @@ class Purge:
         committed, overlay = after.committed.body, after.overlay
         if after.settled and not overlay:
             return  # already being purged
-        if not ((committed and is_expiring(committed)) or (overlay and is_expiring(overlay, 1))):
+        if not ((committed and is_expiring(committed)) or (overlay and is_expiring(overlay, ENTRY_BODY_AT))):
             return
         if len(self._known) + len(self._noticed) < self._keys_max:
             self._noticed[key] = None

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from kvnode.cluster.view import View
 from kvnode.coordinator.txn.two_phase_commit import Transactions
-from kvnode.core.model.dedup import ENTRY_BYTES, decode_txn_state
+from kvnode.core.model.dedup import decode_txn_state, has_txn_state
 from kvnode.core.model.intents import TxnId, TxnState
 from kvnode.core.model.record import KeyState
 from kvnode.replica.register_cache import Registers
@@ -44,7 +44,7 @@ class TxnRecovery:
 
     def on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
         """Track a key whose record has transaction state. Called for every change, so it must be cheap."""
-        if len(after.committed.window) % ENTRY_BYTES:
+        if has_txn_state(after.committed.window):
             self.on_row(key, after)
 
     @property
@@ -54,7 +54,7 @@ class TxnRecovery:
 
     def on_row(self, key: bytes, image: KeyState) -> None:
         """Track a scanned row if its record has transaction state."""
-        if len(image.committed.window) % ENTRY_BYTES and self.has_room:
+        if has_txn_state(image.committed.window) and self.has_room:
             self._known.setdefault(key, (self._now_s, self._now_s, frozenset()))
 
     def tick(self, now_s: float) -> None:

@@ -31,14 +31,13 @@ from kvnode.cluster.validation import (
     check_entry,
     check_record,
     check_records,
-    is_body,
     promise_message,
 )
 from kvnode.cluster.view import View
 from kvnode.core.model.crdt import is_crdt
 from kvnode.core.model.hlc import HybridClock, timestamp_from_ms, timestamp_to_ms
 from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Entry, KeyState, Record, entry_version
-from kvnode.core.model.version import ballot_ms, version_base_ballot, version_is_absent, version_timestamp
+from kvnode.core.model.version import ballot_ms, is_body, version_base_ballot, version_is_absent, version_timestamp
 from kvnode.core.paxos.register import Register, Verdict, make_digest, remaining_overlay
 from kvnode.replica.disk_space import DiskSpace
 from kvnode.replica.register_cache import CachedRegister, Registers

@@ -15,7 +15,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvclient.wire.values import body_expires_ms, body_is_absent
-from kvnode.core.model.dedup import ENTRY_BYTES
+from kvnode.core.model.dedup import has_txn_state
 from kvnode.core.model.record import NO_RECORD, KeyState, Record
 from kvnode.core.paxos.register import visible_body
 from kvnode.storage.engine import Engine
@@ -57,7 +57,7 @@ class DiskSpace:
         """
         size = len(record.body) + len(record.window)
         return self.may_free and any(
-            len(held.window) % ENTRY_BYTES and size <= len(held.body) + len(held.window)
+            has_txn_state(held.window) and size <= len(held.body) + len(held.window)
             for held in (key_state.committed, key_state.accepted)
         )
 

@@ -25,16 +25,16 @@ from typing import Final
 from kvclient.wire.messages import MessageError
 from kvclient.wire.values import (
     BALLOT_BYTES,
-    BODY_HEADER_BYTES,
     EMPTY_CRDT,
     NO_BALLOT,
     Ballot,
     body_expires_ms,
     body_is_absent,
+    body_tag,
 )
 from kvnode.config import Limits
 from kvnode.core.model.dedup import has_write_intent
-from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, Record
+from kvnode.core.model.record import EMPTY_KEY_STATE, ENTRY_BODY_AT, KeyState, Record
 from kvnode.core.paxos.register import Register, Verdict, make_digest, visible_body
 from kvnode.storage.engine import Engine
 
@@ -222,10 +222,9 @@ class Registers:
         """
         register = self._cache.get(key)
         key_state = stored if register is None else register.durable
-        overlay, tag_at = key_state.overlay, 1 + BODY_HEADER_BYTES
         if key_state.accepted_ballot or has_write_intent(key_state):
             return True
-        return len(overlay) > tag_at and overlay[tag_at] >= EMPTY_CRDT
+        return body_tag(key_state.overlay, ENTRY_BODY_AT) >= EMPTY_CRDT
 
     def visible(self, key: bytes, stored: KeyState, now_ms: int) -> bytes:
         """Return the body that a reader sees for a key (R8), or empty bytes if the key is absent or expired.
@@ -446,8 +445,7 @@ def _with(
 
 def is_expiring(body: bytes, at: int = 0) -> bool:
     """Return whether the body at offset `at` is a tombstone, an empty CRDT or a value with an expiry time."""
-    tag_at = at + BODY_HEADER_BYTES
-    return len(body) <= tag_at or body[tag_at] >= EMPTY_CRDT or body_expires_ms(body, at) > 0
+    return body_is_absent(body, at) or body_expires_ms(body, at) > 0
 
 
 def _floor_name(prefix: bytes) -> str:

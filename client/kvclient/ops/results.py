@@ -9,9 +9,9 @@ from kvclient.errors import EtagMismatch
 from kvclient.item import Item, item_from_body
 from kvclient.ops.write import Mutation
 from kvclient.state.session import SessionVersions
-from kvclient.wire.integers import integer_content, split_sum
+from kvclient.wire.integers import integer_content
 from kvclient.wire.messages import ADD, CHECK_ABSENT, Applied, Conflict
-from kvclient.wire.values import VERSION_BYTES, Version
+from kvclient.wire.values import Version, body_version
 
 
 def item_applied(
@@ -22,7 +22,7 @@ def item_applied(
     The reply to an add does not include the expiry (R72). Raises EtagMismatch.
     """
     if change.action == ADD and isinstance(reply, Applied):
-        version, total = split_sum(reply.version)
+        version, total = reply.version_and_sum()
         reply, change = Applied(0, version, 0), change._replace(content=integer_content(total), ttl_ms=0)
     version = version_applied(seen, key, change, reply)
     expires_ms = issued_at_ms + change.ttl_ms if change.ttl_ms else 0
@@ -41,7 +41,7 @@ def version_applied(seen: SessionVersions, key: str, change: Mutation, reply: Ap
 def current_item(seen: SessionVersions, key: str, change: Mutation, conflict: Conflict) -> Item | None:
     """Return the current item from a `Conflict`, and record its version."""
     if conflict.body:
-        seen.note(change.name, Version(conflict.body[:VERSION_BYTES]))
+        seen.note(change.name, body_version(conflict.body))
     return item_from_body(key, conflict.body)
 
 

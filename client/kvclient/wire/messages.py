@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, Union, cast
 
 from msgspec import Meta, Struct, msgpack
 
+from kvclient.wire.integers import split_sum
 from kvclient.wire.values import Ballot, Version
 
 PROTOCOL_VERSION: Final = 1
@@ -338,10 +339,18 @@ class Applied(Message, tag=21):
     version: Version
     """The new version; empty if nothing changed.
 
-    For an ADD, including one that is the last step of a TRANSACT, the sum is embedded in it (see `integers`). For an
-    add or remove on a CRDT, it is the whole body.
+    For an ADD, including one that is the last step of a TRANSACT, the sum is embedded in it: use
+    `version_and_sum`. For an operation on a CRDT, it is the whole body: use `crdt_body`.
     """
     superseded: int
+
+    def version_and_sum(self) -> tuple[Version, int]:
+        """Return the new version and the sum from the reply to an ADD on an integer."""
+        return split_sum(self.version)
+
+    def crdt_body(self) -> bytes:
+        """Return the key's new body from the reply to an operation on a CRDT."""
+        return self.version
 
 
 class Conflict(Message, tag=22):

@@ -7,6 +7,7 @@ bytes:
     version  (44)  base ballot 28 | timestamp 8 | node or index 8                                  R7
     body           version 44 | expires_at 8 | created_at 8 | content                              R6, R63
     entry          flags 1 | body                                                                  R7 (bit 0: `absent`)
+    stamp          flags 1 | version, which a node issues before an eventual write                 R25 (bit 0: `absent`)
     content        tag 1 | payload (tag 0: raw bytes, 1: JSON in UTF-8, others: see `crdt`); empty for a tombstone
 
 An HLC timestamp is 48 bits of milliseconds since 1970 and a 16-bit counter (R2). `expires_at` and `created_at` are
@@ -25,12 +26,14 @@ Version = NewType("Version", bytes)
 BALLOT_BYTES: Final = 28
 VERSION_BYTES: Final = 44
 BODY_HEADER_BYTES: Final = 60
+STAMP_BYTES: Final = 1 + VERSION_BYTES
 
 NO_BALLOT: Final = Ballot(b"")
 NO_VERSION: Final = Version(b"")
 NO_BASE_BALLOT: Final = Ballot(bytes(BALLOT_BYTES))
 """The base ballot of a version that is not based on any strong write."""
 
+NO_TAG: Final = -1
 TAG_BYTES: Final = 0
 TAG_JSON: Final = 1
 TOMBSTONE: Final = b""
@@ -78,14 +81,55 @@ def body_expires_ms(body: bytes, at: int = 0) -> int:
     return 0 if expires == _NEVER else int.from_bytes(expires, "big")
 
 
-def body_content(body: bytes) -> bytes:
-    """Return a body's content; empty means tombstone."""
-    return body[BODY_HEADER_BYTES:]
+def body_content(body: bytes, at: int = 0) -> bytes:
+    """Return the content of the body at offset `at`; empty means tombstone."""
+    return body[at + BODY_HEADER_BYTES :]
+
+
+def body_header(body: bytes) -> bytes:
+    """Return a body without its content, which is a tombstone with the same version and times."""
+    return body[:BODY_HEADER_BYTES]
+
+
+def body_tag(body: bytes, at: int = 0) -> int:
+    """Return the content tag of the body at offset `at`, or NO_TAG if it has no content."""
+    return body[at + BODY_HEADER_BYTES] if len(body) > at + BODY_HEADER_BYTES else NO_TAG
+
+
+def body_preview(body: bytes, bytes_max: int) -> tuple[bytes, int]:
+    """Return the first `bytes_max` bytes of a body's payload, and the payload's size, which is -1 for a tombstone."""
+    start = BODY_HEADER_BYTES + 1
+    return body[start : start + bytes_max], len(body) - start
 
 
 def body_is_absent(body: bytes, at: int = 0) -> bool:
     """Return whether the body at offset `at` represents a missing key: empty, a tombstone, or an empty CRDT."""
     return len(body) <= at + BODY_HEADER_BYTES or body[at + BODY_HEADER_BYTES] >= EMPTY_CRDT
+
+
+def content_pack(tag: int, payload: bytes) -> bytes:
+    """Encode content from its tag and its payload."""
+    return bytes([tag]) + payload
+
+
+def content_tag(content: bytes) -> int:
+    """Return the tag of `content`, or NO_TAG for a tombstone."""
+    return content[0] if content else NO_TAG
+
+
+def content_payload(content: bytes) -> bytes:
+    """Return `content` without its tag."""
+    return content[1:]
+
+
+def stamp_pack(version: Version, is_absent: bool) -> bytes:
+    """Encode the version that an eventual write will have, and whether it is based on a missing key (R25)."""
+    return bytes([ENTRY_ABSENT if is_absent else 0]) + version
+
+
+def stamp_unpack(stamp: bytes) -> tuple[Version, bool]:
+    """Decode a stamp of STAMP_BYTES bytes; the inverse of `stamp_pack`."""
+    return Version(stamp[1:STAMP_BYTES]), bool(stamp[0] & ENTRY_ABSENT)
 
 
 def version_stamp_ms(version: Version) -> int:

@@ -16,16 +16,17 @@ from typing import Final
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import (
-    BODY_HEADER_BYTES,
     NO_BALLOT,
     NO_BASE_BALLOT,
     NO_VERSION,
-    VERSION_BYTES,
     Version,
     body_expires_ms,
+    body_header,
     body_is_absent,
     body_pack,
     body_version,
+    stamp_pack,
+    stamp_unpack,
 )
 from kvnode.cluster.rpc import EXPIRED, LOST, MOVED_S, NEXT_REPLY, UNSENT, Inbox, Rpc, RpcTable, Steps, Waiting, sleep
 from kvnode.cluster.validation import parse_promise, spread_version, to_key_state
@@ -143,7 +144,7 @@ class Eventual:
 
     def _reply_timestamp(self, write: EventualWrite) -> None:
         version, is_absent = self._stamp(write, self._registers.get(write.key).latest)
-        write.request.reply(m.TimestampReply(write.request.number, bytes([is_absent]) + version))
+        write.request.reply(m.TimestampReply(write.request.number, stamp_pack(version, is_absent)))
 
     def _write(self, rpc: Rpc, write: EventualWrite, timestamp: bytes) -> Steps:
         """Run an eventual write: assign or validate its version, send it to the replicas, and reply."""
@@ -151,7 +152,7 @@ class Eventual:
         if not self._can_reach(rpc, write):
             return
         if timestamp:
-            version, is_absent = Version(timestamp[1 : 1 + VERSION_BYTES]), bool(timestamp[0] & 1)
+            version, is_absent = stamp_unpack(timestamp)
             if not (yield from self._is_acceptable(rpc, write, version)):
                 return
         else:
@@ -517,7 +518,7 @@ class Eventual:
     def _reply(self, request: Request, body: bytes, responders: tuple[int, ...], repaired: tuple[int, ...]) -> None:
         if body and 0 < body_expires_ms(body) <= self._clock.wall_ms():
             # expired: the key is absent, but the reader still gets its version as a token
-            body = body[:BODY_HEADER_BYTES]
+            body = body_header(body)
         explanation = {}
         if request.is_explained:
             names = self._peers.view.names

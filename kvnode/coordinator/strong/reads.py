@@ -27,7 +27,7 @@ from kvnode.coordinator.strong.commits import Commits
 from kvnode.core.model.operation import VALUE, Operation, Result
 from kvnode.core.paxos.proposer import ReplicaState
 from kvnode.core.paxos.quorum_read import Evidence, FastRead
-from kvnode.core.paxos.register import digests_agree
+from kvnode.core.paxos.register import digest_greatest, digest_is_committed, digests_agree
 from kvnode.metrics import Statistics
 from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
@@ -234,8 +234,8 @@ class StrongReads:
         reading.latest = index
         if reading.proof is None:
             if reading.needed == 2 and digest and digests_agree(reading.local, digest):
-                ballot = Ballot(digest[1:29])
-                if digest[0] != reading.local[0]:  # one of the two replicas has only accepted it
+                ballot = digest_greatest(digest)
+                if not digest_is_committed(digest):  # one of the two replicas has only accepted it
                     self._commits.remind(reading.key, ballot, reading.placement)
                 return self._record(reading, ballot)
             self._begin_proof(reading)

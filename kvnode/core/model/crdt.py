@@ -35,7 +35,6 @@ from kvclient.wire.crdt import (
 )
 from kvclient.wire.messages import ADD, DELETE, PUT, REMOVE
 from kvclient.wire.values import (
-    BODY_HEADER_BYTES,
     EMPTY_CRDT,
     ENTRY_ABSENT,
     ENTRY_CRDT,
@@ -45,8 +44,10 @@ from kvclient.wire.values import (
     body_content,
     body_is_absent,
     body_pack,
+    body_tag,
     body_times,
     body_version,
+    content_tag,
 )
 from kvnode.core.model.hlc import timestamp_to_ms
 from kvnode.core.model.record import NO_ENTRY, Entry, entry_version
@@ -188,7 +189,7 @@ def _times(body: bytes, content: bytes, op: CrdtOp, timestamp: int) -> tuple[int
     so otherwise a value that received an add concurrently with its expiry would never expire.
     """
     expires_ms, created_ms = body_times(body) if body else (0, 0)
-    if content[0] >= EMPTY_CRDT:
+    if content_tag(content) >= EMPTY_CRDT:
         return expires_ms, created_ms
     sets = op.action == PUT or body_is_absent(body)
     after_ms = op.expires_at_ms if sets else expires_ms
@@ -200,7 +201,7 @@ def _times(body: bytes, content: bytes, op: CrdtOp, timestamp: int) -> tuple[int
 
 def is_crdt(body: bytes, at: int = 0) -> bool:
     """Return whether the body that starts at offset `at` holds a CRDT value."""
-    return len(body) > at + BODY_HEADER_BYTES and body[at + BODY_HEADER_BYTES] > TAG_JSON
+    return body_tag(body, at) > TAG_JSON
 
 
 def join(one: bytes, other: bytes) -> bytes:
@@ -212,7 +213,7 @@ def join(one: bytes, other: bytes) -> bytes:
         return one or other
     if not body_content(one):
         return other
-    one_tag, other_tag = one[BODY_HEADER_BYTES] & ~EMPTY_CRDT, other[BODY_HEADER_BYTES] & ~EMPTY_CRDT
+    one_tag, other_tag = body_tag(one) & ~EMPTY_CRDT, body_tag(other) & ~EMPTY_CRDT
     # No store mixes types. Pick the same body on every replica, because raising would stop them.
     if one_tag != other_tag:
         return one if one_tag > other_tag else other

@@ -22,7 +22,15 @@ import struct
 from typing import ClassVar, Final
 
 from kvclient.wire.values import BALLOT_BYTES, VERSION_BYTES, Version
-from kvnode.core.model.intents import CommitRecord, Intent, TxnId, TxnState, encode_txn_state, split_txn_state
+from kvnode.core.model.intents import (
+    CommitRecord,
+    Intent,
+    TxnId,
+    TxnState,
+    encode_txn_state,
+    split_txn_state,
+    validate_txn_state,
+)
 from kvnode.core.model.record import KeyState
 from kvnode.core.model.value_object import ValueObject
 
@@ -146,7 +154,7 @@ class DedupTable:
     def decode(cls, encoded: bytes) -> DedupTable:
         """Decode the output of `encode`. Raises ValueError if it is malformed."""
         table = cls()
-        if len(encoded) % _ENTRY.size:
+        if has_txn_state(encoded):
             encoded, (table.intent, table.commit_records) = split_txn_state(encoded)
         for series, first_incomplete, sequence, result, deadline_ms, stamped in _ENTRY.iter_unpack(encoded):
             if result == FORGOTTEN:
@@ -307,9 +315,19 @@ def _inheriting(outcome: Completed, replaced: Completed) -> Completed:
     return outcome
 
 
+def has_txn_state(encoded: bytes) -> bool:
+    """Return whether an intent or a commit record follows the entries of an encoded deduplication table."""
+    return len(encoded) % ENTRY_BYTES != 0
+
+
+def check_txn_state(encoded: bytes) -> None:
+    """Raise ValueError if the transaction state in an encoded table, for which `has_txn_state` holds, is malformed."""
+    validate_txn_state(encoded, ENTRY_BYTES)
+
+
 def decode_txn_state(encoded: bytes) -> TxnState:
     """Return the intent and commit records stored in an encoded deduplication table."""
-    return split_txn_state(encoded)[1] if len(encoded) % ENTRY_BYTES else TxnState(None, {})
+    return split_txn_state(encoded)[1] if has_txn_state(encoded) else TxnState(None, {})
 
 
 def latest_intent(state: KeyState) -> Intent | None:
@@ -323,5 +341,5 @@ def has_write_intent(state: KeyState) -> bool:
     """
     # The record that resolves the intent may only be accepted here.
     tables = state.accepted.window, state.committed.window
-    intents = [split_txn_state(encoded)[1].intent for encoded in tables if len(encoded) % ENTRY_BYTES]
+    intents = [split_txn_state(encoded)[1].intent for encoded in tables if has_txn_state(encoded)]
     return any(intent is not None and intent.body for intent in intents)

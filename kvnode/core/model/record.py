@@ -10,14 +10,16 @@ from __future__ import annotations
 from typing import ClassVar, Final, NewType
 
 from kvclient.wire.values import (
-    BODY_HEADER_BYTES,
     ENTRY_ABSENT,
+    ENTRY_CRDT,
     NO_BALLOT,
     VERSION_BYTES,
     Ballot,
     Version,
+    body_content,
     body_expires_ms,
     body_is_absent,
+    body_version,
 )
 from kvnode.core.model.value_object import ValueObject
 
@@ -48,12 +50,12 @@ class Record(ValueObject):
     @property
     def version(self) -> Version:
         """The version, which orders this value among the key's values."""
-        return Version(self.body[:VERSION_BYTES])
+        return body_version(self.body)
 
     @property
     def content(self) -> bytes:
         """The type tag and payload; empty for a tombstone."""
-        return self.body[BODY_HEADER_BYTES:]
+        return body_content(self.body)
 
     @property
     def is_tombstone(self) -> bool:
@@ -69,20 +71,33 @@ class Record(ValueObject):
 NO_RECORD: Final = Record(b"", b"")
 """Placeholder for the record of `NO_BALLOT`, when nothing is accepted or nothing is committed."""
 
+ENTRY_BODY_AT: Final = 1
+"""Offset of the body in an overlay entry, for the `body_*` functions that can read it there without a copy."""
+
 
 def entry_make(body: bytes, *, absent: bool) -> Entry:
     """Return an overlay entry for `body`. `absent` means that the write was made while the key did not exist (R7)."""
     return Entry((b"\x01" if absent else b"\x00") + body)
 
 
+def entry_flags(entry: Entry) -> int:
+    """Return the ENTRY_ABSENT and ENTRY_CRDT flags of an overlay entry."""
+    return entry[0]
+
+
+def entry_is_crdt(entry: Entry) -> bool:
+    """Return whether an overlay entry holds a CRDT."""
+    return bool(entry[0] & ENTRY_CRDT)
+
+
 def entry_body(entry: Entry) -> bytes:
     """Return the body of an overlay entry."""
-    return entry[1:]
+    return entry[ENTRY_BODY_AT:]
 
 
 def entry_version(entry: Entry) -> Version:
     """Return the version of an overlay entry."""
-    return Version(entry[1 : 1 + VERSION_BYTES])
+    return Version(entry[ENTRY_BODY_AT : ENTRY_BODY_AT + VERSION_BYTES])
 
 
 def entry_is_absent_based(entry: Entry) -> bool:

@@ -13,7 +13,16 @@ from __future__ import annotations
 import struct
 from typing import Final
 
-from kvclient.wire.values import BALLOT_BYTES, ENTRY_CRDT, NO_BASE_BALLOT, VERSION_BYTES, Ballot, Version
+from kvclient.wire.values import (
+    BALLOT_BYTES,
+    BODY_HEADER_BYTES,
+    ENTRY_CRDT,
+    NO_BASE_BALLOT,
+    VERSION_BYTES,
+    Ballot,
+    Version,
+)
+from kvnode.core.model.hlc import TIMESTAMP_MAX
 from kvnode.core.model.record import Entry
 
 _BALLOT: Final = struct.Struct(">QQIQ")
@@ -22,11 +31,22 @@ _STAMP: Final = struct.Struct(">Q")
 _pack_ballot: Final = _BALLOT.pack
 _pack_tail: Final = _STRONG_TAIL.pack
 _stamp_in: Final = _STAMP.unpack_from
+_FIRST_BYTE_MAX: Final = TIMESTAMP_MAX >> 56
 
 
 def ballot_make(timestamp: int, node_id: int, incarnation: int, number: int) -> Ballot:
     """Return a ballot. Ballots compare by the four arguments, in this order (R5)."""
     return Ballot(_pack_ballot(timestamp, node_id, incarnation, number))
+
+
+def is_ballot(ballot: bytes) -> bool:
+    """Return whether `ballot` has the right size and a timestamp in the valid range, so that a higher ballot exists."""
+    return len(ballot) == BALLOT_BYTES and ballot[0] <= _FIRST_BYTE_MAX
+
+
+def is_body(body: bytes, at: int = 0) -> bool:
+    """Return whether the body at offset `at` has a full header and a version with valid timestamps."""
+    return len(body) >= at + BODY_HEADER_BYTES and body[at] | body[at + BALLOT_BYTES] <= _FIRST_BYTE_MAX
 
 
 def ballot_timestamp(ballot: Ballot) -> int:
@@ -119,6 +139,11 @@ def version_base_ballot(version: Version) -> Ballot:
 def version_timestamp(version: Version) -> int:
     """Return the HLC timestamp of an eventual write's version, or 0 for a strong write's."""
     return int.from_bytes(version[BALLOT_BYTES : BALLOT_BYTES + 8], "big")
+
+
+def version_origin(version: Version) -> bytes:
+    """Return the last field of a version: the writer of an eventual write, or the index of a strong one."""
+    return version[-8:]
 
 
 def version_text(version: Version) -> str:

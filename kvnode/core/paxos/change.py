@@ -22,6 +22,7 @@ from kvclient.wire.values import (
     body_pack,
     body_times,
     body_version,
+    content_tag,
 )
 from kvnode.core.model import crdt, dedup
 from kvnode.core.model.dedup import Completed
@@ -39,7 +40,7 @@ from kvnode.core.model.operation import (
 )
 from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Entry, Record, entry_body
 from kvnode.core.model.value_object import ValueObject
-from kvnode.core.model.version import ABSENT_VERSION, version_fold
+from kvnode.core.model.version import ABSENT_VERSION, version_fold, version_origin
 from kvnode.core.paxos.key_state import WorkingState, merged_version
 
 
@@ -80,8 +81,8 @@ def apply(
     elif entry:
         _fold(key, base, entry)
     if key.content and not key.is_locked and 0 < body_expires_ms(key.body) <= key.ballot_ms:
-        if key.content[0] in crdt.DELETES:
-            key.do(crdt.DELETES[key.content[0]])
+        if content_tag(key.content) in crdt.DELETES:
+            key.do(crdt.DELETES[content_tag(key.content)])
         else:
             key.set(TOMBSTONE, 0, key.ballot_ms)
     key.window.expire(key.ballot_ms)
@@ -185,10 +186,10 @@ def _reject_evicted(operation: Operation) -> Result:
 def _is_current(key: WorkingState, known: Version) -> bool:
     """Return whether a CRDT value is unchanged since the operation that produced the version `known`.
 
-    Only the last 8 bytes are compared, because the deduplication table has no space for the version's timestamp (R23).
+    Only the origins are compared, because the deduplication table has no space for the version's timestamp (R23).
     The missing timestamp is harmless for a superseded version, which matches no ETag anyway.
     """
-    return key.version[-8:] == known[-8:]
+    return version_origin(key.version) == version_origin(known)
 
 
 def _execute(key: WorkingState, operation: Operation) -> Result:

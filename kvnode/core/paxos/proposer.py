@@ -26,7 +26,7 @@ from typing import ClassVar, NamedTuple
 
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, body_expires_ms
 from kvnode.core.model.crdt import combine_entries
-from kvnode.core.model.dedup import ENTRY_BYTES
+from kvnode.core.model.dedup import has_txn_state
 from kvnode.core.model.operation import Operation, Result
 from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Entry, Record, entry_body, entry_version
 from kvnode.core.model.value_object import ValueObject
@@ -189,7 +189,7 @@ class Round:
         if base.expires_at_ms or (entry and body_expires_ms(entry_body(entry))):
             return Next.RETRY  # The cached ballot's time is too old to evaluate expiry (R63).
         # A locked key folds no overlay entry, so acceptors need not check for unseen ones.
-        if not len(base.window) % ENTRY_BYTES:
+        if not has_txn_state(base.window):
             self.base_version = entry_version(entry) if entry else base.version
         outcome = change.apply(self.ballot, base, entry, self.operations, now_ms)
         return self._propose(outcome)

@@ -23,7 +23,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
-from kvclient.wire.values import ENTRY_CRDT, NO_BALLOT, Ballot, Version, body_version
+from kvclient.wire.values import NO_BALLOT, Ballot, Version, body_version
 from kvnode.core.model import crdt
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.record import (
@@ -33,7 +33,10 @@ from kvnode.core.model.record import (
     Entry,
     KeyState,
     Record,
+    entry_body,
+    entry_flags,
     entry_is_absent_based,
+    entry_is_crdt,
     entry_version,
 )
 from kvnode.core.model.version import ballot_ms, ballot_timestamp, entry_counts, entry_is_above, entry_visible
@@ -186,7 +189,7 @@ class Register:
         R30).
         """
         state = self.latest
-        if entry[0] & ENTRY_CRDT:
+        if entry_is_crdt(entry):
             entry = crdt.merge_overlay(state.committed.body, state.overlay, entry)
         version, stored = entry_version(entry), entry_version(state.overlay)
         if stored == version:
@@ -330,7 +333,7 @@ def _is_unseen(overlay: Entry, record: Record, base: Version) -> bool:
 
     The entry is unseen if it is later than `base` or, for a CRDT, if it has an operation that `record` lacks.
     """
-    if overlay[0] & ENTRY_CRDT:
+    if entry_is_crdt(overlay):
         return bool(crdt.merge_overlay(record.body, overlay))
     return entry_version(overlay) > base
 
@@ -354,7 +357,7 @@ def remaining_overlay(record: bytes, overlay: Entry) -> Entry:
 
     The result is NO_ENTRY if the record supersedes the entry or contains all its CRDT operations.
     """
-    if overlay[0] & ENTRY_CRDT:
+    if entry_is_crdt(overlay):
         return crdt.merge_overlay(record, overlay)
     return overlay if entry_visible(overlay, body_version(record), False) else NO_ENTRY
 
@@ -363,7 +366,7 @@ def visible_body(state: KeyState) -> bytes:
     """Return the body that an eventual read sees: the overlay entry, the committed record, or empty if neither (R8)."""
     overlay = state.overlay
     if overlay and entry_visible(overlay, state.committed.version, state.settled):
-        return overlay[1:]
+        return entry_body(overlay)
     return state.committed.body
 
 
@@ -411,7 +414,7 @@ def make_digest(state: KeyState, floor: Ballot) -> bytes:
         flags |= _COMMITTED | (_SETTLED if state.settled else 0)
         parts += [state.committed_ballot, state.committed.version]
     if state.overlay:
-        flags |= _OVERLAY | state.overlay[0] << _ENTRY_SHIFT
+        flags |= _OVERLAY | entry_flags(state.overlay) << _ENTRY_SHIFT
         parts.append(entry_version(state.overlay))
     if floor and not flags & (_ACCEPTED | _COMMITTED):
         flags |= _FLOOR
@@ -432,6 +435,16 @@ def digests_agree(local: bytes, other: bytes) -> bool:
     is 4 times as fast as `FastRead`, and a property test checks that the two agree.
     """
     return local[0] == _COMMITTED and other[0] in _PLAIN and other[1:29] == local[1:29]
+
+
+def digest_greatest(encoded: bytes) -> Ballot:
+    """Return the greatest ballot in an encoded digest for which `digests_agree` holds."""
+    return Ballot(encoded[1:29])
+
+
+def digest_is_committed(encoded: bytes) -> bool:
+    """Return whether an encoded digest has a committed record and nothing else."""
+    return encoded[0] == _COMMITTED
 
 
 def digest_parse(encoded: bytes) -> Digest:

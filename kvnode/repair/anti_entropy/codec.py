@@ -19,8 +19,8 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from kvclient.wire.messages import MessageError
-from kvclient.wire.values import BALLOT_BYTES, VERSION_BYTES
 from kvnode.core.model.record import KeyState, entry_version
+from kvnode.core.model.version import ballot_timestamp, version_base_ballot, version_timestamp
 
 _ROOT = struct.Struct(">BHQ")
 _KEY = struct.Struct(">QIQQ")
@@ -101,5 +101,5 @@ def _check(packed: bytes, size: int) -> None:
 
 def version_times(image: KeyState) -> tuple[int, int]:
     """Return the base ballot's time and the HLC timestamp of a key's visible version, which roughly order versions."""
-    version = max(image.committed.body[:VERSION_BYTES], entry_version(image.overlay))
-    return int.from_bytes(version[:8], "big"), int.from_bytes(version[BALLOT_BYTES : BALLOT_BYTES + 8], "big")
+    version = max(image.committed.version, entry_version(image.overlay))
+    return ballot_timestamp(version_base_ballot(version)), version_timestamp(version)

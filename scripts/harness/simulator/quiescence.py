@@ -15,7 +15,7 @@ from typing import Any, Final
 import kvclient
 from kvclient.errors import KvError
 from kvclient.wire.values import body_content, body_times, body_version
-from kvnode.core.model.dedup import ENTRY_BYTES
+from kvnode.core.model.dedup import has_txn_state
 from kvnode.core.model.record import KeyState
 from kvnode.core.model.version import version_text
 from kvnode.core.paxos.register import visible_body
@@ -126,7 +126,7 @@ class QuiescenceCheck:
             for host in self._world.members
             if host.is_serving and host.index not in self._nemesis.damaged
             for key, row in host.engine.scan(b"", b"\xff\xff")
-            if len(_latest(host, key, row).committed.window) % ENTRY_BYTES
+            if has_txn_state(_latest(host, key, row).committed.window)
         ]:
             if self._world.loop.now_s > end_s:
                 fail_check("transaction is never resolved", ", ".join(left))
