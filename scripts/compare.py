@@ -8,7 +8,7 @@ that serves as a baseline. The script installs nothing: it skips a missing store
 it.
 
     scripts/compare.py --json > figures.json
-    scripts/compare.py --figures figures.json --svg docs/pictures/comparison.svg --page docs/performance.md
+    scripts/compare.py --figures figures.json --svg docs/pictures/comparison.svg --page docs/explanation/performance.md
 """
 
 from __future__ import annotations
