@@ -4,6 +4,9 @@ A name that resembles a known one, or that belongs in another part of the reques
 Ignoring it could skip a condition or store a value that never expires. Other unknown names are accepted, as in Dapr:
 SDKs send extra fields, and metadata such as `partitionKey` may be meant for other stores.
 
+Metadata also carries a program's own names, such as `operationId` or `eta`. There, only a close misspelling of an
+option in `_CORRECT_LOCATIONS` is rejected.
+
 JSON field names are case-insensitive, as in Dapr's runtime. Metadata and query parameter names are case-sensitive.
 """
 
@@ -23,38 +26,24 @@ SIBLINGS_NAME = "siblings"
 
 @dataclass(frozen=True, eq=False, slots=True)
 class Location:
-    """A part of a request, with its name for error messages and the field names that are valid in it."""
+    """A part of a request, with its name for error messages and the field names whose misspellings it rejects."""
 
     title: str
     names: frozenset[str]
     response_aliases: Mapping[str, str] = field(default_factory=dict)
     """Maps a field name used in responses to the name that requests use for the same field."""
+    is_free_form: bool = False
+    """Whether programs choose names of their own here."""
 
 
 ITEM = Location("an item", frozenset({"key", "value", "etag", "metadata", "options", "contentType"}), {"data": "value"})
 OPTIONS = Location("options", frozenset({"concurrency", "consistency"}))
-METADATA = Location(
-    "metadata",
-    frozenset(
-        {
-            TTL_NAME,
-            SESSION_NAME,
-            SIBLINGS_NAME,
-            "contentType",
-            "concurrency",
-            "consistency",
-            "ttlExpireTime",
-            "operation",
-            "least",
-        }
-    ),
-)
-"""`ttlExpireTime` is allowed because reads return it, and callers may send that metadata back."""
+METADATA = Location("metadata", frozenset({TTL_NAME, "concurrency", "consistency"}), is_free_form=True)
 QUERY = Location("the query", frozenset({"concurrency", "consistency", "prefix", "page_limit", "page_token"}))
 HEADERS = Location("the headers", frozenset({"concurrency", "consistency"}))
 KEYS = Location("a bulk get", frozenset({"keys", "parallelism", "metadata"}))
 TRANSACTION = Location("a transaction", frozenset({"operations", "metadata"}))
-TRANSACTION_METADATA = Location("the metadata of a transaction", frozenset({"contentType"}))
+TRANSACTION_METADATA = Location("the metadata of a transaction", frozenset(), is_free_form=True)
 STEP = Location("an operation", frozenset({"operation", "request"}))
 
 _CORRECT_LOCATIONS = {
@@ -67,6 +56,7 @@ _CORRECT_LOCATIONS = {
 _NAME_CHARS_MAX = 40
 """A longer name cannot resemble a known one, so it is not compared."""
 _PREFIXES = ("metadata", "options")
+_ttl_with_unit = re.compile(r"ttl(in)?(s|secs?|seconds?|ms|millis|milliseconds|mins?|minutes|hours|days)?")
 _no_letters = re.compile(r"[^a-z0-9]+")
 
 
@@ -81,13 +71,14 @@ def check(location: Location, names: Iterable[str]) -> None:
 def _diagnose(location: Location, name: str) -> str:
     """Return the error message for a name that is unknown in `location`, or "" if it resembles no known name."""
     given = _normalize(name)
+    resembles = _closely_resembles if location.is_free_form else _resembles
     near = location.response_aliases.get(given) or next(
-        (known for known in sorted(location.names) if _resembles(given, known)), ""
+        (known for known in sorted(location.names) if resembles(given, known)), ""
     )
     if near:
         return f'unknown name "{name}" in {location.title}: did you mean {near}?'
     for known, correct_location in _CORRECT_LOCATIONS.items():
-        if _resembles(given, known):
+        if resembles(given, known):
             return f'"{name}" is not supported in {location.title}: use {correct_location}'
     return ""
 
@@ -113,6 +104,13 @@ def _resembles(given: str, known: str) -> bool:
     if len(meant) <= 5:
         return given[:1] == meant[0] and _edit_distance(given, meant) <= 1
     return _edit_distance(given, meant) <= 2
+
+
+def _closely_resembles(given: str, known: str) -> bool:
+    """Like `_resembles`, but never true for a different word, such as "eta", "concurrent" or "ttlPolicy"."""
+    if known == TTL_NAME:
+        return _ttl_with_unit.fullmatch(given) is not None or _edit_distance(given, _normalize(known)) <= 2
+    return _edit_distance(given, known) <= (1 if len(known) > 5 else 0)
 
 
 def _edit_distance(one: str, other: str) -> int:

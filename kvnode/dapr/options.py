@@ -118,25 +118,26 @@ def parse_ttl(metadata: Mapping[str, str], call: Call, store: str, key: str) -> 
 
 
 def wants_siblings(metadata: Mapping[str, str]) -> bool:
-    """Return whether a read asks for all siblings of a value. Raises StateError if the option is invalid."""
-    value = metadata.get(SIBLINGS_NAME, "false")
-    if value not in ("true", "false"):
-        raise errors.malformed(f"metadata.{SIBLINGS_NAME} must be 'true' or 'false', not {value!r:.80}")
-    return value == "true"
+    """Return whether a read asks for all siblings of a value. Anything but "true" may be a program's own metadata."""
+    return metadata.get(SIBLINGS_NAME) == "true"
 
 
 def with_operation(save: Save, metadata: Mapping[str, str]) -> Save:
-    """Turn `save` into an add or a remove if `metadata.operation` requests one. Raises StateError if it is invalid."""
+    """Turn `save` into an add or a remove if `metadata.operation` requests one. Raises StateError if it is invalid.
+
+    Programs also use `operation` for their own purposes. It is ignored if it is another word, or if the value is a JSON
+    object, which cannot be added or removed.
+    """
     value, least = metadata.get("operation", ""), metadata.get("least", "")
-    if not value and not least:
+    if value and value != "add" and _INTEGER.fullmatch(least):
+        raise errors.malformed(f"metadata.operation must be 'add' if metadata.least is set, not {value!r:.80}")
+    if value not in ("add", "remove"):
         return save
-    if value not in ("add", "remove") or (least and value == "remove"):
-        raise errors.malformed(
-            f"metadata.operation must be 'add' or 'remove', and 'add' if metadata.least is set; got {value!r:.80}"
-        )
+    amount = save.value if isinstance(save.value, str) else save.value.decode(errors="replace")
+    if amount.lstrip().startswith("{"):
+        return save
     if save.etag or save.concurrency == "first-write":
         raise errors.malformed("an add or remove cannot use an ETag or first-write: use metadata.least to bound a sum")
-    amount = save.value if isinstance(save.value, str) else save.value.decode(errors="replace")
     if value == "remove" or amount.lstrip().startswith("["):
         return save._replace(amount=_elements(amount), removes=value == "remove")
     return save._replace(amount=_integer("value", amount), least=_integer("metadata.least", least) if least else None)

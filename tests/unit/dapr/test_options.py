@@ -125,8 +125,7 @@ def test_a_value_may_be_a_number_to_add() -> None:
 @pytest.mark.parametrize(
     ("save", "metadata", "expected"),
     [
-        (options.Save("k", b"1"), {"operation": "incr"}, "metadata.operation must be 'add' or .* got 'incr'"),
-        (options.Save("k", b"1"), {"least": "0"}, "must be 'add'"),
+        (options.Save("k", b"1"), {"operation": "incr", "least": "0"}, "must be 'add' if .* not 'incr'"),
         (options.Save("k", b"1", "etag"), ADD, "cannot use an ETag"),
         (options.Save("k", b"1", concurrency="first-write"), ADD, "cannot use .* first-write"),
         *((options.Save("k", value), ADD, "the value of an add") for value in (b"", b"\xff", b"1.0", RawJson('"1"'))),
@@ -138,6 +137,21 @@ def test_an_invalid_integer_add_is_rejected(save: options.Save, metadata: dict[s
     with pytest.raises(StateError, match=expected) as refused:
         options.with_operation(save, metadata)
     assert refused.value.kind is Kind.MALFORMED
+
+
+@pytest.mark.parametrize(
+    ("value", "metadata"),
+    [
+        (b"1", {"operation": "checkout"}),
+        (b"1", {"least": "3"}),
+        (b"1", {"operation": "sort", "least": "recent"}),
+        (RawJson('{"item": "tea"}'), {"operation": "add"}),
+        (b' {"item": "tea"}', {"operation": "remove"}),
+    ],
+)
+def test_a_programs_own_operation_leaves_a_plain_save(value: bytes | RawJson, metadata: dict[str, str]) -> None:
+    save = options.Save("k", value, "etag")
+    assert options.with_operation(save, metadata) == save
 
 
 SET = options.Save("k", RawJson('["a", "b"]'), "")
@@ -157,7 +171,6 @@ def test_a_list_of_strings_is_added_to_a_set_or_removed(word: str) -> None:
         ('["a"', {"operation": "add"}),
         ("1", {"operation": "remove"}),
         ('["a"]', {"operation": "remove", "least": "0"}),
-        ('["a"]', {"operation": "union"}),
     ],
 )
 def test_an_invalid_set_operation_is_rejected(value: str, metadata: dict[str, str]) -> None:

@@ -420,6 +420,5 @@ async def test_a_read_returns_the_latest_sibling_or_all_of_them(make_cluster: An
     await cluster.close()
 
 
-def test_the_siblings_option_must_be_true_or_false(store: StateStore) -> None:
-    with pytest.raises(StateError, match="must be 'true' or 'false', not 'yes'"):
-        store.with_siblings({"siblings": "yes"})
+def test_a_programs_own_siblings_metadata_is_ignored(store: StateStore) -> None:
+    assert store.with_siblings({"siblings": "3"}) is store
