@@ -9,12 +9,12 @@ from typing import Any
 import click
 
 import kvnode
-from kvclient.errors import ConfigError
 from kvnode import config as configuration
 from kvnode.admin import output
 from kvnode.cli.base import command
 from kvnode.config import Config
 from kvnode.local import plan
+from kvnode.util import destination
 
 _NODES = re.compile(r"^\[\[nodes\]\].*?(?=\n\n(?!\[\[nodes\]\]))", re.DOTALL | re.MULTILINE)
 """Matches the template's consecutive [[nodes]] tables."""
@@ -66,15 +66,9 @@ def init(file: Path, hosts: str | None, nodes: int | None) -> None:
         if not all(map(configuration.is_loopback, names)):
             text = text.replace('# clients = "local"', 'clients = "users"  ') + _USERS
     config = configuration.parse(text, file.parent)
-    try:
-        with file.open("x", encoding="utf-8") as made:
-            made.write(text)
-        file.chmod(0o644)  # it holds no secrets, and the nodes may run as a different user
-    except FileExistsError as error:
-        raise ConfigError(f"{file} already exists; choose another FILE or move it away") from error
-    except OSError as error:
-        raise ConfigError(f"cannot write {file}: {error.strerror}") from error
-    output.echo(_next_steps(file, config))
+    # The file holds no secrets, and the nodes may run as a different user.
+    destination.write_new(file, text.encode(), "init", mode=0o644)
+    output.echo(_next_steps(file, config), err=destination.is_stdout(file))
 
 
 def _on_hosts(text: str, hosts: list[str], nodes: int) -> str:

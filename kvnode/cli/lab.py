@@ -14,9 +14,11 @@ from typing import Any
 
 import click
 
+from kvclient.errors import ConfigError
 from kvclient.net import credentials
 from kvnode.admin import output
 from kvnode.cli.base import command
+from kvnode.util import destination
 from kvnode.util.sanitize import sanitize
 
 _COLOURS = {"seen": "green", "failed": "red", "guess": "yellow", "code": "cyan"}
@@ -53,7 +55,11 @@ def lab(name: str | None, no_input: bool, report: Path | None, seed: int) -> Non
         hint = f"did you mean {near[0]}?" if near else f"the experiments are {', '.join(found)}"
         raise click.UsageError(f'unknown experiment "{name}"; {hint}')
     if report:
-        report.touch()  # fail on a bad path before the experiment runs
+        try:
+            if file := destination.regular_file(report):
+                file.touch()  # fail on a bad path before the experiment runs
+        except OSError as error:
+            raise ConfigError(f"cannot write {report}: {error.strerror}; choose another file") from error
     # These credentials belong to another cluster, and would make the experiment's programs require TLS.
     for variable in credentials.VARIABLES:
         os.environ.pop(variable, None)
@@ -67,7 +73,8 @@ def lab(name: str | None, no_input: bool, report: Path | None, seed: int) -> Non
         run.perform(found[name].run, getattr(found[name], "SETUP", Setup()))
     finally:
         if report:
-            report.write_text(diagrams.page(f"kvnode lab {name}", run.html), "utf-8")
+            with destination.writing(report, "lab") as page:
+                page.write(diagrams.page(f"kvnode lab {name}", run.html).encode())
             output.notice(f"wrote the report to {report}")
     output.echo()
     if following := dict(pairwise(found)).get(name):

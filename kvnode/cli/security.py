@@ -8,7 +8,6 @@ from pathlib import Path
 
 import click
 
-from kvclient.errors import ConfigError
 from kvnode import config as configuration
 from kvnode.admin import output, target
 from kvnode.cli.base import command
@@ -16,7 +15,7 @@ from kvnode.cli.options import config_option, data_dir_option
 from kvnode.config import Config
 from kvnode.config.security import check_user_name
 from kvnode.local import plan, statefile
-from kvnode.util import files
+from kvnode.util import destination
 
 TOKEN_BYTES = 32
 
@@ -89,10 +88,8 @@ def token(name: str, out: Path | None) -> None:
     made = secrets.token_urlsafe(TOKEN_BYTES)
     if out is None:
         output.echo(made)
-    elif out.exists():
-        raise ConfigError(f"{out} already exists; choose another file or move it away")
     else:
-        files.replace(out, made.encode() + b"\n")
+        destination.write_new(out, made.encode() + b"\n", "token")
     table = f'"{name}"' if "." in name else name  # in TOML an unquoted dot starts a subtable
     output.echo(f'[users.{table}]\ntoken_sha256 = ["{hash_token(made)}"]', err=True)
 

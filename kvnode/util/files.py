@@ -49,7 +49,7 @@ def open_found(path: Path, *, append: bool = False) -> IO[bytes]:
             raise
         raise _unsafe_file_error(path, "it is a link") from None
     found = os.fstat(descriptor)
-    if not stat.S_ISREG(found.st_mode) or found.st_uid not in _trusted() or found.st_nlink > 1:
+    if not stat.S_ISREG(found.st_mode) or found.st_uid not in trusted_users() or found.st_nlink > 1:
         os.close(descriptor)
         raise _unsafe_file_error(path, "it is owned by another user, hard-linked or not a regular file")
     return os.fdopen(descriptor, "ab" if append else "r+b")
@@ -121,7 +121,7 @@ def foreign_owner(path: Path) -> str:
 
     The current user, root and the user who invoked sudo are trusted.
     """
-    if path.stat().st_uid in _trusted():
+    if path.stat().st_uid in trusted_users():
         return ""
     try:
         return path.owner()
@@ -129,7 +129,8 @@ def foreign_owner(path: Path) -> str:
         return f"user {path.stat().st_uid}"
 
 
-def _trusted() -> set[int]:
+def trusted_users() -> set[int]:
+    """Return the ids of the current user, root and the user who invoked sudo."""
     before_sudo = os.environ.get("SUDO_UID", "") if os.geteuid() == _ROOT else ""
     return {_ROOT, os.geteuid(), *([int(before_sudo)] if before_sudo.isdecimal() else [])}
 

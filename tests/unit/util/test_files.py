@@ -64,7 +64,7 @@ def test_own_file_is_reopened_for_appending(tmp_path: Path) -> None:
 
 def test_new_file_is_trusted_regardless_of_its_reported_owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Some network file systems report the same owner for every file."""
-    monkeypatch.setattr(files, "_trusted", set)
+    monkeypatch.setattr(files, "trusted_users", set)
     with files.open_own(tmp_path / "new") as file:
         file.write(b"data")
     with pytest.raises(PermissionError, match="owned by another user"):
