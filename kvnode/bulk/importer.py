@@ -103,7 +103,7 @@ class Report:
         """Return the counts as a dictionary for `--json` output."""
         names = ("store", "written", "stores", "before", "expired", "bad", "refused", "unknown")
         counts = {name: getattr(self, name) for name in names}
-        counts["unchanged"] = 0  # a field of release 0.1, which skipped some of the lines that a resumed import rewrites
+        counts["unchanged"] = 0  # kept for scripts of release 0.1, which skipped some lines when it resumed
         return {**counts, "seconds": round(self.seconds, 3), "complete": self.is_complete, "problems": self.problems}
 
     def describe(self) -> str:
