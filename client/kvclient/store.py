@@ -9,6 +9,7 @@ from asyncio import get_running_loop
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from functools import partial
+from inspect import isawaitable
 from typing import Any, NoReturn, TypeVar, overload
 
 from kvclient import content as contents
@@ -19,7 +20,7 @@ from kvclient.net.routing import Table
 from kvclient.operation_ids import OperationId
 from kvclient.ops import add, lock, results, retry, transact, update, watch, write
 from kvclient.ops import scan as scans
-from kvclient.ops.atomically import Transaction, TxnRetryLoop
+from kvclient.ops.atomically import Transaction, TxnRetryLoop, note_write, note_writes
 from kvclient.ops.batch import each, unique_keys
 from kvclient.ops.explain import explain_key
 from kvclient.ops.read import cached_or_session
@@ -228,6 +229,7 @@ class Store:
         values: bool = True,
         limit: int | None = None,
         complete: bool = False,
+        internal: bool = False,
         timeout: float | None = None,
     ) -> AsyncIterator[Item]:
         """Iterate over the store's items in key order.
@@ -248,6 +250,8 @@ class Store:
             values: If False, only `Item.key` is filled in.
             limit: Maximum number of items. None means no limit.
             complete: Include every write that a quorum acknowledged before the scan started.
+            internal: Include "lock-tokens", the store's fencing token counter. Set this when you copy a store, so that
+                tokens keep increasing in the copy.
             timeout: Seconds allowed for each page. None uses the store's default.
 
         Returns:
@@ -261,7 +265,15 @@ class Store:
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
         read = self._strong_reader(timeout_s) if complete else None
         return scans.scan(
-            self._cluster, self._name, prefix, after=after, values=values, limit=limit, timeout_s=timeout_s, read=read
+            self._cluster,
+            self._name,
+            prefix,
+            after=after,
+            values=values,
+            limit=limit,
+            timeout_s=timeout_s,
+            read=read,
+            with_tokens=internal or self.type != "value",  # a CRDT store has no locks, so the key is the user's
         )
 
     def _strong_reader(self, timeout_s: float) -> scans.Read:
@@ -368,8 +380,11 @@ class Store:
             check = select_check(plan, etag, create)
             change = Mutation(name, PUT, check, etag_on_wire(etag), content, ttl_ms, plan.strong_w)
             reply, issued_at_ms = await write.mutate(self._cluster, change, timeout_s, operation_id)
-            return results.item_applied(self._seen, key, change, reply, issued_at_ms)
+            item = results.item_applied(self._seen, key, change, reply, issued_at_ms)
+            note_write(name)
+            return item
         reply = await write.write(self._cluster, name, plan.w, content, ttl_ms, timeout_s, exactly_once=once)
+        note_write(name)
         version = reply.version
         self._seen.note(name, version)
         stamp_ms = version_stamp_ms(version)
@@ -479,11 +494,13 @@ class Store:
         if not plan.strong and etag is None and operation_id is None:
             applied = await write.write(self._cluster, name, plan.w, b"", 0, timeout_s, exactly_once=once)
             self._seen.note(name, applied.version)
+            note_write(name)
             return
         check = CHECK_NONE if etag is None else select_check(plan, etag, create=False)
         change = Mutation(name, DELETE, check, etag_on_wire(etag), b"", 0, plan.strong_w)
         reply, _ = await write.mutate(self._cluster, change, timeout_s, operation_id)
         results.version_applied(self._seen, key, change, reply)
+        note_write(name)
 
     async def add(
         self,
@@ -532,6 +549,7 @@ class Store:
         reply, issued_at_ms = await write.mutate(self._cluster, change, timeout_s, operation_id)
         if isinstance(reply, Conflict):
             raise add.make_error(amount, least, results.current_item(self._seen, key, change, reply))
+        note_write(name)
         return results.item_applied(self._seen, key, change, reply, issued_at_ms)
 
     async def remove(
@@ -572,14 +590,14 @@ class Store:
     ) -> AbstractAsyncContextManager[lock.Lease]:
         """Acquire a distributed lock: `async with kv.lock("leader", ttl=5) as lease`.
 
-        The lock is a lease that the client renews in the background. Waiters are not served in order. Check
-        `lease.lost` before each step that requires the lock, and use `lease.token` as a fencing token for what you
-        write; see `kvclient.Lease`.
+        The lock is a lease that the client renews in the background. Check `lease.lost` before each step that requires
+        the lock, and use `lease.token` as a fencing token for what you write; see `kvclient.Lease`. Waiters are served
+        in order of arrival, and keep waiting during an outage of the cluster. The lock is not reentrant.
 
         Args:
             key: The key that represents the lock.
             ttl: Seconds after which the lock is released if its holder stalls, is cut off or dies.
-            wait: Seconds to wait while another client holds the lock. None waits indefinitely; 0 tries once.
+            wait: Seconds to wait for the lock. None waits indefinitely. 0 tries once, without regard to other waiters.
             value: Identifies the holder. Other clients can read or watch `key`, whose value is `{"token": ...,
                 "holder": value}`.
 
@@ -589,8 +607,16 @@ class Store:
         Raises:
             LockNotAcquired: Another client held the lock for all of `wait`.
             InvalidRequest: An argument is invalid, `key` is the reserved key "lock-tokens", or the store holds CRDTs.
-            KvError: A strong write failed while acquiring. If the lock was taken regardless, it expires after `ttl`.
+                Also raised if `wait` is None and this task already holds the lock through this client.
+            KvError: The cluster was unavailable when `wait` ended, or rejected a request. If the lock was taken
+                regardless, it expires after `ttl`.
         """
+        return self._lock(key, ttl, wait, value)
+
+    def _lock(
+        self, key: str, ttl: float, wait: float | None, value: Any, thread: object = None
+    ) -> AbstractAsyncContextManager[lock.Lease]:
+        """Implement `lock`. The sync client passes the calling thread, which then owns the lock instead of a task."""
         self._row_name(key)
         if self.type != "value":
             raise InvalidRequest(
@@ -600,7 +626,8 @@ class Store:
             raise InvalidRequest(f"{key!r} is reserved for the fencing token counter: choose another lock name")
         ttl_s = seconds("ttl", ttl, TOTAL_TIMEOUT_S_MAX)
         wait_s = wait if wait is None or wait == 0 else seconds("wait", wait, TOTAL_TIMEOUT_S_MAX)
-        return lock.hold(self._cluster, self, key, value, ttl_s, min(ttl_s, self._timeout_s), wait_s)
+        request = lock.LockRequest(key, value, ttl_s, min(ttl_s, self._timeout_s), wait_s, thread)
+        return lock.hold(self._cluster, self, request)
 
     async def update(
         self,
@@ -657,7 +684,9 @@ class Store:
 
         call = Update(key, self._row_name(key), function, default, self._encode, read, r, ttl_ms, timeout_s)
         try:
-            return await update.run(self._cluster, self._updates.take, call, operation_id)
+            item = await update.run(self._cluster, self._updates.take, call, operation_id)
+            note_write(call.name)
+            return item
         finally:  # updates are batched across sessions, so take the observed version from the client
             if version := self._cluster.seen.version(call.name):
                 self._seen.note(call.name, version)
@@ -724,6 +753,7 @@ class Store:
         parts = [self._part(*each) for each in (key.items() if isinstance(key, Mapping) else [(key, operations)])]
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
         made = await transact.run(self._cluster, self._seen, parts, timeout_s, operation_id)
+        note_writes(parts)
         return made if isinstance(key, Mapping) else made.get(key)
 
     async def atomically(
@@ -748,6 +778,8 @@ class Store:
 
         Raises:
             DeadlineExceeded: No run committed within `timeout`. Nothing was changed.
+            InvalidRequest: `function` returned a coroutine or a generator instead of running it, or it keeps
+                invalidating its own reads by writing through the client instead of the transaction.
             OutcomeUnknown: The commit may or may not have been applied. It has no operation id to retry with, so if you
                 need to find out later, have `function` also write a marker key.
             KvError: A read or the commit failed. Nothing was changed.
@@ -757,10 +789,12 @@ class Store:
             while True:
                 transaction = retry_loop.begin()
                 try:
-                    result = await function(transaction)
+                    with retry_loop.running():
+                        result = await _awaitable(function(transaction))
                 except Exception as error:
                     await retry_loop.handle_error(error)
                 else:
+                    retry_loop.check_result(result)
                     if await retry_loop.commit():
                         return result
         finally:
@@ -837,3 +871,13 @@ class Store:
         if size > most:
             raise InvalidRequest(f"the value has {size} bytes, more than the cluster's limit of {most}")
         return content
+
+
+def _awaitable(returned: Awaitable[T]) -> Awaitable[T]:
+    """Return what a transaction function returned. Raises InvalidRequest if it cannot be awaited."""
+    if not isawaitable(returned):
+        raise InvalidRequest(
+            f"atomically() takes an async function without `yield`, but this one returned {type(returned).__name__}"
+            " when it was called: define it with `async def`, or use kvclient.sync"
+        )
+    return returned

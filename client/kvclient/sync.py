@@ -13,6 +13,7 @@ nothing else runs there, as in a notebook.
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from functools import cache, wraps
@@ -212,6 +213,7 @@ class Store:
         values: bool = True,
         limit: int | None = None,
         complete: bool = False,
+        internal: bool = False,
         timeout: float | None = None,
     ) -> Iterator[Item]:
         """Iterate over the store's items in key order.
@@ -232,6 +234,8 @@ class Store:
             values: If False, only `Item.key` is filled in.
             limit: Maximum number of items. None means no limit.
             complete: Include every write that a quorum acknowledged before the scan started.
+            internal: Include "lock-tokens", the store's fencing token counter. Set this when you copy a store, so that
+                tokens keep increasing in the copy.
             timeout: Seconds allowed for each page. None uses the store's default.
 
         Returns:
@@ -245,7 +249,9 @@ class Store:
         thread, store = self._here()
 
         def scanned() -> AsyncIterator[Item]:
-            return store.scan(prefix, after=after, values=values, limit=limit, complete=complete, timeout=timeout)
+            return store.scan(
+                prefix, after=after, values=values, limit=limit, complete=complete, internal=internal, timeout=timeout
+            )
 
         return self._chunks(thread, thread.call(scanned))
 
@@ -359,6 +365,8 @@ class Store:
 
         Raises:
             DeadlineExceeded: No run committed within `timeout`. Nothing was changed.
+            InvalidRequest: `function` returned a coroutine or a generator instead of running it, or it keeps
+                invalidating its own reads by writing through the client instead of the transaction.
             OutcomeUnknown: The commit may or may not have been applied. It has no operation id to retry with, so if you
                 need to find out later, have `function` also write a marker key.
             KvError: A read or the commit failed. Nothing was changed.
@@ -371,10 +379,12 @@ class Store:
             while True:
                 transaction = Transaction(thread, thread.call(retry_loop.begin))
                 try:
-                    result = function(transaction)
+                    with retry_loop.running():
+                        result = function(transaction)
                 except Exception as error:
                     thread.run(retry_loop.handle_error(error), timeout)
                 else:
+                    retry_loop.check_result(result, Transaction)
                     if thread.run(retry_loop.commit(), timeout, has_effect=True):
                         return result
         finally:
@@ -404,14 +414,14 @@ class Store:
     def lock(self, key: str, *, ttl: float, wait: float | None = None, value: Any = None) -> Iterator[Lease]:
         """Acquire a distributed lock: `with kv.lock("leader", ttl=5) as lease`.
 
-        The lock is a lease that the client renews in the background. Waiters are not served in order. Check
-        `lease.lost` before each step that requires the lock, and use `lease.token` as a fencing token for what you
-        write; see `kvclient.Lease`.
+        The lock is a lease that the client renews in the background. Check `lease.lost` before each step that requires
+        the lock, and use `lease.token` as a fencing token for what you write; see `kvclient.Lease`. Waiters are served
+        in order of arrival, and keep waiting during an outage of the cluster. The lock is not reentrant.
 
         Args:
             key: The key that represents the lock.
             ttl: Seconds after which the lock is released if its holder stalls, is cut off or dies.
-            wait: Seconds to wait while another client holds the lock. None waits indefinitely; 0 tries once.
+            wait: Seconds to wait for the lock. None waits indefinitely. 0 tries once, without regard to other waiters.
             value: Identifies the holder. Other clients can read or watch `key`, whose value is `{"token": ...,
                 "holder": value}`.
 
@@ -421,10 +431,13 @@ class Store:
         Raises:
             LockNotAcquired: Another client held the lock for all of `wait`.
             InvalidRequest: An argument is invalid, `key` is the reserved key "lock-tokens", or the store holds CRDTs.
-            KvError: A strong write failed while acquiring. If the lock was taken regardless, it expires after `ttl`.
+                Also raised if `wait` is None and this thread already holds the lock through this client.
+            KvError: The cluster was unavailable when `wait` ended, or rejected a request. If the lock was taken
+                regardless, it expires after `ttl`.
         """
         thread, store = self._here()
-        held = thread.call(lambda: store.lock(key, ttl=ttl, wait=wait, value=value))
+        caller = threading.current_thread()
+        held = thread.call(lambda: store._lock(key, ttl, wait, value, caller))
         lease = thread.run(_entered(held), has_effect=True)
         try:
             yield lease

@@ -3,8 +3,8 @@
 - Timeouts are enforced on the loop, so the caller keeps waiting as long as the loop is responsive. It gives up only if
   the loop is blocked or gone for `HELD_S` after the call's timeout.
 - After `os.fork`, the child has the parent's client but not its thread, so it starts its own thread and connections on
-  its first call. It leaves the inherited sockets, operation ids and shared poller untouched, because the parent still
-  uses them.
+  its first call, to any node that the parent knew. It leaves the inherited sockets, operation ids and shared poller
+  untouched, because the parent still uses them.
 - Closing a client fails the calls in flight. An unreferenced client closes itself, and no client keeps the process
   alive.
 """
@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import copy
 import os
 import sys
 import threading
@@ -108,8 +109,8 @@ class Thread:
     def _check_caller(self) -> None:
         if threading.get_ident() == self._thread.ident:
             raise InvalidRequest(
-                "a function passed to update() called the client, which would deadlock: "
-                "read what it needs before calling update()"
+                "a function passed to update() or as merge= called the client, which would deadlock: "
+                "read what it needs before the call"
             )
         if self._process != os.getpid():
             raise NotConnected("this operation started before a fork and belongs to the parent process: restart it")
@@ -176,9 +177,20 @@ class Shared:
             if process not in self._threads:
                 if self._is_closed:
                     raise NotConnected("the client is closed: connect again")
-                thread = self._threads[process] = Thread(self._connecting)
+                thread = self._threads[process] = Thread(self._connecting_here())
                 weakref.finalize(self, thread.leave).atexit = False
             return self._threads[process]
+
+    def _connecting_here(self) -> Connecting:
+        """Return how to connect in this process: a forked child also tries the nodes that its parent knew."""
+        if not self._threads:
+            return self._connecting
+        table = next(reversed(self._threads.values())).kv._cluster.table
+        seeds = self._connecting._seeds
+        connecting = copy.copy(self._connecting)
+        addresses = tuple(dict.fromkeys((*table.addresses, *seeds.addresses)))
+        connecting._seeds = seeds._replace(addresses=addresses, cluster=table.cluster)
+        return connecting
 
     def close(self) -> None:
         """Close the client in this process."""

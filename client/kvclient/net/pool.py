@@ -76,6 +76,10 @@ class ConnectionPool:
         self._reconnect_tasks: dict[Address, asyncio.Task[None]] = {}
         self.leases: dict[asyncio.Task[None], Callable[[], None]] = {}
         """Tasks that hold a lock, each with its release callback. They must finish before the connections close."""
+        self.lock_queues: dict[tuple[str, str], Any] = {}
+        """The `LockQueue` of each lock that this client waits for or holds, by store and key."""
+        self.held_locks: dict[tuple[str, str, object], object] = {}
+        """The `Loss` of each lock that this client holds, by store, key and the holding task or thread."""
         self._failures: dict[Address, NotConnected | None] = {}
         """Error of the latest connection attempt to each address; None if it succeeded."""
         self._changed: asyncio.Future[None] = self.loop.create_future()

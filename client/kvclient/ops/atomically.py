@@ -12,8 +12,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -37,6 +38,24 @@ MakeSteps = Callable[[Any, Sequence[Operation]], KeySteps]
 """Builds the `KeySteps` for a key, named as the caller names it, and a list of operations."""
 Read = Callable[[bytes], Awaitable[bytes]]
 _NO_STEP: Final[Step] = KEEP, CHECK_NONE, "", b"", 0
+SELF_CONFLICTS_MAX: Final = 2
+"""A function that invalidates its own reads in this many runs in a row will never commit."""
+_enclosing: Final[ContextVar[tuple[TxnRetryLoop, ...]]] = ContextVar("enclosing transactions", default=())
+"""The transactions whose functions the current code was called from."""
+
+
+def note_write(name: bytes) -> None:
+    """Record that the client has written a key directly, in case a transaction function made that call."""
+    for enclosing in _enclosing.get():
+        enclosing.note_write(name)
+
+
+def note_writes(parts: Iterable[KeySteps]) -> None:
+    """Call `note_write` for each key that a committed transaction has changed."""
+    if _enclosing.get():
+        for part in parts:
+            if any(step[0] != KEEP for step in part.steps):
+                note_write(part.name)
 
 
 class _Touched:
@@ -74,6 +93,8 @@ class _Run(dict[bytes, _Touched]):
     """The keys that one run of the transaction function has accessed, by wire name."""
 
     is_over = False
+    overwritten: str | None = None
+    """A key that the function read, and then wrote through the client instead of the transaction."""
 
 
 class Transaction:
@@ -182,7 +203,8 @@ class Transaction:
 class TxnRetryLoop:
     """The retry loop of one `Store.atomically` call.
 
-    For each run, call `begin`, run the function, and then call `commit`, or `handle_error` if the function raised.
+    For each run, call `begin`, and run the function inside `running`. Then call `handle_error` if the function raised,
+    and otherwise `check_result` and `commit`.
     """
 
     def __init__(self, cluster: ConnectionPool, seen: SessionVersions, make_steps: MakeSteps, timeout_s: float) -> None:
@@ -190,11 +212,13 @@ class TxnRetryLoop:
         self._seen = seen
         self._make_steps = make_steps
         self._timeout_s = timeout_s
+        self._is_nested = bool(_enclosing.get())
         self._began_s = cluster.loop.time()
         self._run = _Run()
         self._reread: dict[bytes, bytes] = {}
         """Bodies from the previous run's validation reads, which the next run reuses."""
         self._conflicts = 0
+        self._self_conflicts = 0
         self._last_conflict: EtagMismatch | None = None
         self._took_s = 0.0
         """Duration of the last commit that conflicted. A commit with less time left would end with an
@@ -205,11 +229,51 @@ class TxnRetryLoop:
         self._holds_key_lock = False
 
     def begin(self) -> Transaction:
-        """Start a run and return the handle to pass to the function. Raises DeadlineExceeded."""
+        """Start a run and return the handle to pass to the function. Raises DeadlineExceeded or InvalidRequest."""
+        self._self_conflicts = 0 if self._run.overwritten is None else self._self_conflicts + 1
+        if self._self_conflicts >= SELF_CONFLICTS_MAX:
+            raise InvalidRequest(
+                f"the transaction function reads {self._run.overwritten!r:.80} and then writes it through the client,"
+                " so it conflicts with itself and can never commit: write through the transaction instead"
+            )
         if self._conflicts and self._left_s() <= 0:
             raise self._deadline_error() from self._last_conflict
         self._run = _Run()
         return Transaction(self._run, self._make_steps, self._read)
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Mark the client calls that are made in this context as calls of the transaction function."""
+        token = _enclosing.set((*_enclosing.get(), self))
+        try:
+            yield
+        finally:
+            _enclosing.reset(token)
+
+    def note_write(self, name: bytes) -> None:
+        """Record that the function has written a key through the client."""
+        touched = self._run.get(name)
+        if touched is not None and touched.is_checked and not self._run.is_over:
+            self._run.overwritten = touched.part.key
+
+    def check_result(self, result: object, handle_type: type = Transaction) -> None:
+        """Raise InvalidRequest if the function returned its work instead of doing it.
+
+        That is the case for a coroutine or a lazy iterator if it refers to the transaction, or if the run has accessed
+        no key. Other iterators are ordinary results.
+        """
+        if not isinstance(result, Coroutine | Iterator | AsyncIterator):
+            return
+        frames = (getattr(result, name, None) for name in ("cr_frame", "gi_frame", "ag_frame"))
+        uses_handle = any(isinstance(value, handle_type) for f in frames if f for value in f.f_locals.values())
+        if self._run and not uses_handle:
+            return
+        if isinstance(result, Coroutine):
+            result.close()
+        raise InvalidRequest(
+            f"the transaction function returned a {type(result).__name__} object whose code has not run, so nothing"
+            " was written: do all reads and writes before the function returns, without `yield` or a missing `await`"
+        )
 
     async def commit(self) -> bool:
         """Commit the run, or validate its reads if it wrote nothing. Return False if it conflicted and must be retried.
@@ -234,6 +298,7 @@ class TxnRetryLoop:
         except OutcomeUnknown as error:
             text = f"the transaction may or may not be applied ({error.__cause__ or error}): read its keys to check"
             raise OutcomeUnknown(text, retryable=False) from error
+        note_writes(parts)
         return True
 
     async def handle_error(self, error: Exception) -> None:
@@ -265,8 +330,11 @@ class TxnRetryLoop:
         return await self._fetch(name)
 
     async def _acquire_key_lock(self, lock: asyncio.Lock) -> bool:
-        """Wait for a key's local lock, at most until the deadline. Return False if this call already requested it."""
-        if self._key_lock is lock:
+        """Wait for a key's local lock, at most until the deadline. Return False if this call already requested it.
+
+        Also return False in a nested transaction, which could otherwise wait for the one that encloses it.
+        """
+        if self._key_lock is lock or self._is_nested:
             return False
         self.end()
         self._key_lock = lock

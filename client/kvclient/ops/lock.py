@@ -1,7 +1,8 @@
 """Distributed locks, implemented as leases: a key that is created conditionally with a TTL and then renewed (R81).
 
 One background task makes all writes to the key, from acquiring to releasing it. A cancelled caller therefore cannot
-leave an untracked write behind, and closing the client waits until the lock is released.
+leave an untracked write behind, and closing the client waits until the lock is released. `lock_queue` orders
+the calls that have to wait.
 """
 
 from __future__ import annotations
@@ -9,38 +10,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Generator
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple
 
 from kvclient import runtime
-from kvclient.errors import EtagMismatch, KvError, LockNotAcquired, NotConnected
+from kvclient.errors import DeadlineExceeded, EtagMismatch, InvalidRequest, KvError, LockNotAcquired, NotConnected
 from kvclient.item import Item
 from kvclient.net.pool import ConnectionPool
-from kvclient.options import Ttl
-
-TOKENS: Final = "lock-tokens"
-"""The key of the counter that issues fencing tokens for all locks of a store."""
+from kvclient.ops.lock_keys import TOKENS as TOKENS  # noqa: PLC0414
+from kvclient.ops.lock_queue import RETRY_PAUSE_S, LockQueue, LockStore, Waiter, is_transient
 
 SLEEP_S: Final = 0.1
-
-
-class LockStore(Protocol):
-    """The calls of `Store` that a lock is built on."""
-
-    @property
-    def name(self) -> str:
-        """The name of the store."""
-
-    async def put(self, key: str, value: Any, *, etag: str | None, create: bool, ttl: Ttl, timeout: float) -> Item:  # noqa: ASYNC109
-        """Write `value` if the condition holds; see `Store.put`."""
-
-    async def add(self, key: str, amount: int, *, ttl: Ttl) -> Item:
-        """Increment a counter; see `Store.add`."""
-
-    async def delete(self, key: str, *, etag: str | None) -> None:
-        """Delete a key if the condition holds; see `Store.delete`."""
-
-    def watch(self, key: str) -> AsyncIterator[Item | None]:
-        """Yield the current item and each later one; see `Store.watch`."""
+HOLDER_READ_S: Final = 1.0
+"""Time allowed for reading who holds the lock, after `wait` has passed."""
 
 
 class Loss:
@@ -169,45 +150,127 @@ class Lease:
                 pause_s = self._ttl_s / 30
 
 
+class LockRequest(NamedTuple):
+    """The validated arguments of one `Store.lock` call."""
+
+    key: str
+    value: Any
+    ttl_s: float
+    timeout_s: float
+    wait_s: float | None
+    """None waits indefinitely. 0 tries once, and bypasses the queue."""
+    owner: object = None
+    """The thread on whose behalf the lock is requested. None means the task that enters the context."""
+
+
 @asynccontextmanager
-async def hold(
-    cluster: ConnectionPool,
-    store: LockStore,
-    key: str,
-    value: Any,
-    ttl_s: float,
-    timeout_s: float,
-    wait_s: float | None,
-) -> AsyncIterator[Lease]:
-    """Acquire a lock, waiting up to `wait_s` (None: indefinitely), and hold it for the duration of the context."""
-    until_s = None if wait_s is None else cluster.loop.time() + wait_s
-    while True:
-        lease = Lease(store, key, value, ttl_s, timeout_s, 2 * cluster.table.max_offset_s)
-        keeper = cluster.start(lease.keep())
+async def hold(cluster: ConnectionPool, store: LockStore, request: LockRequest) -> AsyncIterator[Lease]:
+    """Acquire a lock, and hold it for the duration of the context."""
+    claim = store.name, request.key, request.owner or asyncio.current_task()
+    if request.wait_s is None and not cluster.held_locks.get(claim, True):
+        raise InvalidRequest(
+            f"this {'task' if request.owner is None else 'thread'} already holds the lock {request.key!r:.80} in store"
+            f" {store.name!r}, so waiting for it would deadlock: locks are not reentrant, so pass the lease on instead"
+        )
+    attempts = _Attempts(cluster, store, request)
+    try:
+        lease = await attempts.acquire()
+        cluster.held_locks[claim] = lease.lost
+        yield lease
+    finally:
+        if attempts.lease is not None and cluster.held_locks.get(claim) is attempts.lease.lost:
+            del cluster.held_locks[claim]
+        await attempts.end()
+
+
+class _Attempts:
+    """The attempts of one call to acquire a lock, and its place in the lock's queue."""
+
+    def __init__(self, cluster: ConnectionPool, store: LockStore, request: LockRequest) -> None:
+        self._cluster, self._store, self._request = cluster, store, request
+        self._until_s = None if request.wait_s is None else cluster.loop.time() + request.wait_s
+        self._waiter = Waiter(request.ttl_s)
+        self._queue = None if request.wait_s == 0 else LockQueue.enter(cluster, store, request.key, self._waiter)
+        self._keeper: asyncio.Task[None] | None = None
+        self.lease: Lease | None = None
+        """The lease of the latest attempt."""
+
+    async def acquire(self) -> Lease:
+        """Return the lease. Errors that an outage causes are retried until the deadline."""
+        if self._queue is None:
+            try:
+                return await self._attempt()
+            except EtagMismatch as mismatch:
+                _check_is_lock(mismatch)
+                raise self._not_acquired(mismatch.current) from mismatch
+        is_first, may_be_held = True, False
+        while True:
+            try:
+                if not (is_first and await self._queue.is_empty(self._waiter)):
+                    async with asyncio.timeout_at(self._until_s):
+                        await self._queue.wait_for_turn(self._waiter)
+                        if may_be_held:
+                            await self._until_free()
+                return await self._attempt()
+            except TimeoutError:
+                raise self._not_acquired(await self._holder()) from None
+            except EtagMismatch as mismatch:
+                _check_is_lock(mismatch)
+                may_be_held = True
+            except KvError as error:
+                is_late = self._until_s is not None and self._cluster.loop.time() >= self._until_s
+                if is_late or self._cluster.is_closed or not is_transient(error):
+                    raise
+                await asyncio.sleep(RETRY_PAUSE_S * (0.5 + runtime.fraction()))
+            is_first = False
+
+    async def end(self) -> None:
+        """Release the lock if it is held, and then leave the queue."""
+        if self.lease is None or self._keeper is None or self._keeper.done():
+            self._leave()
+            return
+        self._keeper.add_done_callback(lambda _: self._leave())  # also if the caller is cancelled again
+        self.lease.give_back()
+        await asyncio.wait((self._keeper,))
+
+    async def _attempt(self) -> Lease:
+        """Try once to acquire the lock. Raises EtagMismatch if it is held."""
+        cluster, (key, value, ttl_s, timeout_s, *_) = self._cluster, self._request
+        lease = self.lease = Lease(self._store, key, value, ttl_s, timeout_s, 2 * cluster.table.max_offset_s)
+        keeper = self._keeper = cluster.start(lease.keep())
         cluster.leases[keeper] = lease.give_back
         keeper.add_done_callback(cluster.leases.pop)
-        try:
-            await asyncio.wait((lease.taken,))
-            error = lease.taken.result()
-            if error is None:
-                yield lease
+        await asyncio.wait((lease.taken,))
+        if (error := lease.taken.result()) is not None:
+            raise error
+        keeper.add_done_callback(lambda _: self._leave())  # a holder that has lost the lock must not block the queue
+        return lease
+
+    def _leave(self) -> None:
+        if self._queue is not None:
+            self._queue.leave(self._waiter)
+
+    async def _until_free(self) -> None:
+        """Watch the lock's key until it is absent, or holds something that is not a lock."""
+        async for item in self._store.watch(self._request.key):
+            if item is None or item.expires_at is None:
                 return
-        finally:
-            lease.give_back()
-            await asyncio.wait((keeper,))
-        if not isinstance(error, EtagMismatch) or (error.current is not None and error.current.expires_at is None):
-            raise error  # includes a key without an expiry, which is not a lock
-        await _until_free(store, key, error, until_s)
+
+    async def _holder(self) -> Item | None:
+        """Leave the queue and read the lock's key. Raises the error of the read if the cluster is unavailable."""
+        self._leave()
+        timeout_s = min(HOLDER_READ_S, self._request.timeout_s)
+        with suppress(DeadlineExceeded):
+            return await self._store.get(self._request.key, consistency="strong", max_age=0, timeout=timeout_s)
+        return None
+
+    def _not_acquired(self, current: Item | None) -> LockNotAcquired:
+        held = "another client" if current is None else str(current.text)
+        lock = f"the lock {self._request.key!r:.80} in store {self._store.name!r}"
+        return LockNotAcquired(f"{lock} is held by {held:.200}: retry later, or increase wait", current)
 
 
-async def _until_free(store: LockStore, key: str, taken: EtagMismatch, until_s: float | None) -> None:
-    """Watch the lock's key until it is absent. Raises LockNotAcquired at loop time `until_s`."""
-    try:
-        async with asyncio.timeout_at(until_s):
-            async for item in store.watch(key):
-                if item is None:
-                    return
-    except TimeoutError:
-        held = "another client" if taken.current is None else str(taken.current.text)
-        text = f"the lock {key!r:.80} in store {store.name!r} is held by {held:.200}: retry later, or increase wait"
-        raise LockNotAcquired(text, taken.current) from taken
+def _check_is_lock(mismatch: EtagMismatch) -> None:
+    """Raise `mismatch` if the key never expires: it is then ordinary data, and would never become free."""
+    if mismatch.current is not None and mismatch.current.expires_at is None:
+        raise mismatch

@@ -26,6 +26,7 @@ from kvclient.errors import InternalError, InvalidRequest, KvError, NotConnected
 from kvclient.item import Item, item_from_body
 from kvclient.net.connection import LOST, NodeConnection, Reply
 from kvclient.net.pool import ConnectionPool
+from kvclient.ops.lock_keys import TOKENS, is_queue_key
 from kvclient.ops.retry import DEATHS_MAX, PAUSE_S, REFUSALS_MAX, make_error
 from kvclient.options import check_prefix
 from kvclient.wire.messages import (
@@ -59,6 +60,7 @@ def scan(
     limit: int | None,
     timeout_s: float,
     read: Read | None = None,
+    with_tokens: bool = False,
 ) -> AsyncIterator[Item]:
     """Return an iterator over a store's items. The scan is complete if `read`, a strong batch read, is given.
 
@@ -69,17 +71,18 @@ def scan(
     check_prefix("a prefix", prefix)
     check_prefix("after", after)
     if read is None:
-        return _Scan(cluster, store, prefix, SCAN_VALUES if values else 0, limit, timeout_s).items(after)
-    return _first(limit, pages(cluster, store, read, timeout_s, prefix=prefix, after=after))
+        return _Scan(cluster, store, prefix, SCAN_VALUES if values else 0, limit, timeout_s, with_tokens).items(after)
+    return _first(limit, pages(cluster, store, read, timeout_s, prefix=prefix, after=after, with_tokens=with_tokens))
 
 
 async def pages(
     cluster: ConnectionPool, store: str, read: Read, timeout_s: float, *, prefix: str = "", after: str = "",
-    partitions: Sequence[int] = (), keys_max: int | None = None,
+    partitions: Sequence[int] = (), keys_max: int | None = None, with_tokens: bool = True,
 ) -> AsyncIterator[list[Item]]:  # fmt: skip
     """Yield the pages of a complete scan of `partitions` (empty: all). A page may be empty."""
-    reading = _Scan(cluster, store, prefix, SCAN_VALUES | SCAN_COMPLETE, keys_max, timeout_s)
-    async for rows in reading.rows(after, partitions):
+    reading = _Scan(cluster, store, prefix, SCAN_VALUES | SCAN_COMPLETE, keys_max, timeout_s, with_tokens)
+    async for batch in reading.rows(after, partitions):
+        rows = reading.listed(batch)
         unsure = [key for key, body in rows if not body]
         found = await read(unsure) if unsure else {}
         for result in found.values():
@@ -160,6 +163,12 @@ class _Scan:
     options: int
     limit: int | None
     timeout_s: float
+    with_tokens: bool = True
+
+    def listed(self, rows: list[_Row]) -> list[_Row]:
+        """Drop the keys of lock queues, and the fencing token counter unless it was requested (R81)."""
+        hidden = "" if self.with_tokens else TOKENS
+        return [row for row in rows if row[0] != hidden and not is_queue_key(row[0])]
 
     def _take_ring(self) -> None:
         self._epoch = self.cluster.table.epoch
@@ -180,7 +189,7 @@ class _Scan:
         if self.limit == 0:
             return
         async for rows in self.rows(after):
-            for key, body in rows:
+            for key, body in self.listed(rows):
                 item = item_from_body(key, body) if self.options & SCAN_VALUES else Item(key, NO_VERSION, b"", 0, 0)
                 if item is None:
                     continue

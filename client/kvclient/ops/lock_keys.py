@@ -1,0 +1,31 @@
+"""Names of the internal keys that locks use besides the lock's own key (R81)."""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from typing import Final
+
+TOKENS: Final = "lock-tokens"
+"""The key of the counter that issues fencing tokens for all locks of a store."""
+
+_QUEUE_MARK: Final = "\x1flock-queue"
+_STEM_BYTES_MAX: Final = 960
+"""Leaves room in a key of 1,024 bytes for a hash (16), the mark (11) and a client's id (17)."""
+
+
+def queue_key(lock: str) -> str:
+    """Return the key of a lock's queue. It starts with the lock's key, so the same access rule covers both."""
+    raw = lock.encode()
+    if len(raw) > _STEM_BYTES_MAX:
+        lock = raw[:_STEM_BYTES_MAX].decode(errors="ignore") + sha256(raw).hexdigest()[:16]
+    return lock + _QUEUE_MARK
+
+
+def presence_key(lock: str, client: str) -> str:
+    """Return the key that shows that a client in a lock's queue is alive."""
+    return f"{queue_key(lock)}/{client}"
+
+
+def is_queue_key(key: str) -> bool:
+    """Return whether `key` is a queue key or a presence key. These are transient, and never user data."""
+    return _QUEUE_MARK in key

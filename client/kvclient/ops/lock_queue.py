@@ -1,0 +1,345 @@
+"""The queue that serves the waiters of a lock in order of arrival (R81).
+
+It is a CLH queue lock over keys: each waiter watches only its predecessor, so a hand-over costs the same number of
+requests however many wait. The queue only orders. Mutual exclusion rests on the lock's own key, so a queue that is
+lost, stale or ignored can cost a waiter its place, but can never admit two holders.
+
+    queue key      [[ticket, client], ...] in ticket order, changed by compare-and-swap
+    presence key   {"first": ticket, "served": ticket}, one per client and lock, renewed with a TTL
+
+A client's waiters with tickets below `first` have left. `served` is its latest ticket that reached the front, so
+nothing is left before that ticket either. A client without a presence key has left or died. The presence keys of dead
+clients expire concurrently.
+
+Invariants:
+
+- A client writes its presence key before its tickets appear in the queue.
+- A waiter waits only for smaller tickets, and a client's tickets increase, so waiters cannot wait in a cycle.
+- Only a client's first waiter makes requests. Waiters that arrive together share a ticket, and are ordered locally.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from typing import Any, Final, NamedTuple, Protocol
+
+import msgspec
+
+from kvclient import runtime
+from kvclient.errors import EtagMismatch, InternalError, KvError, NotConnected, OutcomeUnknown
+from kvclient.item import Item
+from kvclient.net.pool import ConnectionPool
+from kvclient.ops.lock_keys import presence_key, queue_key
+from kvclient.options import Concurrency, Consistency, Ttl
+
+PRESENCE_S_MIN: Final = 0.1
+PRESENCE_S_MAX: Final = 30.0
+"""A presence key has the TTL of its lock, within these bounds. It is the longest that a dead waiter delays others."""
+QUEUE_TTL_S: Final = 3600.0
+"""Removes the queue key if all of its clients have died. Live clients rewrite it after half of this time."""
+ENTRIES_MAX: Final = 1024
+"""A client that finds the queue full waits for all of its entries, but later arrivals do not wait for that client."""
+_ENTRY_BYTES_MAX: Final = 48
+RACE_PAUSE_S: Final = 0.008
+"""Mean pause after the second lost compare-and-swap in a row. It doubles with each further one."""
+RETRY_PAUSE_S: Final = 0.2
+LEAVE_ATTEMPTS_MAX: Final = 8
+"""After this many conflicts, a leaving client's entries stay in the queue until another client removes them."""
+
+
+class LockStore(Protocol):
+    """The calls of `Store` that a lock is built on."""
+
+    @property
+    def name(self) -> str:
+        """The name of the store."""
+
+    async def get(self, key: str, *, consistency: Consistency, max_age: float, timeout: float | None) -> Item | None:  # noqa: ASYNC109
+        """Read a key; see `Store.get`."""
+
+    async def put(
+        self,
+        key: str,
+        value: Any,
+        *,
+        etag: str | None = None,
+        create: bool = False,
+        consistency: Consistency | None = None,
+        concurrency: Concurrency | None = None,
+        ttl: Ttl,
+        timeout: float | None = None,  # noqa: ASYNC109
+    ) -> Item:
+        """Write `value` if the condition holds; see `Store.put`."""
+
+    async def add(self, key: str, amount: int, *, ttl: Ttl) -> Item:
+        """Increment a counter; see `Store.add`."""
+
+    async def delete(
+        self,
+        key: str,
+        *,
+        etag: str | None = None,
+        consistency: Consistency | None = None,
+        concurrency: Concurrency | None = None,
+    ) -> None:
+        """Delete a key if the condition holds; see `Store.delete`."""
+
+    def watch(self, key: str) -> AsyncIterator[Item | None]:
+        """Yield the current item and each later one; see `Store.watch`."""
+
+
+class _Entry(NamedTuple):
+    ticket: int
+    client: str
+
+
+class _Presence(NamedTuple):
+    first: int
+    served: int
+
+
+class Waiter:
+    """One call of `Store.lock`, from its arrival until it has released the lock or given up."""
+
+    def __init__(self, ttl_s: float) -> None:
+        self.ttl_s = ttl_s
+        self.ticket = 0
+        """The waiter's place in the queue, or 0 while it has none."""
+        self.woken = asyncio.Event()
+
+
+class LockQueue:
+    """One client's part of a lock's queue. It exists while the client has a waiter or a holder of that lock."""
+
+    def __init__(self, cluster: ConnectionPool, store: LockStore, lock: str) -> None:
+        self._cluster, self._store, self._lock = cluster, store, lock
+        self._client = runtime.random_bytes(8).hex()
+        self._waiters: deque[Waiter] = deque()
+        self._changed = asyncio.Event()
+        self._is_joined = False
+        """Whether `_publish` has started. An uncontended lock never joins the queue."""
+        self._failure: KvError | None = None
+        """The error that has permanently stopped `_publish`."""
+        self._item: Item | None = None
+        self._entries: list[_Entry] = []
+        """The content of `_item`, the latest known state of the queue key."""
+        self._gone: dict[str, int] = {}
+        """For other clients in `_entries`, the ticket up to which their waiters are known to have left."""
+        self._last = 0
+        """This client's greatest ticket."""
+        self._served = 0
+        self._latest_left = 0
+        """The ticket of the waiter that most recently left from the first place of `_waiters`."""
+        self._published_first = 0
+        self._presence_due_s = 0.0
+        self._queue_due_s = 0.0
+
+    # -- calls of the waiters
+
+    @classmethod
+    def enter(cls, cluster: ConnectionPool, store: LockStore, lock: str, waiter: Waiter) -> LockQueue:
+        """Append `waiter` to this client's waiters for `lock`. The caller must call `leave` on the result."""
+        queue: LockQueue | None = cluster.lock_queues.get((store.name, lock))
+        if queue is None or queue._failure is not None:
+            queue = cluster.lock_queues[store.name, lock] = cls(cluster, store, lock)
+        queue._waiters.append(waiter)
+        queue._changed.set()
+        return queue
+
+    def leave(self, waiter: Waiter) -> None:
+        """Remove `waiter` and let its successor proceed. Idempotent."""
+        if waiter in self._waiters:
+            if self._waiters[0] is waiter:
+                self._latest_left = waiter.ticket or self._latest_left
+            self._waiters.remove(waiter)
+            self._changed.set()
+            if self._waiters:
+                self._waiters[0].woken.set()
+            elif not self._is_joined:
+                self._retire()
+
+    async def is_empty(self, waiter: Waiter) -> bool:
+        """Return whether no call in any client is waiting before `waiter`, which then needs no ticket."""
+        return not self._is_joined and self._waiters[0] is waiter and await self._read() is None
+
+    async def wait_for_turn(self, waiter: Waiter) -> None:
+        """Wait until all earlier waiters have left. After a KvError, the call can be repeated."""
+        if not self._is_joined:
+            publisher = self._cluster.start(self._publish())
+            self._is_joined = True
+            self._cluster.leases[publisher] = lambda: self._fail(NotConnected("the client is closed: connect again"))
+            publisher.add_done_callback(self._cluster.leases.pop)
+        while self._failure is None and not (waiter.ticket and self._waiters[0] is waiter):
+            waiter.woken.clear()
+            await waiter.woken.wait()
+        if self._failure is not None:
+            raise self._failure
+        while (predecessor := self._predecessor(waiter.ticket)) is not None:
+            await self._wait_until_gone(predecessor)
+        self._served = waiter.ticket
+
+    def _predecessor(self, ticket: int) -> _Entry | None:
+        earlier = (entry for entry in reversed(self._entries) if entry.ticket < ticket and entry.client != self._client)
+        return next(filter(self._is_waiting, earlier), None)
+
+    async def _wait_until_gone(self, entry: _Entry) -> None:
+        async for item in self._store.watch(presence_key(self._lock, entry.client)):
+            presence = _parse_presence(item)
+            if presence is None:
+                self._note_gone(entry)
+                await self._read()  # a client that left in good order has removed its predecessors too
+                return
+            if presence.first > entry.ticket:
+                self._note_gone(entry)
+                if presence.served == entry.ticket:
+                    self._note_gone(*(other for other in self._entries if other.ticket < entry.ticket))
+                return
+
+    # -- the known state of the queue
+
+    def _note_gone(self, *entries: _Entry) -> None:
+        for ticket, client in entries:
+            self._gone[client] = max(ticket, self._gone.get(client, 0))
+
+    def _is_waiting(self, entry: _Entry) -> bool:
+        if entry.client == self._client:
+            return entry.ticket >= self._first_ticket()
+        return entry.ticket > self._gone.get(entry.client, 0)
+
+    def _first_ticket(self) -> int:
+        return (self._waiters[0].ticket if self._waiters else 0) or self._last + 1
+
+    async def _read(self) -> Item | None:
+        known = self._item
+        item = await self._store.get(queue_key(self._lock), consistency="strong", max_age=0, timeout=None)
+        if self._item is known:  # otherwise a concurrent write may have returned a newer state
+            self._observe(item)
+        return item
+
+    def _observe(self, item: Item | None) -> None:
+        """Adopt a state of the queue key, including a ticket from a write of this client whose reply was lost."""
+        self._item, self._entries = item, _parse_entries(item)
+        self._gone = {client: self._gone[client] for _, client in self._entries if client in self._gone}
+        ticket = max((ticket for ticket, client in self._entries if client == self._client), default=0)
+        if ticket > self._last:
+            self._assign(ticket)
+
+    def _assign(self, ticket: int) -> None:
+        self._last = ticket
+        for waiter in self._waiters:
+            waiter.ticket = waiter.ticket or ticket
+        if self._waiters:
+            self._waiters[0].woken.set()
+
+    # -- the background task, which makes all writes
+
+    async def _publish(self) -> None:
+        """Keep the presence key and the queue key up to date while there are waiters, and then clean up."""
+        races = 0
+        while self._waiters and self._failure is None:
+            self._changed.clear()
+            try:
+                await self._write_presence()
+                if self._needs_ticket() or self._cluster.loop.time() >= self._queue_due_s:
+                    await self._write_queue()
+                    races = 0
+                    continue
+            except EtagMismatch:
+                await _back_off(races)
+                races += 1
+                continue
+            except KvError as error:
+                if not is_transient(error) or self._cluster.is_closed:
+                    self._fail(error)
+                await asyncio.sleep(RETRY_PAUSE_S * (0.5 + runtime.fraction()))
+                continue
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(self._presence_due_s):
+                    await self._changed.wait()
+        self._retire()
+        with suppress(KvError):  # the keys will expire instead
+            await self._clean_up()
+
+    def _needs_ticket(self) -> bool:
+        return bool(self._waiters) and not self._waiters[-1].ticket
+
+    async def _write_presence(self) -> None:
+        presence, now_s = _Presence(self._first_ticket(), self._served), self._cluster.loop.time()
+        if now_s < self._presence_due_s and not self._published_first <= self._latest_left < presence.first:
+            return  # no successor can proceed because of this write
+        ttl_s = max(PRESENCE_S_MIN, min(PRESENCE_S_MAX, *(waiter.ttl_s for waiter in self._waiters)))
+        key, value = presence_key(self._lock, self._client), presence._asdict()
+        await self._store.put(key, value, consistency="strong", concurrency="last-write", ttl=ttl_s)
+        self._published_first, self._presence_due_s = presence.first, now_s + ttl_s / 2
+
+    async def _write_queue(self) -> None:
+        """Remove the entries that have left, and append one for the waiters without a ticket. Raises EtagMismatch."""
+        entries = [entry for entry in self._entries if self._is_waiting(entry)]
+        if self._needs_ticket():
+            ticket = max([self._last, *(entry.ticket for entry in self._entries)]) + 1
+            if entries and entries[-1].client == self._client:
+                entries.pop()  # a successor needs only the last ticket of a run
+            if len(entries) < min(ENTRIES_MAX, self._cluster.table.value_bytes_max // _ENTRY_BYTES_MAX):
+                entries.append(_Entry(ticket, self._client))
+            else:
+                self._assign(ticket)
+        key, etag = queue_key(self._lock), self._item and self._item.etag
+        try:
+            if entries:
+                value = [list(entry) for entry in entries]
+                self._observe(await self._store.put(key, value, etag=etag, create=etag is None, ttl=QUEUE_TTL_S))
+            elif etag is not None:
+                await self._store.delete(key, etag=etag)
+                self._observe(None)
+        except EtagMismatch as mismatch:
+            self._observe(mismatch.current)
+            raise
+        self._queue_due_s = self._cluster.loop.time() + QUEUE_TTL_S / 2
+
+    async def _clean_up(self) -> None:
+        self._waiters.clear()  # those that remain have failed
+        for races in range(LEAVE_ATTEMPTS_MAX):
+            with suppress(EtagMismatch):
+                await self._write_queue()
+                break
+            await _back_off(races)
+        key = presence_key(self._lock, self._client)
+        await self._store.delete(key, consistency="strong", concurrency="last-write")
+
+    def _fail(self, error: KvError) -> None:
+        self._failure = self._failure or error
+        self._changed.set()
+        for waiter in self._waiters:
+            waiter.woken.set()
+
+    def _retire(self) -> None:
+        """Make the next call for this lock start with a new client id."""
+        if self._cluster.lock_queues.get((self._store.name, self._lock)) is self:
+            del self._cluster.lock_queues[self._store.name, self._lock]
+
+
+def is_transient(error: KvError) -> bool:
+    """Return whether an outage can cause `error`, so that a call that may wait should try again."""
+    return error.retryable or isinstance(error, OutcomeUnknown | InternalError)
+
+
+async def _back_off(races: int) -> None:
+    """Pause after a conflict. The first one usually means only that the known state of the queue was old."""
+    if races:
+        await asyncio.sleep(runtime.fraction() * RACE_PAUSE_S * 2 ** min(races, 6))
+
+
+def _parse_entries(item: Item | None) -> list[_Entry]:
+    """Return the entries of a queue key. A malformed value counts as empty, and the next write replaces it."""
+    with suppress(msgspec.DecodeError):
+        return [] if item is None else msgspec.json.decode(item.raw, type=list[_Entry])
+    return []
+
+
+def _parse_presence(item: Item | None) -> _Presence | None:
+    with suppress(msgspec.DecodeError, TypeError):
+        return None if item is None else _Presence(**msgspec.json.decode(item.raw, type=dict[str, int]))
+    return None
