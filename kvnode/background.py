@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient.wire import messages as m
+from kvclient.wire.status import NodeStatus
 from kvnode.cluster.epochs import Epochs
 from kvnode.cluster.identity import Identities
 from kvnode.cluster.repair_budget import RepairBudget
@@ -111,7 +112,7 @@ class BackgroundTasks:
             self.rows.tick(now_s)
             self.reconfiguration.tick(now_s)
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> NodeStatus:
         """Return the background tasks' fields of STATUS."""
         return {
             "keys": self.trees.values(),

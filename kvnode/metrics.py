@@ -13,8 +13,8 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Final
 
+from kvclient.wire import codes
 from kvclient.wire.crdt import TYPES
-from kvclient.wire.messages import DENIED
 from kvnode.core.hot_keys import HotKeys
 from kvnode.runtime import Clock
 
@@ -30,9 +30,16 @@ TURNED_AWAY: Final = "turned away"
 """Outcome label of a request that admission control rejected."""
 _OUTCOMES: Final = ("ok", "conflict", "not applied", "unknown", TURNED_AWAY)
 _REASONS: Final = (
-    "overloaded", "quorum-unreachable", "deadline-exceeded", "not-connected", "clock-skew", "invalid-request", DENIED,
-    "internal", "other",
-)  # fmt: skip
+    codes.OVERLOADED,
+    codes.QUORUM_UNREACHABLE,
+    codes.DEADLINE_EXCEEDED,
+    codes.NOT_CONNECTED,
+    codes.CLOCK_SKEW,
+    codes.INVALID_REQUEST,
+    codes.DENIED,
+    codes.INTERNAL,
+    "other",
+)
 BOUNDS_S: Final = [
     0.0001,
     0.00025,

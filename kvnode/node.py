@@ -22,14 +22,16 @@ from operator import length_hint
 from statistics import median_low
 from typing import Any, Final, get_args
 
+from kvclient.wire import codes
 from kvclient.wire import messages as m
 from kvclient.wire.messages import Message
+from kvclient.wire.status import NodeStatus
 from kvnode.background import BackgroundTasks
 from kvnode.cluster import peers
 from kvnode.cluster.cluster_time import ClusterClock
 from kvnode.cluster.epochs import Epochs, load_epoch
 from kvnode.cluster.generation import DirectoryGeneration
-from kvnode.cluster.identity import CANDIDATE, Identities, ProcessIdentity
+from kvnode.cluster.identity import Identities, ProcessIdentity
 from kvnode.cluster.peers import TICK_S, LoopbackLink, Peers
 from kvnode.cluster.promise_ceiling import Ceiling
 from kvnode.cluster.repair_budget import RepairBudget
@@ -99,7 +101,7 @@ class ProcessHooks:
     """Called with the peer's explanation when the node's identity is rejected. The process must stop (R1)."""
     on_left: Callable[[str], None]
     """Called with a log message once the node has left the cluster and transferred all its data."""
-    stats: Callable[[], dict[str, Any]]
+    stats: Callable[[], NodeStatus]
     """Returns the process's fields of STATUS."""
 
 
@@ -361,7 +363,7 @@ class Node:
 
         def refuse(link: Any, message: Any) -> None:
             text = "this node has just started and is not voting yet"
-            link.send(m.Refused(message.number, "not-connected", text))
+            link.send(m.Refused(message.number, codes.NOT_CONNECTED, text))
 
         self._table.update(dict.fromkeys(_VOTES, refuse))
 
@@ -436,12 +438,12 @@ class Node:
     def admit(self, link: Link, hello: dict[str, Any], callback: Callable[[dict[str, Any] | Refusal], None]) -> None:
         """Authenticate and validate a HELLO. A node's identity is recorded durably before it gets its WELCOME (R1)."""
         if why_not := self.authenticator.authenticate(link, hello):
-            callback(Refusal(m.DENIED, why_not))
+            callback(Refusal(codes.DENIED, why_not))
             return
         if hello["role"] == "client":
             if hello["cluster"] not in ("", self.config.cluster_name):
                 text = f"this is cluster {self.config.cluster_name!r}, not {hello['cluster']!r}; check the addresses"
-                callback(Refusal("cluster", text))
+                callback(Refusal(codes.WRONG_CLUSTER, text))
             else:
                 callback(self._welcome(to_client=True, user=link.user))
             return
@@ -514,7 +516,7 @@ class Node:
 
     def on_lost(self, link: Link) -> None:
         """Handle the end of an inbound link. Its requests run to completion, and their replies are dropped."""
-        if link.kind == "node" and link.closed_by_peer and link.code == "identity":
+        if link.kind == "node" and link.closed_by_peer and link.code == codes.IDENTITY_REJECTED:
             self.on_refused(link.index, link.code, link.reason)
 
     # -- called by the dialer
@@ -527,7 +529,7 @@ class Node:
         """Validate the WELCOME of node `index`, which must be the expected node and not a clone of it (R1)."""
         refusal = self.identities.check_handshake(welcome, self.view.names[index])
         if refusal is not None:
-            if refusal[0] != CANDIDATE:
+            if refusal[0] != codes.CANDIDATE:
                 _log.error("node %s cannot be used: %s", self.view.names[index], refusal[1])
             return Refusal(*refusal)
         return None
@@ -593,14 +595,14 @@ class Node:
 
     def on_refused(self, index: int, code: str, text: str) -> None:
         """Handle a peer rejecting this node. A rejection of its identity is fatal (R1)."""
-        if code == CANDIDATE:
+        if code == codes.CANDIDATE:
             self.identities.is_new = True  # whatever its own ring says, a majority must admit it before it serves
             if text != self._waiting_reason:
                 self._waiting_reason = text
                 self._hooks.on_waiting(text)
             return
         _log.error("node %s rejected this node: %s", self.view.names[index], text)
-        if code == "identity":
+        if code == codes.IDENTITY_REJECTED:
             self._hooks.on_refusal(text)
 
     # -- status
@@ -616,7 +618,7 @@ class Node:
         short = self.peers.without_quorum()
         return f"{short} of this node's partitions have no quorum" if short else ""
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> NodeStatus:
         """Return the fields of the STATUS reply."""
         clock, statistics, config = self.runtime.clock, self.statistics, self.config
         node, own_ms = config.nodes[self.view.local], self.clock.machine_ms() - clock.wall_ms()

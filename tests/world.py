@@ -25,6 +25,7 @@ from world_time import Scheduler, WorldClock, WorldTimers
 
 from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
+from kvclient.wire.status import NodeStatus
 from kvclient.wire.values import body_content, body_pack, body_version, format_etag
 from kvnode.cluster.identity import ProcessIdentity
 from kvnode.cluster.view import EPOCH, initial_epoch
@@ -47,7 +48,7 @@ _HOOKS = ProcessHooks(
     on_waiting=_log.warning,
     on_refusal=_log.error,
     on_left=_log.info,
-    stats=dict,
+    stats=NodeStatus,
 )
 
 

@@ -5,6 +5,8 @@ Import them from `kvclient.errors`, which is also the module that tracebacks and
 
 from typing import ClassVar, Literal
 
+from kvclient.wire import codes
+
 Outcome = Literal["applied", "not applied", "unknown"]
 
 
@@ -35,6 +37,6 @@ class InvalidRequest(KvError, ValueError):
 
     __module__ = "kvclient.errors"
 
-    code = "invalid-request"
+    code = codes.INVALID_REQUEST
     argument: str = ""
     detail: str = ""

@@ -10,6 +10,7 @@ from kvclient.base_errors import InvalidRequest as InvalidRequest  # noqa: PLC04
 from kvclient.base_errors import KvError as KvError  # noqa: PLC0414
 from kvclient.base_errors import Outcome as Outcome  # noqa: PLC0414
 from kvclient.item import Item
+from kvclient.wire import codes
 
 
 class EtagMismatch(KvError):
@@ -73,7 +74,7 @@ class OutcomeUnknown(KvError):
         reason: If the message advises a retry with the operation id, the message without that advice; otherwise empty.
     """
 
-    code = "outcome-unknown"
+    code = codes.OUTCOME_UNKNOWN
     outcome = "unknown"
     retryable = True
     reason: str = ""
@@ -87,35 +88,35 @@ class OutcomeUnknown(KvError):
 class QuorumUnreachable(KvError):
     """Too few replicas of the key are reachable to form a quorum. The operation was not applied."""
 
-    code = "quorum-unreachable"
+    code = codes.QUORUM_UNREACHABLE
     retryable = True
 
 
 class Overloaded(KvError):
     """A queue, a request limit or a disk is full, so the request was rejected at once. It was not applied."""
 
-    code = "overloaded"
+    code = codes.OVERLOADED
     retryable = True
 
 
 class DeadlineExceeded(KvError):
     """The timeout expired before the operation could take effect. It was not applied."""
 
-    code = "deadline-exceeded"
+    code = codes.DEADLINE_EXCEEDED
     retryable = True
 
 
 class ClockSkew(KvError):
     """The node rejected a write because its clock differs too much from the other nodes' clocks. It was not applied."""
 
-    code = "clock-skew"
+    code = codes.CLOCK_SKEW
     retryable = True
 
 
 class AccessDenied(KvError):
     """The authenticated user is not allowed to perform the operation, on any node. It was not applied."""
 
-    code = "denied"
+    code = codes.DENIED
 
 
 class NotConnected(KvError):
@@ -129,7 +130,7 @@ class NotConnected(KvError):
             that no node is running there.
     """
 
-    code = "not-connected"
+    code = codes.NOT_CONNECTED
     retryable = True
     all_refused: bool = False
 
@@ -142,7 +143,7 @@ class InternalError(KvError):
     raises `OutcomeUnknown` instead.
     """
 
-    code = "internal"
+    code = codes.INTERNAL
 
 
 class ConfigError(KvError, ValueError):

@@ -5,17 +5,15 @@ The most severe problems come first. The functions do no I/O; `probe` fetches th
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterator, Sequence
 
 from kvclient import Health
 from kvclient.health import SERVING, UP, evaluate
 from kvclient.net.routing import Table
+from kvclient.wire.status import NodeStatus
 from kvnode.admin.advice import START_HINT
 from kvnode.admin.output import counted, duration, size
 from kvnode.config import is_loopback
-
-Stats = Mapping[str, Any]
 
 CLOCK_OFF_MS = 250
 """Clock offset that is reported as a problem: half of the default `max_offset_ms`."""
@@ -27,7 +25,7 @@ DISK_WARN_RESERVES = 4
 """A disk is reported as nearly full when its free space is below this multiple of the reserve."""
 
 
-def healthy_summary(table: Table, nodes: Sequence[Stats]) -> str:
+def healthy_summary(table: Table, nodes: Sequence[NodeStatus]) -> str:
     """Return the summary line for a healthy cluster, including whether it can tolerate a node failure."""
     names = [str(node["node"]) for node in nodes]
     subject = f"{names[0]} is serving" if len(names) == 1 else f"all {len(names)} nodes are serving"
@@ -36,7 +34,7 @@ def healthy_summary(table: Table, nodes: Sequence[Stats]) -> str:
     return f"all is well: {subject}, and the cluster can tolerate the failure of any one node"
 
 
-def problems(table: Table | None, nodes: Sequence[Stats], *, is_local: bool) -> list[str]:
+def problems(table: Table | None, nodes: Sequence[NodeStatus], *, is_local: bool) -> list[str]:
     """Return one message per problem, naming the affected node and the remedy.
 
     `table` is the routing table from any node, or None if no node replied. `is_local` means that a local supervisor
@@ -57,29 +55,29 @@ def problems(table: Table | None, nodes: Sequence[Stats], *, is_local: bool) -> 
     ]
 
 
-def _is_named_local_node(node: Stats) -> bool:
+def _is_named_local_node(node: NodeStatus) -> bool:
     """Return whether a node has a loopback address and is known by name, not only through `--address`."""
     address = str(node["address"])
     return node["node"] != address and is_loopback(address.rpartition(":")[0])
 
 
-def is_up(table: Table | None, nodes: Sequence[Stats]) -> bool:
+def is_up(table: Table | None, nodes: Sequence[NodeStatus]) -> bool:
     """Return whether every node is serving and every key has a quorum."""
     return table is not None and all(node["state"] == SERVING for node in nodes) and _health(table, nodes).ok
 
 
-def is_settled(table: Table | None, nodes: Sequence[Stats]) -> bool:
+def is_settled(table: Table | None, nodes: Sequence[NodeStatus]) -> bool:
     """Return whether it is safe to stop the next node: all nodes are up and connected, and no hints are pending."""
     return is_up(table, nodes) and all(
         not node.get("hints") and all(link == UP for link in node["peers"].values()) for node in nodes
     )
 
 
-def _health(table: Table, nodes: Sequence[Stats]) -> Health:
+def _health(table: Table, nodes: Sequence[NodeStatus]) -> Health:
     return evaluate(table, list(table.stores), {str(node["node"]): node for node in nodes})
 
 
-def _quorums(table: Table, nodes: Sequence[Stats]) -> Iterator[str]:
+def _quorums(table: Table, nodes: Sequence[NodeStatus]) -> Iterator[str]:
     health = _health(table, nodes)
     unavailable = " and ".join(name for name, state in health.nodes.items() if state != SERVING)
     if not health.ok:
@@ -91,7 +89,7 @@ def _quorums(table: Table, nodes: Sequence[Stats]) -> Iterator[str]:
         )
 
 
-def _fault_tolerance(table: Table, nodes: Sequence[Stats]) -> Iterator[str]:
+def _fault_tolerance(table: Table, nodes: Sequence[NodeStatus]) -> Iterator[str]:
     health = _health(table, nodes)
     unavailable = " and ".join(name for name, state in health.nodes.items() if state != SERVING)
     if unavailable and health.ok and (needed := list(_critical_nodes(table, nodes))):
@@ -99,7 +97,7 @@ def _fault_tolerance(table: Table, nodes: Sequence[Stats]) -> Iterator[str]:
         yield f"without {unavailable}, no further failure can be tolerated: strong operations now need {subject}"
 
 
-def _critical_nodes(table: Table, nodes: Sequence[Stats]) -> Iterator[str]:
+def _critical_nodes(table: Table, nodes: Sequence[NodeStatus]) -> Iterator[str]:
     """Yield each serving node whose failure would leave some key without a quorum."""
     stores = [name for name in table.stores if table.settings(name).replicas > 1] or list(table.stores)
     for lost in (str(node["node"]) for node in nodes if node["state"] == SERVING):
@@ -108,11 +106,11 @@ def _critical_nodes(table: Table, nodes: Sequence[Stats]) -> Iterator[str]:
             yield lost
 
 
-def _without(node: Stats, lost: str) -> Stats:
+def _without(node: NodeStatus, lost: str) -> NodeStatus:
     return {"state": node["state"], "peers": {**(node.get("peers") or {}), lost: "down"}}
 
 
-def _state(node: Stats, is_local: bool) -> Iterator[str]:
+def _state(node: NodeStatus, is_local: bool) -> Iterator[str]:
     name, state = node["node"], node["state"]
     why = f" ({node['error']})" if "error" in node else ""
     if state == SERVING:
@@ -136,7 +134,7 @@ def _state(node: Stats, is_local: bool) -> Iterator[str]:
         yield f"{name} is {state}{why}"
 
 
-def _disk(node: Stats) -> Iterator[str]:
+def _disk(node: NodeStatus) -> Iterator[str]:
     disk = node.get("disk") or {}
     free, reserve = disk.get("free_bytes", -1), disk.get("reserve_bytes", 0)
     if disk.get("is_full"):
@@ -148,7 +146,7 @@ def _disk(node: Stats) -> Iterator[str]:
         yield f"the disk of {node['node']} is nearly full: {size(free)} free; it rejects writes below {size(reserve)}"
 
 
-def _links(nodes: Sequence[Stats], is_local: bool) -> Iterator[str]:
+def _links(nodes: Sequence[NodeStatus], is_local: bool) -> Iterator[str]:
     serving = [node for node in nodes if node["state"] == SERVING]
     names = {node["node"] for node in serving}
     cut = {
@@ -163,7 +161,7 @@ def _links(nodes: Sequence[Stats], is_local: bool) -> Iterator[str]:
         yield f"{pairs} are serving but cannot reach each other: check the network between them{hint}"
 
 
-def _clocks(nodes: Sequence[Stats]) -> Iterator[str]:
+def _clocks(nodes: Sequence[NodeStatus]) -> Iterator[str]:
     for node in nodes:
         off_ms = node.get("clock_offset_ms", 0)
         if abs(off_ms) > CLOCK_OFF_MS:
@@ -180,7 +178,7 @@ def _clocks(nodes: Sequence[Stats]) -> Iterator[str]:
         )
 
 
-def _load(node: Stats) -> Iterator[str]:
+def _load(node: NodeStatus) -> Iterator[str]:
     count, limit = node.get("connections", 0), node.get("connections_max", 0)
     if limit and count > CONNECTIONS_WARN_FRACTION * limit:
         yield f"{node['node']} is using {count:,} of {limit:,} connections: close idle ones or raise connections_max"
@@ -189,7 +187,7 @@ def _load(node: Stats) -> Iterator[str]:
         yield f"{failed} failed on {node['node']} with an internal error: see its log for the traceback"
 
 
-def _security(nodes: Sequence[Stats]) -> Iterator[str]:
+def _security(nodes: Sequence[NodeStatus]) -> Iterator[str]:
     if open_nodes := [str(node["node"]) for node in nodes if node.get("clients") == "open"]:
         yield (
             f"any client that reaches {', '.join(open_nodes)} can read and write all keys, because [security] clients"
@@ -204,7 +202,7 @@ def _security(nodes: Sequence[Stats]) -> Iterator[str]:
             )
 
 
-def _versions(nodes: Sequence[Stats]) -> Iterator[str]:
+def _versions(nodes: Sequence[NodeStatus]) -> Iterator[str]:
     versions: dict[str, list[str]] = {}
     for node in nodes:
         if node.get("version"):

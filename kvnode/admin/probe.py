@@ -11,14 +11,16 @@ import os
 import socket
 import ssl
 from collections.abc import Iterable, Mapping
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from kvclient.errors import AccessDenied
 from kvclient.net import credentials
 from kvclient.net.routing import Table
 from kvclient.net.tls import certificate_uri, describe_error
+from kvclient.wire import codes
 from kvclient.wire import messages as m
 from kvclient.wire.frames import Decoder, FrameError, encode
+from kvclient.wire.status import NodeStatus
 
 FRAME_BYTES_MAX = 16 << 20
 _read = m.reader(m.HANDSHAKES, m.CLIENT_REPLIES)
@@ -95,16 +97,16 @@ def has_requested_join(stats: Mapping[str, Any], name: str, started_s: float) ->
     return candidate is not None and bool(candidate["silent_s"] < started_s)
 
 
-async def status(host: str, port: int, cluster: str = "", timeout_s: float = TIMEOUT_S) -> Stats:
+async def status(host: str, port: int, cluster: str = "", timeout_s: float = TIMEOUT_S) -> NodeStatus:
     """Return a node's STATUS fields, with its cluster name added as `cluster`. Raises ProbeError."""
     reply = await request(host, port, cluster, m.Status(1), timeout_s)
-    return {"cluster": reply.welcome["cluster"], **reply.message.stats}
+    return cast(NodeStatus, {"cluster": reply.welcome["cluster"], **reply.message.stats})
 
 
-async def statuses(addresses: Iterable[tuple[str, int]], cluster: str = "") -> list[Stats | ProbeError]:
+async def statuses(addresses: Iterable[tuple[str, int]], cluster: str = "") -> list[NodeStatus | ProbeError]:
     """Query all nodes concurrently, and return each one's STATUS fields or error, in the order of `addresses`."""
 
-    async def one(host: str, port: int) -> Stats | ProbeError:
+    async def one(host: str, port: int) -> NodeStatus | ProbeError:
         try:
             return await status(host, port, cluster)
         except ProbeError as error:
@@ -168,8 +170,10 @@ async def _exchange(
                 case m.Result() | m.ItemReply():
                     return Reply(welcome, message)
                 case m.Goodbye():
-                    raise ProbeError(message.reason, "other cluster" if message.code == "cluster" else "unreachable")
-                case m.Failed(code=m.DENIED):  # every other node would deny it too
+                    raise ProbeError(
+                        message.reason, "other cluster" if message.code == codes.WRONG_CLUSTER else "unreachable"
+                    )
+                case m.Failed(code=codes.DENIED):  # every other node would deny it too
                     raise AccessDenied(message.text)
                 case m.Failed():
                     raise ProbeError(message.text)

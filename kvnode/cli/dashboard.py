@@ -10,11 +10,13 @@ import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import Sequence
+from typing import cast
 
 import kvclient
 from kvclient.health import evaluate
 from kvclient.net.routing import Table
 from kvclient.wire.messages import ChangeMembership
+from kvclient.wire.status import NodeStatus
 from kvnode.admin import diagnosis, probe
 from kvnode.cli import explain, status
 from kvnode.cli.status import Stats
@@ -39,22 +41,27 @@ class DashboardBackend:
 
     async def describe(self, kv: kvclient.Kv, nodes: Sequence[Stats]) -> Stats:
         """Return the data for the live page, given the STATUS reply of each node."""
-        await self._follow_ring(nodes)
+        statuses = cast("Sequence[NodeStatus]", nodes)
+        await self._follow_ring(statuses)
         state, table = self._supervised(), self._table
         if self._is_admin is None and self._allows_faults(state):
             await self._check_admin(kv)
         known = {node.id: node.state for node in state.nodes if node.state != "serving"} if state else {}
-        nodes = [{**node, "state": known.get(node["node"], node["state"])} for node in nodes]
+        statuses = [{**node, "state": known.get(node["node"], node["state"])} for node in statuses]
         roles = {node["name"]: node["state"] for node in self._ring.get("nodes", ())}
         change = [f"{self._ring['what']}; run `kvnode ring` to see the progress"] if self._ring.get("is_joint") else []
         return {
             "cluster": self._config.cluster_name,
             # The diagnosis is quadratic in the number of nodes, so it must not block the event loop.
-            **await asyncio.to_thread(_diagnose, table, nodes, is_local=state is not None),
+            **await asyncio.to_thread(_diagnose, table, statuses, is_local=state is not None),
             "ring": table and {"epoch": table.epoch, "partitions": table.partitions, "arcs": _arcs(table)},
-            "nodes": [status.with_role({name: node.get(name) for name in _NODE_FIELDS}, roles) for node in nodes],
-            "healing": [*change, *(line for n in nodes for line in status.hint_lines(n)), *status.status_notes(nodes)],
-            "tombstones": sum(node.get("tombstones", {}).get("waiting", 0) for node in nodes),
+            "nodes": [{name: status.with_role(node, roles).get(name) for name in _NODE_FIELDS} for node in statuses],
+            "healing": [
+                *change,
+                *(line for node in statuses for line in status.hint_lines(node)),
+                *status.status_notes(statuses),
+            ],
+            "tombstones": sum(node.get("tombstones", {}).get("waiting", 0) for node in statuses),
             "has_faults": self._allows_faults(state) and bool(self._is_admin),
         }
 
@@ -90,7 +97,7 @@ class DashboardBackend:
         except statefile.LocalError as error:
             raise kvclient.InvalidRequest(str(error)) from error
 
-    async def _follow_ring(self, nodes: Sequence[Stats]) -> None:
+    async def _follow_ring(self, nodes: Sequence[NodeStatus]) -> None:
         """Fetch the ring if its epoch has changed. Each fetch costs a handshake and an audit log entry."""
         latest = max(nodes, key=lambda node: node.get("epoch", -1))
         if latest.get("epoch", -1) > self._ring.get("epoch", -1):
@@ -124,7 +131,7 @@ class DashboardBackend:
         return state is not None and state.is_proxied and is_loopback(self._config.gateway.host)
 
 
-def _diagnose(table: Table | None, nodes: Sequence[Stats], *, is_local: bool) -> Stats:
+def _diagnose(table: Table | None, nodes: Sequence[NodeStatus], *, is_local: bool) -> Stats:
     problems = diagnosis.problems(table, nodes, is_local=is_local)
     return {
         "has_quorum": table and evaluate(table, list(table.stores), {node["node"]: node for node in nodes}).ok,

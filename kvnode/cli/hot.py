@@ -9,10 +9,11 @@ from typing import Any
 
 import click
 
+from kvclient.wire.status import NodeStatus
 from kvnode.admin import output
 from kvnode.cli.base import command
 from kvnode.cli.options import ClusterOptions, json_option, target_options
-from kvnode.cli.status import Stats, fetch_status
+from kvnode.cli.status import fetch_status
 
 
 @command(short_help="Show the most requested keys.")
@@ -42,7 +43,7 @@ def hot(cluster: ClusterOptions, as_json: bool, limit: int) -> None:
         output.echo("no hot keys in the last few seconds")
 
 
-def hottest(nodes: Sequence[Stats]) -> list[dict[str, Any]]:
+def hottest(nodes: Sequence[NodeStatus]) -> list[dict[str, Any]]:
     """Merge the nodes' hot keys into entries with `store`, `key`, `per_s` and `nodes`, highest rate first."""
     found: dict[tuple[str, str], dict[str, Any]] = {}
     for node in nodes:

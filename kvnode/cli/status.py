@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from kvclient.wire.status import NodeStatus
 from kvnode.admin import output, target
 from kvnode.admin.output import counted, duration, size
 from kvnode.cli.base import command
@@ -95,7 +96,7 @@ class ClusterStatus:
     def __init__(
         self,
         cluster: str,
-        nodes: Sequence[Stats],
+        nodes: Sequence[NodeStatus],
         table: Table | None,
         state: statefile.State | None,
         ring: Stats | None = None,
@@ -153,7 +154,7 @@ def new_candidates(ring: Stats) -> list[str]:
     return sorted(set(ring["candidates"]) - {node["name"] for node in ring["nodes"]})
 
 
-def with_role(node: Stats, roles: Mapping[str, str]) -> Stats:
+def with_role(node: NodeStatus, roles: Mapping[str, str]) -> NodeStatus:
     """Return a node's status with the state "serving" replaced by "joining" or "leaving" if that is its role."""
     role = roles.get(str(node["node"]))
     return {**node, "state": role} if node["state"] == "serving" and role in ("joining", "leaving") else node
@@ -161,26 +162,26 @@ def with_role(node: Stats, roles: Mapping[str, str]) -> Stats:
 
 # -- table
 
-Column = tuple[str, Callable[[Stats], object]]
+Column = tuple[str, Callable[[NodeStatus], object]]
 
 
-def _cell(node: Stats, column: Column) -> object:
+def _cell(node: NodeStatus, column: Column) -> object:
     """Return a node's value for a column. A node that did not reply has only a name, a state and an address."""
     value = column[1](node) if "epoch" in node or column in COLUMNS[:3] else None
     return "-" if value is None else value
 
 
-def _free(node: Stats) -> str | None:
+def _free(node: NodeStatus) -> str | None:
     free = (node.get("disk") or {}).get("free_bytes", -1)
     return size(free) if free >= 0 else None
 
 
-def _milliseconds(node: Stats, name: str) -> str | None:
+def _milliseconds(node: NodeStatus, name: str) -> str | None:
     latency = (node.get("latency_ms") or {}).get(name)
     return f"{latency:.2f}" if latency else None
 
 
-def _peers(node: Stats) -> str:
+def _peers(node: NodeStatus) -> str:
     peers = node.get("peers") or {}
     return f"{sum(state == 'up' for state in peers.values())}/{len(peers)}"
 
@@ -212,7 +213,7 @@ WIDE: tuple[Column, ...] = (
 )
 
 
-def status_notes(nodes: Sequence[Stats]) -> list[str]:
+def status_notes(nodes: Sequence[NodeStatus]) -> list[str]:
     """Return notes on blocked work and unusual peers.
 
     They cover tombstones waiting for a replica (R35), undecided proposals, stuck transactions, peers at a different
@@ -237,13 +238,12 @@ def status_notes(nodes: Sequence[Stats]) -> list[str]:
     return notes
 
 
-def _link_notes(node: Stats) -> list[str]:
+def _link_notes(node: NodeStatus) -> list[str]:
     notes = []
     for other, link in (node.get("links") or {}).items():
         if link["epoch"] not in (None, node.get("epoch")):
             notes.append(f"{node['node']}: {other} is at ring epoch {link['epoch']}, not {node.get('epoch')}")
-        if link["busy"]:
-            load = link["load"]
+        if link["busy"] and (load := link["load"]) is not None:
             notes.append(
                 f"{node['node']}: reads avoid {other}, whose event loop lags by {load['loop_ms']:.1f} ms"
                 f" ({counted(load['in_flight'], 'request')} in flight)"
@@ -251,7 +251,7 @@ def _link_notes(node: Stats) -> list[str]:
     return notes
 
 
-def usage_lines(node: Stats) -> list[str]:
+def usage_lines(node: NodeStatus) -> list[str]:
     """Describe a node's session reads, watchers and CRDT operations. Unused features produce no line."""
     ops, merging, lines = node.get("ops") or {}, node.get("merging") or {}, []
     alone, forwarded = ops.get("session get", 0), ops.get("session get, sent on", 0)
@@ -268,7 +268,7 @@ def usage_lines(node: Stats) -> list[str]:
     return lines
 
 
-def hint_lines(node: Stats) -> list[str]:
+def hint_lines(node: NodeStatus) -> list[str]:
     """Describe a node's pending hints, dropped hints and unresponsive peers. The list is usually empty."""
     pending, dropped = node.get("hints_owed") or {}, node.get("hints_dropped") or {}
     silent = [name for name, state in (node.get("peers") or {}).items() if state == "silent"]
@@ -304,7 +304,7 @@ async def fetch_status(found: target.Target) -> ClusterStatus:
     return ClusterStatus(table.cluster if table else found.cluster, nodes, table, state, ring)
 
 
-async def _query_nodes(found: target.Target, state: statefile.State | None) -> list[Stats]:
+async def _query_nodes(found: target.Target, state: statefile.State | None) -> list[NodeStatus]:
     from kvnode.admin import probe
 
     replies = await probe.statuses(found.addresses, found.cluster)
@@ -319,13 +319,13 @@ async def _query_nodes(found: target.Target, state: statefile.State | None) -> l
 
 def _unreachable_node(
     name: str, address: str, error: probe.ProbeError, supervised: statefile.NodeState | None
-) -> Stats:
+) -> NodeStatus:
     state = supervised.state if supervised and supervised.state != "serving" else error.state
     pid = supervised.pid if supervised and supervised.is_alive else None
     return {"node": name, "state": state, "pid": pid, "address": address, "error": str(error)}
 
 
-async def _table(found: target.Target, nodes: Sequence[Stats]) -> Table | None:
+async def _table(found: target.Target, nodes: Sequence[NodeStatus]) -> Table | None:
     """Return the routing table, or None if no node provides it."""
     from kvnode.admin import probe
 
@@ -336,7 +336,7 @@ async def _table(found: target.Target, nodes: Sequence[Stats]) -> Table | None:
         return None
 
 
-async def _ring(found: target.Target, nodes: Sequence[Stats]) -> Stats | None:
+async def _ring(found: target.Target, nodes: Sequence[NodeStatus]) -> Stats | None:
     """Return the ring and how the cluster file differs from it, or None if no node provides it."""
     from kvclient.wire.messages import ChangeMembership
     from kvnode.admin import probe

@@ -26,6 +26,7 @@ from typing import Any, Final, NamedTuple
 import msgpack  # type: ignore[import-untyped]
 import xxhash
 
+from kvclient.wire import codes
 from kvnode.cluster.generation import DirectoryGeneration
 from kvnode.cluster.view import View, types_digest
 from kvnode.config import Config
@@ -34,8 +35,6 @@ from kvnode.core.ring import RingNode
 from kvnode.storage.engine import Engine
 from kvnode.storage.errors import REPLACE_NODE_ADVICE
 
-CANDIDATE: Final = "candidate"
-"""Rejection code for a node that an operator has not admitted yet."""
 _CANDIDATES_MAX: Final = 64
 _GONE_S: Final = 15.0
 """A candidate is no longer listed after this long without a connection attempt. It retries every few seconds."""
@@ -178,22 +177,25 @@ class Identities:
         name = fields["name"]
         if fields["cluster"] != self._config.cluster_name:
             return (
-                "cluster",
+                codes.WRONG_CLUSTER,
                 f"this is cluster {self._config.cluster_name!r}, not {fields['cluster']!r}; check the addresses",
             )
         if expected_name and name != expected_name:
             return (
-                "cluster",
+                codes.WRONG_CLUSTER,
                 f"expected node {expected_name!r} at this address, but found {name!r}; check the addresses",
             )
         if name == self.own.name:
-            return "cluster", f"duplicate node name: another process also uses {name!r}; give each node a unique name"
+            return (
+                codes.WRONG_CLUSTER,
+                f"duplicate node name: another process also uses {name!r}; give each node a unique name",
+            )
         if fields["epoch"] > self._view.membership.number:
             return None  # a peer with a newer ring has newer membership information, and is about to send that ring
         if (refusal := self._check_member(fields)) is not None:
             return refusal
         if fields["epoch"] == self._view.membership.number and not self._has_same_placement(fields):
-            return "cluster", (
+            return codes.WRONG_CLUSTER, (
                 f"nodes {self.own.name!r} and {name!r} have different cluster files: nodes (with zones and weights),"
                 " partitions, and the replicas, q1, q2 and type of each store must be the same on all nodes"
             )
@@ -204,7 +206,7 @@ class Identities:
         """Return the rejection for a node that is not a member or is no longer one (R44), or None."""
         name, node_id, epoch = fields["name"], fields["node_id"], self._view.membership
         if node_id in epoch.dead:
-            return "identity", (
+            return codes.IDENTITY_REJECTED, (
                 f"{name} was declared dead, and is still listed in ring {epoch.number}; once its removal is complete"
                 " (see `kvnode ring`), start it again so that it transfers any writes that only it holds and exits"
             )
@@ -214,14 +216,14 @@ class Identities:
         if node_id in epoch.former and name not in self._others:
             return None  # a removed node streams out its data and then exits
         if node_id in epoch.former:
-            return "identity", (
+            return codes.IDENTITY_REJECTED, (
                 f"{name} was replaced: ring {epoch.number} has a different data directory under that name, so this"
                 " one cannot rejoin and can be deleted"
             )
         self._note_candidate(fields)
         if known is None or name not in self._others:
-            return CANDIDATE, f"{name} is not a member of ring {epoch.number}; run `kvnode join {name}` to add it"
-        return CANDIDATE, (
+            return codes.CANDIDATE, f"{name} is not a member of ring {epoch.number}; run `kvnode join {name}` to add it"
+        return codes.CANDIDATE, (
             f"{name} has a new data directory (id {node_id:016x}, previously {known.node_id:016x}) and cannot serve;"
             f" restore the original directory unchanged or, if it is lost, run `kvnode replace {name}`"
         )
@@ -256,7 +258,7 @@ class Identities:
             return None  # a node that has left; its name is now free or belongs to another node
         if other.incarnation == known.incarnation and other.process == known.process:
             return None
-        return "identity", (
+        return codes.IDENTITY_REJECTED, (
             f"node {other.name!r} has incarnation {other.incarnation}, but {known.incarnation} was already seen: its"
             " data directory is a copy or an old backup; use the latest original directory, or replace the node"
         )
@@ -271,7 +273,7 @@ class Identities:
         presented = fields["age"] if is_same_process else fields["found"]
         if presented >= reported:
             return None
-        return "identity", (
+        return codes.IDENTITY_REJECTED, (
             f"the data directory of node {other.name!r} is at generation {presented}, but {self.own.name!r} has"
             f" seen generation {reported}: it was restored from a backup or snapshot and lacks acknowledged writes;"
             f" restore the newest copy, or {REPLACE_NODE_ADVICE}"

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, Protocol
 
 from kvclient.wire.messages import VERSION, Message
+from kvclient.wire.status import LinkStatus, LoadStatus, NodeStatus
 from kvnode.cluster.generation import DirectoryGeneration
 from kvnode.cluster.view import View
 from kvnode.config import Limits
@@ -248,13 +249,13 @@ class Peers:
             return 0
         return len({at for at in range(view.partitions) for each in view.placements(at) if each.voters in short})
 
-    def stats(self, now_s: float) -> dict[str, Any]:
+    def stats(self, now_s: float) -> NodeStatus:
         """Return the STATUS fields for the links to other nodes and for the local load."""
         links = {self.nodes[index].name: self._link_stats(index, now_s) for index in self.view.others}
         states = {name: stats["state"] for name, stats in links.items()}
         return {"peers": states, "links": links, "load": _load_stats(self.load())}
 
-    def _link_stats(self, index: int, now_s: float) -> dict[str, Any]:
+    def _link_stats(self, index: int, now_s: float) -> LinkStatus:
         node = self.nodes[index]
         rtt_ms, offset = self._measures.rtt_ms(index), self._measures.offset_ms(index)
         is_silent = self.suspected >> index & 1
@@ -270,7 +271,7 @@ class Peers:
         }
 
 
-def _load_stats(load: Load) -> dict[str, Any]:
+def _load_stats(load: Load) -> LoadStatus:
     return {
         "in_flight": load.in_flight,
         "loop_ms": round(load.loop_us / 1000, 1),

@@ -5,8 +5,9 @@ This module connects the algorithm in `core.rate_limiter` to the node's clock an
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
+from kvclient.wire.status import RepairBudgetStatus
 from kvnode.config import Limits
 from kvnode.core.rate_limiter import SAMPLES_MIN, RateLimiter
 from kvnode.metrics import Statistics
@@ -75,7 +76,7 @@ class RepairBudget:
         self._in_use = ((used[0] - self._used[0]) / elapsed_s, (used[1] - self._used[1]) / elapsed_s)
         self._used = used
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> RepairBudgetStatus:
         """Return the STATUS fields: the current repair rates, and the used and allowed fractions of the budget."""
         bytes_per_s, operations_per_s = self._in_use
         used = max(bytes_per_s / self._rates[0], operations_per_s / self._rates[1])

@@ -27,6 +27,7 @@ from collections.abc import Callable, Generator, Iterable
 from enum import Enum
 from typing import Final, Generic, TypeVar, TypeVarTuple
 
+from kvclient.wire import codes
 from kvclient.wire import messages as m
 from kvnode.cluster.error_boundary import ErrorBoundary, ErrorOwner
 from kvnode.cluster.peers import Link, Peers
@@ -186,7 +187,7 @@ class Rpc:
         began.
         """
         if isinstance(reply, m.Refused):
-            return reply.code == m.STALE_EPOCH
+            return reply.code == codes.STALE_EPOCH
         return (reply is LOST or reply is UNSENT) and self.epoch != self._rpcs.peers.view.epoch
 
     def take_replies(self) -> list[Reply]:

@@ -13,9 +13,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, Protocol, cast
 
+from kvclient.wire import codes
 from kvclient.wire import messages as m
 from kvclient.wire.crdt import TAG_COUNTER, TYPES
 from kvclient.wire.messages import Message
+from kvclient.wire.status import HotKey, NodeStatus
 from kvclient.wire.values import STAMP_BYTES, VERSION_BYTES
 from kvnode.cluster.peers import ClientLink, Link
 from kvnode.cluster.rpc import EXPIRED, NEXT_REPLY, UNSENT, Rpc, RpcTable, Steps
@@ -78,7 +80,7 @@ class Admission:
         statistics: Statistics,
         runtime: Runtime,
         limits: Limits,
-        stats: Callable[[], dict[str, Any]],
+        stats: Callable[[], NodeStatus],
         authorizer: Authorizer,
     ) -> None:
         """Connect the request paths. `stats` returns the fields of a STATUS reply."""
@@ -117,8 +119,8 @@ class Admission:
     def on_request(self, link: ClientLink, message: Any) -> None:
         """Handle a client request: reject it if the user is not authorized, and otherwise admit it."""
         if link.user is not None and (denial := self._authorizer.refusal(link, link.user, message)):
-            link.send(m.Failed(message.number, m.DENIED, "not applied", int(_is_only_attempt(message)), denial))
-            self._statistics.on_rejected(_operation_label(message), m.DENIED)
+            link.send(m.Failed(message.number, codes.DENIED, "not applied", int(_is_only_attempt(message)), denial))
+            self._statistics.on_rejected(_operation_label(message), codes.DENIED)
         else:
             self._admit(link, message, is_forwarded=False)
 
@@ -132,26 +134,26 @@ class Admission:
     def _admit(self, link: Link, message: Any, *, is_forwarded: bool) -> None:
         statistics, kind, number = self._statistics, type(message), message.number
         if self._backlog.is_shedding and kind in _PATHS:
-            link.send(m.Failed(number, "overloaded", "not applied", 0, TEXT))
-            statistics.on_rejected(_operation_label(message), "overloaded")
+            link.send(m.Failed(number, codes.OVERLOADED, "not applied", 0, TEXT))
+            statistics.on_rejected(_operation_label(message), codes.OVERLOADED)
             return
         statistics.in_flight += 1
         link.requests += 1
         request = Request(link, number, _KINDS[kind], self._clock.monotonic_s(), statistics, is_forwarded)
         if not self.is_serving:
-            request.fail("not-connected", "this node is starting or shutting down; try another node")
+            request.fail(codes.NOT_CONNECTED, "this node is starting or shutting down; try another node")
         elif statistics.in_flight > self._limits.requests_in_flight_max:
             request.fail(
-                "overloaded",
+                codes.OVERLOADED,
                 f"node limit of {self._limits.requests_in_flight_max} requests in flight reached; retry later",
             )
         elif statistics.value_bytes_in_flight > self._value_bytes_in_flight_max:
             request.fail(
-                "overloaded", f"{statistics.value_bytes_in_flight} bytes of large values are in flight; retry later"
+                codes.OVERLOADED, f"{statistics.value_bytes_in_flight} bytes of large values are in flight; retry later"
             )
         elif link.requests > self._limits.link_requests_max:
             request.fail(
-                "overloaded",
+                codes.OVERLOADED,
                 f"connection limit of {self._limits.link_requests_max} requests in flight reached; retry later",
             )
         elif request.started_s < self._backlog.until_s or kind not in _PATHS:
@@ -176,9 +178,9 @@ class Admission:
             else:
                 self._forward(request, placement, message)
         except SkewedRequest as skewed:
-            request.fail("clock-skew", str(skewed))
+            request.fail(codes.CLOCK_SKEW, str(skewed))
         except (BadName, BadField) as error:
-            request.fail("invalid-request", str(error), is_final=_is_only_attempt(message))
+            request.fail(codes.INVALID_REQUEST, str(error), is_final=_is_only_attempt(message))
         except Exception as unexpected:
             self._rpcs.errors.take(unexpected, request)
 
@@ -201,9 +203,9 @@ class Admission:
         hot = [] if request.is_forwarded else self._hot_keys(cast(ClientLink, request.link).user)
         request.reply(m.Result(request.number, {**self._stats(), "hot": hot}))
 
-    def _hot_keys(self, user: User | None) -> list[dict[str, Any]]:
+    def _hot_keys(self, user: User | None) -> list[HotKey]:
         """Return the most requested keys, among those that `user` may read (S6)."""
-        hot: list[dict[str, Any]] = []
+        hot: list[HotKey] = []
         for name, per_s in self._statistics.hot.rates(self._clock.monotonic_s()):
             if len(hot) < _HOT_KEYS_MAX and (user is None or user.is_allowed(READ, name)):
                 store, _, key = name.decode().partition("\0")
@@ -233,7 +235,7 @@ class Admission:
         if len(watch.seen) not in (0, VERSION_BYTES):
             raise BadField(f"version must be {VERSION_BYTES} bytes long, got {len(watch.seen)}")
         if self._eventual.watches.count >= self._limits.watchers_max:
-            request.fail("overloaded", f"node limit of {self._limits.watchers_max} watches reached (watchers_max)")
+            request.fail(codes.OVERLOADED, f"node limit of {self._limits.watchers_max} watches reached (watchers_max)")
             return
         self._eventual.watch(request, placement.prefix + watch.name, placement, watch.seen, watch.timeout_ms / 1000)
 
@@ -359,7 +361,9 @@ class Admission:
     def _forward(self, request: Request, placement: Placement, message: Any) -> None:
         request.kind = _operation_label(message)
         if request.is_forwarded or isinstance(message, m.Watch):
-            request.fail("not-connected", "this node is not a replica of the key; the ring may have changed, so retry")
+            request.fail(
+                codes.NOT_CONNECTED, "this node is not a replica of the key; the ring may have changed, so retry"
+            )
             return
         # a session read is served only by a replica's own copy, so forward it as a strong read
         if isinstance(message, m.SessionGet):
@@ -393,7 +397,7 @@ class Admission:
             elif has_effect:
                 request.reply_unknown()
             else:
-                request.fail("deadline-exceeded" if reply is EXPIRED else "quorum-unreachable")
+                request.fail(codes.DEADLINE_EXCEEDED if reply is EXPIRED else codes.QUORUM_UNREACHABLE)
             return
         placement = self._peers.view.of(message.name)
         request.fail_no_quorum(self._peers, placement, _replicas_needed(placement, message), is_write=has_effect)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from kvclient.wire import codes
 from kvclient.wire import messages as m
 from kvclient.wire.integers import INTEGER_MIN, operand_pack
 from kvclient.wire.values import KEY_BYTES_MAX, STORE_BYTES_MAX
@@ -47,7 +48,7 @@ class Authorizer:
         needs = _needs(message)
         for permission, name in needs:
             if denial := refusal(user, permission, name):
-                self._audit.refuse("denied", link, denial)
+                self._audit.refuse(codes.DENIED, link, denial)
                 return denial
         for permission, name in needs:
             self._note(link, permission, name, message)

@@ -15,6 +15,7 @@ from typing import Any, Final, cast
 import msgspec
 from xxhash import xxh3_64_intdigest
 
+from kvclient.wire import codes
 from kvclient.wire import messages as m
 from kvclient.wire.crdt import TAG_SIBLINGS, decode
 from kvclient.wire.values import (
@@ -68,7 +69,7 @@ class Explanations:
         """Read the key's full state from every replica, and reply once all have responded or after a second."""
         if self._open >= _EXPLAINED_MAX:
             request.fail(
-                "overloaded", f"node limit of {_EXPLAINED_MAX} concurrent explain requests reached; retry later"
+                codes.OVERLOADED, f"node limit of {_EXPLAINED_MAX} concurrent explain requests reached; retry later"
             )
             return
         rpc = self._rpcs.begin(request)

@@ -22,6 +22,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, Protocol
 
+from kvclient.wire import codes
 from kvclient.wire.messages import Message
 from kvnode.coordinator.request import Request
 from kvnode.runtime import Runtime
@@ -106,7 +107,7 @@ class Backlog:
         if self.is_shedding:
             self._since_s = now_s  # the queue is short only because requests are being rejected
         if self.is_shedding or wait_s > timeout_s / 2:
-            request.fail("overloaded", TEXT)
+            request.fail(codes.OVERLOADED, TEXT)
         else:
             self._waiting.append((request, message, now_s + timeout_s))
 
@@ -134,9 +135,9 @@ class Backlog:
         while waiting and begun < self._share:
             request, message, deadline_s = waiting.popleft()
             if not request.link.is_open:
-                request.fail("not-connected", "the client has disconnected")
+                request.fail(codes.NOT_CONNECTED, "the client has disconnected")
             elif now_s + takes_s >= deadline_s:
-                request.fail("deadline-exceeded")
+                request.fail(codes.DEADLINE_EXCEEDED)
             else:
                 self._begin(request, message)
                 begun += 1

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from kvclient.wire import codes
 from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
 from kvclient.wire.messages import Message
@@ -21,23 +22,22 @@ _SHORT_BYTES: Final = 512
 _FAILURES: Final = frozenset((m.Failed, m.Conflict, m.Fenced))
 
 _UNREAD: Final = "too many unread replies are queued for this connection; request fewer large values at once"
-_NO_QUORUM: Final = "quorum-unreachable"
 _WRITE_NOT_APPLIED: Final = "; the write was not applied"
 
 TEXTS: Final = {
-    "deadline-exceeded": "the request timed out before it could run; nothing was applied",
-    "overloaded": "a queue, the key's deduplication table or a replica's disk is full; retry later",
-    _NO_QUORUM: "no quorum: too few replicas are available, or the ring is changing; nothing was applied",
-    "answered": "this operation has already completed and is not run again",
-    "crowded out": "the operation's outcome was evicted from the key's deduplication table by later writes",
-    "too late to tell": "the operation's deadline passed too long ago for its outcome to be known",
-    "in doubt": "the write was sent, but too few replicas acknowledged it; it may or may not be applied",
-    "sent once": "the operation was sent, but too few replicas acknowledged it; a retry could apply it twice",
-    "clock-skew": "this node's clock is too far from the other nodes' clocks; try another node",
-    "being decided": "the key is locked by a transaction that is still in progress",
-    "another operation": "this operation id was already used for a different transaction; use a new id",
-    "other limits": "the nodes have different size or step limits; configure the same limits on all nodes",
-    "internal": "internal error on the node; nothing was applied. See the node's log for details",
+    codes.DEADLINE_EXCEEDED: "the request timed out before it could run; nothing was applied",
+    codes.OVERLOADED: "a queue, the key's deduplication table or a replica's disk is full; retry later",
+    codes.QUORUM_UNREACHABLE: "no quorum: too few replicas are available, or the ring is changing; nothing was applied",
+    codes.ALREADY_COMPLETED: "this operation has already completed and is not run again",
+    codes.OUTCOME_EVICTED: "the operation's outcome was evicted from the key's deduplication table by later writes",
+    codes.OUTCOME_EXPIRED: "the operation's deadline passed too long ago for its outcome to be known",
+    codes.IN_DOUBT: "the write was sent, but too few replicas acknowledged it; it may or may not be applied",
+    codes.NOT_RETRYABLE: "the operation was sent, but too few replicas acknowledged it; a retry could apply it twice",
+    codes.CLOCK_SKEW: "this node's clock is too far from the other nodes' clocks; try another node",
+    codes.TXN_IN_PROGRESS: "the key is locked by a transaction that is still in progress",
+    codes.OPERATION_ID_REUSED: "this operation id was already used for a different transaction; use a new id",
+    codes.LIMITS_DIFFER: "the nodes have different size or step limits; configure the same limits on all nodes",
+    codes.INTERNAL: "internal error on the node; nothing was applied. See the node's log for details",
 }
 """The default message for each error code. The codes are part of the wire protocol."""
 
@@ -110,10 +110,10 @@ class Request:
         Some reply must be sent, because after GOODBYE a client takes a missing reply to mean "not applied" (R21).
         """
         if isinstance(message, m.ItemReply | m.Page | m.Result) and not self.may_have_effect:
-            return m.Failed(self.number, "overloaded", "not applied", 0, _UNREAD)
+            return m.Failed(self.number, codes.OVERLOADED, "not applied", 0, _UNREAD)
         if isinstance(message, m.Failed) or len(pack(message)) <= _SHORT_BYTES:
             return message
-        return m.Failed(self.number, "outcome-unknown", "unknown", 0, _UNREAD)
+        return m.Failed(self.number, codes.OUTCOME_UNKNOWN, "unknown", 0, _UNREAD)
 
     def _count_failure(self, message: Message) -> str:
         """Return the outcome label of an unsuccessful reply, and count the error code of a rejection."""
@@ -131,9 +131,9 @@ class Request:
     def fail_no_quorum(self, peers: Peers, placement: Placement, needed: int, *, is_write: bool) -> None:
         """Reply that nothing was applied because fewer than `needed` replicas are reachable."""
         result = no_quorum_result(describe_no_quorum(peers, placement, needed))
-        self.fail(_NO_QUORUM, error_text(result, is_write=is_write))
+        self.fail(codes.QUORUM_UNREACHABLE, error_text(result, is_write=is_write))
 
-    def reply_unknown(self, why: str = "in doubt") -> None:
+    def reply_unknown(self, why: str = codes.IN_DOUBT) -> None:
         """Reply that the outcome is unknown.
 
         For any `why` but the default, a retry cannot determine the outcome either.
@@ -145,7 +145,7 @@ class Request:
         if self.may_have_effect:
             self.reply_unknown()
         else:
-            self.fail("internal")
+            self.fail(codes.INTERNAL)
 
     def reply_result(self, result: Result) -> None:
         """Reply with the result of a strong write."""
@@ -173,15 +173,14 @@ def describe_no_quorum(peers: Peers, placement: Placement, needed: int) -> str:
 
 def no_quorum_result(description: str) -> Result:
     """Return a "quorum-unreachable" result that carries a message from `describe_no_quorum`, for `error_text`."""
-    return Result(op.NOT_APPLIED, code=_NO_QUORUM, explanation={"error": description} if description else None)
+    return Result(op.NOT_APPLIED, code=codes.QUORUM_UNREACHABLE, text=description)
 
 
 def error_text(result: Result, *, is_write: bool) -> str:
     """Return the message for a failed result: its own description if it has one, or the default for its code."""
-    if result.explanation is None or "error" not in result.explanation:
+    if not result.text:
         return TEXTS[result.code]
-    description: str = result.explanation["error"]
-    return description + _WRITE_NOT_APPLIED if is_write else description
+    return result.text + _WRITE_NOT_APPLIED if is_write else result.text
 
 
 def make_reply(
@@ -199,7 +198,7 @@ def make_reply(
         return m.Fenced(number, result.run)
     if kind is op.NOT_APPLIED:
         return m.Failed(number, code, "not applied", int(result.is_final), error_text(result, is_write=is_write))
-    return m.Failed(number, "outcome-unknown", "unknown", int(code != "in doubt"), TEXTS[code])
+    return m.Failed(number, codes.OUTCOME_UNKNOWN, "unknown", int(code != codes.IN_DOUBT), TEXTS[code])
 
 
 def parse_reply(reply: Message) -> Result:
@@ -212,7 +211,7 @@ def parse_reply(reply: Message) -> Result:
         return Result(op.FENCED, run=reply.run)
     if isinstance(reply, m.Failed) and reply.outcome == "not applied" and reply.code in TEXTS:
         return Result(op.NOT_APPLIED, code=reply.code)
-    return Result(op.UNKNOWN, code="in doubt")
+    return Result(op.UNKNOWN, code=codes.IN_DOUBT)
 
 
 class ForwardLink:

@@ -18,6 +18,7 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
+from kvclient.wire import codes
 from kvclient.wire import messages as m
 from kvnode.cluster.error_boundary import ErrorBoundary
 from kvnode.cluster.peers import Link
@@ -87,14 +88,14 @@ class Scans:
         first waits for its hints (R65).
         """
         if not all(0 <= number < self._view.partitions for number in scan.partitions):
-            request.fail("invalid-request", f"partition numbers must be 0 to {self._view.partitions - 1}")
+            request.fail(codes.INVALID_REQUEST, f"partition numbers must be 0 to {self._view.partitions - 1}")
             return
         if "\0" in scan.store:  # it would match keys of another store
-            request.fail("invalid-request", f"invalid store name {scan.store!r:.80}")
+            request.fail(codes.INVALID_REQUEST, f"invalid store name {scan.store!r:.80}")
             return
         if not 0 < scan.limit <= self._page_max:
             text = f"limit must be 1 to {self._page_max} (scan_page_max), got {scan.limit}"
-            request.fail("invalid-request", text)
+            request.fail(codes.INVALID_REQUEST, text)
             return
         resume = partial(self._errors.run, request, partial(self._scan, request, scan))
         self._recovery.when_caught_up(request.started_s + _CAUGHT_UP_PART * self._timeout_s, resume)
@@ -127,7 +128,7 @@ class Scans:
                 return
             is_cut_off = bool([voters for voters in lacking if not voters.old.can_scan(agreeing)]) and not is_changing
             if is_cut_off or self._clock.monotonic_s() >= until_s:
-                request.fail("quorum-unreachable", _NOT_CONFIRMED)
+                request.fail(codes.QUORUM_UNREACHABLE, _NOT_CONFIRMED)
                 return
             yield from sleep(MOVED_S)
 
@@ -142,7 +143,7 @@ class Scans:
         has_ring = self._send_ring(request.link)  # the client needs the ring to know how many replicas to read [J18]
         if has_ring and all(self._view.of_partition(scan.store, number).is_local for number in scan.partitions):
             return True
-        request.fail("quorum-unreachable", _ELSEWHERE)
+        request.fail(codes.QUORUM_UNREACHABLE, _ELSEWHERE)
         return False
 
     def _make_page(self, request: Request, scan: m.Scan, attempted: frozenset[bytes]) -> None:
@@ -194,7 +195,7 @@ class Scans:
                 )
                 self._errors.run(request, again)
             else:
-                request.fail("quorum-unreachable", _NOT_CONFIRMED)
+                request.fail(codes.QUORUM_UNREACHABLE, _NOT_CONFIRMED)
 
         self._recovery.learn_all(keys, request.started_s + self._timeout_s, on_recovered)
 

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
+from kvclient.wire import codes
 from kvnode.cluster.error_boundary import ErrorBoundary
 from kvnode.cluster.peers import Link
 from kvnode.coordinator.request import Request
@@ -52,7 +53,7 @@ class SlowRequestQueue:
             queued = self._waiting.pop(link)
             if not link.is_open:
                 for request, _ in queued:
-                    request.fail("not-connected", "the client has disconnected")
+                    request.fail(codes.NOT_CONNECTED, "the client has disconnected")
                 continue
             request, work = queued.popleft()
             if queued:

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from functools import reduce
 from itertools import accumulate
 from operator import getitem
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from prometheus_client import generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
@@ -131,7 +131,7 @@ class _NodeCollector(Collector):
             {identity: 1},
         )
         for name, path, text in _METRICS:
-            value: Any = reduce(getitem, path.split("."), stats)
+            value = reduce(getitem, path.split("."), cast(Any, stats))
             values = {(label,): each for label, each in value.items()} if isinstance(value, dict) else {(): value}
             yield _family(name, text, values, 1000 if path.endswith("_ms") else 1)
         up = {(peer,): state == "up" for peer, state in stats["peers"].items()}

@@ -9,6 +9,7 @@ than `BATCH_BYTES` can therefore exceed the limit until the next measurement.
 
 from __future__ import annotations
 
+from kvclient.wire import codes
 from kvnode.net.connection import Link
 
 
@@ -29,4 +30,4 @@ class BufferBudget:
         while self.total_bytes > self._bytes_max:
             largest = max(self._links, key=self._links.__getitem__)
             self.total_bytes -= self._links.pop(largest)
-            largest.abort("overloaded", f"client buffers on this node exceed clients_bytes_max = {self._bytes_max}")
+            largest.abort(codes.OVERLOADED, f"client buffers on this node exceed clients_bytes_max = {self._bytes_max}")

@@ -25,6 +25,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple, Protocol, cast
 
 from kvclient.net.tls import TlsError
+from kvclient.wire import codes
 from kvclient.wire import messages as m
 from kvclient.wire.frames import (
     BATCH_BYTES,
@@ -443,9 +444,9 @@ class Link(asyncio.Protocol):
         """Close the link after a protocol error. For any other exception, abort it and call the loop's handler."""
         if isinstance(error, FrameError | MessageError):
             hint = "" if self.is_admitted else f" (this port uses kvnode protocol {m.PROTOCOL_VERSION})"
-            self.close("protocol", f"{str(error)[: REASON_CHARACTERS_MAX - len(hint)]}{hint}")
+            self.close(codes.PROTOCOL_ERROR, f"{str(error)[: REASON_CHARACTERS_MAX - len(hint)]}{hint}")
             return
-        self.abort("internal", "internal error while handling a message")
+        self.abort(codes.INTERNAL, "internal error while handling a message")
         # Report the error explicitly, because asyncio would swallow an OSError.
         context = {"message": f"the handler of a {self.kind} link failed", "exception": error, "protocol": self}
         self._loop.call_exception_handler(context)
@@ -453,13 +454,16 @@ class Link(asyncio.Protocol):
     def eof_received(self) -> bool:
         """End the link because the peer has stopped sending. Called by asyncio, which then closes the connection."""
         if self.is_open:
-            self._end("lost", "the other side closed the connection")
+            self._end(codes.CONNECTION_LOST, "the other side closed the connection")
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
         """End the link and notify its owner that the socket is closed. Called by asyncio."""
         if self.is_open:
-            self._end("tls" if isinstance(exc, TlsError) else "lost", f"the connection was lost: {exc or 'closed'}")
+            self._end(
+                codes.TLS_FAILED if isinstance(exc, TlsError) else codes.CONNECTION_LOST,
+                f"the connection was lost: {exc or 'closed'}",
+            )
         self._owner.on_disconnected(self)
 
     def pause_writing(self) -> None:
@@ -552,11 +556,11 @@ class Link(asyncio.Protocol):
         if not self._is_greeted:
             self._greeting_s += elapsed_s
             if self._greeting_s >= limits.handshake_timeout_s:
-                return Refusal("protocol", f"no handshake within {limits.handshake_timeout_s:g} s")
+                return Refusal(codes.PROTOCOL_ERROR, f"no handshake within {limits.handshake_timeout_s:g} s")
         if self._frame_s >= limits.frame_timeout_s:
-            return Refusal("protocol", f"a frame was not completed within {limits.frame_timeout_s:g} s")
+            return Refusal(codes.PROTOCOL_ERROR, f"a frame was not completed within {limits.frame_timeout_s:g} s")
         if self._full_s >= limits.frame_timeout_s and not self.is_dialled:
-            return Refusal("overloaded", f"replies were not read for {limits.frame_timeout_s:g} s")
+            return Refusal(codes.OVERLOADED, f"replies were not read for {limits.frame_timeout_s:g} s")
         if self._silence_s_max and self.quiet_s >= self._silence_s_max:
-            return Refusal("silent", f"no data received for {self._silence_s_max:g} s")
+            return Refusal(codes.PEER_SILENT, f"no data received for {self._silence_s_max:g} s")
         return None

@@ -30,6 +30,7 @@ from contextlib import AsyncExitStack
 from statistics import median
 from typing import Any, Final, NamedTuple
 
+from kvclient.wire import codes
 from kvclient.wire.messages import WELCOME_FIELDS, HeartbeatReply, Hello, Message, MessageError, Ping, Pong
 from kvnode.config import Limits
 from kvnode.net.connection import Link, PeerHandler
@@ -159,7 +160,7 @@ class Dialer:
             if index not in addresses and not peer.is_gone:
                 peer.is_gone = True
                 if peer.connection is not None:
-                    peer.connection.close("left", "the ring has changed and this link is no longer needed")
+                    peer.connection.close(codes.PEER_LEFT, "the ring has changed and this link is no longer needed")
 
     def _move(self, peer: _Peer, host: str, port: int) -> None:
         """Update a peer's address, and dial it immediately if it is not connected."""
@@ -168,7 +169,7 @@ class Dialer:
             peer.samples_ms.clear()
             peer.rough_ms.clear()
             if peer.connection is not None:
-                peer.connection.close("left", "the node's address has changed")
+                peer.connection.close(codes.PEER_LEFT, "the node's address has changed")
         was_gone, peer.is_gone = peer.is_gone, False
         if peer.timer is not None:
             self.nudge(peer.index)
@@ -183,7 +184,7 @@ class Dialer:
                 peer.timer.cancel()
             if peer.attempt is not None:
                 peer.attempt.cancel()
-        await self._ticker.close("shutdown", "the node is shutting down")
+        await self._ticker.close(codes.SHUTDOWN, "the node is shutting down")
         await self._stack.aclose()
 
     def offset_ms(self, index: int) -> tuple[int, int] | None:
@@ -247,7 +248,7 @@ class Dialer:
         if link is peer.successor and not self._is_closing:
             link.send(Hello(self._handler.hello()))
         elif self._is_closing or peer.is_gone or peer.connection is not None:
-            link.close("shutdown", "the node is shutting down" if self._is_closing else "duplicate connection")
+            link.close(codes.SHUTDOWN, "the node is shutting down" if self._is_closing else "duplicate connection")
         else:
             peer.connection, peer.is_stale = link, False
             link.send(Hello(self._handler.hello()))
@@ -333,7 +334,7 @@ class Dialer:
             self._handler.on_peer_lost(link.index, link)
         elif link.closed_by_peer:
             self._handler.on_refused(link.index, link.code, link.reason)
-            if link.code == "identity":
+            if link.code == codes.IDENTITY_REJECTED:
                 return
         self._retry(peer, f"{link.code}: {link.reason}")
         self._handler.on_unreachable(peer.index)
@@ -350,7 +351,7 @@ class Dialer:
         nodes = 1 + sum(not peer.is_gone for peer in self._peers.values())
         if silent and 2 * (1 + len(linked) - len(silent)) <= nodes:
             for link in silent:
-                link.close("silent", f"no data received from most nodes for {link.quiet_s:g} s")
+                link.close(codes.PEER_SILENT, f"no data received from most nodes for {link.quiet_s:g} s")
         for link in linked:
             self._ping(link)
             self._dial_successor(self._peers[link.index])
@@ -362,7 +363,7 @@ class Dialer:
         if self.links[peer.index] is not None:
             self._dial_successor(peer)
         elif peer.connection is not None:
-            peer.connection.close("shutdown", "certificates have changed")
+            peer.connection.close(codes.SHUTDOWN, "certificates have changed")
 
     def _dial_successor(self, peer: _Peer) -> None:
         if peer.is_stale and peer.successor is None and peer.attempt is None and not self._is_closing:
@@ -375,7 +376,7 @@ class Dialer:
         certificates.
         """
         if peer.successor is not None and (peer.successor.is_open or peer.connection is None):
-            peer.successor.close("shutdown", "replaced by another connection")
+            peer.successor.close(codes.SHUTDOWN, "replaced by another connection")
             peer.successor = None
 
     def _ping(self, link: Link) -> None:

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+from kvclient.wire import codes
 from kvnode.net.connection import Link
 
 REQUESTS_PER_ITERATION: Final = 1024
@@ -138,7 +139,7 @@ class FairQueue:
         waiting = self._waiting | self._full
         largest = max(waiting, key=lambda link: waiting[link].count)
         self.forget(largest)
-        largest.abort("overloaded", f"more than {WAITING_MAX} client requests are queued on this node")
+        largest.abort(codes.OVERLOADED, f"more than {WAITING_MAX} client requests are queued on this node")
 
     def _arm(self) -> None:
         if not self._is_armed:

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
+from kvclient.wire import codes
 from kvclient.wire.frames import client_frame_bytes_max
 from kvclient.wire.messages import (
     DRAINED,
@@ -145,7 +146,7 @@ class Listener:
             # DRAINED lets the client resend unanswered requests elsewhere, even non-idempotent ones
             if not link.requests:
                 link.close(DRAINED, "the node is shutting down")
-        await self._ticker.close("shutdown", "the node is shutting down")
+        await self._ticker.close(codes.SHUTDOWN, "the node is shutting down")
 
     # -- link callbacks
 
@@ -156,7 +157,7 @@ class Listener:
         if len(links) > self.connections + limits.handshakes_max:
             first = next(other for other in links if not (other.is_admitted and other.is_open))
             self.turned_away += 1
-            first.abort("overloaded", "too many pending handshakes; dropped the oldest")
+            first.abort(codes.OVERLOADED, "too many pending handshakes; dropped the oldest")
 
     def on_greeting(self, link: Link, hello: dict[str, Any]) -> None:
         """Validate the format of a HELLO and pass it to the handler."""
@@ -199,9 +200,9 @@ class Listener:
     def on_ended(self, link: Link) -> None:
         """Release an admitted link's resources and notify the handler, or log why a link was never admitted."""
         if not link.is_admitted:
-            if link.code == "tls" and not link.closed_by_peer:
+            if link.code == codes.TLS_FAILED and not link.closed_by_peer:
                 self._on_tls_failure(link)
-            if not link.closed_by_peer and link.code != "lost":
+            if not link.closed_by_peer and link.code != codes.CONNECTION_LOST:
                 self._log(f"rejected a connection: {link.code}: {link.reason}")
             return
         self.connections -= 1
@@ -209,7 +210,7 @@ class Listener:
             self._clients -= 1
             self._queue.forget(link)
             self._buffers.update(link)
-        if link.code == "protocol":
+        if link.code == codes.PROTOCOL_ERROR:
             self._log(f"closed a {link.kind} connection: {link.reason}")
         self._handler.on_lost(link)
 
@@ -243,14 +244,15 @@ class Listener:
         if 2 * len(own) >= limits.connections_max and not self._evict_idle(own):
             self.turned_away += 1
             link.close(
-                "overloaded", f"this user has {len(own)} connections to this node; the limit is half of connections_max"
+                codes.OVERLOADED,
+                f"this user has {len(own)} connections to this node; the limit is half of connections_max",
             )
             return
         is_full = link.kind == "client" and self._clients >= limits.connections_max
         # checked last, so that no client is evicted for one that is then rejected
         if is_full and not self._evict_idle(self._ticker.links):
             self.turned_away += 1
-            link.close("overloaded", f"this node is at its limit of {self._clients} clients; try another node")
+            link.close(codes.OVERLOADED, f"this node is at its limit of {self._clients} clients; try another node")
             return
         self.connections += 1
         if link.kind == "client":

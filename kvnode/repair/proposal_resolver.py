@@ -14,9 +14,9 @@ from __future__ import annotations
 import heapq
 from functools import partial
 from itertools import islice
-from typing import Any
 
 from kvclient.wire import messages as m
+from kvclient.wire.status import ProposalStatus
 from kvnode.cluster.peers import Link
 from kvnode.cluster.repair_budget import RepairBudget
 from kvnode.cluster.view import View
@@ -194,7 +194,7 @@ class Resolver:
         self._is_armed = False
         self._accept_below()
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> ProposalStatus:
         """Return the proposal fields of STATUS."""
         undecided = self._registers.undecided
         return {

@@ -21,9 +21,10 @@ from __future__ import annotations
 
 import heapq
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from kvclient.wire import messages as m
+from kvclient.wire.status import TombstoneStatus
 from kvclient.wire.values import Ballot, body_expires_ms, body_is_absent
 from kvnode.cluster.repair_budget import RepairBudget
 from kvnode.cluster.rpc import NEXT_REPLY, Rpc, RpcTable, Steps, Waiting
@@ -314,7 +315,7 @@ class Purge:
         image = self._registers.get(key).latest
         return image.settled and image.committed_ballot == ballot
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> TombstoneStatus:
         """Return the tombstone fields of STATUS."""
         waits_for: dict[str, int] = {}
         for index in self._blocked.values():

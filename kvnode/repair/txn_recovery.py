@@ -10,8 +10,9 @@ exceed `_KEYS_MAX` or date from before a restart.
 from __future__ import annotations
 
 from itertools import islice
-from typing import Any, Final
+from typing import Final
 
+from kvclient.wire.status import TransactionStatus
 from kvnode.cluster.view import View
 from kvnode.coordinator.txn.two_phase_commit import Transactions
 from kvnode.core.model.dedup import decode_txn_state, has_txn_state
@@ -81,7 +82,7 @@ class TxnRecovery:
             for name in names & tail.commit_records.keys():
                 self._transactions.resolve_secondaries(key, tail.commit_records[name])
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> TransactionStatus:
         """Return the transaction recovery fields of STATUS."""
         oldest_s = min((since_s for _, since_s, _ in self._known.values()), default=self._now_s)
         return {"open": len(self._known), "oldest_s": round(self._now_s - oldest_s, 1), "ended": self.ended}

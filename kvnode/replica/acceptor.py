@@ -12,6 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, cast
 
+from kvclient.wire import codes
 from kvclient.wire import messages as m
 from kvclient.wire.messages import Message
 from kvclient.wire.values import (
@@ -147,7 +148,7 @@ class Acceptor:
             link.send(m.Nack(number, before))
         elif verdict is Verdict.SKEW:
             text = "the ballot is more than max_offset ahead of this node's clock"
-            link.send(m.Refused(number, "clock-skew", text))
+            link.send(m.Refused(number, codes.CLOCK_SKEW, text))
         elif register.pins or not self._ceiling.covers(ballot):
             self._ceiling.renew(ballot_ms(ballot))  # in the same group commit, so that later promises need no sync
             register.latest = key_state = register.latest._replace(promised=ballot)
@@ -192,7 +193,7 @@ class Acceptor:
             link.send(m.Nack(number, register.promise))
         elif verdict is Verdict.SKEW:
             text = "the next ballot is more than max_offset ahead of this node's clock"
-            link.send(m.Refused(number, "clock-skew", text))
+            link.send(m.Refused(number, codes.CLOCK_SKEW, text))
         elif verdict is _UNSEEN:
             link.send(
                 m.UnseenOverlay(number, NO_ENTRY)
@@ -398,9 +399,9 @@ class Acceptor:
         The request has had no effect, and will have none.
         """
         if epoch != self._view.epoch:
-            reason = (m.STALE_EPOCH, f"epoch mismatch: this node is at {self._view.epoch}, the request at {epoch}")
+            reason = (codes.STALE_EPOCH, f"epoch mismatch: this node is at {self._view.epoch}, the request at {epoch}")
         else:
-            reason = ("overloaded", self.disk.reason())
+            reason = (codes.OVERLOADED, self.disk.reason())
         link.send(m.Refused(number, *reason))
 
     def _put(self, register: CachedRegister, link: Link, reply: Reply) -> None:

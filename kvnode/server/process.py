@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from kvclient.errors import ConfigError
+from kvclient.wire.status import NodeStatus
 from kvnode import __version__
 from kvnode.cluster.identity import ProcessIdentity
 from kvnode.config import METRICS_VARIABLE, Config, is_loopback
@@ -41,6 +42,7 @@ from kvnode.storage.data_dir import DataDirectory
 from kvnode.storage.engine import Engine
 from kvnode.storage.rocksdb import RocksEngine
 from kvnode.util import files, logs
+from kvnode.util.system import resident_bytes
 
 SWITCH_INTERVAL_S = 0.0005
 """The GIL switch interval. The storage thread needs the GIL briefly after each sync; with the default of 5 ms, a busy
@@ -319,23 +321,20 @@ def _report_state(state: str) -> None:
     systemd.notify(STATUS=state)
 
 
-def process_stats() -> dict[str, Any]:
+def process_stats() -> NodeStatus:
     """Return the version, pid, CPU seconds and resident bytes of this process."""
     usage = resource.getrusage(resource.RUSAGE_SELF)
-    try:
-        with open("/proc/self/statm", encoding="ascii") as statm:
-            rss_bytes = int(statm.read().split()[1]) * resource.getpagesize()
-    except OSError:  # not Linux: fall back to the peak resident size
-        rss_bytes = usage.ru_maxrss * 1024
     cpu_s = round(usage.ru_utime + usage.ru_stime, 3)
-    return {"version": __version__, "pid": os.getpid(), "cpu_s": cpu_s, "rss_bytes": rss_bytes}
+    return {"version": __version__, "pid": os.getpid(), "cpu_s": cpu_s, "rss_bytes": resident_bytes()}
 
 
-def _security_stats(config: Config, credentials: Credentials) -> dict[str, Any]:
+def _security_stats(config: Config, credentials: Credentials) -> NodeStatus:
     """Return the STATUS fields for the access mode and certificate expiry, with the days left if expiry is near."""
     days = round((credentials.ends_s - time.time()) / 86_400, 1)
-    stats = {"clients": config.security.clients, "certificate_ends_s": credentials.ends_s}
-    return stats | ({"certificate_days": days} if credentials.is_expiring else {})
+    stats: NodeStatus = {"clients": config.security.clients, "certificate_ends_s": credentials.ends_s}
+    if credentials.is_expiring:
+        stats["certificate_days"] = days
+    return stats
 
 
 def die(reason: str) -> NoReturn:

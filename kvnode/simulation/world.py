@@ -38,6 +38,7 @@ from unittest.mock import patch
 
 import kvclient
 from kvclient import runtime as client_runtime
+from kvclient.wire.status import NodeStatus
 from kvnode.cluster.identity import ProcessIdentity
 from kvnode.config import Config
 from kvnode.coordinator.hints.handoff import Hints
@@ -194,7 +195,7 @@ class SimHost:
             on_waiting=logging.getLogger("kvnode").warning,
             on_refusal=partial(self._on_refusal, process),
             on_left=lambda text: self._on_left(process),
-            stats=dict,
+            stats=NodeStatus,
         )
         self.node = Node(
             self.config, identity, self.engine, runtime, credentials, hooks, is_new=not self.is_bound, since=self.since

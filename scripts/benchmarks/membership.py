@@ -31,6 +31,7 @@ from typing import Any, Final
 import kvclient
 from kvclient.errors import KvError
 from kvclient.wire import messages as m
+from kvclient.wire.status import NodeStatus
 from kvnode.admin import probe
 from kvnode.local import statefile
 from scripts.benchmarks.common import closed_loop, quantile_ms
@@ -90,7 +91,7 @@ class MembershipChange:
             ring = await self._request("")
         self.cleanup_s = time.perf_counter() - began_s - self.joint_s
 
-    def _note(self, statuses: list[Stats | probe.ProbeError]) -> None:
+    def _note(self, statuses: list[NodeStatus | probe.ProbeError]) -> None:
         for status in statuses:
             if isinstance(status, dict) and status["node"] == self._node:
                 self.used.append(status["repair_budget"]["used"])

@@ -37,6 +37,7 @@ import psutil  # type: ignore[import-untyped]
 
 import kvclient
 from kvclient.errors import KvError
+from kvclient.wire.status import NodeStatus
 from kvnode import config as configuration
 from kvnode.admin import probe
 from kvnode.config import Config, StoreConfig
@@ -66,7 +67,7 @@ class BenchCluster:
         self.addresses = [(host, int(port)) for host, _, port in (n.address.rpartition(":") for n in state.nodes)]
         self.seeds = [node.address for node in state.nodes]
 
-    async def stats(self) -> list[Stats]:
+    async def stats(self) -> list[NodeStatus]:
         """Return the status of every node that responds."""
         statuses = await probe.statuses(self.addresses)
         return [status for status in statuses if isinstance(status, dict)]
@@ -332,15 +333,15 @@ async def measure_idle(keys: int, cluster: BenchCluster, value_bytes: int) -> St
     }
 
 
-def _cpu_s(stats: list[Stats]) -> list[float]:
+def _cpu_s(stats: list[NodeStatus]) -> list[float]:
     return [cpu_s(psutil.Process(one["pid"])) for one in stats]
 
 
-def _written_bytes(stats: list[Stats]) -> list[int]:
+def _written_bytes(stats: list[NodeStatus]) -> list[int]:
     return [psutil.Process(one["pid"]).io_counters().write_chars for one in stats]
 
 
-async def _spent(stats: list[Stats], seconds: float) -> dict[str, float]:
+async def _spent(stats: list[NodeStatus], seconds: float) -> dict[str, float]:
     """Return the busiest node's CPU percentage and the bytes per second that all nodes write to sockets and files.
 
     The figures come from the operating system, so measuring adds no load to the nodes.

@@ -24,7 +24,7 @@ from typing import Any, Final, cast
 
 from kvclient.errors import NotConnected, Overloaded
 from kvclient.net.addresses import Address
-from kvclient.wire import frames
+from kvclient.wire import codes, frames
 from kvclient.wire import messages as m
 
 
@@ -339,9 +339,9 @@ class NodeConnection(asyncio.Protocol):
         elif isinstance(message, m.Welcome) and not self.welcomed.done():
             self._welcome(message.fields)
         elif isinstance(message, m.Goodbye):
-            self.is_refused = message.code in ("protocol", m.DENIED)
-            self.was_idle = message.code == m.IDLE
-            self._has_all_replies = message.code in (m.IDLE, m.DRAINED)
+            self.is_refused = message.code in (codes.PROTOCOL_ERROR, codes.DENIED)
+            self.was_idle = message.code == codes.IDLE
+            self._has_all_replies = message.code in (codes.IDLE, codes.DRAINED)
             self.close(f"it closed the connection ({message.code}): {message.reason}")
             return False
         else:
@@ -359,7 +359,7 @@ class NodeConnection(asyncio.Protocol):
         future, deadline_s, wait_for_reply, write = entry
         if write is None or self._is_full:
             self._large.pop(number, None)
-            future.set_result(reply if write is None else m.Failed(number, "overloaded", "not applied", 0, _FULL))
+            future.set_result(reply if write is None else m.Failed(number, codes.OVERLOADED, "not applied", 0, _FULL))
             return
         self._pending[number] = (future, deadline_s, wait_for_reply, None)
         write.number, write.stamp = number, reply.stamp
@@ -430,7 +430,7 @@ class NodeConnection(asyncio.Protocol):
     def _reject(self, reason: str) -> None:
         """Close the connection because of a protocol error."""
         self.is_refused = True
-        self._write(m.Goodbye("protocol", reason))
+        self._write(m.Goodbye(codes.PROTOCOL_ERROR, reason))
         self.close(reason)
 
     def _write(self, message: m.Message) -> None:

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, Union, cast
 
 from msgspec import Meta, Struct, msgpack
 
+from kvclient.wire import codes
 from kvclient.wire.integers import split_sum
 from kvclient.wire.values import Ballot, Version
 
@@ -106,13 +107,11 @@ class HeartbeatReply(Message, tag=5):
     """The latest time that the clocks of a majority of the nodes are known to have reached (R4)."""
 
 
-IDLE: Final = "idle"
-"""`Goodbye` code for an idle client. All earlier requests got their replies, and no later request is executed."""
-DRAINED: Final = "drained"
-"""`Goodbye` code of a node that is shutting down, with the guarantee of IDLE (R21). The client reconnects at once."""
-
-DENIED: Final = "denied"
-"""`Goodbye` or `Failed` code for a peer that is not authenticated or not authorized (S4, S6)."""
+IDLE: Final = codes.IDLE
+DRAINED: Final = codes.DRAINED
+DENIED: Final = codes.DENIED
+STALE_EPOCH: Final = codes.STALE_EPOCH
+"""These four codes are also available here, where earlier releases defined them."""
 
 HELLO_FIELDS: Final = {"protocol": int, "cluster": str, "role": str}
 """Required fields of `Hello`. `role` is "client" or "node".
@@ -233,7 +232,7 @@ class Scan(Message, tag=14):
 
 
 class Status(Message, tag=15):
-    """Request the node's status. Reply: `Result`."""
+    """Request the node's status. Reply: `Result`, with the fields of `status.NodeStatus`."""
 
     number: int
 
@@ -514,10 +513,6 @@ class BelowFloor(Message, tag=38):
 
     key: bytes
     floor: Ballot
-
-
-STALE_EPOCH: Final = "stale-epoch"
-"""`Refused` code from a node whose membership epoch differs from the request's."""
 
 
 class Refused(Message, tag=39):

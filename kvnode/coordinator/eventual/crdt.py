@@ -9,6 +9,7 @@ outcome uses a strong operation.
 
 from __future__ import annotations
 
+from kvclient.wire import codes
 from kvclient.wire import messages as m
 from kvclient.wire.crdt import TAG_SIBLINGS, decode
 from kvclient.wire.values import body_content, body_expires_ms, body_is_absent, body_version
@@ -93,7 +94,7 @@ class CrdtWrites:
             result = yield from self._strong.read(rpc, key, placement, max(0, int(left_s * 1000)))
             # the expired value may not be durable yet, so the round may have missed it
             if result.code or self._has_expired(key):
-                request.fail(result.code or "overloaded", error_text(result, is_write=True) if result.code else "")
+                request.fail(result.code or codes.OVERLOADED, error_text(result, is_write=True) if result.code else "")
                 return
 
         if placement.epoch != self._peers.view.epoch:
@@ -123,8 +124,8 @@ class CrdtWrites:
         if entry_version(register.latest.overlay) != body_version(body):
             _, refusal = yield NEXT_REPLY
             is_elsewhere = rpc.has_moved(refusal)  # this node is not active in the current ring yet
-            code = refusal.code if isinstance(refusal, m.Refused) else "overloaded"
-            request.fail("quorum-unreachable" if is_elsewhere else code)
+            code = refusal.code if isinstance(refusal, m.Refused) else codes.OVERLOADED
+            request.fail(codes.QUORUM_UNREACHABLE if is_elsewhere else code)
             return
         request.may_have_effect = True
         if w > 1:
@@ -154,7 +155,7 @@ class CrdtWrites:
             if reply is not EXPIRED and placement.voters.includes_at_least(possible, w) and possible >> self._local & 1:
                 continue
             if reply is EXPIRED or not has_moved or self._clock.monotonic_s() >= deadline_s:
-                request.reply_unknown("sent once")
+                request.reply_unknown(codes.NOT_RETRYABLE)
                 return
             yield from sleep(MOVED_S)  # resending is safe, because joining the same state twice changes nothing
             placement, kept, has_moved = rpc.place(key), 0, False

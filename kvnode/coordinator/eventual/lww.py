@@ -14,6 +14,7 @@ from __future__ import annotations
 from functools import partial, reduce
 from typing import Final
 
+from kvclient.wire import codes
 from kvclient.wire import messages as m
 from kvclient.wire.values import (
     NO_BALLOT,
@@ -57,7 +58,7 @@ replicas (R7).
 _UNDECIDED_STEP_S: Final = 0.005
 _RECOVERY_S: Final = 1.0
 """How long a watch waits for the recovery of its key after a restart (R65)."""
-_REFUSALS: Final = ("clock-skew", "overloaded")
+_REFUSALS: Final = (codes.CLOCK_SKEW, codes.OVERLOADED)
 _STATES_BYTES_MAX: Final = 64 << 20
 """Limit on the total size of the replies that quorum reads hold in memory while they wait for more replies."""
 
@@ -217,7 +218,7 @@ class Eventual:
             elif reply is LOST or reply is EXPIRED:
                 may_be_kept = True
             elif reply is not UNSENT:
-                refusal = reply.code if isinstance(reply, m.Refused) else "overloaded"
+                refusal = reply.code if isinstance(reply, m.Refused) else codes.OVERLOADED
             voters = write.placement.voters
             if voters.includes_at_least(kept, w) and (not left & local or reply is EXPIRED):
                 request.reply(m.Applied(request.number, version, superseded))
@@ -314,7 +315,7 @@ class Eventual:
             yield from sleep(_UNDECIDED_STEP_S)
             register, now_s = self._registers.get(write.key), self._clock.monotonic_s()
             if now_s > write.deadline_s:
-                write.request.fail("deadline-exceeded")
+                write.request.fail(codes.DEADLINE_EXCEEDED)
             if not (write.request.is_open and self._can_reach(rpc, write)):
                 return
 
@@ -338,14 +339,18 @@ class Eventual:
         """
         request, timestamp, now_ms = write.request, version_timestamp(version), self._clock.wall_ms()
         if now_ms - timestamp_to_ms(timestamp) > 1000 * write.placement.store.gc_grace_s:
-            request.fail("invalid-request", "timestamp is older than gc_grace; the key may have been purged since")
+            request.fail(codes.INVALID_REQUEST, "timestamp is older than gc_grace; the key may have been purged since")
         elif not is_plausible(timestamp, now_ms):
-            request.fail("invalid-request", "invalid timestamp: too far in the future to have been issued by a node")
+            request.fail(
+                codes.INVALID_REQUEST, "invalid timestamp: too far in the future to have been issued by a node"
+            )
         elif _is_unconfirmed(version, self._registers.get(write.key).latest):
             body = yield from self._read_strongly(rpc, write)
             is_newer = body is not None and version_base_ballot(body_version(body)) < version_base_ballot(version)
             if is_newer and _is_unconfirmed(version, self._registers.get(write.key).latest):
-                request.fail("invalid-request", "invalid timestamp: it refers to a strong write that no replica has")
+                request.fail(
+                    codes.INVALID_REQUEST, "invalid timestamp: it refers to a strong write that no replica has"
+                )
         return request.is_open
 
     # -- writes at a node that is not a replica
@@ -460,7 +465,7 @@ class Eventual:
                 has_moved = has_moved or rpc.has_moved(reply)
                 is_over = not placement.voters.includes_at_least(responders | left, r)
                 if reply is EXPIRED:
-                    request.fail("deadline-exceeded")
+                    request.fail(codes.DEADLINE_EXCEEDED)
                 elif is_over and has_moved and self._clock.monotonic_s() < deadline_s:
                     yield from sleep(MOVED_S)
                     placement, has_moved = rpc.place(key), False
@@ -469,7 +474,7 @@ class Eventual:
                 elif is_over:
                     request.fail_no_quorum(self._peers, placement, r, is_write=False)
                 elif self._states_bytes > _STATES_BYTES_MAX and not placement.voters.includes_at_least(responders, r):
-                    request.fail("overloaded")
+                    request.fail(codes.OVERLOADED)
                 if not request.is_open:
                     return
         finally:

@@ -24,9 +24,11 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from itertools import islice
-from typing import Any, Final
+from typing import Final
 
+from kvclient.wire import codes
 from kvclient.wire import messages as m
+from kvclient.wire.status import NodeStatus
 from kvnode.cluster.peers import TICK_S, Link
 from kvnode.cluster.repair_budget import RepairBudget
 from kvnode.cluster.rpc import NEXT_REPLY, NoReply, Rpc, RpcTable, Steps, sleep
@@ -154,9 +156,9 @@ class Hints:
 
     def on_refused(self, link: Link, refused: m.Refused) -> None:
         """Handle a rejection: arrange hints for updates that the node may have missed, and notify the RPC."""
-        if refused.code == m.STALE_EPOCH and not refused.number:  # an entry that no RPC waits for
+        if refused.code == codes.STALE_EPOCH and not refused.number:  # an entry that no RPC waits for
             self._refusing |= 1 << link.index
-        if refused.code in ("overloaded", "clock-skew"):
+        if refused.code in (codes.OVERLOADED, codes.CLOCK_SKEW):
             self._peers.on_refusal(link.index, self._clock.monotonic_s())
             if link.index == self._view.local:
                 self._registers.has_missed = True  # a node cannot store hints for itself
@@ -377,7 +379,7 @@ class Hints:
         """Whether any hints are pending, or stored hints are still being loaded."""
         return self._rows.is_loading or self.queues.total > 0
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> NodeStatus:
         """Return the STATUS fields: pending hints by node, and the hints delivered or dropped since startup."""
         queues = self.queues.by_node
         return {

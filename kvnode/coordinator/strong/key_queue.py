@@ -12,6 +12,7 @@ from __future__ import annotations
 from math import inf
 from typing import Final, Protocol
 
+from kvclient.wire import codes
 from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.cluster.rpc import Rpc
 from kvnode.cluster.view import Placement
@@ -24,7 +25,7 @@ BATCH_MAX: Final = 256
 round blocks the event loop.
 """
 NO_DEADLINE_MS: Final = 1 << 62
-_UNKNOWN: Final = Result(UNKNOWN, code="in doubt")
+_UNKNOWN: Final = Result(UNKNOWN, code=codes.IN_DOUBT)
 
 
 class QueueOwner(Protocol):
@@ -45,11 +46,11 @@ class KeyQueue:
         "batch",
         "endings",
         "holder",
-        "prewrites",
         "is_blocked",
         "is_starting",
         "key",
         "placement",
+        "prewrites",
         "reached",
         "refusers",
         "rejection_code",
@@ -121,7 +122,7 @@ class KeyQueue:
                 assert isinstance(later.part, Prewrite)
                 operation.complete(Result(FENCED, run=later.part.run))
             elif len(self.prewrites) >= prewrites_max and not self._is_locked_by(name):
-                operation.complete(Result(NOT_APPLIED, code="overloaded"))
+                operation.complete(Result(NOT_APPLIED, code=codes.OVERLOADED))
             else:
                 self.prewrites[name] = operation
         elif isinstance(part, CheckTxnStatus | ResolveIntent):

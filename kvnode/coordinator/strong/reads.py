@@ -17,6 +17,7 @@ from itertools import islice
 from math import inf
 from typing import Any, Final
 
+from kvclient.wire import codes
 from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, body_expires_ms, body_is_absent
 from kvnode.cluster.rpc import EXPIRED, NEXT_REPLY, NoReply, Rpc, RpcTable, Waiting, sleep
@@ -186,7 +187,7 @@ class StrongReads:
         rpc.renew(inf)  # no deadline: `rounds` ends the read when its last operation expires
         count = len(reading.placement.others) if reading.is_second else reading.needed - 1
         if self._query(reading, count) + 1 < reading.needed:
-            return "quorum-unreachable"
+            return codes.QUORUM_UNREACHABLE
         if reading.is_second or not count:
             return self._evaluate(reading, self._begin_proof(reading))
         return _WAIT
@@ -200,7 +201,7 @@ class StrongReads:
             return _WAIT
         if reply is _STALLED or (isinstance(reply, m.Refused) and reading.rpc.has_moved(reply)):
             return _ROUND  # a round retries until this node has the newer ring
-        return "deadline-exceeded" if reply is EXPIRED else self._without(reading, index)
+        return codes.DEADLINE_EXCEEDED if reply is EXPIRED else self._without(reading, index)
 
     def _query(self, reading: _Reading, count: int) -> int:
         """Request digests from up to `count` more replicas, fastest first. Return the number of requests sent."""
@@ -278,7 +279,7 @@ class StrongReads:
         """Choose the next step when no replica is left to query: wait for outstanding replies, try again, or fail."""
         queried = reading.queried.bit_count()
         if queried + 1 < reading.needed:
-            return "quorum-unreachable"
+            return codes.QUORUM_UNREACHABLE
         return _AGAIN if reading.proof is not None and reading.proof.replies > queried else _WAIT
 
     # -- fetching the record

@@ -16,9 +16,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from math import inf
-from typing import Any, Final
+from typing import Final
 
+from kvclient.wire import codes
 from kvclient.wire import messages as m
+from kvclient.wire.status import RoundStatus
 from kvclient.wire.values import NO_BALLOT
 from kvnode.cluster.promise_ceiling import Ceiling
 from kvnode.cluster.rpc import EXPIRED, MOVED_S, NEXT_REPLY, Inbox, NoReply, Rpc, RpcTable, Steps, Waiting, sleep
@@ -103,7 +105,7 @@ class Strong:
         """Moving average of the round duration."""
         self._begun = self._retried = self._prepares_avoided = 0
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> RoundStatus:
         """Return the STATUS fields for Paxos rounds since startup."""
         return {
             "begun": self._begun,
@@ -123,7 +125,7 @@ class Strong:
         if queue is None:
             return
         if len(queue.waiting) >= self._limits.key_queue_max:
-            operation.complete(Result(NOT_APPLIED, code="overloaded"))
+            operation.complete(Result(NOT_APPLIED, code=codes.OVERLOADED))
             return
         queue.waiting.append(operation)
         if queue.is_blocked and operation.is_read:
@@ -154,7 +156,7 @@ class Strong:
         """Create the key's queue. If the node has too many queues, reject `operation` and return None."""
         # a stalled disk keeps queues alive past their deadlines
         if len(self._queues) >= self._limits.requests_in_flight_max:
-            operation.complete(Result(NOT_APPLIED, code="overloaded"))
+            operation.complete(Result(NOT_APPLIED, code=codes.OVERLOADED))
             return None
         queue = self._queues[key] = KeyQueue(self, key, placement)
         self.ready.append(queue)
@@ -238,7 +240,9 @@ class Strong:
             yield from self._round(queue)
         while self._take_batch(queue):
             if queue.placement.epoch != self._peers.view.epoch and not self._follow(queue):
-                yield from self._give_up(queue, "quorum-unreachable")  # the client retries at one of the new replicas
+                yield from self._give_up(
+                    queue, codes.QUORUM_UNREACHABLE
+                )  # the client retries at one of the new replicas
                 continue
             if queue.attempts or queue.placement.voters.joining or not _are_reads(queue.batch):
                 yield from self._round(queue)
@@ -308,7 +312,7 @@ class Strong:
             # a cached ballot may predate the deadline, and then cannot prove the outcome
             self._promises.take(queue.key)
             return False
-        fail(operation, "deadline-exceeded", is_final=True)  # there was no earlier attempt
+        fail(operation, codes.DEADLINE_EXCEEDED, is_final=True)  # there was no earlier attempt
         return True
 
     # -- running one round
@@ -322,7 +326,7 @@ class Strong:
                 queue.batch = []
                 yield from sleep(MOVED_S)
             else:
-                yield from self._give_up(queue, "quorum-unreachable")
+                yield from self._give_up(queue, codes.QUORUM_UNREACHABLE)
             return
         queue.since_s = self._clock.monotonic_s()
         round_ = self._make_round(queue)
@@ -452,7 +456,7 @@ class Strong:
             limits = self._limits
             longest_s = min(limits.backoff_max_s, limits.backoff_min_s * 2.0 ** min(queue.attempts, 16))
             yield from sleep(longest_s * self._rng.random())
-        elif code == "overloaded" and any(op.may_be_chosen and not op.is_read for op in queue.batch):
+        elif code == codes.OVERLOADED and any(op.may_be_chosen and not op.is_read for op in queue.batch):
             yield from sleep(_LAST_REFUSAL_S)
         for index, reply in queue.rpc.take_replies():
             if not isinstance(reply, m.Accepted | NoReply):
@@ -465,23 +469,23 @@ class Strong:
         """Return the error code with which to fail the batch if no retry can succeed now, and otherwise ""."""
         voters = queue.placement.voters
         if not (voters.can_complete_round(self._peers.up) or voters.lacks_only_joining(self._peers.up)):
-            return "quorum-unreachable"
+            return codes.QUORUM_UNREACHABLE
         if round_.operations[0].identity == ANCHOR and round_.seen == round_.ballot:
             # anchoring needs all N replicas; other operations must not wait for a silent one
-            return "quorum-unreachable"
+            return codes.QUORUM_UNREACHABLE
         if voters.can_complete_round(~queue.refusers):
             return ""
         horizon_ms = self._clock.wall_ms() + self._limits.max_offset_ms
-        if queue.rejection_code == "clock-skew" and ballot_ms(round_.ballot) > horizon_ms:
+        if queue.rejection_code == codes.CLOCK_SKEW and ballot_ms(round_.ballot) > horizon_ms:
             # the ballot had outbid one from a clock that is far ahead; return to local time (R5)
             queue.seen = NO_BALLOT
             return ""
-        return queue.rejection_code if queue.rejection_code in ("overloaded", "clock-skew") else ""
+        return queue.rejection_code if queue.rejection_code in (codes.OVERLOADED, codes.CLOCK_SKEW) else ""
 
     def _give_up(self, queue: KeyQueue, code: str, *, is_quorum_read: bool = False) -> Steps:
         """Fail the batch with `code`: as not applied, or as unknown if an Accept may still be chosen (R21)."""
         result = None
-        if code == "quorum-unreachable" and queue.batch:
+        if code == codes.QUORUM_UNREACHABLE and queue.batch:
             quorums = queue.placement.quorums
             needed = max(quorums.read if is_quorum_read else max(quorums.q1, quorums.q2), queue.batch[0].min_replies)
             result = no_quorum_result(describe_no_quorum(self._peers, queue.placement, needed))
@@ -505,7 +509,7 @@ class Strong:
             queue.requeue(operations)
         else:
             for operation in operations:
-                fail(operation, "internal")
+                fail(operation, codes.INTERNAL)
         queue.forget_failures()
         if not queue.is_starting:
             queue.is_starting = True
@@ -522,7 +526,7 @@ class Strong:
                     op for op in queue.waiting if op.deadline_ms >= now_ms or not self._end_if_late(queue, op)
                 ]
                 if queue.prewrites or queue.is_blocked:
-                    queue.give_up("deadline-exceeded", now_ms)
+                    queue.give_up(codes.DEADLINE_EXCEEDED, now_ms)
                     if queue.is_blocked and queue.is_idle:
                         del self._queues[queue.key]
                         continue
@@ -557,4 +561,4 @@ def _expire(operation: Operation) -> None:
     """Fail an operation at its deadline. A round that includes it continues, but its result is discarded."""
     if operation.is_read or not operation.may_be_chosen:
         operation.deadline_ms = 0  # prevents the round from applying it
-    fail(operation, "deadline-exceeded")
+    fail(operation, codes.DEADLINE_EXCEEDED)

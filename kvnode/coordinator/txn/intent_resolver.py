@@ -17,6 +17,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+from kvclient.wire import codes
 from kvclient.wire import messages as m
 from kvclient.wire.messages import Message
 from kvnode.cluster.peers import Link
@@ -135,8 +136,8 @@ class IntentResolver:
             operation = Operation((), *intent.name, 1, 0, 0, NO_DEADLINE_MS, results.put, part)
             self._strong.execute(key, self._peers.view.of_key(key), operation)
             yield from results.get_before_deadline()
-        elif status.code != "being decided":
-            code = "quorum-unreachable"
+        elif status.code != codes.TXN_IN_PROGRESS:
+            code = codes.QUORUM_UNREACHABLE
         self._resolving.discard(key)
         self._strong.on_ended(key, code)
 
@@ -166,7 +167,7 @@ class IntentResolver:
         """
         # the key comes from an intent or commit record that another node wrote
         if not self._peers.view.is_row_key(key):
-            return Result(NOT_APPLIED, code="quorum-unreachable")
+            return Result(NOT_APPLIED, code=codes.QUORUM_UNREACHABLE)
         refusals = 0
         while (now_s := self._clock.monotonic_s()) < until_s:
             placement = rpc.place(key)
@@ -184,7 +185,7 @@ class IntentResolver:
             if reply is not EXPIRED:
                 refusals += not rpc.has_moved(reply)
                 yield from sleep(MOVED_S)
-        return Result(NOT_APPLIED, code="deadline-exceeded")
+        return Result(NOT_APPLIED, code=codes.DEADLINE_EXCEEDED)
 
     # -- incoming participant requests
 
@@ -203,7 +204,7 @@ class IntentResolver:
     def _on_check_status(self, link: Link, check: m.CheckTxnStatus) -> None:
         is_late = self._clock.wall_ms() > check.deadline_ms
         if self.coordinating.get((check.series, check.sequence), 0) >= check.run and not (check.is_older or is_late):
-            _send_result(link, check.number, Result(NOT_APPLIED, code="being decided"))
+            _send_result(link, check.number, Result(NOT_APPLIED, code=codes.TXN_IN_PROGRESS))
         else:
             self._take(link, check, CheckTxnStatus(check.run, check.deadline_ms))
 
@@ -221,14 +222,16 @@ class IntentResolver:
         if message.epoch != view.epoch or not placement.is_local:
             link.send(
                 m.Refused(
-                    number, m.STALE_EPOCH, f"wrong epoch or not a replica of the key; the epoch here is {view.epoch}"
+                    number,
+                    codes.STALE_EPOCH,
+                    f"wrong epoch or not a replica of the key; the epoch here is {view.epoch}",
                 )
             )
             return
         try:
             steps = self._edits.parse_packed(placement, packed, message.issued_at_ms) if packed else ()
         except BadField:  # this node's limits differ from the coordinator's
-            _send_result(link, number, Result(NOT_APPLIED, code="other limits"))
+            _send_result(link, number, Result(NOT_APPLIED, code=codes.LIMITS_DIFFER))
             return
         first_incomplete = message.first_incomplete if isinstance(message, m.Prewrite) else 0
         operation = Operation(

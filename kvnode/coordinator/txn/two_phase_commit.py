@@ -22,6 +22,7 @@ from typing import Final
 import msgpack  # type: ignore[import-untyped]
 from xxhash import xxh3_64_digest
 
+from kvclient.wire import codes
 from kvclient.wire import messages as m
 from kvclient.wire.values import Version
 from kvnode.cluster.rpc import Inbox, Rpc, RpcTable, Steps, Waiting, sleep
@@ -310,10 +311,10 @@ def _make_final_reply(number: int, txn: TxnStateMachine, step: Next) -> m.Messag
     """Build the reply to the client for a transaction that ended with `step`."""
     if step is Next.APPLIED:
         return m.Committed(number, txn.versions)
-    position, result = txn.failure or (0, Result(UNKNOWN, code="in doubt"))
+    position, result = txn.failure or (0, Result(UNKNOWN, code=codes.IN_DOUBT))
     if result.kind is CONFLICT:
         return m.ConflictAt(number, position, result.body)
     # a prewrite's outcome is unknown, but no run can commit any more
     if step is Next.REFUSED and result.kind is UNKNOWN:
-        result = Result(NOT_APPLIED, code="quorum-unreachable")
+        result = Result(NOT_APPLIED, code=codes.QUORUM_UNREACHABLE)
     return make_reply(number, result)

@@ -189,9 +189,9 @@ class Result(ValueObject):
     - FENCED: no run of the transaction up to `run` can take effect.
     """
 
-    __slots__ = ("anchor", "body", "code", "explanation", "is_final", "kind", "run", "version")
+    __slots__ = ("anchor", "body", "code", "explanation", "is_final", "kind", "run", "text", "version")
     __match_args__: ClassVar[tuple[str, ...]] = (
-        "kind", "version", "body", "code", "is_final", "explanation", "anchor", "run",
+        "kind", "version", "body", "code", "is_final", "explanation", "anchor", "run", "text",
     )  # fmt: skip
 
     def __init__(
@@ -204,6 +204,7 @@ class Result(ValueObject):
         explanation: dict[str, Any] | None = None,
         anchor: Ballot = NO_BALLOT,
         run: int = 0,
+        text: str = "",
     ) -> None:
         self.kind = kind
         self.version = version
@@ -214,6 +215,8 @@ class Result(ValueObject):
         self.anchor = anchor
         """For an ANCHOR round, the ballot at which all N replicas accepted the tombstone; NO_BALLOT if they did not."""
         self.run = run
+        self.text = text
+        """For NOT_APPLIED, an error message that replaces the default one for `code`, or ""."""
 
 
 LOCKED: Final = Result("held")

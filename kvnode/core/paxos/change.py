@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
+from kvclient.wire import codes
 from kvclient.wire.messages import PUT
 from kvclient.wire.values import (
     TOMBSTONE,
@@ -104,7 +105,7 @@ def _unrecorded(operation: Operation, result: Result) -> Result:
     An unrecorded rejection of a retry is not final, so it is reported as UNKNOWN (R23). A retry after the purge gets a
     definite rejection.
     """
-    return result if operation.is_read or operation.is_first_try else Result(UNKNOWN, code="in doubt")
+    return result if operation.is_read or operation.is_first_try else Result(UNKNOWN, code=codes.IN_DOUBT)
 
 
 def _fold(key: WorkingState, base: Record, entry: Entry) -> None:
@@ -133,7 +134,7 @@ def mutate(key: WorkingState, operation: Operation) -> Result:
             return Result(APPLIED, version=merged_version(key, op))
         return result
     if key.window.is_acknowledged(operation.series, operation.sequence):
-        return Result(UNKNOWN, code="answered")
+        return Result(UNKNOWN, code=codes.ALREADY_COMPLETED)
     if key.is_locked:
         return LOCKED
     if max(key.ballot_ms, key.now_ms) > operation.deadline_ms:
@@ -144,7 +145,7 @@ def mutate(key: WorkingState, operation: Operation) -> Result:
         # An earlier Accept for this operation may be in flight, so NOT_APPLIED is safe only once a record is chosen at
         # a higher ballot (R17, R21).
         key.must_accept = key.must_accept or not operation.is_first_try
-        return Result(NOT_APPLIED, code="overloaded")
+        return Result(NOT_APPLIED, code=codes.OVERLOADED)
     return _execute(key, operation)
 
 
@@ -164,23 +165,23 @@ def _reject_late(key: WorkingState, operation: Operation) -> Result:
     operation. Otherwise the outcome is UNKNOWN.
     """
     if operation.is_first_try:
-        return Result(NOT_APPLIED, code="deadline-exceeded", is_final=True)
+        return Result(NOT_APPLIED, code=codes.DEADLINE_EXCEEDED, is_final=True)
     is_forgotten = key.window.may_have_forgotten(operation.created_at_ms, operation.deadline_ms, key.ballot_ms)
     if is_forgotten or key.ballot_ms >= operation.deadline_ms + dedup.KEEP_AFTER_DEADLINE_MS:
-        return Result(UNKNOWN, code="too late to tell")
+        return Result(UNKNOWN, code=codes.OUTCOME_EXPIRED)
     if key.ballot_ms <= operation.deadline_ms:
         # Late only by this node's clock. A node whose clock is behind could still run it at a higher ballot with the
         # same time.
-        return Result(UNKNOWN, code="in doubt")
+        return Result(UNKNOWN, code=codes.IN_DOUBT)
     key.must_accept = True
-    return Result(NOT_APPLIED, code="deadline-exceeded", is_final=True)
+    return Result(NOT_APPLIED, code=codes.DEADLINE_EXCEEDED, is_final=True)
 
 
 def _reject_evicted(operation: Operation) -> Result:
     """Reject an operation that is within its deadline, but whose earlier outcome may have been evicted (R24)."""
     if operation.is_first_try:
-        return Result(NOT_APPLIED, code="overloaded", is_final=True)
-    return Result(UNKNOWN, code="crowded out")
+        return Result(NOT_APPLIED, code=codes.OVERLOADED, is_final=True)
+    return Result(UNKNOWN, code=codes.OUTCOME_EVICTED)
 
 
 def _is_current(key: WorkingState, known: Version) -> bool:

@@ -48,6 +48,10 @@ class InvariantViolation(Exception):
     """A protocol invariant was violated. The process must stop immediately, so do not catch this exception."""
 
 
+class ConflictingRecords(InvariantViolation):
+    """Two different records were proposed or committed with the same ballot."""
+
+
 class Verdict(IntEnum):
     """An acceptor's result for one message. Only DONE changes state; the other values give the reason for no change."""
 
@@ -154,7 +158,7 @@ class Register:
         state = self.latest
         stored = state.accepted if ballot == state.accepted_ballot else state.committed
         if stored != record:
-            raise InvariantViolation(f"two records with one ballot {ballot.hex()}: {stored!r:.200} and {record!r:.200}")
+            raise ConflictingRecords(f"two records with one ballot {ballot.hex()}: {stored!r:.200} and {record!r:.200}")
         return Verdict.REPEAT
 
     def commit(self, ballot: Ballot, record: Record) -> Verdict:
@@ -170,7 +174,7 @@ class Register:
             return Verdict.FLOOR
         if ballot == state.accepted_ballot:
             if record is not NO_RECORD and record.body and record != state.accepted:
-                raise InvariantViolation(
+                raise ConflictingRecords(
                     f"the commit of {ballot.hex()} carries a record that differs from the accepted one"
                 )
             record = state.accepted

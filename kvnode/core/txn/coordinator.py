@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from enum import IntEnum
 
+from kvclient.wire import codes
 from kvclient.wire.values import NO_VERSION, Version
 from kvnode.core.model.operation import APPLIED, CONFLICT, FENCED, NOT_APPLIED, UNKNOWN, Result
 from kvnode.core.txn.participant import RUN_MAX, first_run, last_run
@@ -100,7 +101,7 @@ class TxnStateMachine:
             return self._on_refusal(0, result)
         self._is_sure, self._is_in_doubt = False, True
         self.failure = (0, result)
-        if result.code != "in doubt":
+        if result.code != codes.IN_DOUBT:
             return Next.UNKNOWN
         self.failure, self.run_to_fence = None, self.run
         return Next.CHECK_STATUS
@@ -111,11 +112,11 @@ class TxnStateMachine:
             return self._on_applied(result)
         # It may have committed, but the outcome is no longer on record (R24).
         if result.kind is FENCED and not result.is_final:
-            self.failure = (0, Result(UNKNOWN, code="too late to tell"))
+            self.failure = (0, Result(UNKNOWN, code=codes.OUTCOME_EXPIRED))
             return Next.UNKNOWN
         if result.kind is not FENCED:
             if self.failure is None or self._is_in_doubt or self.failure[1].kind is not NOT_APPLIED:
-                self.failure = (0, Result(UNKNOWN, code="in doubt"))
+                self.failure = (0, Result(UNKNOWN, code=codes.IN_DOUBT))
             return Next.UNKNOWN  # A NOT_APPLIED failure covers only this attempt; others may have taken effect.
         self.refused_up_to = result.run
         return self._restart(result.run) if self.failure is None else Next.REFUSED
@@ -143,7 +144,7 @@ class TxnStateMachine:
         """
         run = 1 + (self.run if fence == RUN_MAX else max(self.run, fence))
         if run > last_run(self._attempt):
-            self.failure = (0, Result(UNKNOWN, code="in doubt"))
+            self.failure = (0, Result(UNKNOWN, code=codes.IN_DOUBT))
             return Next.UNKNOWN
         self.run, self._is_prewriting = run, True
         self._ready.clear()

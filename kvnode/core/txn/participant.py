@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from typing import ClassVar, Final
 
+from kvclient.wire import codes
 from kvclient.wire.values import NO_VERSION, Version, body_version
 from kvnode.core.model import dedup
 from kvnode.core.model.intents import Intent, TxnId, make_commit_record
@@ -96,7 +97,7 @@ class Prewrite(ValueObject):
     def _renew(self, key: WorkingState, intent: Intent) -> Result:
         """Raise an existing intent of this transaction to the current run, so that aborting an earlier run keeps it."""
         if intent.digest != self.digest:
-            return Result(NOT_APPLIED, code="another operation")
+            return Result(NOT_APPLIED, code=codes.OPERATION_ID_REUSED)
         if self.run > intent.run:
             key.window.intent = intent._replace(run=self.run)
         key.must_accept = True
@@ -112,13 +113,13 @@ def _rejection_code(key: WorkingState, operation: Operation) -> str:
     """Return the error code that prevents a transaction from locking the key, or "" if there is none (R24)."""
     table, deadline_ms, created_ms = key.window, operation.deadline_ms, operation.created_at_ms
     if table.is_acknowledged(*operation.name):
-        return "answered"
+        return codes.ALREADY_COMPLETED
     if max(key.ballot_ms, key.now_ms) > deadline_ms:
-        return "deadline-exceeded"
+        return codes.DEADLINE_EXCEEDED
     if table.may_have_forgotten(created_ms, deadline_ms, key.ballot_ms):
-        return "crowded out"
+        return codes.OUTCOME_EVICTED
     has_room = table.make_room(operation.series, operation.first_incomplete, created_ms, key.ballot_ms)
-    return "" if has_room else "overloaded"
+    return "" if has_room else codes.OVERLOADED
 
 
 class CommitPrimary(ValueObject):
@@ -153,7 +154,7 @@ class CommitPrimary(ValueObject):
         ):
             # As for a full deduplication table (R17, R21).
             key.must_accept = key.must_accept or not operation.is_first_try
-            return Result(NOT_APPLIED, code="overloaded")
+            return Result(NOT_APPLIED, code=codes.OVERLOADED)
         result = mutate(key, operation)
         if result.kind == APPLIED and known is None:
             table.commit_records[name] = make_commit_record(*name, self.secondaries)

@@ -20,6 +20,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from kvclient.wire import messages as m
+from kvclient.wire.status import AntiEntropyStatus
 from kvnode.cluster.rpc import RpcTable, Steps, Waiting, sleep
 from kvnode.config import Limits
 from kvnode.coordinator.hints.handoff import Hints
@@ -349,7 +350,7 @@ class AntiEntropy:
         partitions = len(self._trees.partitions)
         return round(self._trees.built / partitions, 3) if partitions else 1.0
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> AntiEntropyStatus:
         """Return the anti-entropy fields of STATUS."""
         now_s = self._clock.monotonic_s()
         return {

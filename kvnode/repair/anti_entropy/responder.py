@@ -19,6 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Any
 
+from kvclient.wire import codes
 from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
 from kvclient.wire.values import NO_BALLOT, Ballot
@@ -202,7 +203,7 @@ class Responder:
                 packed = codec.pack_positions(lacked)
                 self._send_reply(link, m.TreeKeysReply(message.number, delivery.sent, delivery.changed, packed))
                 return
-        link.send(m.Refused(message.number, "not-connected", "the initiating node did not acknowledge the records"))
+        link.send(m.Refused(message.number, codes.NOT_CONNECTED, "the initiating node did not acknowledge the records"))
 
     def read(
         self, copies: int, partition: int, level: int, tree_nodes: frozenset[int], store: str

@@ -16,6 +16,7 @@ from time import monotonic
 from typing import Any, Final, NamedTuple
 
 from kvclient import Kv, KvError
+from kvclient.wire.status import NodeStatus
 from kvnode.admin import probe
 from kvnode.admin.probe import ProbeError
 from scripts.harness.chaos.keys import store_for_key
@@ -107,7 +108,7 @@ def _parse_replica(replica: dict[str, Any]) -> ReplicaState:
     return ReplicaState(replica["node"], versions, ", ".join(message) or "nothing")
 
 
-def pending_work(statuses: Iterable[dict[str, Any] | ProbeError]) -> dict[str, int]:
+def pending_work(statuses: Iterable[NodeStatus | ProbeError]) -> dict[str, int]:
     """Return the pending hints, undecided proposals, open transactions and unreachable nodes in the node statuses.
 
     The result maps a description of each problem to its count.

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from kvclient.wire.status import NodeStatus
 from kvnode.admin import probe
 from kvnode.admin.probe import ProbeError
 
@@ -39,7 +40,7 @@ class RepairCounts(NamedTuple):
         return ", ".join(f"{count} {what}" for count, what in labelled)
 
 
-def parse_counts(stats: dict[str, Any]) -> RepairCounts:
+def parse_counts(stats: NodeStatus) -> RepairCounts:
     """Extract the repair counters from a node's status. They count from the start of the process."""
     compared = stats["anti_entropy"]["repaired"]
     return RepairCounts(
@@ -57,7 +58,7 @@ class RepairTracker:
     def __init__(self, nodes: Callable[[], Sequence[tuple[str, int]]]) -> None:
         """Create a tracker. `nodes` returns the addresses of the current nodes."""
         self._nodes = nodes
-        self._last: dict[tuple[str, int], RepairCounts] = {}
+        self._last: dict[tuple[str, int | None], RepairCounts] = {}
         """The latest counters, by node name and process id."""
 
     @property
@@ -65,7 +66,7 @@ class RepairTracker:
         """The totals over all nodes and processes so far."""
         return RepairCounts(*map(sum, zip(*self._last.values(), strict=True))) if self._last else RepairCounts()
 
-    def record(self, statuses: Iterable[dict[str, Any] | ProbeError]) -> None:
+    def record(self, statuses: Iterable[NodeStatus | ProbeError]) -> None:
         """Record the counters in the given node statuses, ignoring unreachable nodes."""
         for stats in statuses:
             if not isinstance(stats, ProbeError):

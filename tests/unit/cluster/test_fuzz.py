@@ -19,11 +19,10 @@ from world import Call, World, name_of, put_over
 
 from kvclient.wire import messages as m
 from kvclient.wire.integers import operand_pack
-from kvnode.core.paxos.register import InvariantViolation
+from kvnode.core.paxos.register import ConflictingRecords
 
 SEEDS = range(20)
 STEPS = 150
-TWO_RECORDS = ("two records with one ballot", "a record that differs from the accepted one")
 MERGING = {"counter": (m.ADD, b"\x015"), "set": (m.ADD, b'\x01["a"]'), "siblings": (m.PUT, b"\0v")}
 
 
@@ -146,9 +145,7 @@ class HostileNodes(Fuzzed):
             self.ended += 1
             self.cut(source, target)
             self.reconnect(source, target)
-        except InvariantViolation as violation:
-            if not any(words in str(violation) for words in TWO_RECORDS):
-                raise
+        except ConflictingRecords:
             self.crash(target)
             self.restart(target)
         return None

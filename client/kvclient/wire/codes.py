@@ -1,0 +1,51 @@
+"""The error codes in `Failed`, `Refused` and `Goodbye` messages. Their values are part of the wire protocol."""
+
+from typing import Final
+
+# -- Failed requests. Each is the `code` of an exception class in `kvclient.errors`.
+
+CLOCK_SKEW: Final = "clock-skew"
+DEADLINE_EXCEEDED: Final = "deadline-exceeded"
+DENIED: Final = "denied"
+"""The peer is not authenticated or not authorized (S4, S6). Also a `Goodbye` code."""
+INTERNAL: Final = "internal"
+INVALID_REQUEST: Final = "invalid-request"
+NOT_CONNECTED: Final = "not-connected"
+OUTCOME_UNKNOWN: Final = "outcome-unknown"
+OVERLOADED: Final = "overloaded"
+QUORUM_UNREACHABLE: Final = "quorum-unreachable"
+
+# -- Requests between nodes, and steps of transactions
+
+STALE_EPOCH: Final = "stale-epoch"
+"""The node's membership epoch differs from the request's."""
+TXN_IN_PROGRESS: Final = "being decided"
+OPERATION_ID_REUSED: Final = "another operation"
+LIMITS_DIFFER: Final = "other limits"
+
+# -- Reasons why an outcome is unknown. A node sends each as OUTCOME_UNKNOWN, with its own message.
+
+IN_DOUBT: Final = "in doubt"
+"""Too few replicas acknowledged the write. This is the only reason for which a retry can determine the outcome."""
+NOT_RETRYABLE: Final = "sent once"
+ALREADY_COMPLETED: Final = "answered"
+OUTCOME_EVICTED: Final = "crowded out"
+OUTCOME_EXPIRED: Final = "too late to tell"
+
+# -- Reasons why a link ends
+
+IDLE: Final = "idle"
+"""The client was idle. All earlier requests got their replies, and no later request is executed."""
+DRAINED: Final = "drained"
+"""The node is shutting down, with the guarantee of IDLE (R21). The client reconnects at once."""
+SHUTDOWN: Final = "shutdown"
+PROTOCOL_ERROR: Final = "protocol"
+WRONG_CLUSTER: Final = "cluster"
+IDENTITY_REJECTED: Final = "identity"
+"""The node's data directory is a clone, or has lost state. The node must stop (R1)."""
+CANDIDATE: Final = "candidate"
+"""An operator has not admitted the node yet."""
+PEER_LEFT: Final = "left"
+PEER_SILENT: Final = "silent"
+CONNECTION_LOST: Final = "lost"
+TLS_FAILED: Final = "tls"

@@ -1,0 +1,197 @@
+"""The fields of the reply to `Status`. Their names are part of the wire protocol and of `kvnode status --json`.
+
+Every field is optional, because a node of an older version may lack it. Counters count from the start of the process.
+"""
+
+from typing import TypedDict
+
+
+class ChangeStatus(TypedDict, total=False):
+    """The progress of a membership change, in partitions that this node has received and must receive."""
+
+    is_joint: bool
+    have: int
+    wanted: int
+
+
+class DiskStatus(TypedDict, total=False):
+    """The space on the data disk. `free_bytes` is -1 if it is unknown."""
+
+    free_bytes: int
+    reserve_bytes: int
+    is_full: bool
+
+
+class RoundStatus(TypedDict, total=False):
+    """The Paxos rounds that this node has coordinated."""
+
+    begun: int
+    retried: int
+    prepares_avoided: int
+    takes_ms: float
+
+
+class CrdtStatus(TypedDict, total=False):
+    """The CRDT reads that merged several states, and the largest values written."""
+
+    joined_by_reads: int
+    bytes_max: int
+    siblings_max: int
+
+
+class LoadStatus(TypedDict, total=False):
+    """A node's requests in flight, event-loop lag and disk commit latency."""
+
+    in_flight: int
+    loop_ms: float
+    commit_ms: float
+
+
+class LinkStatus(TypedDict, total=False):
+    """The link to one peer. `state` is "up", "silent" or "down", and None means not measured yet."""
+
+    state: str
+    phi: float
+    rtt_ms: float | None
+    offset_ms: int | None
+    offset_error_ms: int | None
+    epoch: int | None
+    load: LoadStatus | None
+    busy: bool
+
+
+class RepairBudgetStatus(TypedDict, total=False):
+    """The use of the rate limit for background repair. `used` and `allowed` are fractions of the limit."""
+
+    bytes_per_s: int
+    operations_per_s: int
+    used: float
+    allowed: float
+
+
+class AntiEntropyStatus(TypedDict, total=False):
+    """The anti-entropy sessions and the Merkle trees. `trees` is the fraction of the trees that is built."""
+
+    comparisons: int
+    differing: int
+    sent: int
+    marked: int
+    repaired: int
+    sent_bytes: int
+    sent_messages: int
+    trees: float
+    drifted: int
+    roots: dict[str, str]
+    comparing: str
+    since_s: dict[str, float | None]
+
+
+class ProposalStatus(TypedDict, total=False):
+    """The accepted proposals whose outcome this node does not know."""
+
+    undecided: int
+    resolved: int
+    overflowed: int
+
+
+class TombstoneStatus(TypedDict, total=False):
+    """The purging of tombstones. `waits_for` counts the blocked ones by the name of the replica that they need."""
+
+    waiting: int
+    purged: int
+    blocked: int
+    waits_for: dict[str, int]
+    overflowed: int
+
+
+class TransactionStatus(TypedDict, total=False):
+    """The keys on this node with an unfinished transaction."""
+
+    open: int
+    oldest_s: float
+    ended: int
+
+
+class HotKey(TypedDict):
+    """A frequently requested key, with its estimated request rate."""
+
+    store: str
+    key: str
+    per_s: float
+
+
+class NodeStatus(TypedDict, total=False):
+    """The status of one node. Each component of a node returns its own fields in this type."""
+
+    node: str
+    state: str
+    address: str
+    is_ready: bool
+    without_quorum: int
+    epoch: int
+    change: ChangeStatus
+    incarnation: int
+    age: int
+    """The generation of the data directory."""
+    uptime_s: float
+    clock_offset_ms: int
+    time_ahead_ms: int
+
+    # Storage
+    keys: int | None
+    """None until the node has counted its keys after startup."""
+    bytes: int
+    disk: DiskStatus
+    syncs: int
+
+    # Clients and their requests
+    connections: int
+    connections_max: int
+    turned_away: int
+    in_flight: int
+    watchers: int
+    ops: dict[str, int]
+    refusals: dict[str, int]
+    ops_per_s: float
+    rates: dict[str, float]
+    latency_ms: dict[str, float]
+    latency_buckets: list[list[float]]
+    rounds: RoundStatus
+    merging: CrdtStatus
+    superseded: int
+    defects: int
+    """Requests that failed with an internal error."""
+    hot: list[HotKey]
+
+    # Peers
+    peers: dict[str, str]
+    links: dict[str, LinkStatus]
+    load: LoadStatus
+
+    # Repair
+    hints: int
+    hints_owed: dict[str, int]
+    hints_delivered: int
+    hints_dropped: dict[str, int]
+    repairs: int
+    repair_budget: RepairBudgetStatus
+    anti_entropy: AntiEntropyStatus
+    proposals: ProposalStatus
+    tombstones: TombstoneStatus
+    transactions: TransactionStatus
+    stale: int
+
+    # The operating-system process
+    version: str
+    pid: int | None
+    cpu_s: float
+    rss_bytes: int
+    clients: str
+    certificate_ends_s: float
+    certificate_days: float
+    """Present only if the certificate expires soon."""
+
+    # Added by the program that queried the node
+    cluster: str
+    error: str
+    """Why the node did not reply. It then has only `node`, `state`, `address` and possibly `pid`."""
