@@ -27,7 +27,7 @@ from kvclient.options import Concurrency, Consistency, Copies, Options, Ttl, sec
 from kvclient.state.read_cache import BYTES_MAX
 from kvclient.state.session import SessionVersions
 from kvclient.store import Store
-from kvclient.wire.messages import Status
+from kvclient.wire.messages import MIN_VERSION_UNDECIDED, Status
 
 CONNECT_TIMEOUT_S = 5.0
 CONNECT_TIMEOUT_S_MAX = 3600.0
@@ -389,14 +389,52 @@ class Partitions:
         self.table = kv._cluster.table
         """The routing table (partitions, nodes and stores) at the time this object was created."""
 
+    @property
+    def outdated_nodes(self) -> list[str]:
+        """The connected nodes that are too old to list their stores and their undecided keys (R71)."""
+        links = self._kv._cluster.links.values()
+        return sorted(link.name for link in links if link.is_open and link.version < MIN_VERSION_UNDECIDED)
+
+    def _check_versions(self) -> None:
+        if outdated := self.outdated_nodes:
+            raise InvalidRequest(
+                f"nodes older than release 0.2 ({', '.join(outdated)}) cannot list all of their data; upgrade them, or"
+                " save each store with `kvnode export --store NAME`"
+            )
+
+    async def stores(self, *, complete: bool) -> list[str]:
+        """Return the names of all stores that are configured or may have keys, in order.
+
+        Raises the same errors as a scan, and InvalidRequest if there are `outdated_nodes`.
+        """
+        self._check_versions()
+        cluster, timeout_s = self._kv._cluster, self._kv._timeout_s
+        if complete:
+            names = await scans.stores(cluster, complete=True, timeout_s=timeout_s)
+        else:
+            names = [name async for name in scans.undecided(cluster, "", "", timeout_s)]
+        self._check_versions()
+        # The listing may miss a store that has its own quorum settings, so include every configured one.
+        return sorted({*cluster.table.stores, *names}, key=str.encode)
+
+    async def count_undecided(self, store: str, prefix: str) -> int:
+        """Count the keys that may have a newer value than an eventual scan returns; 0 if there are `outdated_nodes`."""
+        if self.outdated_nodes:
+            return 0
+        count = 0
+        async for _ in scans.undecided(self._kv._cluster, store, prefix, self._kv._timeout_s):
+            count += 1
+        return count
+
     async def pages(self, partition: int, keys_max: int) -> AsyncIterator[tuple[str, list[Item]]]:
         """Run a complete scan (R71) of one partition, and yield `(store name, items)` pages, which may be empty.
 
-        Each request fetches up to `keys_max` keys. Raises the same errors as a scan, and AccessDenied unless the user
-        may read all keys.
+        Each request fetches up to `keys_max` keys. Raises the same errors as a scan, AccessDenied unless the user may
+        read all keys, and InvalidRequest if there are `outdated_nodes`.
         """
         cluster, timeout_s, only = self._kv._cluster, self._kv._timeout_s, [partition]
         names = set(await scans.stores(cluster, complete=True, timeout_s=timeout_s, partitions=only))
+        self._check_versions()
         usual = cluster.table.settings(DEFAULT_STORE)
         for name in cluster.table.stores:
             settings = cluster.table.settings(name)
@@ -405,4 +443,5 @@ class Partitions:
         for name in sorted(names):
             read = self._kv.store(name)._strong_reader(timeout_s)
             async for items in scans.pages(cluster, name, read, timeout_s, partitions=only, keys_max=keys_max):
+                self._check_versions()
                 yield name, items

@@ -100,6 +100,19 @@ async def stores(
     return [name async for rows in listing.rows("", partitions) for name, _ in rows]
 
 
+async def undecided(cluster: ConnectionPool, store: str, prefix: str, timeout_s: float) -> AsyncIterator[str]:
+    """Yield the keys that may have a newer value than the one replica that is read shows (R71).
+
+    If `store` is empty, yield the names of the stores that have any key, even an undecided one. The nodes must support
+    SCAN_UNDECIDED.
+    """
+    listing = _Scan(cluster, store, prefix, SCAN_VALUES | SCAN_UNDECIDED, None, timeout_s)
+    async for rows in listing.rows(""):
+        for key, body in listing.listed(rows):
+            if not body:
+                yield key
+
+
 def read_quorum(cluster: ConnectionPool, store: str) -> int:
     """Return the number of replicas that intersects every strong write quorum and every majority."""
     settings = cluster.table.settings(store)
