@@ -1,23 +1,26 @@
 """`kvnode lock`: run a command while holding a distributed lock, like `flock` on a single machine.
 
-The command is terminated if the lock is lost or this process receives SIGTERM.
+This process holds the lease. `lock_watchdog` runs the command, and ends its process tree before the lease expires.
 """
 
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import signal
 import socket
+import subprocess
 import sys
-from asyncio.subprocess import Process
-from collections.abc import Callable
+import time
 from contextlib import suppress
-from functools import partial
+from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
 import click
 
+from kvclient import runtime
+from kvclient.errors import InvalidRequest, KvError
 from kvnode.admin import output
 from kvnode.cli import base
 from kvnode.cli.options import ClusterOptions, store_options
@@ -26,12 +29,16 @@ if TYPE_CHECKING:
     from kvclient import Lease, Store
 
 TTL_S: Final = 10.0
+WARNING_S_MAX: Final = 5.0
+"""If the lease is not renewed, the command gets SIGTERM when a fifth of the TTL is left for it, but at most this."""
+MARGIN_S_MAX: Final = 1.0
+"""It gets SIGKILL a tenth of the TTL before the lease expires, but at most this long before."""
 GRACE_S: Final = 0.5
-"""Time that the command gets to exit after the lock is lost. No other client can acquire it for twice
-`max_offset_ms`.
-"""
-LOST: Final = 1
+"""Time that the command gets to exit if the lock is lost without warning, because its key was changed."""
+POLL_S_MAX: Final = 0.1
 TOKEN_VARIABLE: Final = "KVNODE_LOCK_TOKEN"
+HELD_VARIABLE: Final = "KVNODE_LOCKS_HELD"
+"""The `_describe` text of each lock that an enclosing `kvnode lock` holds, separated by spaces."""
 
 
 @base.command(short_help="Run a command while holding a lock.")
@@ -55,52 +62,126 @@ def lock(
 ) -> None:
     """Run COMMAND while holding the exclusive lock NAME: `kvnode lock nightly -- ./backup.sh`.
 
-    The exit code is that of COMMAND, or 4 if the lock was not acquired within --wait. If the lock is lost, COMMAND is
-    terminated and the exit code is 1.
+    The exit code is that of COMMAND, or 4 if the lock was not acquired within --wait. Waiters are served in order of
+    arrival, and keep waiting during an outage of the cluster.
+
+    COMMAND and all processes that it starts are terminated before the lease expires, even if this process is killed.
+    The exit code is then 1. Processes that are still running when COMMAND exits are terminated too.
 
     COMMAND receives a fencing token in KVNODE_LOCK_TOKEN. The token is greater than that of every earlier holder, so
     other systems can use it to reject writes from a stale holder.
     """
     holder = value or f"{socket.gethostname()}:{os.getpid()}"
+    umask = click.get_current_context().obj
 
     async def work(store: Store) -> int:
-        async with store.lock(name, ttl=ttl, wait=wait, value=holder) as lease:
-            return await _run(command, lease)
+        enclosing = os.environ.get(HELD_VARIABLE, "").split()
+        if wait is None and enclosing:
+            await _check_not_nested(store, name, enclosing)
+        signals = _Signals()
+        with suppress(asyncio.CancelledError):
+            async with store.lock(name, ttl=ttl, wait=wait, value=holder) as lease:
+                held = " ".join((*enclosing, _describe(store, name, lease.token, holder)))
+                environment = {**os.environ, TOKEN_VARIABLE: str(lease.token), HELD_VARIABLE: held}
+                return await _run(command, environment, umask, lease, ttl, signals)
+        return 128 + signals.received
 
     sys.exit(cluster.use(work, writes=True))
 
 
-async def _run(command: tuple[str, ...], lease: Lease) -> int:
-    """Run a command until it exits or the lock is lost, and return the exit code."""
-    process = await asyncio.create_subprocess_exec(*command, env={**os.environ, TOKEN_VARIABLE: str(lease.token)})
-    loop = asyncio.get_running_loop()
-    loop.add_signal_handler(signal.SIGTERM, partial(_send_signal, process.terminate))
-    loop.add_signal_handler(signal.SIGINT, lambda: None)  # the command receives Ctrl-C too, and handles it
-    ended, lost = asyncio.ensure_future(process.wait()), asyncio.ensure_future(_wait_until_lost(lease))
+def _describe(store: Store, name: str, token: object, holder: object) -> str:
+    """Return a word that identifies one acquisition of a lock."""
+    return sha256(json.dumps([store.name, name, token, holder]).encode()).hexdigest()[:16]
+
+
+async def _check_not_nested(store: Store, name: str, enclosing: list[str]) -> None:
+    """Raise InvalidRequest if the lock is held by a `kvnode lock` that has started this process."""
     try:
-        await asyncio.wait((ended, lost), return_when=asyncio.FIRST_COMPLETED)
-        if ended.done():
-            code = ended.result()
-            return code if code >= 0 else 128 - code  # the shell convention for death by signal
-        output.notice(f"lost the lock; terminating {command[0]}")
-        return LOST
+        item = await store.get(name, consistency="strong")
+    except KvError:  # `Store.lock` reports the error, or outwaits it
+        return
+    record = item.value if item is not None and item.is_json else None
+    if isinstance(record, dict) and _describe(store, name, record.get("token"), record.get("holder")) in enclosing:
+        raise InvalidRequest(
+            f"the lock {name!r:.80} is held by the `kvnode lock` that runs this command, so waiting for it would"
+            " deadlock: locks are not reentrant, so remove the inner `kvnode lock`"
+        )
+
+
+class _Signals:
+    """Handles signals: until the command starts they cancel the current task, and then they go to the watchdog."""
+
+    def __init__(self) -> None:
+        from kvnode.cli.lock_watchdog import FORWARDED
+
+        self.received = 0
+        self.pipe: int | None = None
+        self._task = asyncio.current_task()
+        loop = asyncio.get_running_loop()
+        for number in FORWARDED:
+            if signal.getsignal(number) != signal.SIG_IGN:  # the command must inherit that, as under `nohup`
+                loop.add_signal_handler(number, self._handle, number)
+
+    def _handle(self, number: int) -> None:
+        self.received = number
+        if self.pipe is not None:
+            _send(self.pipe, bytes([number]))
+        elif self._task is not None:
+            self._task.cancel()
+
+
+async def _run(
+    command: tuple[str, ...],
+    environment: dict[str, str],
+    umask: int | None,
+    lease: Lease,
+    ttl_s: float,
+    signals: _Signals,
+) -> int:
+    """Run the command under a watchdog until its process tree has ended, and return the exit code."""
+    from kvnode.cli import lock_watchdog
+
+    def deadline_s() -> float:
+        return lease.lost.at_s - runtime.now_s() + time.monotonic() - min(MARGIN_S_MAX, ttl_s / 10)
+
+    tree = lock_watchdog.ProcessTree()
+    deadlines_out, deadlines_in = _pipe()
+    signals_out, signals.pipe = _pipe()
+    sent_s = deadline_s()
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, lock_watchdog.BLOCKED)
+    try:
+        job = lock_watchdog.Job(deadlines_out, signals_out, sent_s, min(WARNING_S_MAX, ttl_s / 5), sorted(mask))
+        line = [sys.executable, "-I", "-S", lock_watchdog.__file__, json.dumps(job), *command]
+        watchdog = subprocess.Popen(line, env=environment, close_fds=False, umask=-1 if umask is None else umask)  # noqa: ASYNC220
     finally:
-        lost.cancel()
-        await _stop(process, ended)
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        os.close(deadlines_out)
+        os.close(signals_out)
+    ended = asyncio.ensure_future(asyncio.to_thread(watchdog.wait))
+    try:
+        while not ended.done() and not lease.lost:
+            _send(deadlines_in, b"%f\n" % (sent_s := deadline_s()))
+            await asyncio.wait((ended,), timeout=min(POLL_S_MAX, ttl_s / 20))
+        lost_s = deadline_s() if lease.lost.at_s else sent_s  # after a suspend, the lease ends earlier than was sent
+        _send(deadlines_in, b"%f\n" % min(lost_s, time.monotonic() + GRACE_S))
+    finally:
+        os.close(deadlines_in)
+    code = await ended
+    tree.kill()  # has work only if the watchdog has died
+    if code < 0:
+        output.notice(f"the watchdog was killed by signal {-code}; terminated {command[0]}")
+        return lock_watchdog.LOST
+    return code
 
 
-async def _wait_until_lost(lease: Lease) -> None:
-    await lease.lost
+def _pipe() -> tuple[int, int]:
+    """Return a pipe whose read end the watchdog inherits, and whose write end never blocks."""
+    read, write = os.pipe()
+    os.set_inheritable(read, True)
+    os.set_blocking(write, False)
+    return read, write
 
 
-async def _stop(process: Process, ended: asyncio.Future[int]) -> None:
-    """Stop a process with SIGTERM, then with SIGKILL if it has not exited within `GRACE_S`."""
-    for end in (process.terminate, process.kill):
-        if not ended.done():
-            _send_signal(end)
-            await asyncio.wait((ended,), timeout=GRACE_S)
-
-
-def _send_signal(end: Callable[[], None]) -> None:
-    with suppress(ProcessLookupError):  # the process has just exited
-        end()
+def _send(pipe: int, message: bytes) -> None:
+    with suppress(BrokenPipeError, BlockingIOError):  # the watchdog has ended or is stopped
+        os.write(pipe, message)

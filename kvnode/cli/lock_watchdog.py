@@ -1,0 +1,247 @@
+"""The process that runs the command of `kvnode lock`, and ends its whole process tree before the lease expires.
+
+    kvnode lock       renews the lease, and writes each new deadline to a pipe
+      watchdog        this script; in its own process group, so that it outlives a signal to the job's group
+        COMMAND       in the original process group, with the original terminal, files and signal settings
+        relay         in the original process group; passes on signals that were sent only to `kvnode lock`
+
+The watchdog needs no help to meet a deadline, so `kvnode lock` may be killed or stopped at any time. Deadlines are
+`time.monotonic` values. The script uses only the standard library, so that it starts quickly.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import os
+import select
+import signal
+import sys
+import time
+from collections import defaultdict
+from contextlib import suppress
+from typing import Final, NamedTuple, NoReturn
+
+FORWARDED: Final = (
+    signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM,
+)  # fmt: skip
+BLOCKED: Final = (*FORWARDED, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
+"""The watchdog starts with these signals blocked, and never unblocks them."""
+LOST: Final = 1
+NOT_EXECUTABLE: Final = 126
+NOT_FOUND: Final = 127
+LINGER_S: Final = 0.5
+"""Time for processes that outlive the command to end by themselves, such as a `tee` that is flushing its output."""
+GRACE_S: Final = 5.0
+"""Time between SIGTERM and SIGKILL, if the lease lasts that long."""
+KILL_S: Final = 5.0
+"""How long to keep sending SIGKILL. A process of another user, or one that is stuck in the kernel, survives it."""
+POLL_S: Final = 0.01
+TRACK_S: Final = 1.0
+"""Interval at which the process tree is listed on systems without a subreaper."""
+_IS_LINUX: Final = sys.platform == "linux"
+_PR_SET_CHILD_SUBREAPER: Final = 36
+
+
+class Job(NamedTuple):
+    """The watchdog's first argument, as JSON. The command follows it."""
+
+    deadlines_fd: int
+    """A pipe with one deadline per line, by which the tree must have ended. Its end means "stop now"."""
+    signals_fd: int
+    """A pipe with one byte for each signal that `kvnode lock` has received."""
+    deadline_s: float
+    warning_s: float
+    """How long before a deadline the tree gets SIGTERM."""
+    signal_mask: list[int]
+
+
+class ProcessTree:
+    """The descendants of this process, except those that existed when the object was created."""
+
+    def __init__(self) -> None:
+        if _IS_LINUX:  # orphans then become children of this process, even after `setsid` or a double fork
+            ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (1, 0, 0, 0)))
+        self._known: set[int] = set()
+        self._foreign: set[int] = set()
+        self._foreign, self._known = self.members(), set()
+        self.exit_codes: dict[int, int | None] = {}
+        """For each child whose process id was entered here, its exit code once `reap` has seen it end."""
+
+    def members(self) -> set[int]:
+        """Return the process ids. Without a subreaper, an orphan is found only if an earlier call has seen it."""
+        parents = _parents()
+        children = defaultdict(list)
+        for process, parent in parents.items():
+            children[parent].append(process)
+        found: set[int] = set()
+        todo = [*children[os.getpid()], *(() if _IS_LINUX else self._known & parents.keys())]
+        while todo:
+            process = todo.pop()
+            if process not in found and process not in self._foreign:
+                found.add(process)
+                todo += children[process]
+        self._known = found
+        return found
+
+    def reap(self) -> None:
+        """Collect the children that have ended."""
+        with suppress(ChildProcessError):
+            while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+                if ended[0] in self.exit_codes:
+                    code = os.waitstatus_to_exitcode(ended[1])
+                    self.exit_codes[ended[0]] = code if code >= 0 else 128 - code  # as a shell reports a signal
+
+    def send(self, number: int) -> int:
+        """Send a signal to all members, and return how many there were."""
+        self.reap()
+        members = self.members()
+        for process in members:
+            with suppress(ProcessLookupError, PermissionError):
+                os.kill(process, number)
+        return len(members)
+
+    def kill(self) -> int:
+        """Send SIGKILL until no member is left, because members may fork meanwhile. Return how many survived."""
+        until_s = time.monotonic() + KILL_S
+        while (count := self.send(signal.SIGKILL)) and time.monotonic() < until_s:
+            time.sleep(POLL_S)
+        return count
+
+
+def _parents() -> dict[int, int]:
+    """Return the parent of every process."""
+    if not _IS_LINUX:
+        import subprocess
+
+        with subprocess.Popen(["/bin/ps", "-A", "-o", "pid=", "-o", "ppid="], stdout=subprocess.PIPE) as ps:
+            rows = [line.split() for line in ps.communicate()[0].splitlines()]
+        return {int(process): int(parent) for process, parent in rows if int(process) != ps.pid}
+    parents = {}
+    for name in filter(str.isdigit, os.listdir("/proc")):
+        with suppress(OSError, IndexError), open(f"/proc/{name}/stat", "rb") as stat:  # the process may have ended
+            parents[int(name)] = int(stat.read().rpartition(b")")[2].split()[1])
+    return parents
+
+
+class _Watchdog:
+    def __init__(self, job: Job) -> None:
+        self._job = job
+        self._tree = ProcessTree()
+        self._deadline_s = job.deadline_s
+        self._is_renewed = True
+        """False once `kvnode lock` has closed the pipe or died."""
+        self._child_ended, wakeup = os.pipe()
+        os.set_blocking(wakeup, False)
+        signal.set_wakeup_fd(wakeup, warn_on_full_buffer=False)
+        signal.signal(signal.SIGCHLD, lambda *_: None)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGCHLD,))
+
+    def run(self, command: list[str]) -> int:
+        """Run the command, end whatever is left of its tree, and return the exit code for `kvnode lock`."""
+        self._wait(0)
+        if self._lease_left_s() <= 0:
+            _notice(f"lost the lock before {command[0]} could start; increase --ttl")
+            return LOST
+        tree = self._tree
+        if not (process := os.fork()):
+            _execute(command, self._job.signal_mask)
+        if not (relay := os.fork()):
+            _relay(self._job.signals_fd, process)
+        tree.exit_codes = {process: None, relay: None}
+        with suppress(OSError):
+            os.setpgid(0, 0)
+        while tree.exit_codes[process] is None and (left_s := self._lease_left_s()) > 0:
+            self._wait(min(left_s, TRACK_S))
+            if not _IS_LINUX:
+                tree.members()
+        code = tree.exit_codes[process]
+        if tree.exit_codes[relay] is None:
+            os.kill(relay, signal.SIGKILL)
+            os.waitpid(relay, 0)
+        if code is not None:
+            self._wait_until_empty(LINGER_S, self._job.warning_s)
+        terminated = tree.send(signal.SIGTERM)
+        self._wait_until_empty(GRACE_S, 0)
+        survivors = tree.kill()
+        # Report last, because a write to stderr can block.
+        if code is None:
+            _notice(f"lost the lock; terminated {command[0]}")
+        elif terminated:
+            _notice(f"terminated the processes that {command[0]} left running ({terminated})")
+        if survivors:
+            _notice(f"could not kill {survivors} of the processes of {command[0]}; they now run without the lock")
+        return LOST if code is None else code
+
+    def _lease_left_s(self) -> float:
+        """Return the time until the tree must get SIGTERM."""
+        return self._deadline_s - self._job.warning_s - time.monotonic() if self._is_renewed else 0
+
+    def _wait_until_empty(self, limit_s: float, before_deadline_s: float) -> None:
+        until_s = time.monotonic() + limit_s
+        while time.monotonic() < min(until_s, self._deadline_s - before_deadline_s) and self._tree.members():
+            self._wait(POLL_S)
+
+    def _wait(self, timeout_s: float) -> None:
+        """Wait until a child ends or a deadline arrives, or for at most `timeout_s`."""
+        deadlines = self._job.deadlines_fd
+        ready, _, _ = select.select([self._child_ended, *([deadlines] if self._is_renewed else [])], [], [], timeout_s)
+        if self._child_ended in ready:
+            os.read(self._child_ended, 4096)
+        if deadlines in ready:
+            if lines := os.read(deadlines, 1 << 20).split():  # empties the pipe, so it ends with a whole line
+                self._deadline_s = float(lines[-1])
+            else:
+                self._is_renewed = False
+        self._tree.reap()
+
+
+def _execute(command: list[str], signal_mask: list[int]) -> NoReturn:
+    """Replace this process with the command, undoing what Python and the watchdog have done to its signals."""
+    code = NOT_EXECUTABLE
+    try:
+        signal.set_wakeup_fd(-1)
+        for number in (signal.SIGPIPE, signal.SIGXFSZ, signal.SIGINT):
+            if number != signal.SIGINT or signal.getsignal(number) != signal.SIG_IGN:
+                signal.signal(number, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_SETMASK, signal_mask)
+        # Unlike os.execvp, the C function runs a script that has no "#!" line with the shell.
+        arguments = (ctypes.c_char_p * (len(command) + 1))(*map(os.fsencode, command), None)
+        ctypes.CDLL(None, use_errno=True).execvp(arguments[0], arguments)
+        error = OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        code = NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
+        _notice(f"cannot run {command[0]}: {error.strerror}")
+    finally:
+        os._exit(code)
+
+
+def _relay(signals_fd: int, process: int) -> NoReturn:
+    """Send the command each signal that `kvnode lock` has received, unless the whole process group received it.
+
+    Ctrl-C, for example, reaches the command directly, and is then also pending in this process.
+    """
+    try:
+        while received := os.read(signals_fd, 1):
+            if received[0] in signal.sigpending():
+                signal.sigwait(received)
+            else:
+                os.kill(process, received[0])
+    finally:
+        os._exit(0)
+
+
+def _notice(text: str) -> None:
+    with suppress(OSError):
+        os.write(2, os.fsencode(f"kvnode: {text}\n"))
+
+
+def main() -> NoReturn:
+    """Run the job in `sys.argv`."""
+    job = Job(*json.loads(sys.argv[1]))
+    os.set_inheritable(job.deadlines_fd, False)
+    os.set_inheritable(job.signals_fd, False)
+    sys.exit(_Watchdog(job).run(sys.argv[2:]))
+
+
+if __name__ == "__main__":
+    main()
