@@ -1,0 +1,87 @@
+"""Bounded reading of the small files that configure a client or a node: TOML, tokens and PEM.
+
+A path may name something much larger than expected, such as a database dump or /dev/zero, so nothing here reads more
+than `FILE_BYTES_MAX`.
+"""
+
+from __future__ import annotations
+
+import codecs
+import errno
+import os
+import re
+import tomllib
+from itertools import accumulate
+from typing import Any
+
+from kvclient.errors import ConfigError
+
+FILE_BYTES_MAX = 1 << 20
+TOML_NESTING_MAX = 32
+TOML_WORD_CHARS_MAX = 1000
+"""Maximum length of a number or an unquoted key. Python cannot print an integer of more than 4,300 digits."""
+
+_MARKS = (  # UTF-32 comes first, because its little-endian mark starts with that of UTF-16
+    (codecs.BOM_UTF32_LE, "utf-32"),
+    (codecs.BOM_UTF32_BE, "utf-32"),
+    (codecs.BOM_UTF16_LE, "utf-16"),
+    (codecs.BOM_UTF16_BE, "utf-16"),
+    (codecs.BOM_UTF8, "utf-8-sig"),
+)
+# Closing quotes are optional, so that an unterminated string is scanned only once.
+_STRING_OR_COMMENT = (
+    r'(?s)"""(?:[^"\\]++|\\.|"(?!""))*+"{0,5}'
+    r"|'''(?:[^']++|'(?!''))*+'{0,5}"
+    r'|"(?:[^"\\\n]++|\\.)*+"?'
+    r"|'[^'\n]*+'?"
+    r"|#[^\n]*+"
+)
+
+
+def read_bytes(path: str | os.PathLike[str]) -> bytes:
+    """Return the contents of a file. Raises OSError, with errno EFBIG if it is larger than `FILE_BYTES_MAX`."""
+    with open(path, "rb") as file:
+        data = file.read(FILE_BYTES_MAX + 1)
+    if len(data) > FILE_BYTES_MAX:
+        raise OSError(errno.EFBIG, f"the file is larger than the limit of {FILE_BYTES_MAX:,} bytes", os.fspath(path))
+    return data
+
+
+def marked_encoding(data: bytes) -> str | None:
+    """Return the codec that reads and removes the byte order mark at the start of `data`, or None if it has none."""
+    return next((encoding for mark, encoding in _MARKS if data.startswith(mark)), None)
+
+
+def read_text(path: str | os.PathLike[str]) -> str:
+    """Return the text of a file that is UTF-8 or has a byte order mark, with every line ending as a line feed.
+
+    Raises OSError, or ConfigError for any other encoding.
+    """
+    data = read_bytes(path)
+    encoding = marked_encoding(data) or "utf-8"
+    try:
+        text = data.decode(encoding)
+    except UnicodeDecodeError as error:
+        line = error.object.count(b"\n", 0, error.start) + 1
+        raise ConfigError(f"the file is not UTF-8: {error.reason} in line {line}; save it as UTF-8") from error
+    if "\0" in text:
+        raise ConfigError("the file is not UTF-8 text: it contains NUL bytes, as UTF-16 does; save it as UTF-8")
+    return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def parse_toml(text: str) -> dict[str, Any]:
+    """Parse TOML. Raises ConfigError.
+
+    Nesting is checked first: `tomllib` recurses for brackets, and needs quadratic time and memory for a dotted key.
+    """
+    bare = re.sub(_STRING_OR_COMMENT, "", text)
+    depths = accumulate(1 if bracket in "[{" else -1 for bracket in re.sub(r"[^\[\]{}]+", "", bare))
+    has_deep_key = re.search(rf"(?:\.[ \t\w-]*+){{{TOML_NESTING_MAX}}}", bare)
+    if has_deep_key or any(depth > TOML_NESTING_MAX for depth in depths):
+        raise ConfigError(f"not valid TOML: nested deeper than the limit of {TOML_NESTING_MAX} levels")
+    if re.search(rf"\b\w{{{TOML_WORD_CHARS_MAX + 1}}}", bare):
+        raise ConfigError(f"not valid TOML: a key or number exceeds the limit of {TOML_WORD_CHARS_MAX:,} characters")
+    try:
+        return tomllib.loads(text.removeprefix("\ufeff"))
+    except ValueError as error:
+        raise ConfigError(f"not valid TOML: {error}") from error
