@@ -1,0 +1,36 @@
+"""Facts about the machine and this process that Linux and macOS provide in different ways."""
+
+from __future__ import annotations
+
+import resource
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Final
+
+_BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
+_STATM: Final = Path("/proc/self/statm")
+_SYSCTL_TIMEOUT_S: Final = 10.0
+
+
+def boot_id() -> str:
+    """Return an id that changes at every boot, or "" if the system provides none."""
+    try:
+        return _sysctl("kern.bootsessionuuid") if sys.platform == "darwin" else _BOOT_ID.read_text("ascii").strip()
+    except (OSError, subprocess.SubprocessError):
+        return ""
+
+
+def _sysctl(name: str) -> str:
+    command = [shutil.which("sysctl") or "/usr/sbin/sysctl", "-n", name]  # the PATH of a cron job has no /usr/sbin
+    return subprocess.run(command, capture_output=True, text=True, check=True, timeout=_SYSCTL_TIMEOUT_S).stdout.strip()
+
+
+def resident_bytes() -> int:
+    """Return the resident size of this process, or its peak on a system without /proc."""
+    try:
+        return int(_STATM.read_text("ascii").split()[1]) * resource.getpagesize()
+    except OSError:
+        unit_bytes = 1 if sys.platform == "darwin" else 1024
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit_bytes
