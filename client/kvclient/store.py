@@ -93,6 +93,7 @@ class Store:
         self._name = name
         self._options = options
         self._prefix = store_prefix(name)
+        cluster.store_names.check(name, cluster.table.stores)
         self._router = cluster.router
         self._loop = cluster.loop
         self._refresh()

@@ -23,6 +23,7 @@ from kvclient.net.connection import TICK_S, NodeConnection, Reply
 from kvclient.net.credentials import ANONYMOUS, Credentials
 from kvclient.net.dial import dial
 from kvclient.net.routing import Router, Table
+from kvclient.net.store_names import StoreNames
 from kvclient.operation_ids import IssuedIds, Series
 from kvclient.options import Options
 from kvclient.state.read_cache import ReadCache
@@ -58,6 +59,7 @@ class ConnectionPool:
         self.seen = SessionVersions()
         self.cache = ReadCache(self.loop)
         self.issued = IssuedIds()
+        self.store_names = StoreNames()
         self.options = Options()
         """The client's default options, for stores that do not override them."""
         self._router: Router | None = None

@@ -1,0 +1,47 @@
+"""Warnings about store names that look mistyped.
+
+A store that the cluster file does not declare has the settings of "default", so a typing mistake would silently drop
+settings such as a TTL or strong-only writes.
+"""
+
+from __future__ import annotations
+
+import difflib
+import logging
+import re
+from collections.abc import Iterable
+
+NAMES_MAX = 1024
+"""Number of undeclared names that one client checks. A program that uses more of them generates its names."""
+_SIMILARITY_MIN = 0.75
+_log = logging.getLogger(__name__)
+
+
+def closest(name: str, declared: Iterable[str]) -> str | None:
+    """Return the declared name that `name` is probably a misspelling of, or None.
+
+    Names of a numbered series, such as "shard1" and "shard2", are not misspellings of each other.
+    """
+    pattern = re.sub(r"\d+", "0", name)
+    candidates = {each.casefold(): each for each in declared if re.sub(r"\d+", "0", each) != pattern}
+    near = difflib.get_close_matches(name.casefold(), candidates, 1, _SIMILARITY_MIN)
+    return candidates[near[0]] if near else None
+
+
+class StoreNames:
+    """The undeclared store names that one client has used."""
+
+    def __init__(self) -> None:
+        self._checked: set[str] = set()
+
+    def check(self, name: str, declared: Iterable[str]) -> None:
+        """Log a warning the first time that a valid store name is undeclared but close to a declared one."""
+        if name in declared or name in self._checked or len(self._checked) >= NAMES_MAX:
+            return
+        self._checked.add(name)
+        if (meant := closest(name, declared)) is not None:
+            _log.warning(
+                "store %r is not declared in the cluster file, so it has the settings of 'default'; did you mean %r?",
+                name,
+                meant,
+            )
