@@ -18,6 +18,8 @@ from kvclient.errors import ConfigError
 from kvnode.util import files
 
 FORMAT = 2
+_FORMAT_OF_0_1 = 1
+_FILE_BYTES_MAX = 1 << 20
 STEP = 64
 
 
@@ -118,13 +120,18 @@ def load(path: Path) -> Checkpoint | None:
     """Lock and load the checkpoint at `path`. Return None if the file does not exist. Raises ConfigError."""
     try:
         file = _locked(path)
-        fields: dict[str, Any] = json.loads(file.read().decode())
-        if fields["format"] != FORMAT:
+        fields: dict[str, Any] = json.loads(file.read(_FILE_BYTES_MAX).decode())
+        if fields["format"] == FORMAT:
+            checkpoint = Checkpoint(path, Source(**fields["source"]))
+            checkpoint.done, checkpoint.bad = int(fields["done"]), int(fields["bad"])
+        elif fields["format"] == _FORMAT_OF_0_1:
+            # Release 0.1 also left this file after a complete import. It matches no source, so the import starts over.
+            checkpoint = Checkpoint(path, Source("", 0, "", "", {}))
+        else:
             raise ConfigError(
-                f"{path} has format {fields['format']}, but this version uses format {FORMAT}; remove it to start over"
+                f"{path} has format {fields['format']!s:.20}, but this version uses format {FORMAT}; remove it to"
+                " start over"
             )
-        checkpoint = Checkpoint(path, Source(**fields["source"]))
-        checkpoint.done, checkpoint.bad = int(fields["done"]), int(fields["bad"])
         checkpoint._locked_file = file
     except FileNotFoundError:
         return None
@@ -132,7 +139,7 @@ def load(path: Path) -> Checkpoint | None:
         raise ConfigError(f"cannot read {path}: {error.strerror}; choose another file with --progress") from error
     except ConfigError:
         raise
-    except (ValueError, KeyError, TypeError) as error:
+    except (ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
         raise ConfigError(
             f"{path} is not a valid progress file; remove it or choose another with --progress"
         ) from error

@@ -1,4 +1,6 @@
-"""Import a JSON Lines file with concurrent writes, retries and resumable progress (`kvnode import`).
+"""Import a file with concurrent writes, retries and resumable progress (`kvnode import`).
+
+`formats` splits the input into entries, which are called lines here even if the format is not line-based.
 
 A line that names a store goes to that store, and other lines go to the job's store. Values keep their original expiry
 time (to within milliseconds for siblings and other eventual writes). Lines that have already expired are skipped.
@@ -13,6 +15,7 @@ the next run retries it.
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator
@@ -31,8 +34,10 @@ from kvclient.errors import InvalidRequest, KvError, OutcomeUnknown, QuorumUnrea
 from kvnode.admin import error_text, output, probe
 from kvnode.admin.advice import warn_if_unknown_store
 from kvnode.admin.target import Target
-from kvnode.bulk import checkpoint, exporter, jsonl
+from kvnode.bulk import checkpoint, exporter, formats, jsonl
 from kvnode.bulk.checkpoint import Checkpoint, Source
+from kvnode.bulk.formats import Input, ReadOptions
+from kvnode.bulk.streams import Entry
 
 TIMEOUT_S = 30.0
 """Default time for which one line is retried. It is longer than a node takes to restart."""
@@ -43,6 +48,8 @@ next run can resume.
 """
 LINE_BYTES_MAX = 512 << 20
 """Enough for a key and a 64 MiB value (the largest that a cluster can allow) with every byte escaped."""
+DIGEST_BYTES_MAX = 32 << 20
+"""A larger file is identified by this much of its content, its size and its modification time."""
 PROBLEMS_SHOWN_MAX = 20
 STORES_MAX = 1024
 """Number of store handles to cache, because a file may name any number of stores."""
@@ -65,6 +72,7 @@ class ImportJob(NamedTuple):
     keep_going: bool
     progress: Path | None
     again: bool
+    reading: ReadOptions = ReadOptions()
 
 
 @dataclass(slots=True)
@@ -86,6 +94,8 @@ class Report:
     remedy: str = ""
     """What the user should do if the import is incomplete."""
     problems: list[str] = field(default_factory=list)
+    format: str = "jsonl"
+    unit: str = "line"
 
     @property
     def written(self) -> int:
@@ -101,7 +111,7 @@ class Report:
 
     def stats(self) -> dict[str, Any]:
         """Return the counts as a dictionary for `--json` output."""
-        names = ("store", "written", "stores", "before", "expired", "bad", "refused", "unknown")
+        names = ("store", "written", "stores", "before", "expired", "bad", "refused", "unknown", "format")
         counts = {name: getattr(self, name) for name in names}
         counts["unchanged"] = 0  # kept for scripts of release 0.1, which skipped some lines when it resumed
         return {**counts, "seconds": round(self.seconds, 3), "complete": self.is_complete, "problems": self.problems}
@@ -114,7 +124,7 @@ class Report:
             if len(self.stores) > 1
             else f"store {self._only_store!r}"
         )
-        text = f"{output.counted(self.written, 'line')} written to {where} in {self.seconds:.1f} s{rate}"
+        text = f"{output.counted(self.written, self.unit)} written to {where} in {self.seconds:.1f} s{rate}"
         counts = (
             (self.before, "was imported earlier", "were imported earlier"),
             (self.expired, "had already expired", "had already expired"),
@@ -152,27 +162,32 @@ def opened(name: str) -> Iterator[IO[bytes]]:
 
 
 async def _import(job: ImportJob, target: Target, file: IO[bytes]) -> Report:
-    with closing(await _open_checkpoint(job, target, file)) as progress:
-        where, connect_s = target.address_texts, min(job.timeout, CONNECT_TIMEOUT_S)
-        connecting = kvclient.connect(where, cluster=target.cluster, timeout=job.timeout, connect_timeout=connect_s)
-        async with connecting.once() as kv:
+    if job.file == STDIN and job.progress is not None:
+        raise InvalidRequest("--progress requires a FILE, because an import from stdin cannot be resumed")
+    where, connect_s = target.address_texts, min(job.timeout, CONNECT_TIMEOUT_S)
+    connecting = kvclient.connect(where, cluster=target.cluster, timeout=job.timeout, connect_timeout=connect_s)
+    async with connecting.once() as kv:
+        source = formats.read(file, job.file, job.reading, kv.value_bytes_max, output.notice)
+        output.notice(f"reading {'stdin' if job.file == STDIN else job.file} as {source.description}")
+        with closing(await _open_checkpoint(job, target, file, source)) as progress:
             if not job.allows_other_stores:
                 await warn_if_unknown_store(kv, job.store, writes=True)
             progress.save()
             if progress.done:
-                output.notice(f"resuming the interrupted import of {job.file} after line {progress.done:,}")
-            report = await Importer(job, kv, progress, file).run("import")
+                output.notice(f"resuming the interrupted import of {job.file} after {source.unit} {progress.done:,}")
+            report = await Importer(job, kv, progress, source).run("import")
             progress.end(is_complete=report.is_complete)
             return report
 
 
-async def _open_checkpoint(job: ImportJob, target: Target, file: IO[bytes]) -> Checkpoint:
+async def _open_checkpoint(job: ImportJob, target: Target, file: IO[bytes], found: Input) -> Checkpoint:
     """Return the checkpoint that an interrupted import of the same file left, or a new one."""
-    if job.file == STDIN and job.progress is not None:
-        raise InvalidRequest("--progress requires a FILE, because an import from stdin cannot be resumed")
     if job.file == STDIN or not file.seekable():
         return Checkpoint(None, Source("", 0, job.store, job.consistency, {}))
     digest, count = await asyncio.to_thread(_digest, file)
+    if found.format != "jsonl" or job.reading.encoding:  # other options would give the same file other entries
+        digest += f" {found.description}"
+    count = count if found.is_plain and found.unit == "line" else 0
     source = Source(digest, count, job.store, job.consistency, await identities(target, job.timeout))
     path = job.progress or Path(job.file + ".kvnode-import")
     old = None if job.again else checkpoint.load(path)
@@ -187,13 +202,16 @@ async def _open_checkpoint(job: ImportJob, target: Target, file: IO[bytes]) -> C
 
 
 def _digest(file: IO[bytes]) -> tuple[str, int]:
-    """Return the file's digest and line count, and rewind it."""
-    digest, count, last = xxhash.xxh3_128(), 0, b"\n"
-    while chunk := file.read(1 << 20):
+    """Return the file's digest and line count, which is an estimate for a large file. The position is not changed."""
+    digest, count, size, last = xxhash.xxh3_128(), 0, 0, b"\n"
+    while size < DIGEST_BYTES_MAX and (chunk := os.pread(file.fileno(), 1 << 20, size)):
         digest.update(chunk)
         count += chunk.count(b"\n")
+        size += len(chunk)
         last = chunk[-1:]
-    file.seek(0)
+    status = os.fstat(file.fileno())
+    if status.st_size > size > 0:
+        return f"{digest.hexdigest()} {status.st_size} {status.st_mtime_ns}", count * status.st_size // size
     return digest.hexdigest(), count + (last != b"\n")
 
 
@@ -214,19 +232,25 @@ async def identities(target: Target, timeout_s: float) -> dict[str, int]:
 class Importer:
     """One run of an import. Call `run` only once."""
 
-    def __init__(self, job: ImportJob, kv: Kv, progress: Checkpoint, file: IO[bytes]) -> None:
+    def __init__(self, job: ImportJob, kv: Kv, progress: Checkpoint, source: Input | IO[bytes]) -> None:
+        """`source` is an opened input, or the decompressed lines of a backup."""
+        source = source if isinstance(source, Input) else formats.backup_lines(source, LINE_BYTES_MAX)
         self._job = job
         self._kv = kv
         self._store = lru_cache(STORES_MAX)(partial(kv.store, consistency=job.consistency))
         self._checkpoint = progress
         self._is_strong = job.consistency == "strong"
-        self._lines = enumerate(iter(lambda: file.readline(LINE_BYTES_MAX + 1), b""), 1)
-        self._finished: set[int] = set()
+        self._entries = source.entries
+        self._last_read = progress.done
+        self._finished: dict[int, int] = {}
+        """The number of each finished entry beyond the checkpoint, by the number of the entry before it."""
+        self._remedy = ""
+        """What to do about the invalid entry at `_bad_at`."""
         self._failed_at = 0
         self._bad_at = 0
         self._last_of_key: dict[tuple[str, str], asyncio.Event] = {}
         self._is_stopping = False
-        self.report = Report(job.store, before=progress.done - progress.bad, bad=progress.bad)
+        self.report = Report(job.store, before=-progress.bad, bad=progress.bad, format=source.format, unit=source.unit)
 
     async def run(self, title: str) -> Report:
         """Write every line after the checkpoint, and return the report."""
@@ -240,7 +264,9 @@ class Importer:
             self._finish_report()
         except asyncio.CancelledError:
             if self._checkpoint.path is not None:
-                output.notice(f"stopped after line {self._checkpoint.done:,}; run the same command again to resume")
+                output.notice(
+                    f"stopped after {self.report.unit} {self._checkpoint.done:,}; run the same command again to resume"
+                )
             raise
         finally:
             self.report.seconds = time.monotonic() - started
@@ -248,35 +274,42 @@ class Importer:
         return self.report
 
     def _finish_report(self) -> None:
-        is_read = self._is_stopping or next(self._lines, None) is not None
-        self.report.is_complete = not (is_read or self._failed_at)
+        self.report.is_complete = not self._failed_at
         if self._bad_at and self._bad_at == self._failed_at:
-            self.report.remedy = f"fix line {self._bad_at:,}, or use --keep-going"
+            self.report.remedy = self._remedy
         elif self._checkpoint.path is None:
             self.report.remedy = "import the whole input again; lines that were already written will be rewritten"
         else:
             self.report.remedy = "run the same command again to resume"
 
     async def _work(self) -> None:
-        while not self._is_stopping and (found := self._next()) is not None:
-            number, raw = found
+        while not self._is_stopping and (entry := self._next()) is not None:
+            previous, self._last_read = self._last_read, entry.number
             try:
-                line = self._parse(raw)
+                line = self._parse(entry)
                 if line is not None:
                     await self._write_in_order(line)
             except KvError as error:
-                self._fail(number, error)
+                self._fail(previous, entry, error)
             else:
-                self._mark_done(number)
+                self._mark_done(previous, entry.number)
 
-    def _next(self) -> tuple[int, bytes] | None:
-        return next((found for found in self._lines if found[0] > self._checkpoint.done), None)
+    def _next(self) -> Entry | None:
+        """Return the next entry after the checkpoint. If the input cannot be read further, stop the import."""
+        try:
+            for entry in self._entries:
+                if entry.number > self._last_read:
+                    return entry
+                self.report.before += 1
+        except InvalidRequest as error:
+            self.report.bad += 1
+            self._is_stopping = True
+            self._note_invalid(self._last_read + 1, "the rest of the input was not read; fix it and import it again")
+            self._report_problem(str(error), is_fatal=True)
+        return None
 
-    def _parse(self, raw: bytes) -> jsonl.Line | None:
-        if len(raw) > LINE_BYTES_MAX:
-            self._is_stopping = True  # the start of the next line is unknown
-            raise InvalidRequest(f"the line is longer than {LINE_BYTES_MAX} bytes")
-        line = jsonl.parse(raw)
+    def _parse(self, entry: Entry) -> jsonl.Line | None:
+        line = entry.parse()
         if line is None or line.store in ("", self._job.store):
             return line
         if not self._job.allows_other_stores:
@@ -352,33 +385,40 @@ class Importer:
 
     # -- recording the result of a line
 
-    def _mark_done(self, number: int) -> None:
-        """Mark a line as done, and advance the checkpoint over all consecutive finished lines."""
+    def _mark_done(self, previous: int, number: int) -> None:
+        """Mark the line after `previous` as done, and advance the checkpoint over all consecutive finished lines."""
         progress = self._checkpoint
         if not self._failed_at or number < self._failed_at:
-            self._finished.add(number)
+            self._finished[previous] = number
             done = progress.done
-            while done + 1 in self._finished:
-                done += 1
-                self._finished.remove(done)
+            while done in self._finished:
+                done = self._finished.pop(done)
             progress.advance(done)
         self._advance(progress.done if self._failed_at == 0 else number, self._progress_text())
 
-    def _fail(self, number: int, error: KvError) -> None:
+    def _fail(self, previous: int, entry: Entry, error: KvError) -> None:
         if isinstance(error, InvalidRequest) and not isinstance(error, OutcomeUnknown):
             self.report.bad += 1
-            self._bad_at = min(self._bad_at or number, number)
             if self._job.keep_going:
                 self._checkpoint.bad += 1
-                self._mark_done(number)
-        elif error.outcome == "unknown":
-            self.report.unknown += 1
+                self._mark_done(previous, entry.number)
+            else:
+                self._note_invalid(entry.number, f"fix line {entry.line:,}, or use --keep-going")
         else:
-            self.report.refused += 1
-        if not isinstance(error, InvalidRequest) or not self._job.keep_going:
-            self._failed_at = min(self._failed_at or number, number)
+            if error.outcome == "unknown":
+                self.report.unknown += 1
+            else:
+                self.report.refused += 1
+            self._failed_at = min(self._failed_at or entry.number, entry.number)
         self._is_stopping = self._is_stopping or not self._job.keep_going
-        self._report_problem(f"line {number}: {self._error_message(error)}")
+        record = "" if self.report.unit == "line" else f", record {entry.number}"
+        self._report_problem(f"line {entry.line}{record}: {self._error_message(error)}")
+
+    def _note_invalid(self, number: int, remedy: str) -> None:
+        """Record invalid input that the checkpoint must not pass."""
+        self._failed_at = min(self._failed_at or number, number)
+        if not self._bad_at or number < self._bad_at:
+            self._bad_at, self._remedy = number, remedy
 
     def _error_message(self, error: KvError) -> str:
         if not isinstance(error, OutcomeUnknown) or self._checkpoint.path is None:
@@ -386,9 +426,9 @@ class Importer:
         cause = error.__cause__ or error
         return f"the line may or may not have been written ({cause}); run the same command again to retry"
 
-    def _report_problem(self, problem: str) -> None:
+    def _report_problem(self, problem: str, *, is_fatal: bool = False) -> None:
         problems = self.report.problems
-        if len(problems) < PROBLEMS_SHOWN_MAX:
+        if is_fatal or len(problems) < PROBLEMS_SHOWN_MAX:
             problems.append(problem)
             output.notice(problem)
         elif len(problems) == PROBLEMS_SHOWN_MAX:

@@ -8,7 +8,7 @@ An exported line imports back byte for byte. Each line is an object with "key" a
     "siblings"  concurrently written values, oldest first: a list of objects with one of the fields above
 
 Optional fields are "store" and "expires_at" (a time, or null for never). A backup adds "created_at", a header line and
-a summary line (see `archive`), all of which an import ignores.
+a summary line (see `archive`), and `kvnode scan --json` adds "etag"; an import ignores all of these.
 """
 
 from __future__ import annotations
@@ -17,21 +17,27 @@ import base64
 import binascii
 import json
 import re
+from collections.abc import Collection
 from datetime import UTC, datetime, timedelta
-from typing import Any, NamedTuple
+from itertools import islice
+from typing import IO, Any, NamedTuple
 
 from kvclient import Item, RawJson
-from kvclient.content import checked_json, raw_json_at
+from kvclient.content import NESTING_MAX, checked_json, raw_json_at
 from kvclient.errors import InvalidRequest
+from kvclient.net.files import marked_encoding
 from kvnode.admin.output import as_json
 
 CONTENTS = ("value", "json", "base64")
-LINE_FIELDS = {"key", *CONTENTS, "siblings", "store", "expires_at", "created_at"}
+LINE_FIELDS = {"key", *CONTENTS, "siblings", "store", "expires_at", "created_at", "etag"}
 BEGIN, END = "backup", "end_of_backup"
 """The only field of a backup's first line and of its last line, respectively."""
 INCOMPLETE = "incomplete"
 """The only field of the marker line that ends an interrupted export."""
 NEVER = 0
+VALUE_BYTES_MAX = 64 << 20
+"""The largest value that any cluster can allow."""
+_NAMES_SHOWN_MAX = 8
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
 _space = re.compile(r"[ \t\n\r]*").match
@@ -63,18 +69,33 @@ def parse_value(text: str, kind: str | None = None) -> Any:
     try:
         json.loads(text, parse_int=len, parse_float=len, parse_constant=_reject_constant)
     except (ValueError, RecursionError) as error:
+        if isinstance(error, RecursionError) and text.rstrip().endswith(("]", "}")):
+            raise InvalidRequest(f"the JSON text is nested deeper than {NESTING_MAX} levels") from error
         if kind == "json":
             raise InvalidRequest(f"the value is not JSON: {error}") from error
         return text
     return RawJson(text)
 
 
-def parse_value_bytes(data: bytes, kind: str | None = None) -> Any:
-    """Convert file content to the value to store: bytes, unless `kind` is "json" or "text"."""
+def read_value(file: IO[bytes]) -> bytes:
+    """Read a whole file as one value. Raises InvalidRequest if no cluster could store it."""
+    data = file.read(VALUE_BYTES_MAX + 1)
+    if len(data) > VALUE_BYTES_MAX:
+        raise InvalidRequest(f"the value is too large: more than {VALUE_BYTES_MAX:,} bytes, the limit of any cluster")
+    return data
+
+
+def parse_value_bytes(data: bytes, kind: str | None = None, bytes_max: int = VALUE_BYTES_MAX) -> Any:
+    """Convert file content to the value to store: bytes, unless `kind` is "json" or "text".
+
+    Text is UTF-8 unless it has a byte order mark, which is not stored. Raises InvalidRequest.
+    """
     if kind in (None, "bytes"):
         return data
+    if len(data) > bytes_max:  # parsing would take many times the size in memory
+        raise InvalidRequest(f"the value is too large: {len(data):,} bytes, limit {bytes_max:,}")
     try:
-        return parse_value(data.decode("utf-8"), kind)
+        return parse_value(data.decode(marked_encoding(data) or "utf-8"), kind)
     except UnicodeDecodeError as error:
         raise InvalidRequest(f"the value is not UTF-8 text: {error.reason} at byte {error.start}") from error
 
@@ -85,14 +106,16 @@ def _reject_constant(name: str) -> None:
 
 def parse(raw: bytes) -> Line | None:
     """Parse one import line. Return None for a blank line or a backup's header or summary. Raises InvalidRequest."""
-    if not raw.strip():
-        return None
-    fields, text = parse_fields(raw)
+    return parse_line(*parse_fields(raw)) if raw.strip() else None
+
+
+def parse_line(fields: dict[str, Any], text: str) -> Line | None:
+    """Convert the result of `parse_fields` to a line, or to None for a backup's header or summary."""
     if len(fields) == 1 and (BEGIN in fields or END in fields):
         return None
     _check_fields(fields)
     *older, value = _parse_siblings(fields, text) if "siblings" in fields else [parse_content(fields, text)]
-    return Line(fields["key"], value, fields.get("store", ""), _parse_expiry(fields), tuple(older))
+    return Line(fields["key"], value, fields.get("store", ""), parse_expiry(fields), tuple(older))
 
 
 def parse_fields(raw: bytes) -> tuple[dict[str, Any], str]:
@@ -105,7 +128,9 @@ def parse_fields(raw: bytes) -> tuple[dict[str, Any], str]:
         fields = json.loads(text, parse_int=_truncated_int, parse_constant=_reject_constant)
     except json.JSONDecodeError as error:  # its own message would always report line 1
         raise InvalidRequest(f"not a JSON object: {error.msg} at character {error.pos + 1}") from error
-    except (ValueError, RecursionError) as error:
+    except RecursionError as error:
+        raise InvalidRequest(f"not a JSON object: nested deeper than {NESTING_MAX} levels") from error
+    except ValueError as error:
         raise InvalidRequest(f"not a JSON object: {error}") from error
     if not isinstance(fields, dict):
         raise InvalidRequest(f'a line must be {{"key": ..., "value": ...}}, not {type(fields).__name__}')
@@ -119,14 +144,23 @@ def _truncated_int(digits: str) -> int:
 
 def _check_fields(fields: dict[str, Any]) -> None:
     if INCOMPLETE in fields:
-        raise InvalidRequest(f"the export is incomplete ({fields[INCOMPLETE]}); run the export again")
+        raise InvalidRequest(f"the export is incomplete ({fields[INCOMPLETE]!s:.200}); run the export again")
     is_known = LINE_FIELDS.issuperset(fields) and sum(name in fields for name in (*CONTENTS, "siblings")) == 1
-    if not is_known or not isinstance(fields.get("key"), str) or not isinstance(fields.get("store", ""), str):
-        names = ", ".join(map(json.dumps, fields)) or "no fields"
+    if not is_known or not isinstance(fields.get("store", ""), str) or "key" not in fields:
+        hint = "" if "key" in fields else "; if each member is a key, pass --format json-object"
         raise InvalidRequest(
             'a line must have "key" (text) and "value" (or "json", "base64" or "siblings"), may have "store" (text) and'
-            f' "expires_at", and nothing else; it has {names}'
+            f' "expires_at", and nothing else; it has {field_names(fields)}{hint}'
         )
+    if not isinstance(key := fields["key"], str):
+        found = "a number; put it in quotes" if type(key) in (int, float) else f"{json.dumps(key):.40}"
+        raise InvalidRequest(f'"key" must be a string, not {found}')
+
+
+def field_names(names: Collection[str]) -> str:
+    """List the first few names of fields or columns, for an error message."""
+    shown = ", ".join(as_json(name[:40]) for name in islice(names, _NAMES_SHOWN_MAX)) or "no fields"
+    return shown + (f" and {len(names) - _NAMES_SHOWN_MAX:,} more" if len(names) > _NAMES_SHOWN_MAX else "")
 
 
 def _parse_siblings(fields: dict[str, Any], text: str) -> list[bytes | RawJson]:
@@ -181,7 +215,8 @@ def _after_space(text: str, at: int) -> int:
     return match.end() if match else at
 
 
-def _parse_expiry(fields: dict[str, Any]) -> int | None:
+def parse_expiry(fields: dict[str, Any]) -> int | None:
+    """Return the field "expires_at" as `Line.expires_ms`. Raises InvalidRequest."""
     if "expires_at" not in fields:
         return None
     value = fields["expires_at"]

@@ -15,9 +15,43 @@ from kvnode.cli.base import command
 from kvnode.cli.options import ClusterOptions, json_option, store_options
 
 
-@command("import", short_help="Import keys from JSON Lines.")
+def _checked_encoding(context: click.Context, parameter: click.Parameter, encoding: str | None) -> str | None:
+    try:
+        "a".encode(encoding or "utf-8")
+    except (LookupError, ValueError) as error:
+        raise click.BadParameter(f"unknown text encoding {encoding!r:.80}; examples are cp1252 and utf-16") from error
+    return encoding
+
+
+@command("import", short_help="Import keys from JSON, CSV, Consul or etcd.")
 @click.argument("file")
 @store_options
+@click.option(
+    "--format",
+    "format_",
+    type=click.Choice(["jsonl", "json-array", "json-object", "csv", "tsv", "consul", "etcd"]),
+    help="Format of FILE. Default: detected.",
+)
+@click.option(
+    "--encoding",
+    metavar="NAME",
+    callback=_checked_encoding,
+    help="Encoding of a FILE that has no byte order mark, such as cp1252. Default: UTF-8.",
+)
+@click.option(
+    "--as",
+    "kind",
+    type=click.Choice(["json", "text", "bytes"]),
+    help="Store values as this type. Default: text for CSV and TSV, bytes for Consul and etcd.",
+)
+@click.option("--key-column", metavar="NAME", help="CSV or TSV column that holds the key. Default: key.")
+@click.option(
+    "--value-column",
+    metavar="NAME",
+    multiple=True,
+    help="CSV or TSV column that holds the value; repeat it to store a JSON object. Default: all other columns.",
+)
+@click.option("--no-header", is_flag=True, help="The CSV or TSV file has no header; its columns are named 1, 2, ...")
 @click.option(
     "--consistency",
     type=click.Choice(["eventual", "quorum", "strong"]),
@@ -34,8 +68,23 @@ from kvnode.cli.options import ClusterOptions, json_option, store_options
 )
 @click.option("--again", is_flag=True, help="Ignore saved progress and start from the first line.")
 @json_option
-def import_(file: str, cluster: ClusterOptions, as_json: bool, **choices: Any) -> None:
-    """Import JSON Lines {"key": ..., "value": ...} from FILE, or from stdin if FILE is "-".
+def import_(
+    file: str,
+    cluster: ClusterOptions,
+    as_json: bool,
+    format_: str | None,
+    encoding: str | None,
+    kind: str | None,
+    key_column: str | None,
+    value_column: tuple[str, ...],
+    no_header: bool,
+    **choices: Any,
+) -> None:
+    """Import keys and values from FILE, or from stdin if FILE is "-".
+
+    FILE may be JSON Lines {"key": ..., "value": ...}, a JSON array of such objects, a JSON object of keys and values,
+    CSV, TSV, or the output of `kvnode scan --json`, `consul kv export` or `etcdctl get --prefix -w json`. It may be
+    compressed with gzip. The command prints the format that it detects, and asks for an option if FILE is ambiguous.
 
     Write bytes as {"key": ..., "base64": ...}. If a key occurs more than once, its last line wins. A line with a
     "store" field, as written by `export --all`, goes to that store; other lines go to --store. "expires_at" sets the
@@ -49,10 +98,12 @@ def import_(file: str, cluster: ClusterOptions, as_json: bool, **choices: Any) -
     skipped. The exit code is 2 if there were invalid lines, 4 if writes were rejected, and 5 if the outcome of some
     writes is unknown.
     """
-    from kvnode.bulk import importer
+    from kvnode.bulk import formats, importer, tables
 
     tried_s = importer.TIMEOUT_S if cluster.timeout is None else cluster.timeout
     others = click.get_current_context().get_parameter_source("store") is not ParameterSource.COMMANDLINE
+    columns = tables.Columns(key_column, value_column, not no_header)
+    choices["reading"] = formats.ReadOptions(format_, encoding, kind, columns)
     job = importer.ImportJob(file=file, store=cluster.store, allows_other_stores=others, timeout=tried_s, **choices)
     report = importer.run_import(job, cluster.target)
     echo(to_json(report.stats()) if as_json else report.describe())

@@ -14,6 +14,9 @@ from kvnode.cli.options import ClusterOptions, json_option, store_options
 if TYPE_CHECKING:
     from kvclient.transaction import Operation
 
+INPUT_BYTES_MAX = 48 << 20
+"""Room for the largest transaction that any cluster allows (32 MiB), in base64."""
+
 
 @command(short_help="Change several keys atomically.")
 @click.argument("file", type=click.File("rb"), default="-")
@@ -29,28 +32,56 @@ def transact(file: IO[bytes], cluster: ClusterOptions, as_json: bool) -> None:
     {"key": "cy", "check": true, "etag": "..."}  require this ETag; without "etag", require absence
 
     Use "base64" instead of "value" for bytes. A line with a "store" field goes to that store; other lines go to
-    --store. Lines for the same key are applied in order. The limit is 4,096 lines.
+    --store. Lines for the same key are applied in order. The limit is 4,096 lines and 48 MiB.
 
     Prints each changed key with its new ETag, or "deleted". If a check fails, nothing is applied and the exit code is
     3.
     """
-    steps: dict[Any, list[Operation]] = {}
-    for number, raw in enumerate(file, 1):
-        if raw.strip():
-            try:
-                key, operation = parse_operation(raw)
-            except InvalidRequest as error:
-                raise InvalidRequest(f"line {number}: {error}; nothing was applied") from error
-            steps.setdefault(key, []).append(operation)
-    if not steps:
-        raise InvalidRequest("the input has no operations; see `kvnode transact --help`")
-    for key, item in cluster.use(lambda store: store.transact(steps), writes=True).items():
+    lines = read_lines(file)
+    results = cluster.use(lambda store: store.transact(parse_operations(lines, store.value_bytes_max)), writes=True)
+    for key, item in results.items():
         store, name = key if isinstance(key, tuple) else (cluster.store, key)
         if as_json:
             output.echo(output.as_json({"store": store, "key": name, "etag": item and item.etag}))
         else:
             label = name if name.isprintable() else output.as_json(name)
             output.echo(f"{label}\t{item.etag if item else 'deleted'}")
+
+
+def read_lines(file: IO[bytes]) -> list[tuple[int, bytes]]:
+    """Return the numbered lines of the input, within the limits of any cluster. Raises InvalidRequest."""
+    from kvclient.transaction import OPERATIONS_MAX
+    from kvnode.bulk import streams
+
+    lines, size = [], 0
+    for number, raw in streams.lines(streams.open_text(file).stream, INPUT_BYTES_MAX):
+        lines.append((number, raw))
+        size += len(raw)
+        if len(lines) > OPERATIONS_MAX or size > INPUT_BYTES_MAX:
+            raise InvalidRequest(
+                f"line {number}: a transaction has at most {OPERATIONS_MAX:,} operations in {INPUT_BYTES_MAX:,} bytes"
+                " of input; nothing was applied. Use `kvnode import` for more"
+            )
+    if not lines:
+        raise InvalidRequest("the input has no operations; see `kvnode transact --help`")
+    return lines
+
+
+def parse_operations(lines: list[tuple[int, bytes]], value_bytes_max: int) -> dict[Any, list[Operation]]:
+    """Parse numbered lines into the operations of each key. Raises InvalidRequest."""
+    from kvnode.bulk.json_stream import check_size, entry_bytes_max
+
+    if (size := sum(len(raw) for _, raw in lines)) > entry_bytes_max(value_bytes_max):
+        raise InvalidRequest(f"a transaction of {size:,} bytes exceeds the limit of {value_bytes_max:,}; split it up")
+    steps: dict[Any, list[Operation]] = {}
+    for number, raw in lines:
+        try:
+            check_size(raw, value_bytes_max)
+            key, operation = parse_operation(raw)
+        except InvalidRequest as error:
+            raise InvalidRequest(f"line {number}: {error}; nothing was applied") from error
+        steps.setdefault(key, []).append(operation)
+    return steps
 
 
 def parse_operation(raw: bytes) -> tuple[str | tuple[str, str], Operation]:

@@ -13,7 +13,6 @@ import ipaddress
 import json
 import os
 import re
-import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -22,6 +21,7 @@ from typing import Any
 
 from kvclient.errors import ConfigError
 from kvclient.net.credentials import token_in_file
+from kvclient.net.files import parse_toml, read_text
 from kvclient.wire.values import STORE_BYTES_MAX, TTL_MS_MAX
 from kvnode.config.schema import (
     NAME,
@@ -272,11 +272,12 @@ class MetricsConfig:
 
 @dataclass(frozen=True)
 class _ClusterTable:
-    """The [cluster] table: the cluster's name, partition count and data directory."""
+    """The [cluster] table: the cluster's name, partition count, data directory and policy for undeclared stores."""
 
     name: str = text(1, 64)
     partitions: int = integer(256, 1, 4096)
     data_dir: str = text(1, 4096, ".kvnode")
+    undeclared_stores: str = choice("allow", "refuse")
 
 
 @dataclass(frozen=True)
@@ -294,6 +295,8 @@ class Config:
     security: SecurityConfig = field(default_factory=SecurityConfig)
     users: Mapping[str, UserConfig] = field(default_factory=dict)
     metrics: MetricsConfig = MetricsConfig()
+    undeclared_stores: str = _ClusterTable.undeclared_stores
+    """With "refuse", nodes reject requests for keys of a store that is not in `stores`."""
 
     def metrics_address(self, node_id: str) -> tuple[str, int]:
         """Return the host and port of a node's metrics endpoint; port 0 means disabled.
@@ -375,6 +378,8 @@ class Config:
     def to_toml(self) -> str:
         """Serialize this configuration as a cluster file that `load` can read back. `data_dir` becomes absolute."""
         cluster = {"name": self.cluster_name, "partitions": self.partitions, "data_dir": str(self.data_dir.absolute())}
+        if self.undeclared_stores != _ClusterTable.undeclared_stores:  # older versions reject this key
+            cluster["undeclared_stores"] = self.undeclared_stores
         tables = [("[cluster]", cluster)]
         tables += [("[[nodes]]", _file_keys(node)) for node in self.nodes]
         tables += [(f"[stores.{_toml(name)}]", _file_keys(store)) for name, store in self.stores.items()]
@@ -407,10 +412,7 @@ def parse(text: str, folder: Path) -> Config:
     """Parse the text of a cluster file, resolving relative paths against `folder`. Raises ConfigError if
     it is invalid.
     """
-    try:
-        return _from_tables(tomllib.loads(text), folder)
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"not valid TOML: {error}") from error
+    return _from_tables(parse_toml(text), folder)
 
 
 def local(nodes: int, data_dir: str | Path = ".kvnode", *, port: int = LOCAL_PORT, name: str = "local") -> Config:
@@ -438,13 +440,11 @@ def partitions_for(nodes: int) -> int:
 
 def _read_text(path: Path) -> str:
     try:
-        return path.read_text("utf-8")
+        return read_text(path)
     except FileNotFoundError as error:
         raise ConfigError("no such file; specify a cluster file with --config") from error
     except OSError as error:
         raise ConfigError(f"the file cannot be read: {error.strerror}") from error
-    except UnicodeDecodeError as error:
-        raise ConfigError(f"the file is not UTF-8: {error.reason} at byte {error.start}") from error
 
 
 def _from_tables(raw: Mapping[str, Any], folder: Path) -> Config:
@@ -457,6 +457,7 @@ def _from_tables(raw: Mapping[str, Any], folder: Path) -> Config:
         nodes=_nodes(raw.get("nodes", [])),
         data_dir=folder / cluster.data_dir,
         partitions=cluster.partitions,
+        undeclared_stores=cluster.undeclared_stores,
         stores=_stores(check_mapping(raw.get("stores", {}), "[stores]")),
         limits=Limits(**read_table(Limits, raw.get("limits", {}), "[limits]")),
         gateway=_gateway(raw.get("gateway", {}), folder),

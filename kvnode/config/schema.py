@@ -104,9 +104,9 @@ def check_keys(raw: Mapping[str, Any], known: Iterable[str], where: str) -> None
     known = list(known)
     for key in raw:
         if key not in known:
-            near = difflib.get_close_matches(key, known, 1, 0.5)
+            near = difflib.get_close_matches(key[:80], known, 1, 0.5)
             hint = f'did you mean "{near[0]}"?' if near else "valid keys: " + ", ".join(known)
-            raise ConfigError(f'{where}: unknown key "{key}"; {hint}')
+            raise ConfigError(f'{where}: unknown key "{key:.80}"; {hint}')
 
 
 def check_mapping(raw: object, where: str) -> Mapping[str, Any]:

@@ -29,6 +29,10 @@ from kvnode.dapr.settings import SEPARATOR, TYPE, DaprStore
 VERSIONS = ("", "v0", "v1")
 FILE_BYTES_MAX = 1 << 20
 FILES_MAX = 1000
+NESTING_MAX = 64
+VALUES_MAX = 100_000
+"""Maximum number of values in a file after expanding aliases. A long string counts once per 64 characters."""
+_SUFFIXES = (".yaml", ".yml")
 TTL_S_MAX = 2**31 - 1
 _log = logging.getLogger("kvnode.dapr")
 _PROPERTIES = ("store", "keyPrefix", "ttlInSeconds", "consistency")
@@ -62,8 +66,8 @@ def key_prefix(setting: str, name: str, app_id: str, namespace: str) -> str:
 def load(directory: Path, app_id: str, *, namespace: str | None = None) -> dict[str, DaprStore]:
     """Load the state stores that the component files in `directory` define for the app `app_id`.
 
-    Files ending in .yaml or .yml are read in name order, and each may contain several documents. A store whose `scopes`
-    exclude `app_id` is skipped. `namespace` defaults to the NAMESPACE environment variable.
+    Files ending in .yaml or .yml, in any case, are read in name order, and each may contain several documents. A store
+    whose `scopes` exclude `app_id` is skipped. `namespace` defaults to the NAMESPACE environment variable.
 
     Raises ConfigError, whose message names the file, the component and the invalid value.
     """
@@ -83,7 +87,7 @@ def load(directory: Path, app_id: str, *, namespace: str | None = None) -> dict[
 
 def _documents(directory: Path) -> Iterator[tuple[Path, object]]:
     try:
-        paths = sorted(path for path in directory.iterdir() if path.suffix in (".yaml", ".yml") and path.is_file())
+        paths = sorted(path for path in directory.iterdir() if path.suffix.lower() in _SUFFIXES and path.is_file())
     except OSError as error:
         raise ConfigError(f"the component files in {directory} cannot be read: {error.strerror}") from error
     if len(paths) > FILES_MAX:
@@ -98,13 +102,40 @@ def _parse_file(path: Path) -> list[object]:
             raw = file.read(FILE_BYTES_MAX + 1)
         if len(raw) > FILE_BYTES_MAX:
             raise ConfigError(f"{path} has more than {FILE_BYTES_MAX} bytes, the limit for a component file")
+        _check_expansion(path, raw)
         return list(yaml.safe_load_all(raw))
+    except ConfigError:
+        raise
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from error
     except (yaml.YAMLError, ValueError, RecursionError) as error:  # PyYAML raises ValueError for an invalid date.
         where = getattr(error, "problem_mark", None)
         line = f" in line {where.line + 1}" if where is not None else ""
-        raise ConfigError(f"{path}: not valid YAML{line}: {getattr(error, 'problem', None) or error}") from error
+        raise ConfigError(f"{path}: not valid YAML{line}: {getattr(error, 'problem', None) or error!s:.200}") from error
+
+
+def _check_expansion(path: Path, raw: bytes) -> None:
+    """Raise ConfigError if the YAML is too deep or too large once its aliases are expanded ("billion laughs")."""
+    count = 0
+    sizes: dict[str | None, int] = {}
+    unfinished: list[tuple[str | None, int]] = []
+    for event in yaml.parse(raw, getattr(yaml, "CSafeLoader", yaml.SafeLoader)):
+        if isinstance(event, yaml.CollectionStartEvent):
+            unfinished.append((event.anchor, count))
+            sizes[event.anchor] = VALUES_MAX  # an alias to a collection inside itself expands without end
+            count += 1
+        elif isinstance(event, yaml.CollectionEndEvent):
+            anchor, before = unfinished.pop()
+            sizes[anchor] = count - before
+        elif isinstance(event, yaml.ScalarEvent):
+            sizes[event.anchor] = 1 + len(event.value) // 64
+            count += sizes[event.anchor]
+        elif isinstance(event, yaml.AliasEvent):
+            count += sizes.get(event.anchor, 1)
+        if len(unfinished) > NESTING_MAX:
+            raise ConfigError(f"{path} is nested deeper than the limit of {NESTING_MAX} levels")
+        if count > VALUES_MAX:
+            raise ConfigError(f"{path} has more than the limit of {VALUES_MAX:,} values after expanding its aliases")
 
 
 def _store(document: object, app_id: str, namespace: str) -> DaprStore | None:

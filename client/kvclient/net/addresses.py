@@ -7,12 +7,12 @@ accepts files that contain keys of a newer version.
 from __future__ import annotations
 
 import os
-import tomllib
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from kvclient.errors import ConfigError, InvalidRequest
+from kvclient.net import files
 
 _PORT_MAX = 65535
 
@@ -42,7 +42,7 @@ def parse_seeds(where: str | os.PathLike[str] | Iterable[str]) -> Seeds:
         InvalidRequest: An address is malformed.
         ConfigError: The file is unreadable or invalid.
     """
-    if isinstance(where, os.PathLike) or (isinstance(where, str) and where.endswith(".toml")):
+    if isinstance(where, os.PathLike) or (isinstance(where, str) and where.lower().endswith(".toml")):
         return _read_cluster_file(Path(where))
     if isinstance(where, str):
         where = where.split(",")
@@ -73,11 +73,11 @@ def _is_port(text: str) -> bool:
 
 def _read_cluster_file(path: Path) -> Seeds:
     try:
-        table = tomllib.loads(path.read_text(encoding="utf-8"))
+        table = files.parse_toml(files.read_text(path))
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror or error}") from error
-    except ValueError as error:
-        raise ConfigError(f"{path} is not valid TOML: {error}") from error
+    except (ConfigError, ValueError) as error:
+        raise ConfigError(f"{path}: {error}") from error
     nodes = table.get("nodes")
     if not isinstance(nodes, list) or not nodes:
         raise ConfigError(f"{path} has no [[nodes]]: the client needs the host and port of at least one node")

@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 import os
 import ssl
-from pathlib import Path
 from typing import NamedTuple
 
 from kvclient.errors import ConfigError, InvalidRequest
+from kvclient.net.files import read_bytes, read_text
 from kvclient.net.tls import Channel, make_context, role_in
 
 VARIABLES = ("KVNODE_CA", "KVNODE_CERT", "KVNODE_KEY", "KVNODE_TOKEN", "KVNODE_TOKEN_FILE")
@@ -35,6 +35,8 @@ class Credentials(NamedTuple):
     def context(self) -> ssl.SSLContext | None:
         """Return the TLS context, or None if no CA is set. Raises ConfigError."""
         try:
+            for file in filter(os.path.isfile, self[:3]):
+                read_bytes(file)  # OpenSSL would read a file of any size
             return make_context(ssl.PROTOCOL_TLS_CLIENT, self.ca, self.cert, self.key) if self.ca else None
         except OSError as error:
             files = ", ".join(filter(None, self[:3]))
@@ -81,10 +83,10 @@ def token_in_file(variable: str) -> str:
     if not (file := os.environ.get(variable)):
         return ""
     try:
-        token = Path(file).read_text("utf-8-sig").strip()
+        token = read_text(file).strip()
     except OSError as error:
         raise ConfigError(f"{variable} is {file}, which cannot be read: {error.strerror}") from error
-    except UnicodeDecodeError:
+    except ConfigError:
         token = ""
     if not token:  # a user who names a token file does not intend to connect anonymously
         raise ConfigError(f"{variable} is {file}, which contains no token: expected one line of text")

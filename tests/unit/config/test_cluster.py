@@ -64,7 +64,7 @@ def test_sample_file_lists_every_key_with_its_default(tmp_path: Path) -> None:
     known = {
         key for table in (Limits, GatewayConfig, SecurityConfig, StoreConfig, NodeConfig) for key in table_fields(table)
     }
-    assert named == known | {"name", "partitions", "data_dir"}
+    assert named == known | {"name", "partitions", "data_dir", "undeclared_stores"}
 
 
 def test_sample_file_states_the_bounds_of_limits_and_gateway_keys() -> None:
@@ -216,7 +216,7 @@ def test_local_cluster_beyond_the_last_port_is_rejected() -> None:
         (GOOD.replace("port", "prt"), '[[nodes]] number 1: unknown key "prt"; did you mean "port"?'),
         (
             "[cluster]\nname = 'c'\nzzz = 1\n",
-            '[cluster]: unknown key "zzz"; valid keys: name, partitions, data_dir',
+            '[cluster]: unknown key "zzz"; valid keys: name, partitions, data_dir, undeclared_stores',
         ),
     ],
 )
@@ -406,7 +406,7 @@ def test_directory_instead_of_a_file_is_rejected(tmp_path: Path) -> None:
 
 def test_non_utf8_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "cluster.toml").write_bytes(b'[cluster]\nname = "\xff"\n')
-    with pytest.raises(ConfigError, match="the file is not UTF-8: invalid start byte at byte 18"):
+    with pytest.raises(ConfigError, match="the file is not UTF-8: invalid start byte in line 2"):
         config.load(tmp_path / "cluster.toml")
 
 

@@ -154,7 +154,7 @@ def test_an_invalid_setting_is_rejected_with_its_file_component_and_value(
         ("kind: Component\nmetadata: {name: a}\nspec: {type: state.redis}\n", "set it to state.kvnode"),
         ("kind: Component\nmetadata: {name: a}\nspec: {type: state.kvnode, version: v2}\n", 'only "v1" is supported'),
         ("a: !!python/object:os.system {}\n", "not valid YAML"),
-        ("&a [*a]\n", "the document must be a mapping"),
+        ("&a [*a]\n", "after expanding its aliases"),
     ],
 )
 def test_a_malformed_file_is_rejected(tmp_path: Path, text: str, expected: str) -> None:

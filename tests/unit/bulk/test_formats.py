@@ -1,0 +1,210 @@
+"""Detection and reading of every import format, and the limits on its input."""
+
+from __future__ import annotations
+
+import bz2
+import gzip
+import io
+import json
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from kvclient.content import decode, encode
+from kvclient.errors import InvalidRequest
+from kvnode.bulk import formats, jsonl, streams
+from kvnode.bulk.formats import ReadOptions
+from kvnode.bulk.json_stream import JsonStream
+from kvnode.bulk.tables import Columns
+
+LIMIT = 1 << 16
+ROWS = [{"key": "ada", "value": "é"}, {"key": "bob", "value": "007"}]
+TEXTS = {"ada": "é", "bob": "007"}
+LINES = "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in ROWS)
+CONSUL = (
+    '[\n\t{\n\t\t"key": "a/b",\n\t\t"flags": 7,\n\t\t"value": "MQ=="\n\t},\n\t{"key": "a/", "flags": 0, "value": ""}\n]'
+)
+ETCD = (
+    '{"header":{"cluster_id":14841639068965178418,"member_id":10276657743932975437,"revision":3,"raft_term":2},"kvs":'
+    '[{"key":"Zm9v","create_revision":2,"mod_revision":2,"version":1,"value":"YmFy","lease":7587},'
+    '{"key":"ZW1wdHk=","create_revision":3,"mod_revision":3,"version":1}],"count":2}\n'
+)
+
+
+def read(data: str | bytes, name: str = "-", **options: Any) -> tuple[str, list[jsonl.Line], list[str]]:
+    notes: list[str] = []
+    file = io.BytesIO(data.encode() if isinstance(data, str) else data)
+    found = formats.read(file, name, ReadOptions(**options), LIMIT, notes.append)
+    lines = []
+    for entry in found.entries:
+        try:
+            lines.append(entry.parse())
+        except InvalidRequest as error:
+            raise InvalidRequest(f"line {entry.line}: {error}") from error
+    return found.format, [line for line in lines if line], notes
+
+
+def values(data: str | bytes, name: str = "-", **options: Any) -> dict[str, Any]:
+    return {line.key: decode(encode(line.value)) for line in read(data, name, **options)[1]}
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize(
+    ("expected", "text"),
+    [
+        ("jsonl", LINES),
+        ("json-array", json.dumps(ROWS)),
+        ("json-array", json.dumps(ROWS, indent=2, ensure_ascii=False)),
+        ("json-array", "\n".join(json.dumps(row, indent=2) for row in ROWS)),
+        ("json-object", json.dumps(TEXTS)),
+        ("json-object", json.dumps(TEXTS, indent=2, ensure_ascii=False)),
+        ("csv", "key,value\nada,é\nbob,007"),
+        ("csv", 'sep=;\n"Value";" Key ";;\né;ada;;\n;;;\n007;bob;;\n'),
+        ("csv", "Users, 2030\n\nkey, value\nada, é\nbob, 007\n"),
+        ("tsv", "key\tvalue\nada\té\nbob\t007\n"),
+    ],
+)
+def test_every_format_is_detected_from_its_content(expected: str, text: str, encoding: str) -> None:
+    for data in (text.encode(encoding), gzip.compress(text.replace("\n", "\r\n").encode(encoding))):
+        assert (read(data)[0], values(data)) == (expected, TEXTS)
+
+
+def test_json_values_keep_their_digits_and_lose_only_indentation() -> None:
+    value = '{\n  "n": 0.10000000000000000555,\n  "s": "a  b"\n}'
+    for text in (f'[{{"key": "k", "value": {value}}}]', f'{{"k": {value}}}'):
+        assert read(text)[1] == [jsonl.Line("k", '{"n": 0.10000000000000000555,"s": "a  b"}')]
+
+
+def test_consul_values_are_bytes_and_dropped_flags_are_reported() -> None:
+    assert values(CONSUL) == {"a/b": b"1", "a/": b""}
+    assert values(CONSUL, kind="text") == {"a/b": "1", "a/": ""}
+    assert read(CONSUL)[::2] == ("consul", ["some keys have Consul flags, which are not imported"])
+
+
+def test_etcd_keys_and_values_are_decoded_and_dropped_leases_are_reported() -> None:
+    for text in (ETCD, json.dumps(json.loads(ETCD), indent=2, sort_keys=True)):
+        assert values(text) == {"foo": b"bar", "empty": b""}
+        assert "etcd lease" in read(text)[2][0]
+    assert read('{"header":{"cluster_id":1,"revision":1}}')[:2] == ("etcd", [])
+
+
+def test_the_output_of_scan_is_imported_without_its_etags() -> None:
+    line = '{"key":"k","base64":"AA==","etag":"e","created_at":null,"expires_at":"1970-01-01T00:00:05+00:00"}\n'
+    _, lines, notes = read(line * 2)
+    assert lines == [jsonl.Line("k", b"\0", "", 5000)] * 2
+    assert len(notes) == 1
+
+
+def test_columns_are_chosen_by_name_or_number() -> None:
+    table = 'id,name,age\n1,"Ada,\n""L""",36\n'
+    assert values(table, columns=Columns("id")) == {"1": {"name": 'Ada,\n"L"', "age": "36"}}
+    assert values(table, columns=Columns("id", ("age",)), kind="json") == {"1": 36}
+    assert values("a;1\nb;2\n", columns=Columns(has_header=False)) == {"a": "1", "b": "2"}
+    assert values("key,value\nk,é\n".encode("cp1252"), encoding="cp1252") == {"k": "é"}
+    assert read("store,key,base64,expires_at\ns,k,AA==,\n")[1] == [jsonl.Line("k", b"\0", "s")]
+
+
+def test_format_settles_an_ambiguous_object() -> None:
+    text = json.dumps({"key": "a", "value": 1}, indent=1)
+    assert values(text, format="json-array") == {"a": 1}
+    assert values(text, format="json-object") == {"key": "a", "value": 1}
+
+
+REFUSED = {
+    "ambiguous; pass --format": '{\n"key": "a",\n"value": 1\n}',
+    "holds an array of entries": json.dumps({"data": ROWS}),
+    'line 1: .* it has "key", "vaule"': '{"key": "a", "vaule": 1}',
+    'line 1: .* it has "id"': '{"id": 1}\n{"id": 2}\n',
+    "must be a string, not a number": '{"key": 7, "value": 1}',
+    "line 1: not a JSON object": "oops\n" + LINES,
+    "line 3: not valid JSON: Expecting ','": '[\n{"key": "a",\n "value": 1 2}]',
+    "line 2: .* truncated": '[{"key": "a", "value": 1}\n',
+    "line 1: .* after the comma": '{"a": 1,}',
+    "line 1: .* the end of the file, found": '{"a": 1} x',
+    "--key-column NAME, or pass --no-header": "ada,1\nbob,2\n",
+    "choose with --value-column": "key,value,comment\na,1,x\n",
+    '2 columns named "a"': "key,a,a\nk,1,2\n",
+    "line 2: .* column without a name": "key,value\na,1,5\n",
+    "line 3: the row has only 1": "key,value\na,1\nb\n",
+    "line 3: the row repeats the header": "key,value\na,1\nkey,value\n",
+    "line 2: not valid CSV": 'key,value\na,"1\nb,2\n',
+    "line 2: not UTF-8.*--encoding": b"key,value\na,\xe9\n",
+    "neither JSON nor CSV": "hello\n",
+    "without --limit": ETCD.replace('"count"', '"more":true,"count"'),
+    "without --count-only": '{"header":{"revision":1},"count":2}',
+    "several Consul namespaces": CONSUL.replace('"flags": 0', '"flags": 0, "namespace": "n"'),
+    "gzip data is truncated": gzip.compress(LINES.encode())[:-9],
+    "bzip2": bz2.compress(LINES.encode()),
+    "save the sheet as CSV": b"PK\x03\x04",
+    "line 1: .* nested deeper": "[" * 100_000,
+    "line 1: the value is nested": '{"a": ' + '{"a":' * 300 + "1" + "}" * 301,
+    "line 1: the value is too large": '{"key": "k", "value": [' + "[]," * 1_430_000 + "1]}",
+    "line 2: .* 16,384 columns": "key,value\n" + "a," * 20_000,
+    "and 9,992 more": json.dumps(dict.fromkeys(map(str, range(10_000)), 1)).join(("[", "]")),
+}
+
+
+@pytest.mark.parametrize("message", REFUSED)
+def test_unusable_input_is_refused_with_its_cause(message: str) -> None:
+    with pytest.raises(InvalidRequest, match=message) as refused:
+        read(REFUSED[message])
+    assert len(str(refused.value)) < 400
+
+
+class Endless(io.BytesIO):
+    """A file that repeats `filler` after `start`, and fails if it is read far beyond the limits."""
+
+    def __init__(self, start: bytes, filler: bytes) -> None:
+        super().__init__(start)
+        self.filler, self.chunks = filler, 0
+
+    def read(self, size: int | None = -1) -> bytes:
+        self.chunks += 1
+        assert self.chunks < 100
+        return super().read(size) or self.filler * (streams.CHUNK_BYTES // len(self.filler))
+
+
+@pytest.mark.parametrize(
+    ("start", "filler"),
+    [
+        (b'{"key": "a", "value": "', b"x"),
+        (b'[{"key": "a", "value": [', b"[1],"),
+        (b'{"a": 1, "b": ', b"1"),
+        (b'{"a": 1, "', b'\\"'),
+        (b"[", b" "),
+        (b"", b"\n"),
+        (b'key,value\na,"', b"x\n"),
+        (b"key,value\n", b",\n"),
+    ],
+)
+def test_endless_input_is_refused_at_a_limit(start: bytes, filler: bytes) -> None:
+    with pytest.raises(InvalidRequest, match=r"line \d: .*(longer than the limit|more than)"):
+        list(formats.read(Endless(start, filler), "-", ReadOptions(), LIMIT, print).entries)
+
+
+class Dribble(io.StringIO):
+    """Text that arrives a few characters at a time."""
+
+    def __init__(self, text: str, step: int) -> None:
+        super().__init__(text)
+        self.step = step
+
+    def read(self, size: int | None = -1) -> str:
+        return super().read(self.step)
+
+
+_strings = st.text('"\\[]{},a', max_size=6)
+_json = st.recursive(
+    st.none() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | _strings,
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(_strings, inner, max_size=3),
+    max_leaves=6,
+)
+
+
+@settings(max_examples=100, deadline=None)
+@given(st.lists(_json, max_size=4), st.integers(1, 9))
+def test_elements_do_not_depend_on_chunk_boundaries(elements: list[Any], step: int) -> None:
+    stream = JsonStream(Dribble(json.dumps(elements), step), LIMIT)
+    assert [stream.value() for _ in stream.elements()] == [json.dumps(each) for each in elements]

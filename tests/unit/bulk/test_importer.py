@@ -1,0 +1,65 @@
+"""Resuming an import in every kind of format, and the progress files of release 0.1."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from scripted import ScriptedCluster
+
+from kvclient.errors import AccessDenied
+from kvclient.net.addresses import parse_seeds
+from kvnode.admin.target import Target
+from kvnode.bulk import importer
+
+
+@pytest.fixture
+async def cluster() -> AsyncIterator[ScriptedCluster]:
+    scripted = ScriptedCluster()
+    await scripted.start()
+    yield scripted
+    await scripted.close()
+
+
+async def run(cluster: ScriptedCluster, file: Path, *, keep_going: bool = False) -> importer.Report:
+    job = importer.ImportJob(str(file), "default", True, 5.0, "strong", 1, keep_going, None, again=False)
+    target = Target(parse_seeds([node.address for node in cluster.nodes]).addresses, ())
+    return await asyncio.to_thread(importer.run_import, job, target)
+
+
+async def test_a_progress_file_of_release_0_1_does_not_stop_an_import(cluster: ScriptedCluster, tmp_path: Path) -> None:
+    file, left = tmp_path / "nightly.jsonl", tmp_path / "nightly.jsonl.kvnode-import"
+    file.write_text('{"key": "ada", "value": 1}\n')
+    left.write_text(json.dumps({"format": 1, "source": {"digest": "0" * 32, "lines": 1}, "done": 1, "bad": 0}))
+    report = await run(cluster, file)
+    assert (report.written, report.is_complete, left.exists()) == (1, True, False)
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("text", ['key,value\n\na,"1\n"\n,\nb,2\nc,3\nd,4\n', '{"a": 1, "b": 2, "c": 3, "d": 4}'])
+async def test_an_import_resumes_at_the_rejected_entry(
+    cluster: ScriptedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str
+) -> None:
+    file, keys = tmp_path / "data", []
+    file.write_text(text)
+
+    async def put(self: object, store: object, line: importer.jsonl.Line, *_: object) -> None:
+        keys.append(line.key)
+        if len(keys) == 3:
+            raise AccessDenied("not now")
+
+    monkeypatch.setattr(importer.Importer, "_put", put)
+    assert not (await run(cluster, file)).is_complete
+    report = await run(cluster, file)
+    assert (keys, report.before, report.written, report.is_complete) == (list("abccd"), 2, 2, True)
+
+
+async def test_truncated_input_is_incomplete_even_with_keep_going(cluster: ScriptedCluster, tmp_path: Path) -> None:
+    file = tmp_path / "data.json"
+    file.write_text('[{"key": "a", "value": 1},\n{"key": 2},\n{"key": "c", "val')
+    report = await run(cluster, file, keep_going=True)
+    assert (report.written, report.bad, report.is_complete, report.exit_code) == (1, 2, False, importer.USAGE)
+    assert [problem.partition(":")[0] for problem in report.problems] == ["line 2, record 2", "line 3"]

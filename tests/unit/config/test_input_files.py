@@ -1,0 +1,92 @@
+"""Configuration, token and component files as editors save them, and the limits on their size and nesting."""
+
+from __future__ import annotations
+
+import io
+from pathlib import Path
+
+import pytest
+
+from kvclient.errors import ConfigError, InvalidRequest
+from kvclient.net import credentials, files
+from kvclient.net.addresses import parse_seeds
+from kvnode import config
+from kvnode.bulk import jsonl
+from kvnode.cli import transact
+from kvnode.dapr import component_files
+
+ENCODINGS = ["utf-8-sig", "utf-16", "utf-32"]
+COMPONENT = "kind: Component\nmetadata: {name: orders}\nspec: {type: state.kvnode}\n"
+HOSTILE_TOML = {
+    "brackets": "a = " + "[" * 100_000 + "]" * 100_000,
+    "inline tables": "a = " + "{a = " * 1000,
+    "dotted key": "a." * 100_000 + "a = 1",
+    "quoted dotted key": "[" + '"a" . ' * 10_000 + "a]",
+    "integer": "[cluster]\npartitions = 0x" + "f" * 10_000,
+    "size": "#" * (files.FILE_BYTES_MAX + 1),
+}
+HOSTILE_YAML = {
+    "brackets": "[" * 100_000,
+    "cycle": "&a [*a]",
+    "aliases": "a0: &a0 [x]\n" + "".join(f"a{n + 1}: &a{n + 1} [*a{n}, *a{n}]\n" for n in range(60)),
+    "merges": "a0: &a0 {x: 1}\n" + "".join(f"a{n + 1}: &a{n + 1} {{<<: [*a{n}, *a{n}]}}\n" for n in range(60)),
+}
+
+
+@pytest.mark.parametrize("encoding", ENCODINGS)
+def test_files_with_a_byte_order_mark_are_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, encoding: str) -> None:
+    expected, file = config.local(3, tmp_path), tmp_path / "cluster.toml"
+    file.write_text(expected.to_toml(), encoding, newline="\r\n")
+    assert config.load(file) == expected
+    assert len(parse_seeds(file).addresses) == 3
+    file.write_text("secret\r\n", encoding)
+    monkeypatch.setenv("KVNODE_TOKEN_FILE", str(file))
+    assert credentials.token_in_file("KVNODE_TOKEN_FILE") == "secret"
+    assert transact.read_lines(io.BytesIO("\n{}".encode(encoding))) == [(2, b"{}")]
+    assert jsonl.parse_value_bytes("[1]".encode(encoding), "json") == "[1]"
+
+
+def test_a_component_file_may_have_an_uppercase_extension(tmp_path: Path) -> None:
+    (tmp_path / "ORDERS.YAML").write_text(COMPONENT, "utf-8-sig")
+    assert list(component_files.load(tmp_path, "shop")) == ["orders"]
+
+
+@pytest.mark.parametrize("name", HOSTILE_TOML)
+def test_toml_beyond_a_limit_is_refused_by_node_and_client(tmp_path: Path, name: str) -> None:
+    file = tmp_path / "cluster.toml"
+    file.write_text(HOSTILE_TOML[name])
+    for read in (config.load, parse_seeds):
+        with pytest.raises(ConfigError, match="the limit of"):
+            read(file)
+
+
+def test_strings_and_comments_do_not_count_as_nesting() -> None:
+    deep = "[a." * 100
+    assert files.parse_toml(f'a = \'{deep}\' # {deep}\nb = """\\"\n{deep}"""') == {"a": deep, "b": f'"\n{deep}'}
+
+
+@pytest.mark.parametrize("name", HOSTILE_YAML)
+def test_yaml_beyond_a_limit_is_refused(tmp_path: Path, name: str) -> None:
+    (tmp_path / "a.yaml").write_text(HOSTILE_YAML[name])
+    with pytest.raises(ConfigError, match="the limit of"):
+        component_files.load(tmp_path, "shop")
+
+
+def test_oversized_token_and_certificate_files_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    file = tmp_path / "large"
+    file.write_bytes(b"a" * (files.FILE_BYTES_MAX + 1))
+    with pytest.raises(ConfigError, match="larger than the limit"):
+        credentials.Credentials(ca=str(file)).context()
+    monkeypatch.setenv("KVNODE_TOKEN_FILE", str(file))
+    with pytest.raises(ConfigError, match="larger than the limit"):
+        credentials.token_in_file("KVNODE_TOKEN_FILE")
+
+
+def test_a_transaction_stops_reading_at_its_limit() -> None:
+    with pytest.raises(InvalidRequest, match="line 4097: a transaction has at most 4,096 operations"):
+        transact.read_lines(io.BytesIO(b"{}\n" * 5000))
+
+
+def test_a_deeply_nested_argument_is_refused_instead_of_stored_as_text() -> None:
+    with pytest.raises(InvalidRequest, match="nested deeper"):
+        jsonl.parse_value("[" * 50_000 + "]" * 50_000)
