@@ -8,23 +8,32 @@ from __future__ import annotations
 
 import gzip
 import hashlib
+import sys
 import zlib
 from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import datetime
-from functools import partial
+from pathlib import Path
+from tempfile import TemporaryFile, gettempdir
 from typing import IO, Any, cast
 
 import msgspec
 from xxhash import xxh3_64_intdigest
 
 from kvclient import Item
-from kvclient.errors import InvalidRequest
+from kvclient.errors import ConfigError, InvalidRequest
 from kvclient.ops.lock import TOKENS
 from kvnode.admin import output
-from kvnode.bulk import exporter, jsonl
-from kvnode.bulk.importer import LINE_BYTES_MAX
+from kvnode.bulk import archive_limits, exporter, jsonl
+from kvnode.util import destination
 
 FORMAT = 1
+SUMMARY_BYTES_MAX = 16 << 20
+"""Limit on the summary line, which is enough for more than 80,000 stores."""
+SALVAGE_WARNING = (
+    "acknowledged writes may be missing from a salvaged backup, and writes that were never acknowledged may be present"
+)
+_GZIP_MAGIC = b"\x1f\x8b"
 _FIRST_LINE = msgspec.json.encode({jsonl.BEGIN: FORMAT}) + b"\n"
 _LEVEL = 1
 """The fastest gzip level, because compression shares one core with the rest of the backup."""
@@ -70,7 +79,7 @@ def _is_count(item: Item) -> bool:
     return item.is_json and digits.isdigit() and len(digits) <= _TOKEN_DIGITS_MAX
 
 
-class Summary(msgspec.Struct):
+class Summary(msgspec.Struct, omit_defaults=True):
     """The last line of a backup: when it was taken, what each store holds, and a checksum."""
 
     since: datetime
@@ -78,6 +87,8 @@ class Summary(msgspec.Struct):
     stores: dict[str, Tally]
     sha256: str
     """Checksum of all preceding lines."""
+    salvaged: bool = False
+    """True if `kvnode salvage` wrote the backup."""
 
     @property
     def keys(self) -> int:
@@ -88,12 +99,18 @@ class Summary(msgspec.Struct):
         """Return the summary as a dictionary for `--json` output."""
         return {"keys": self.keys, **msgspec.to_builtins(self)}
 
+    def describe_keys(self) -> str:
+        """Return the key counts as human-readable text."""
+        stores = exporter.format_store_counts({name: tally.keys for name, tally in self.stores.items() if tally.keys})
+        return f"{output.counted(self.keys, 'key')}{stores and f' ({stores})'}"
+
     def describe(self) -> str:
         """Return the summary as one human-readable line."""
-        stores = exporter.format_store_counts({name: tally.keys for name, tally in self.stores.items() if tally.keys})
+        if self.salvaged:
+            return f"{self.describe_keys()}, salvaged at {self.until:%F %T} UTC; {SALVAGE_WARNING}"
         return (
-            f"{output.counted(self.keys, 'key')}{stores and f' ({stores})'}, taken from {self.since:%F %T} to"
-            f" {self.until:%F %T} UTC; writes made during that time may or may not be included"
+            f"{self.describe_keys()}, taken from {self.since:%F %T} to {self.until:%F %T} UTC; writes made during that"
+            " time may or may not be included"
         )
 
 
@@ -111,10 +128,16 @@ class Writer:
         pairs, encode = zip(items, exported, strict=True), msgspec.json.encode
         self._write(b"".join([b'%b,"created_at":%b}\n' % (line[:-1], encode(item.created_at)) for item, line in pairs]))
 
-    def end(self, since: datetime, until: datetime, stores: dict[str, Tally]) -> Summary:
-        """Write the summary line, flush the compressor and return the summary."""
-        summary = Summary(since, until, stores, self._checksum.hexdigest())
-        self._write(msgspec.json.encode({jsonl.END: summary}) + b"\n")
+    def end(self, since: datetime, until: datetime, stores: dict[str, Tally], *, salvaged: bool = False) -> Summary:
+        """Write the summary line, flush the compressor and return the summary.
+
+        Raises ConfigError if there are so many stores that `check` would reject the backup.
+        """
+        summary = Summary(since, until, stores, self._checksum.hexdigest(), salvaged)
+        line = msgspec.json.encode({jsonl.END: summary}) + b"\n"
+        if len(line) > SUMMARY_BYTES_MAX:
+            raise ConfigError(f"{len(stores):,} stores are too many for a backup; use `kvnode export --all`")
+        self._write(line)
         self._file.write(self._gzip.flush())
         return summary
 
@@ -123,37 +146,74 @@ class Writer:
         self._file.write(self._gzip.compress(data))
 
 
+@contextmanager
+def writing(path: Path, command: str) -> Iterator[IO[bytes]]:
+    """Open the destination of a backup, like `destination.writing`, but reject a terminal. Raises ConfigError."""
+    with destination.writing(path, command) as file:
+        if file.isatty():
+            raise ConfigError("a backup is binary and cannot be written to a terminal; name a file or use a pipe")
+        yield file
+
+
 def decompressed(file: IO[bytes]) -> IO[bytes]:
     """Rewind a backup file and return a stream of its decompressed content."""
     file.seek(0)
     return cast(IO[bytes], gzip.GzipFile(fileobj=file, mode="rb"))
 
 
-def check(file: IO[bytes], name: str) -> Summary:
-    """Verify a backup's checksum and return its summary.
+@contextmanager
+def verified(name: str, *, rereads: bool) -> Iterator[tuple[IO[bytes], Summary]]:
+    """Open and `check` the backup `name`, or stdin for "-", and yield the file and its summary.
+
+    If the caller `rereads` the file, a pipe is copied to an anonymous temporary file. Raises InvalidRequest.
+    """
+    copy = None
+    with ExitStack() as stack:
+        try:
+            if name != "-":
+                file: IO[bytes] = stack.enter_context(open(name, "rb"))
+            elif sys.stdin is None or sys.stdin.isatty():
+                raise InvalidRequest("stdin is closed or a terminal; pipe a backup into the command, or name a file")
+            else:
+                file, name = sys.stdin.buffer, "stdin"
+            if rereads and not (file.seekable() and file.tell() == 0):
+                copy = stack.enter_context(TemporaryFile())
+            summary = check(file, name, copy)
+            if copy is not None:
+                copy.flush()
+        except OSError as error:
+            with suppress(OSError):  # closing the copy repeats a failed write
+                stack.close()
+            doing = f"copy {name} to {gettempdir()} (TMPDIR)" if copy else f"read {name}"
+            raise InvalidRequest(f"cannot {doing}: {error.strerror or error}") from error
+        yield copy or file, summary
+
+
+def check(file: IO[bytes], name: str, copy: IO[bytes] | None = None) -> Summary:
+    """Read a backup once, verify its checksum and limits, and return its summary. It is also written to `copy`.
 
     Raises InvalidRequest if the file is not a complete backup, and OSError if it cannot be read.
     """
-    if name == "-" or not file.seekable():
-        raise InvalidRequest(
-            f"{name} is not seekable, and a backup is verified before it is restored: save it to a file"
-        )
-    if file.read(2) != b"\x1f\x8b":
-        raise InvalidRequest(f"{name} is not a backup; use `kvnode import` for the output of `kvnode export`")
+    head = file.read(len(_GZIP_MAGIC))
+    if head != _GZIP_MAGIC:
+        remedy = "use `kvnode import` for the output of `kvnode export`" if head else "it is empty"
+        raise InvalidRequest(f"{name} is not a backup; {remedy}")
     try:
-        return _summary(iter(partial(decompressed(file).readline, LINE_BYTES_MAX), b""))
+        return _summary(archive_limits.pieces(head, file, copy))
     except (EOFError, gzip.BadGzipFile, zlib.error, ValueError) as error:
         why = "the file is truncated" if isinstance(error, EOFError) else error
         raise InvalidRequest(f"cannot restore {name} ({why}); nothing was written: use another copy") from error
 
 
-def _summary(found: Iterator[bytes]) -> Summary:
-    checksum, last = hashlib.sha256(), next(found, b"")
+def _summary(pieces: Iterator[bytes]) -> Summary:
+    checksum, last = hashlib.sha256(), bytearray(next(pieces, b""))
     if last != _FIRST_LINE:
-        raise ValueError(f"unknown header {last[:40]!r}; this version reads backup format {FORMAT}")
-    for line in found:
-        checksum.update(last)
-        last = line
+        raise ValueError(f"unknown header {bytes(last[:40])!r}; this version reads backup format {FORMAT}")
+    for piece in pieces:
+        if last.endswith(b"\n") or len(last) > SUMMARY_BYTES_MAX:  # then it is not the summary
+            checksum.update(last)
+            last.clear()
+        last += piece
     try:
         summary = msgspec.json.decode(last, type=dict[str, Summary])[jsonl.END]
     except (msgspec.DecodeError, KeyError) as error:

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from pathlib import Path
 
 from kvclient import Item, Kv
 from kvclient.client import Partitions
 from kvnode.admin import output
-from kvnode.bulk import exporter
+from kvnode.bulk import archive
 from kvnode.bulk.archive import Summary, Tally, Writer
 
 PAGE_KEYS = 1000
@@ -27,25 +27,27 @@ READERS_MAX = 16
 PAUSE_S_MAX = 1.0
 """Longest pause between pages. A page that was slow because it waited for a dead node put no load on the others."""
 
-OnPage = Callable[[list[Item], list[bytes]], None]
+OnPage = Callable[[list[Item], list[bytes]], Awaitable[None]]
 """Callback that receives each page of items and their exported lines."""
 
 
 async def take(kv: Kv, path: Path, pace: float) -> Summary:
-    """Write a backup to `output` and return its summary. See `scan_all` for `pace`.
+    """Write a backup to `path` and return its summary. See `scan_all` for `pace`.
 
-    Raises ConfigError or any scan error; `output` is then left unchanged.
+    Raises ConfigError or any scan error. A file is then left unchanged, and a stream lacks its summary line.
     """
-    draft = path.with_name(path.name + ".partial")
-    with exporter.atomic_output(path, draft, "backup") as file:
-        try:
-            file.truncate(0)
-            writer, since = Writer(file), datetime.now(UTC)
-            stores = await scan_all(kv, "backup", pace, writer.add)
-            return writer.end(since, datetime.now(UTC), stores)
-        except BaseException:
-            draft.unlink()
-            raise
+    with archive.writing(path, "backup") as file:
+        writer, since, turn = Writer(file), datetime.now(UTC), asyncio.Lock()
+
+        async def write(items: list[Item], exported: list[bytes]) -> None:
+            if file.seekable():
+                writer.add(items, exported)
+                return
+            async with turn:  # a full pipe must not block the event loop, or the other readers would time out
+                await asyncio.to_thread(writer.add, items, exported)
+
+        stores = await scan_all(kv, "backup", pace, write)
+        return writer.end(since, datetime.now(UTC), stores)
 
 
 async def scan_all(kv: Kv, title: str, pace: float = 1.0, on_page: OnPage | None = None) -> dict[str, Tally]:
@@ -69,7 +71,7 @@ async def scan_all(kv: Kv, title: str, pace: float = 1.0, on_page: OnPage | None
             async for store, items in partitions.pages(partition, page_keys):
                 exported = tallies.setdefault(store, Tally(table.settings(store).type)).add(store, items)
                 if on_page is not None:
-                    on_page(items, exported)
+                    await on_page(items, exported)
                 keys += len(items)
                 await asyncio.sleep(min(PAUSE_S_MAX, (time.monotonic() - resumed_s) * (1 / pace - 1)))
                 resumed_s = time.monotonic()

@@ -6,12 +6,11 @@ an output file appears only when it is complete, and a stream ends with a marker
 
 from __future__ import annotations
 
-import fcntl
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
@@ -20,10 +19,11 @@ from typing import IO, NamedTuple
 import xxhash
 
 from kvclient import Kv
+from kvclient.client import Partitions
 from kvclient.errors import ConfigError
 from kvnode.admin import output
 from kvnode.bulk import jsonl
-from kvnode.util import files
+from kvnode.util import destination
 
 FORMAT = 2
 RESUME_S = 600.0
@@ -57,6 +57,10 @@ class Exported:
     """Number of lines written, by store."""
     invalid_json: int = 0
     """Number of values that were tagged as JSON but are invalid, and were therefore exported as bytes."""
+    undecided: int = 0
+    """Without a quorum: the number of keys with a write that the replica does not know to be committed."""
+    outdated_nodes: list[str] = field(default_factory=list)
+    """The nodes that are too old to report such keys."""
 
     @property
     def lines(self) -> int:
@@ -72,6 +76,21 @@ class Exported:
             text += f"; {output.counted(self.invalid_json, 'value')} with invalid JSON exported as bytes"
         return text
 
+    def warnings(self) -> list[str]:
+        """Return what the export may lack."""
+        found = [] if self.lines else ["the export is empty, because no key was found"]
+        if self.undecided:
+            found.append(
+                f"the export omits undecided writes to {output.counted(self.undecided, 'key')}, which may have been"
+                " acknowledged; export again with a quorum, or stop the surviving nodes and run `kvnode salvage`"
+            )
+        if self.outdated_nodes:
+            found.append(
+                f"nodes older than release 0.2 ({', '.join(self.outdated_nodes)}) do not report undecided writes, so"
+                " the export may omit the last seconds of writes; stop the writers before an export"
+            )
+        return found
+
 
 def format_store_counts(counts: Mapping[str, int]) -> str:
     """Format per-store counts as a list, naming at most `STORES_NAMED_MAX` stores."""
@@ -83,43 +102,26 @@ def format_store_counts(counts: Mapping[str, int]) -> str:
 async def export(kv: Kv, job: ExportJob) -> Exported:
     """Export all keys with the job's prefix, ordered by store and key, and return the counts.
 
-    Raises ConfigError if the output file cannot be written.
+    Raises ConfigError if the output cannot be written.
     """
-    if job.output is None:
-        return await _to_stdout(kv, job)
-    with atomic_output(job.output, partial_path(job), "export") as file:
-        last, count = _truncate_to_last_line(file)
-        if last is not None:
-            output.notice(f"resuming an interrupted export after {output.counted(count, 'line')}")
-        return await _write(kv, job, lambda line: file.write(line.encode() + b"\n"), last, count)
-
-
-@contextmanager
-def atomic_output(path: Path, draft: Path, command: str) -> Iterator[IO[bytes]]:
-    """Open and lock `draft`. If the block succeeds, sync the file and rename it to `output`. Raises ConfigError."""
-    try:
-        if path.exists() and not path.is_file():  # the rename would replace a device instead of writing to it
-            raise ConfigError(f"{path} is not a regular file; choose another path")
-        with files.open_own(draft) as file:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            # Another process has just renamed the draft to its output.
-            if not os.path.samestat(os.fstat(file.fileno()), draft.stat()):
-                raise BlockingIOError
-            yield file
-            file.flush()
-            os.fsync(file.fileno())
-            draft.replace(path)
-        files.sync_folder(path.parent)
-    except BlockingIOError as error:
-        raise ConfigError(f"another {command} is writing {path}; wait for it or choose another file") from error
-    except OSError as error:
-        raise ConfigError(f"cannot write {path}: {error.strerror or error}; choose another file") from error
-
-
-async def _to_stdout(kv: Kv, job: ExportJob) -> Exported:
-    if output.is_terminal(sys.stdout):
+    path = job.output or destination.STANDARD
+    if path == destination.STANDARD and output.is_terminal(sys.stdout):
         return await _write(kv, job, output.echo, None, 0)
-    stream = sys.stdout.buffer
+    try:
+        with destination.writing(path, "export", resumable_as=_identity(job)) as file:
+            if destination.regular_file(path) is None:
+                return await _to_stream(kv, job, file)
+            last, count = _truncate_to_last_line(file)
+            if last is not None:
+                output.notice(f"resuming an interrupted export after {output.counted(count, 'line')}")
+            return await _write(kv, job, lambda line: file.write(line.encode() + b"\n"), last, count)
+    except ConfigError as error:
+        if job.output is None and isinstance(error.__cause__, BrokenPipeError):  # as in `kvnode export | head`
+            raise error.__cause__ from None
+        raise
+
+
+async def _to_stream(kv: Kv, job: ExportJob, stream: IO[bytes]) -> Exported:
     try:
         return await _write(kv, job, lambda line: stream.write(line.encode() + b"\n"), None, 0)
     except BrokenPipeError:
@@ -130,11 +132,16 @@ async def _to_stdout(kv: Kv, job: ExportJob) -> Exported:
         raise
 
 
-def partial_path(job: ExportJob) -> Path:
-    """Return the path of an export's temporary file. The name depends on the job, so only the same job resumes it."""
-    assert job.output is not None
+def _identity(job: ExportJob) -> str:
+    """Return the part of the temporary file's name that lets only the same job resume it."""
     identity = output.as_json([FORMAT, job.cluster, job.store, job.prefix, job.is_complete])
-    return job.output.with_name(f"{job.output.name}.{xxhash.xxh3_64_hexdigest(identity.encode())}.partial")
+    return xxhash.xxh3_64_hexdigest(identity.encode())
+
+
+def partial_path(job: ExportJob) -> Path:
+    """Return the path of the temporary file of an export to a regular file."""
+    assert job.output is not None
+    return destination.partial_path(destination.follow_links(job.output), _identity(job))
 
 
 def _truncate_to_last_line(file: IO[bytes]) -> tuple[jsonl.Line | None, int]:
@@ -152,18 +159,19 @@ def _truncate_to_last_line(file: IO[bytes]) -> tuple[jsonl.Line | None, int]:
 
 async def _write(kv: Kv, job: ExportJob, write: Write, last: jsonl.Line | None, count: int) -> Exported:
     """Write the keys that sort after `last`, by store and key. `count` is the number of lines already written."""
-    exported = Exported(before=count)
-    stores = await kv.stores(complete=job.is_complete)
-    # Do not filter by `has_keys`: it may miss a store that has its own quorum settings.
-    names = [job.store] if job.store else list(stores)
+    partitions = Partitions(kv)
+    exported = Exported(before=count, outdated_nodes=partitions.outdated_nodes)
+    names = [job.store] if job.store else await partitions.stores(complete=job.is_complete)
+    if not job.is_complete:  # count first, so that a write that is decided in between is either counted or exported
+        exported.undecided = sum([await partitions.count_undecided(name, job.prefix) for name in names])
     if last is not None:
         names = [name for name in names if name.encode() >= last.store.encode()]
     with output.progress("export", None, count) as advance:
         for name in names:
             after = last.key if last is not None and last.store in ("", name) else ""
-            explicit_expiry = not job.store or stores.get(name, stores["default"])["ttl_s"] > 0
+            explicit_expiry = not job.store or partitions.table.settings(name).ttl_s > 0
             written = 0
-            async for item in kv.store(name).scan(job.prefix, after=after, complete=job.is_complete):
+            async for item in kv.store(name).scan(job.prefix, after=after, complete=job.is_complete, internal=True):
                 text = jsonl.json_text(item)
                 exported.invalid_json += item.is_json and text is None
                 write(jsonl.dump(item, text, store="" if job.store else name, explicit_expiry=explicit_expiry))

@@ -7,9 +7,11 @@ own.
 
 from __future__ import annotations
 
+import os
 from contextlib import closing, suppress
 from itertools import islice
 from pathlib import Path
+from tempfile import gettempdir
 from typing import IO, Any
 
 from kvclient import Item, Kv, Store
@@ -26,6 +28,7 @@ from kvnode.bulk.backup import scan_all
 from kvnode.bulk.checkpoint import Checkpoint, Source
 from kvnode.bulk.importer import Importer, ImportJob, Report
 from kvnode.bulk.jsonl import Line, parse
+from kvnode.util import destination
 
 TOKENS_SKIPPED = 2**32
 """Amount added to each fencing token counter. It must exceed the number of tokens issued since the backup; at 1,000
@@ -76,10 +79,10 @@ async def _open_checkpoint(kv: Kv, job: ImportJob, stores: list[str], source: So
 
     Raises InvalidRequest if the cluster has keys and there is no such checkpoint.
     """
-    path = job.progress or Path(job.file + ".kvnode-restore")
+    path = job.progress or _progress_path(job.file, source)
     old = checkpoint.load(path)
     for store in stores:
-        async for item in kv.store(store).scan(complete=True, limit=1):
+        async for item in kv.store(store).scan(complete=True, limit=1, internal=True):
             if old is None or not old.source.is_same(source):
                 if old is not None:
                     old.close()
@@ -93,6 +96,14 @@ async def _open_checkpoint(kv: Kv, job: ImportJob, stores: list[str], source: So
     if old is not None:
         old.close()
     return Checkpoint(path, source)
+
+
+def _progress_path(name: str, source: Source) -> Path:
+    """Return the default checkpoint: next to a regular file, or for a pipe in the temporary directory."""
+    with suppress(OSError):
+        if destination.regular_file(Path(name)) is None:
+            return Path(gettempdir(), f"{os.geteuid()}-{source.digest[:16]}.kvnode-restore")
+    return Path(name + ".kvnode-restore")
 
 
 async def _raise_tokens(kv: Kv, stores: dict[str, Tally]) -> None:

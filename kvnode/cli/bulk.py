@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 from click.core import ParameterSource
@@ -15,16 +15,18 @@ from kvnode.admin.output import echo, notice
 from kvnode.cli.base import command
 from kvnode.cli.import_ import import_
 from kvnode.cli.options import (
-    NOT_FOUND,
     ClusterOptions,
     json_option,
     store_options,
     target_options,
     timeout_option,
 )
+from kvnode.util import destination
 
 if TYPE_CHECKING:
     from kvclient import Kv
+
+_OUTPUT = click.Path(path_type=Path, dir_okay=False, readable=False)
 
 
 @command(short_help="Export keys as JSON Lines.")
@@ -36,9 +38,9 @@ if TYPE_CHECKING:
     type=click.Choice(["eventual", "strong"]),
     default="strong",
     show_default=True,
-    help="With eventual, read from single replicas, which works without a quorum.",
+    help="With eventual, read from single replicas, which works without a quorum but omits undecided writes.",
 )
-@click.option("--output", type=click.Path(path_type=Path, dir_okay=False), help="Write to this file. Default: stdout.")
+@click.option("--output", type=_OUTPUT, help="Write to this file, link or pipe. Default: stdout.")
 def export(prefix: str, cluster: ClusterOptions, every: bool, consistency: str, output: Path | None) -> None:
     """Print every key that starts with PREFIX as JSON Lines {"key": ..., "value": ...}, in key order.
 
@@ -61,19 +63,19 @@ def export(prefix: str, cluster: ClusterOptions, every: bool, consistency: str, 
     store = "" if every else cluster.store
     job = exporter.ExportJob(store, prefix, output, cluster.target.cluster, consistency == "strong")
 
-    async def work(kv: Kv) -> exporter.Exported | None:
-        if not every and await warn_if_unknown_store(kv, cluster.store):
-            return None
+    async def work(kv: Kv) -> exporter.Exported:
+        if not every:
+            await warn_if_unknown_store(kv, cluster.store)
         return await exporter.export(kv, job)
 
     exported = cluster.run(work)
-    if exported is None:
-        sys.exit(NOT_FOUND)
     echo(exported.describe(output), err=True)
+    for warning in exported.warnings():
+        notice(f"warning: {warning}")
 
 
 @command(short_help="Back up all stores to one file.")
-@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+@click.argument("file", type=_OUTPUT)
 @target_options
 @timeout_option
 @click.option(
@@ -91,14 +93,15 @@ def backup(file: Path, cluster: ClusterOptions, pace: int, as_json: bool) -> Non
     The backup includes every write that a quorum had acknowledged when it started, even if a replica is lagging or
     down. It is not a snapshot: a write made while it runs may or may not be included.
 
-    FILE is created or replaced only when the backup is complete. The command requires a quorum and an admin user.
+    FILE is created or replaced only when the backup is complete. A symbolic link is followed. FILE may also be a pipe,
+    or "-" for stdout; that output is complete only if the exit code is 0.
+
+    The command requires a quorum, an admin user, and nodes of release 0.2 or later.
     """
     from kvnode.bulk.backup import take
 
-    if str(file) == "-":
-        raise click.UsageError("a backup needs a FILE; `kvnode export --all` writes to stdout")
     summary = cluster.run(lambda kv: take(kv, file, pace / 100))
-    echo(to_json(summary.stats()) if as_json else f"{file}: {summary.describe()}")
+    echo(to_json(summary.stats()) if as_json else f"{file}: {summary.describe()}", err=destination.is_stdout(file))
 
 
 @command(short_help="Restore a backup into an empty cluster.")
@@ -110,7 +113,9 @@ def backup(file: Path, cluster: ClusterOptions, pace: int, as_json: bool) -> Non
     "--concurrency", type=click.IntRange(1, 4096), default=512, show_default=True, help="Number of concurrent writes."
 )
 @click.option(
-    "--progress", type=click.Path(path_type=Path), help="File in which to save progress. Default: FILE.kvnode-restore."
+    "--progress",
+    type=click.Path(path_type=Path),
+    help="File in which to save progress. Default: FILE.kvnode-restore, or for a pipe a file in TMPDIR.",
 )
 @json_option
 def restore(
@@ -121,6 +126,8 @@ def restore(
     Nothing is written if FILE is corrupt or the cluster already has keys. At the end, all data is read back and
     compared with the backup. After an interruption, run the same command again to resume.
 
+    FILE may be a pipe, or "-" for stdin. It is then copied to TMPDIR, because it is verified before the first write.
+
     The lock-tokens key of each store is increased by 2^32, so that fencing tokens issued after the backup are never
     reused.
     """
@@ -129,8 +136,7 @@ def restore(
 
     cluster.timeout = tried_s = cluster.timeout or importer.TIMEOUT_S
     job = importer.ImportJob(file, "default", True, tried_s, "strong", concurrency, False, progress, again=False)
-    with importer.opened(file) as opened:
-        summary = archive.check(opened, file)
+    with archive.verified(file, rereads=not check) as (opened, summary):
         if check:
             echo(to_json(summary.stats()) if as_json else f"{file} is valid: {summary.describe()}")
             return

@@ -188,6 +188,9 @@ def replace(old: str, new: str | None, cluster: ClusterOptions, accept_data_loss
 
     Omit NEW if OLD lost its disk and is restarted with an empty data directory. In a cluster run by `kvnode up`, this
     also starts the node.
+
+    Writes held only by a lost disk are gone. Default (eventual) writes are acknowledged by one replica, so the latest
+    of them may be lost.
     """
     request = ChangeRequest("replace", old, new or "", m.CHANGE_ACCEPT_LOSS * accept_data_loss)
     ChangeRunner(cluster.target, request, **flags).run(new or old)
@@ -260,6 +263,8 @@ class ChangeRunner:
         planned = self._send(m.CHANGE_DRY_RUN)
         if self._dry_run or not self._as_json:
             output.echo(output.as_json(planned) if self._as_json else plan_text(planned))
+        if warning := loss_warning(self._request, planned):
+            output.notice(warning)
         if self._dry_run:
             return
         confirms = not self._yes and output.is_terminal(sys.stdin) and output.is_terminal(sys.stderr)
@@ -360,6 +365,17 @@ def reasons(stats: Stats) -> str:
     """Return a short description of what a change is waiting for."""
     first, *extra = stats["waits_for"] or ["the next ring is being decided"]
     return f"{first}, and {len(extra)} more" if extra else str(first)
+
+
+def loss_warning(request: ChangeRequest, planned: Stats) -> str:
+    """Return a warning if a planned change gives up a node's disk, or "" if it does not."""
+    is_lost = any(node["name"] == request.node and node["state"] in ("dead", "down") for node in planned["nodes"])
+    if request.what not in ("replace", "leave") or not (is_lost or (request.what == "replace" and not request.by)):
+        return ""
+    return (
+        f"warning: writes held only by the lost disk of {request.node} are gone. That can include acknowledged writes"
+        " with the default consistency (eventual, w=1), which wait for only one replica"
+    )
 
 
 def plan_text(planned: Stats) -> str:

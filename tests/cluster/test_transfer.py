@@ -109,7 +109,7 @@ def test_a_mistyped_store_name_gets_a_warning_and_a_suggestion(shared_cluster: A
     for command in (["get", "k"], ["scan"], ["export"], ["explain", "k"], ["delete", "k"], ["repair"]):
         message = shared_cluster.kvnode(*command, "--store", "order").stderr
         assert "store 'order' does not exist; did you mean 'orders'?" in message
-    assert shared_cluster.kvnode("export", "--store", "order").returncode == 1
+    assert shared_cluster.kvnode("export", "--store", "order").returncode == 0
 
 
 def test_a_file_may_be_imported_again(shared_cluster: Any, tmp_path: Path) -> None:

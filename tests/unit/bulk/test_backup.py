@@ -96,7 +96,7 @@ async def test_a_failed_backup_keeps_the_previous_file(cluster: Any, kv: kvclien
     with pytest.raises(kvclient.Overloaded):
         await take_backup(kv, file)
     assert [path.read_bytes() for path in file.parent.iterdir()] == [b"before"]
-    with pytest.raises(ConfigError, match="not a regular file"):
+    with pytest.raises(ConfigError, match="Is a directory"):
         await take_backup(kv, file.parent)
 
 

@@ -95,3 +95,18 @@ def test_progress_shows_the_overall_percentage_and_the_first_blocker() -> None:
     moving = stats(progress=progress, waits_for=["n1 is not responding", "n2 has 0 of 2 partitions"])
     assert (ring.percent_done(moving), ring.reasons(moving)) == (50, "n1 is not responding, and 1 more")
     assert (ring.percent_done(stats()), ring.reasons(stats())) == (0, "the next ring is being decided")
+
+
+@pytest.mark.parametrize(
+    ("change", "state", "warns"),
+    [
+        (ChangeRequest("replace", "n2"), "dead", True),
+        (ChangeRequest("replace", "n2", "n3"), "dead", True),
+        (ChangeRequest("leave", "n2", options=m.CHANGE_DEAD), "dead", True),
+        (ChangeRequest("replace", "n2", "n3"), "leaving", False),
+        (ChangeRequest("leave", "n2"), "leaving", False),
+    ],
+)
+def test_giving_up_a_disk_warns_of_lost_writes(change: ChangeRequest, state: str, warns: bool) -> None:
+    warning = ring.loss_warning(change, stats(node("n1"), node("n2", state, stays=False)))
+    assert ("writes held only by the lost disk of n2 are gone" in warning) == warns

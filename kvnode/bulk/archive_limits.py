@@ -1,0 +1,108 @@
+"""Decompress an untrusted backup in constant memory, and stop at the first sign that no cluster can have written it.
+
+A backup may have any size, so the limits apply to its shape: the length and nesting of a line, the compression ratio,
+and repeated lines. Each violation is a ValueError.
+"""
+
+from __future__ import annotations
+
+import gzip
+from collections.abc import Iterator
+from itertools import accumulate
+from typing import IO, cast
+
+from xxhash import xxh3_128_intdigest
+
+from kvclient.content import NESTING_MAX
+
+MIB = 1 << 20
+LINE_BYTES_MAX = 129 * MIB
+"""A 64 MiB value (the largest that a cluster can allow) with every byte escaped, and 1 MiB for the other fields."""
+LINE_NESTING_MAX = NESTING_MAX + 3
+"""A sibling's value is inside the line's object, a list and another object."""
+RATIO_MAX = 400
+"""The gzip level of `kvnode backup` shrinks even zeros only 230-fold. The format allows 1,032-fold."""
+RATIO_FREE_BYTES = 16 * MIB
+"""The ratio is not limited until this much has been decompressed."""
+_PIECE_BYTES = 64 * 1024
+_INPUT_BYTES_MAX = 8 * _PIECE_BYTES
+"""The most input that one piece may take, including read-ahead. Endless headers or padding yield no output at all."""
+_RECENT_LINES_MAX = 65_536
+"""Lines remembered to detect repetition. Lines that are further apart do not help compression."""
+_NOT_STRUCTURE = bytes(set(range(256)) - set(b'"[]{}'))
+_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
+
+
+class _Input:
+    """The compressed input: it counts what is read, and optionally keeps a copy."""
+
+    def __init__(self, head: bytes, file: IO[bytes], copy: IO[bytes] | None) -> None:
+        self._head, self._file, self._copy = head, file, copy
+        self.total = 0
+        self.limit = _INPUT_BYTES_MAX
+
+    def read(self, size: int) -> bytes:
+        data, self._head = self._head[:size] or self._file.read(size), self._head[size:]
+        self.total += len(data)
+        if self.total > self.limit:
+            raise ValueError(f"more than {_INPUT_BYTES_MAX // 1024} KiB of the gzip stream contain no data")
+        if self._copy is not None:
+            self._copy.write(data)
+        return data
+
+
+class _Nesting:
+    """Tracks the nesting depth of one line of JSON, which arrives in pieces."""
+
+    def __init__(self) -> None:
+        self._depth = 0
+        self._is_in_string = False
+        self._escape = b""
+
+    def deepest(self, piece: bytes) -> int:
+        """Consume the next piece, and return the greatest depth within it."""
+        piece = self._escape + piece
+        if b"\\" in piece:
+            piece = piece.replace(b"\\\\", b"").replace(b'\\"', b"")
+        self._escape = b"\\" if piece.endswith(b"\\") else b""
+        if self._is_in_string and b'"' not in piece:
+            return self._depth
+        parts = piece.translate(_STEPS, _NOT_STRUCTURE).split(b'"')
+        steps = memoryview(b"".join(parts[self._is_in_string :: 2])).cast("b")
+        self._is_in_string ^= len(parts) % 2 == 0
+        depths = list(accumulate(steps, initial=self._depth))
+        self._depth = depths[-1]
+        return max(depths)
+
+
+def pieces(head: bytes, file: IO[bytes], copy: IO[bytes] | None = None) -> Iterator[bytes]:
+    """Yield the decompressed lines of `head` followed by `file`. A long line comes in several pieces.
+
+    The compressed bytes are also written to `copy`. Raises ValueError at a limit, and the errors of `gzip`.
+    """
+    source = _Input(head, file, copy)
+    lines = gzip.GzipFile(fileobj=cast(IO[bytes], source), mode="rb")
+    recent: set[int] = set()
+    number = total = 0
+    while piece := lines.readline(_PIECE_BYTES):
+        number += 1
+        if not piece.startswith(b"{"):
+            raise ValueError(f"line {number:,} is not a JSON object")
+        if (digest := xxh3_128_intdigest(piece)) in recent:  # the first piece includes the store and the key
+            raise ValueError(f"line {number:,} repeats an earlier line")
+        if len(recent) == _RECENT_LINES_MAX:
+            recent.clear()
+        recent.add(digest)
+        is_flat = piece.endswith(b"\n") and piece.count(b"[") + piece.count(b"{") <= LINE_NESTING_MAX
+        nesting, line_end = None if is_flat else _Nesting(), total + LINE_BYTES_MAX
+        while piece:
+            total += len(piece)
+            source.limit = source.total + _INPUT_BYTES_MAX
+            if total > line_end:
+                raise ValueError(f"line {number:,} is longer than {LINE_BYTES_MAX // MIB} MiB")
+            if total > RATIO_FREE_BYTES and total > RATIO_MAX * source.total:
+                raise ValueError(f"it expands more than {RATIO_MAX}-fold; if you recompressed it, use `gzip -1`")
+            if nesting is not None and nesting.deepest(piece) > LINE_NESTING_MAX:
+                raise ValueError(f"line {number:,} has a value that is nested deeper than {NESTING_MAX} levels")
+            yield piece
+            piece = b"" if piece.endswith(b"\n") else lines.readline(_PIECE_BYTES)
