@@ -17,7 +17,8 @@ from __future__ import annotations
 import fcntl
 import json
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import IO, Any
@@ -173,6 +174,41 @@ def cluster_served(path: Path) -> str | None:
     return identity.cluster if identity is not None and identity.is_bound else None
 
 
+def cluster_name(path: Path) -> str | None:
+    """Return the cluster of the data directory `path`, or None if its identity is missing or damaged.
+
+    Raises StorageError if the directory cannot be read, or has a format that this version does not support.
+    """
+    try:
+        identity = _read_identity(path)
+    except DamagedRow:
+        return None
+    return identity.cluster if identity is not None else None
+
+
+@contextmanager
+def kept_stopped(path: Path) -> Iterator[None]:
+    """Keep a node from starting on the data directory `path`, without writing to it.
+
+    Raises StorageError if a node is running there, and OSError if the lock file cannot be read.
+    """
+    if not (path / "lock").exists():
+        yield
+        return
+    with open(path / "lock", encoding="ascii", errors="replace") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError as error:
+            raise _in_use(path, lock) from error
+        yield
+
+
+def _in_use(path: Path, lock: IO[str]) -> StorageError:
+    lock.seek(0)
+    pid = lock.read(20).strip() or "unknown"
+    return StorageError(f"the data directory {path} is in use by pid {pid}; stop that process first")
+
+
 def _make(path: Path) -> None:
     try:
         files.make_private(path)
@@ -197,10 +233,8 @@ def _locked(path: Path) -> IO[str]:
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
-        lock.seek(0)
-        pid = lock.read().strip() or "unknown"
-        lock.close()
-        raise StorageError(f"the data directory {path} is in use by pid {pid}; stop that process first") from error
+        with lock:
+            raise _in_use(path, lock) from error
     lock.truncate(0)
     lock.write(f"{os.getpid()}\n")
     lock.flush()

@@ -26,12 +26,12 @@ from crc32c import crc32c
 
 from kvnode.storage.errors import DamagedRow
 
-_BLOCK_BYTES = 32 * 1024
-_HEADER = struct.Struct("<IHB")
-_BATCH = struct.Struct("<QI")
+BLOCK_BYTES = 32 * 1024
+HEADER = struct.Struct("<IHB")
+BATCH = struct.Struct("<QI")
 _CRC_MASK_DELTA = 0xA282EAD8
 """RocksDB stores a CRC rotated by 15 bits plus this constant, because the checksummed data may itself contain CRCs."""
-_FULL, _FIRST, _LAST = 1, 2, 4
+FULL, FIRST, MIDDLE, LAST = 1, 2, 3, 4
 
 
 def check_logs(folder: Path) -> None:
@@ -46,29 +46,29 @@ def _check_log(log: Path, data: bytes, following: int) -> int:
     unknown.
     """
     at, head = 0, b""
-    while at + _HEADER.size <= len(data):
-        left = _BLOCK_BYTES - at % _BLOCK_BYTES
-        if left < _HEADER.size:
+    while at + HEADER.size <= len(data):
+        left = BLOCK_BYTES - at % BLOCK_BYTES
+        if left < HEADER.size:
             at += left
             continue
-        _, length, kind = _HEADER.unpack_from(data, at)
+        _, length, kind = HEADER.unpack_from(data, at)
         if kind == 0 and length == 0:
             if data[at:].strip(b"\0"):
                 _raise_damaged(log, at, "a record header is zeroed, but more data follows")
             return following
-        if kind > _LAST:  # RocksDB would treat this as stale data of a recycled log, or hang.
+        if kind > LAST:  # RocksDB would treat this as stale data of a recycled log, or hang.
             _raise_damaged(log, at, f"unexpected record type {kind}")
-        end = at + _HEADER.size + length
+        end = at + HEADER.size + length
         if end > len(data):  # A torn tail. If a newer log follows, its first batch reveals any gap.
             if _is_complete(data, at):
                 _raise_damaged(log, at, "invalid record length")
             return following
-        start = at + _HEADER.size
-        if kind in (_FULL, _FIRST):
+        start = at + HEADER.size
+        if kind in (FULL, FIRST):
             head = b""
-        head += data[start : min(end, start + _BATCH.size)]  # A batch's header may be split across its fragments.
-        if kind in (_FULL, _LAST) and len(head) >= _BATCH.size:
-            sequence, count = _BATCH.unpack_from(head)
+        head += data[start : min(end, start + BATCH.size)]  # A batch's header may be split across its fragments.
+        if kind in (FULL, LAST) and len(head) >= BATCH.size:
+            sequence, count = BATCH.unpack_from(head)
             if following and sequence != following:
                 _raise_damaged(log, at, f"expected sequence number {following}, found {sequence}")
             following = sequence + count
@@ -82,13 +82,18 @@ def _is_complete(data: bytes, at: int) -> bool:
     The CRC covers the type and payload, so the CRC of a torn record matches no prefix of the remaining data. A chance
     match (about 1 in 100,000) only makes the node refuse to start.
     """
-    stored, _, kind = _HEADER.unpack_from(data, at)
+    stored, _, kind = HEADER.unpack_from(data, at)
     crc = crc32c(bytes((kind,)))
-    for byte in range(at + _HEADER.size, len(data)):
+    for byte in range(at + HEADER.size, len(data)):
         crc = crc32c(data[byte : byte + 1], crc)
-        if (((crc >> 15) | ((crc << 17) & 0xFFFFFFFF)) + _CRC_MASK_DELTA) & 0xFFFFFFFF == stored:
+        if masked(crc) == stored:
             return True
     return False
+
+
+def masked(crc: int) -> int:
+    """Return a CRC in the form that a record's header stores."""
+    return (((crc >> 15) | ((crc << 17) & 0xFFFFFFFF)) + _CRC_MASK_DELTA) & 0xFFFFFFFF
 
 
 def _raise_damaged(log: Path, at: int, problem: str) -> None:

@@ -1,0 +1,149 @@
+"""Read every intact row of a stopped node's database, without changing a byte of its directory.
+
+Even a read-only open through rocksdict rewrites a file, so the database is opened in a temporary directory. That holds
+links to the table files, and copies of the write-ahead logs without their damaged records.
+
+An iterator stops at a corrupt block, and a sparse table's block can span many intact rows of the other tables. The
+reader therefore bisects for the next key at which an iterator works, and reads the range up to it without block
+checksums. This is safe because every row has its own checksum (R46).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from rocksdict import AccessType, Options, Rdict, ReadOptions
+
+from kvnode.core.model.record import KeyState
+from kvnode.storage import data_dir, row_codec
+from kvnode.storage.errors import DamagedRow, StorageError
+from kvnode.storage.wal_salvage import LogCopier
+
+_LINKED = ("CURRENT", "MANIFEST-*", "*.sst", "*.blob")
+_FILES_OPEN_MAX = 64
+"""Table files kept open for each directory. A scan needs one for each level and each level-0 file."""
+_BISECT_BYTES = 64
+"""How far beyond the length of the last readable key the bisection distinguishes keys."""
+
+Rows = Generator[tuple[bytes, bytes], None, bytes | None]
+
+
+@dataclass(slots=True)
+class Damage:
+    """What the scans of one directory have skipped."""
+
+    rows: int = 0
+    """Rows that fail their checksum, and writes that are missing from the write-ahead log."""
+    regions: int = 0
+    """Unreadable blocks and files, which held an unknown number of rows."""
+
+
+class OfflineRows:
+    """The rows of a stopped node. Every scan adds to `damage`."""
+
+    def __init__(self, database: Rdict, damage: Damage) -> None:
+        self._db = database
+        self.damage = damage
+
+    def scan(self) -> Iterator[tuple[bytes, KeyState]]:
+        """Yield the intact rows in strictly increasing key order."""
+        last = b""
+        for key, row in self._readable(b"", row_codec.META_PREFIX):
+            try:
+                state = row_codec.decode(key, row)
+            except DamagedRow:
+                self.damage.rows += 1
+                continue
+            if key > last:  # a corrupt key can derail an iterator that ignores checksums
+                last = key
+                yield key, state
+
+    def scan_meta(self, prefix: str) -> Iterator[tuple[str, bytes]]:
+        """Yield the intact metadata values whose names start with `prefix`, with their names."""
+        start = row_codec.meta_key(prefix)
+        for key, row in self._readable(start, start + b"\xff"):
+            try:
+                value = row_codec.decode_meta(key, row)
+            except DamagedRow:
+                self.damage.rows += 1
+                continue
+            yield row_codec.meta_name(key), value
+
+    def _readable(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        while start < end and (stuck := (yield from self._range(start, end, verify=True))) is not None:
+            self.damage.regions += 1
+            start = self._next_readable(stuck, end)
+            yield from self._range(stuck, start, verify=False)
+
+    def _range(self, start: bytes, end: bytes, *, verify: bool) -> Rows:
+        """Yield the rows with start <= key < end. If an error ends that early, return the first key not reached."""
+        options = ReadOptions()
+        options.set_iterate_upper_bound(end)
+        options.set_verify_checksums(verify)
+        cursor = self._db.iter(options)
+        cursor.seek(start)
+        while cursor.valid():
+            key = cursor.key()
+            yield key, cursor.value()
+            start = key + b"\0"
+            cursor.next()
+        try:
+            cursor.status()
+        except Exception:  # rocksdict raises the base class `Exception`.
+            return start
+        return None
+
+    def _next_readable(self, stuck: bytes, end: bytes) -> bytes:
+        """Return a key after `stuck` at which a seek succeeds, as early as bisection finds one, or else `end`."""
+        width = max(len(stuck), len(end)) + _BISECT_BYTES
+        low, limit = (int.from_bytes(key.ljust(width, b"\0")) for key in (stuck, end))
+        step = 1
+        while low + step < limit and not self._can_seek((low + step).to_bytes(width), end):
+            low, step = low + step, step * 2
+        high = min(low + step, limit)
+        while high - low > 1:
+            middle = (low + high) // 2
+            low, high = (low, middle) if self._can_seek(middle.to_bytes(width), end) else (middle, high)
+        return min(high.to_bytes(width), end)
+
+    def _can_seek(self, key: bytes, end: bytes) -> bool:
+        with closing(self._range(key, end, verify=True)) as rows:
+            try:
+                next(rows)
+            except StopIteration as stop:
+                return stop.value is None
+        return True
+
+
+@contextmanager
+def read_stopped(directory: Path) -> Iterator[OfflineRows]:
+    """Open the data directory of a stopped node for reading, and keep the node from starting meanwhile.
+
+    Raises StorageError if the node is running or its database cannot be opened, and OSError if a file is unreadable.
+    """
+    rows = directory.resolve() / "rows"
+    with data_dir.kept_stopped(directory), TemporaryDirectory(prefix="kvnode-salvage-") as scratch:
+        for file in (file for pattern in _LINKED for file in rows.glob(pattern)):
+            Path(scratch, file.name).symlink_to(file)
+        logs = sorted((log for log in rows.glob("*.log") if log.stem.isdecimal()), key=lambda log: int(log.stem))
+        copier = LogCopier()
+        for log in logs:
+            with Path(scratch, log.name).open("wb") as copy:
+                copier.copy(log.read_bytes(), copy)
+        options = Options(raw_mode=True)
+        options.create_if_missing(False)
+        options.set_paranoid_checks(False)  # a damaged table must not keep the others from being read
+        options.set_max_open_files(_FILES_OPEN_MAX)
+        try:
+            database = Rdict(scratch, options, {"default": options}, AccessType.read_only(False))
+        except Exception as error:
+            reason = str(error).replace(scratch, str(rows))
+            raise StorageError(f"cannot open the database in {rows} ({reason}); leave this directory out") from error
+        try:
+            yield OfflineRows(database, Damage(rows=copier.lost, regions=0 if logs else 1))
+        finally:
+            database.close()

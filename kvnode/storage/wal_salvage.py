@@ -1,0 +1,95 @@
+"""Copy the intact batches of a write-ahead log that may be damaged, and count the writes that are lost.
+
+RocksDB's own recovery drops the rest of a 32 KiB block after a corrupt record, and does not report how much it dropped.
+This module resumes at the next record with a valid CRC, and counts lost writes by the gaps in the sequence numbers.
+`kvnode.storage.wal_check` describes the format.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import IO
+
+from crc32c import crc32c
+
+from kvnode.storage.wal_check import BATCH, BLOCK_BYTES, FIRST, FULL, HEADER, LAST, MIDDLE, masked
+
+
+class LogCopier:
+    """Copies the logs of one database. Pass them to `copy` oldest first."""
+
+    def __init__(self) -> None:
+        self._lost = 0
+        self._following = 0
+        """The sequence number of the next batch, or 0 if it is unknown."""
+        self._is_damaged = False
+        """True if damage follows the last intact batch, so that no sequence number shows its extent yet."""
+
+    @property
+    def lost(self) -> int:
+        """A lower bound on the number of writes that were left out. A torn tail is not a loss."""
+        return self._lost + self._is_damaged
+
+    def copy(self, log: bytes, copy: IO[bytes]) -> None:
+        """Write the intact batches of `log` to the empty file `copy`, as a valid log."""
+        for batch in _batches(log):
+            if batch is None or len(batch) < BATCH.size:
+                self._is_damaged = True
+                continue
+            sequence, count = BATCH.unpack_from(batch)
+            if sequence >= self._following:
+                self._lost += sequence - self._following if self._following else self._is_damaged
+                self._following, self._is_damaged = sequence + count, False
+                _append(copy, batch)
+
+
+def _batches(log: bytes) -> Iterator[bytes | None]:
+    """Yield each complete batch, and None for each damaged region."""
+    at, fragments = 0, []
+    while at + HEADER.size <= len(log):
+        if (left := BLOCK_BYTES - at % BLOCK_BYTES) < HEADER.size:
+            at += left
+            continue
+        _, length, kind = HEADER.unpack_from(log, at)
+        end = at + HEADER.size + length
+        if not _is_record(log, at):
+            following = next((each for each in range(at, len(log) - HEADER.size) if _is_record(log, each)), None)
+            if following is None and (end > len(log) or not log[at:].strip(b"\0")):
+                return  # a torn tail
+            yield None
+            at, fragments = following or len(log), []
+            continue
+        if kind in (FULL, FIRST):
+            fragments = [log[at + HEADER.size : end]]
+        elif fragments:
+            fragments.append(log[at + HEADER.size : end])
+        if kind in (FULL, LAST) and fragments:
+            yield b"".join(fragments)
+            fragments = []
+        at = end
+
+
+def _is_record(log: bytes, at: int) -> bool:
+    stored, length, kind = HEADER.unpack_from(log, at)
+    if not FULL <= kind <= LAST or at % BLOCK_BYTES + HEADER.size + length > BLOCK_BYTES:
+        return False
+    start = at + HEADER.size
+    return stored == _checksum(kind, log[start : start + length])
+
+
+def _checksum(kind: int, payload: bytes) -> int:
+    return masked(crc32c(payload, crc32c(bytes((kind,)))))
+
+
+def _append(log: IO[bytes], batch: bytes) -> None:
+    at, is_first = 0, True
+    while at < len(batch):
+        left = BLOCK_BYTES - log.tell() % BLOCK_BYTES
+        if left < HEADER.size:
+            log.write(bytes(left))
+            continue
+        payload = batch[at : at + left - HEADER.size]
+        is_last = at + len(payload) == len(batch)
+        kind = (FULL if is_last else FIRST) if is_first else (LAST if is_last else MIDDLE)
+        log.write(HEADER.pack(_checksum(kind, payload), len(payload), kind) + payload)
+        at, is_first = at + len(payload), False

@@ -1,0 +1,97 @@
+"""Reading a stopped node's database: damage costs only the rows that it touches, and is counted."""
+
+from __future__ import annotations
+
+import random
+import shutil
+from pathlib import Path
+
+import pytest
+from rocksdict import Rdict
+from unit.storage.builders import LIMITS, image, key
+
+from kvnode.storage import row_codec
+from kvnode.storage.errors import StorageError
+from kvnode.storage.offline import Damage, read_stopped
+from kvnode.storage.rocksdb import _options
+
+ROWS = 1000
+LARGE = 500
+"""The number of a row that spans several log blocks, and that a flush puts in a blob file."""
+
+
+def crashed(root: Path, *, flushed: bool) -> Path:
+    """Return the data directory of a killed node, with its rows in a table or only in the write-ahead log."""
+    options, rng = _options(LIMITS), random.Random(0)
+    database = Rdict(str(root / "live"), options, {"default": options})
+    for number in range(ROWS):
+        state = image(number + 1, 100_000 if number == LARGE else rng.randrange(61, 300))
+        database[key(number)] = row_codec.encode(key(number), state)
+    if flushed:
+        database.flush()
+    database.flush_wal(True)
+    shutil.copytree(root / "live", root / "node" / "rows")
+    database.close()
+    return root / "node"
+
+
+def read(directory: Path) -> tuple[int, Damage]:
+    with read_stopped(directory) as rows:
+        found = list(rows.scan())
+        assert all(state.promised == image(int(name[-6:]) + 1).promised for name, state in found)
+        return len(found), rows.damage
+
+
+def only(directory: Path, pattern: str) -> Path:
+    return max((directory / "rows").glob(pattern), key=lambda file: file.stat().st_size)
+
+
+def overwrite(file: Path, at: int, count: int = 1) -> None:
+    data = bytearray(file.read_bytes())
+    data[at : at + count] = bytes(count) if count > 1 else bytes([data[at] ^ 255])
+    file.write_bytes(data)
+
+
+@pytest.mark.parametrize("flushed", [False, True])
+def test_an_intact_database_is_read_completely(tmp_path: Path, flushed: bool) -> None:
+    assert read(crashed(tmp_path, flushed=flushed)) == (ROWS, Damage())
+
+
+@pytest.mark.parametrize("at", [0, 4, 6, 5000, 32768 + 5, 150_000, -1])
+def test_a_flipped_byte_in_the_log_costs_one_row(tmp_path: Path, at: int) -> None:
+    directory = crashed(tmp_path, flushed=False)
+    log = only(directory, "*.log")
+    overwrite(log, at % log.stat().st_size)
+    assert read(directory) == (ROWS - 1, Damage(rows=1))
+
+
+def test_the_rows_of_a_zeroed_log_page_are_counted(tmp_path: Path) -> None:
+    directory = crashed(tmp_path, flushed=False)
+    overwrite(only(directory, "*.log"), 8192, 4096)
+    count, damage = read(directory)
+    assert (count + damage.rows, ROWS - 50 < count < ROWS) == (ROWS, True)
+
+
+def test_a_torn_tail_is_not_damage(tmp_path: Path) -> None:
+    directory = crashed(tmp_path, flushed=False)
+    log = only(directory, "*.log")
+    log.write_bytes(log.read_bytes()[:-10])
+    assert read(directory) == (ROWS - 1, Damage())
+
+
+@pytest.mark.parametrize(("pattern", "at", "count"), [("*.sst", 10, 1), ("*.sst", 9000, 200), ("*.blob", 20_000, 1)])
+def test_reading_continues_after_a_damaged_block(tmp_path: Path, pattern: str, at: int, count: int) -> None:
+    directory = crashed(tmp_path, flushed=True)
+    overwrite(only(directory, pattern), at, count)
+    found, damage = read(directory)
+    assert ROWS - 50 < found < ROWS
+    assert damage.regions == 1
+
+
+def test_a_missing_log_is_reported_and_a_missing_manifest_is_an_error(tmp_path: Path) -> None:
+    directory = crashed(tmp_path, flushed=True)
+    only(directory, "*.log").unlink()
+    assert read(directory) == (ROWS, Damage(regions=1))
+    only(directory, "MANIFEST-*").unlink()
+    with pytest.raises(StorageError, match=f"cannot open the database in {directory}"):
+        read(directory)
