@@ -1,11 +1,11 @@
-"""Keeps the 0.2 import paths of modules that define classes which users receive."""
+"""Keeps the released import paths of modules that define classes which users receive, and may have pickled."""
 
 import sys
 
-from kvclient import crdt_store
+from kvclient import crdt_store, operation_ids
 from kvclient.ops import atomically, lock
 
-MOVED = {"atomically": atomically, "locks": lock, "merging": crdt_store}
+MOVED = {"atomically": atomically, "locks": lock, "merging": crdt_store, "session": operation_ids}
 
 
 def install() -> None:

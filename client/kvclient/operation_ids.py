@@ -25,7 +25,7 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from hashlib import blake2b
-from typing import NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvclient import runtime
 from kvclient.errors import InvalidRequest
@@ -38,7 +38,22 @@ _NUMBER_MAX = (1 << 63) - 1
 _TIME_MS_MAX = 1 << 47
 
 
-class OperationId(NamedTuple):
+class _Fields(NamedTuple):
+    series: bytes
+    sequence: int
+    issued_at_ms: int
+    deadline_ms: int
+    part: int = 0
+
+
+def _rename_session(fields: dict[str, Any]) -> dict[str, Any]:
+    """Translate the keyword `session`, which is release 0.1's name for `series`."""
+    if "session" in fields and "series" not in fields:
+        fields["series"] = fields.pop("session")
+    return fields
+
+
+class OperationId(_Fields):
     """The idempotency key of one strong write. Any client, in any process, can use it to query the outcome.
 
     `str(id)` is `"<series hex>/<sequence>/<issued>/<deadline>[/<part>]"`, and every `operation_id=` argument accepts
@@ -46,22 +61,36 @@ class OperationId(NamedTuple):
     `kv.new_operation_id(timeout=3600)` with the work, and use `id.with_sequence(n)` for its n-th write.
 
     Attributes:
-        series: Eight random bytes, shared by related operations.
+        series: Eight random bytes, shared by related operations. `session` is an alias, also as a keyword.
         sequence: The operation's number within the series, from 1 to 2**63 - 1.
         issued_at_ms: Server time at which the id was issued, in milliseconds since 1970.
         deadline_ms: Server time after which the operation can no longer be applied.
         part: For an id from `update`, the call's position among those that were batched into one write; otherwise 0.
     """
 
-    series: bytes
-    sequence: int
-    issued_at_ms: int
-    deadline_ms: int
-    part: int = 0
+    __slots__ = ()
+
+    if not TYPE_CHECKING:  # type checkers keep the precise signatures of the named tuple
+
+        def __new__(cls, *values: Any, **fields: Any) -> OperationId:
+            """Create an id from its attributes, given by position or by name."""
+            return super().__new__(cls, *values, **_rename_session(fields))
+
+        @classmethod
+        def _make(cls, values: Any) -> OperationId:
+            return cls(*values)  # unlike the inherited method, this applies the default of `part`
+
+        def _replace(self, **fields: Any) -> OperationId:
+            return super()._replace(**_rename_session(fields))
 
     def __str__(self) -> str:
         text = f"{self.series.hex()}/{self.sequence}/{self.issued_at_ms}/{self.deadline_ms}"
         return f"{text}/{self.part}" if self.part else text
+
+    @property
+    def session(self) -> bytes:
+        """An alias of `series`."""
+        return self.series
 
     @property
     def times(self) -> tuple[int, int]:

@@ -1,7 +1,8 @@
 """Lists the public surface of the installed kvnode, one entry per line, using only interfaces that every release has.
 
 To record a release, run this with the release installed: `python surface.py tests/cluster/releases/VERSION`.
-`test_surface.py` checks that every recorded entry still holds.
+`test_surface.py` checks that every recorded entry still holds. Release 0.1 lacks most of `COMMANDS`, so it is recorded
+with `--static` after the directory, which lists only Python names, commands and settings.
 """
 
 import dataclasses
@@ -21,10 +22,12 @@ import click
 from prometheus_client.parser import text_string_to_metric_families
 
 import kvclient
+import kvnode
 from kvnode import config
 from kvnode.local.plan import free_ports
 
-MODULES = ("kvclient", "kvclient.sync", "kvclient.testing", "kvclient.content", "kvnode.config")
+MODULES_OF_0_1 = ("kvclient", "kvclient.sync")
+MODULES = (*MODULES_OF_0_1, "kvclient.testing", "kvclient.content", "kvnode.config")
 NOT_CONSTRUCTED_BY_USERS = {
     "Cluster", "Connecting", "Faults", "Item", "Kv", "Lease", "Session", "SimulatedFaults", "Simulation", "Simulator",
     "Store", "Transaction",
@@ -88,7 +91,7 @@ def object_entries(name, thing):
 
 
 def python_entries():
-    for module in map(import_module, MODULES):
+    for module in map(import_module, MODULES_OF_0_1 if kvnode.__version__ == "0.1.0" else MODULES):
         own = [name for name, value in vars(module).items() if str(getattr(value, "__module__", "")) == module.__name__]
         for name in getattr(module, "__all__", own):
             if not name.startswith("_"):
@@ -120,7 +123,8 @@ def json_paths(value, path=""):
 
 def setting_entries():
     settings = config.local(3)
-    settings = dataclasses.replace(settings, metrics=dataclasses.replace(settings.metrics, port=1, host="localhost"))
+    if metrics := getattr(settings, "metrics", None):
+        settings = dataclasses.replace(settings, metrics=dataclasses.replace(metrics, port=1, host="localhost"))
     return (f"setting {path}" for path in json_paths(tomllib.loads(settings.to_toml())))
 
 
@@ -198,8 +202,15 @@ def record(target):
             if entry == "route node GET /livez":  # the cluster is still running
                 with kvclient.sync.connect(f"127.0.0.1:{ports[0]}") as kv:
                     (target / "objects.pickle").write_bytes(pickle.dumps(picklable_objects(kv)))
+    save(target, entries)
+
+
+def save(target, entries):
     (target / "surface.txt").write_text("".join(f"{entry}\n" for entry in sorted(entries)))
 
 
 if __name__ == "__main__":
-    record(Path(sys.argv[1]))
+    if sys.argv[2:] == ["--static"]:
+        save(Path(sys.argv[1]), static_entries())
+    else:
+        record(Path(sys.argv[1]))

@@ -12,16 +12,38 @@ from kvnode.local.plan import free_ports
 
 RELEASES = sorted(path.parent for path in Path(__file__).with_name("releases").glob("*/surface.txt"))
 STATIC = ("python ", "command ", "setting ")
+CHECKED_BY_CALLS = tuple(f"python kvclient.OperationId {word} " for word in ("requires", "argument", "accepts"))
+"""The releases name its first parameter differently, which no single signature can express."""
 
 
 def recorded():
     return {entry for release in RELEASES for entry in (release / "surface.txt").read_text().splitlines()}
 
 
+def requires_fewer(entry, found):
+    """Return whether `entry` lists required parameters, of which the last ones have since become optional."""
+    head, _, listed = entry.partition(" requires (")
+    names = listed.removesuffix(")").split(", ")
+    return any(f"{head} requires ({', '.join(names[:count])})" in found for count in range(len(names)))
+
+
 def test_released_python_names_commands_and_settings_still_exist():
-    expected = {entry for entry in recorded() if entry.startswith(STATIC)}
+    expected = {entry for entry in recorded() if entry.startswith(STATIC) and not entry.startswith(CHECKED_BY_CALLS)}
     assert expected
-    assert sorted(expected - surface.static_entries()) == []
+    found = surface.static_entries()
+    assert sorted(entry for entry in expected - found if not requires_fewer(entry, found)) == []
+
+
+@pytest.mark.parametrize("first", ["session", "series"])
+def test_an_operation_id_accepts_the_field_names_of_every_release(first):
+    made = kvclient.OperationId(b"12345678", 1, 2, 3)
+    named = kvclient.OperationId(**{first: b"12345678"}, sequence=1, issued_at_ms=2, deadline_ms=3)
+    assert made == named == kvclient.OperationId._make(made[:4]) == (b"12345678", 1, 2, 3, 0)
+    assert kvclient.OperationId(*made[:4], 5) == kvclient.OperationId(*made[:4], part=5) == made._replace(part=5)
+    changed = made._replace(**{first: b"abcdefgh"})
+    assert (type(changed), getattr(changed, first)) == (kvclient.OperationId, b"abcdefgh")
+    with pytest.raises(TypeError):
+        kvclient.OperationId(*made[:4], **{first: b"twice"})
 
 
 def test_released_exit_codes_json_fields_metrics_and_routes_still_exist(tmp_path):
@@ -30,7 +52,9 @@ def test_released_exit_codes_json_fields_metrics_and_routes_still_exist(tmp_path
     assert sorted(expected - set(surface.running_entries(tmp_path, free_ports(5)))) == []
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+@pytest.mark.parametrize(
+    "release", [one for one in RELEASES if (one / "objects.pickle").exists()], ids=lambda path: path.name
+)
 def test_objects_pickled_by_a_release_load(release):
     item, *errors, put, delete, add, check, operation_id, raw, health, mismatch = pickle.loads(
         (release / "objects.pickle").read_bytes()
