@@ -6,6 +6,8 @@ writing to a terminal.
 
 from __future__ import annotations
 
+import codecs
+import io
 import json
 import re
 import sys
@@ -36,7 +38,28 @@ STYLES = {
     "no": "bold red",
 }
 _NUMERIC = re.compile(r"-|[+-]?[0-9][0-9.,]*( [A-Za-z]{1,3})?")
+_NOT_ASCII = re.compile(r"[^\x00-\x7f]+")
 _UNITS = ((1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"))
+_ESCAPE = "kvnode.escape"
+"""The name under which `_escape` is registered as a codec error handler."""
+
+
+def _json_escaped(characters: str) -> str:
+    r"""Return JSON escapes (\u00e9). Python's "backslashreplace" writes \xe9 and \U0001fad6, which JSON rejects."""
+    return json.dumps(characters)[1:-1]
+
+
+def _escape(error: UnicodeError) -> tuple[str, int]:
+    assert isinstance(error, UnicodeEncodeError)
+    return _json_escaped(error.object[error.start : error.end]), error.end
+
+
+def configure_streams() -> None:
+    """Make stdout and stderr escape the characters that their encoding lacks, for all code that writes text to them."""
+    codecs.register_error(_ESCAPE, _escape)
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            stream.reconfigure(errors=_ESCAPE)
 
 
 def is_terminal(stream: IO[str] | None) -> bool:
@@ -50,18 +73,26 @@ class SafeText(str):
     __slots__ = ()
 
 
+class JsonText(str):
+    """A JSON document. `echo` prints it as UTF-8 or as ASCII, because parsers expect no other encoding (RFC 8259)."""
+
+    __slots__ = ()
+
+
 def echo(text: str = "", *, err: bool = False) -> None:
     """Print a line to stdout, or to stderr with `err`. All text for a terminal must go through this function.
 
     On a terminal and on stderr, control characters are escaped so that untrusted text cannot inject escape sequences.
-    Piped stdout is left unchanged. Characters that the terminal cannot encode are escaped too.
+    Piped stdout is left unchanged. Characters that the stream cannot encode are escaped too (`configure_streams`).
     """
     stream = sys.stderr if err else sys.stdout
+    encoding = codecs.lookup(getattr(stream, "encoding", None) or "utf-8").name
+    # click writes UTF-8 to an ASCII stream. That loses nothing in a pipe, but a terminal cannot display it.
+    is_ascii_only = encoding != "utf-8" if isinstance(text, JsonText) else encoding == "ascii" and is_terminal(stream)
     if not isinstance(text, SafeText) and (err or is_terminal(stream)):
         text = sanitize(text)
-    if is_terminal(stream):
-        encoding = stream.encoding or "utf-8"
-        text = text.encode(encoding, "backslashreplace").decode(encoding)
+    if is_ascii_only:
+        text = _NOT_ASCII.sub(lambda found: _json_escaped(found[0]), text)
     click.echo(text, err=err, color=True)
 
 
@@ -80,7 +111,7 @@ _to_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 
 def as_json(stats: Any) -> str:
     """Serialize a value as compact, single-line JSON."""
-    return _to_json(stats)
+    return JsonText(_to_json(stats))
 
 
 def table(headers: Sequence[str], rows: Rows, *, may_transpose: bool = False) -> SafeText:

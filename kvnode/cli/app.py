@@ -113,6 +113,7 @@ for _command in (transact, lock, status, hot, init, repair, lab):
 def main() -> NoReturn:
     """Run the command line and exit with one of the documented exit codes."""
     os.umask(files.UMASK)
+    output.configure_streams()
     try:
         code = cli.main(prog_name="kvnode", standalone_mode=False)
     except BaseException as error:
@@ -150,6 +151,8 @@ def _exit_code(error: BaseException) -> int:
             return _fail(error_text.format_error(error), _client_exit_code(error))
         case LocalError():
             return _fail(str(error), FAILED)
+        case ModuleNotFoundError():
+            return _fail(f"the Python module {error.name} is missing; reinstall kvnode with its dependencies", FAILED)
         case OSError():
             return _fail(_describe_os_error(error), FAILED)
     # Match by class name to avoid importing these modules.
@@ -265,9 +268,6 @@ def up(
             f"{planned.data_dir} was created with {len(planned.nodes)} nodes and keeps that size, although there are"
             f" {cores} cores; add a node with `kvnode join NODE`"
         )
-    if not no_gateway and not gateway.is_installed():
-        output.notice(f"starting only the nodes, because the gateway is not installed; {gateway.INSTALL_HINT}")
-        no_gateway = True
     start_options = ["--accept-data-loss"] if accept_data_loss else []
     if accept_data_loss:
         log = planned.data_dir / statefile.LOGS

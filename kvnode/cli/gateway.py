@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 from dataclasses import replace
-from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -26,23 +25,6 @@ from kvnode.util import logs
 if TYPE_CHECKING:
     from kvnode.config import Config, GatewayConfig
     from kvnode.dapr.settings import DaprStore, GatewaySettings
-
-REQUIRED = ("google.protobuf", "google.rpc", "grpc", "grpc_reflection", "httptools", "starlette", "uvicorn", "yaml")
-"""Import names of the packages in the `gateway` extra of `pyproject.toml`."""
-INSTALL_HINT = "install it with `pip install '.[gateway]'` in the checkout, or `pip install 'FILE.whl[gateway]'`"
-
-
-def is_installed() -> bool:
-    """Return whether the gateway's optional dependencies are installed. Nodes and other commands do not need them."""
-    try:
-        return all(find_spec(name) for name in REQUIRED)
-    except ModuleNotFoundError:  # the parent package is missing too
-        return False
-
-
-def _require_extra() -> None:
-    if not is_installed():
-        raise click.ClickException(f"the Dapr API requires the gateway extra, which is not installed; {INSTALL_HINT}")
 
 
 def _validate_setting(context: click.Context, parameter: click.Parameter, text: str | None) -> str | None:
@@ -88,7 +70,6 @@ def gateway(config: Path | None, data_dir: Path | None, allow_shutdown: bool, **
     """
     from kvnode.server.fd_limits import gateway_connections
 
-    _require_extra()
     loaded = configuration.load(target.find_config(config, data_dir))
     table = replace(loaded.gateway, **specified(**overrides))
     table = replace(table, connections_max=gateway_connections(table.connections_max, len(loaded.nodes)))
@@ -182,7 +163,6 @@ def component(socket: Path | None, memory: Path | None, config: Path | None, dat
     Start it before the sidecar, which scans for sockets only once. In the sidecar's component file, set `spec.type:
     state.kvnode`. The metadata may include store, consistency and ttlInSeconds.
     """
-    _require_extra()
     loaded = configuration.load(target.find_config(config, data_dir))
 
     _use_gateway_credentials(loaded)

@@ -16,6 +16,7 @@ import click
 from kvclient.errors import InvalidRequest
 from kvnode.admin import output
 from kvnode.admin.advice import warn_if_unknown_store
+from kvnode.admin.output import JsonText
 from kvnode.cli.base import command
 from kvnode.cli.options import (
     NOT_FOUND,
@@ -47,7 +48,7 @@ def _print_value(item: Item, raw: bool) -> None:
         if output.is_terminal(sys.stdout):
             output.echo()
     else:
-        output.echo(jsonl.value_text(item))
+        output.echo(JsonText(jsonl.value_text(item)))
 
 
 def _print_bytes(value: bytes) -> None:
@@ -122,7 +123,7 @@ def get(
     if explained and item.explain:
         output.echo(output.describe_read(item.explain), err=True)
     if as_json:
-        output.echo(jsonl.item_json(item))
+        output.echo(JsonText(jsonl.item_json(item)))
     else:
         _print_value(item, raw)
 
@@ -153,7 +154,7 @@ def watch(key: str, cluster: ClusterOptions, as_json: bool) -> None:
             if item is None:
                 output.echo("null" if as_json else "")
             else:
-                output.echo(jsonl.item_json(item) if as_json else jsonl.dump_value(item))
+                output.echo(JsonText(jsonl.item_json(item) if as_json else jsonl.dump_value(item)))
 
     with suppress(KeyboardInterrupt):
         cluster.use(work)
@@ -239,9 +240,10 @@ def _operand(type_: str, what: tuple[str, ...]) -> int | list[str]:
 
 
 def _print_updated(item: Item, as_json: bool) -> None:
-    output.echo(
-        output.as_json({"key": item.key, "value": item.value, "etag": item.etag}) if as_json else item.text or ""
-    )
+    if as_json:
+        output.echo(output.as_json({"key": item.key, "value": item.value, "etag": item.etag}))
+    else:
+        output.echo(JsonText(item.text or ""))
 
 
 @command(short_help="Remove elements from a set.")
@@ -304,7 +306,7 @@ def _scan_line(item: Item, values: bool, as_json: bool) -> str:
     from kvnode.bulk import jsonl
 
     if as_json:
-        return jsonl.item_json(item)
+        return JsonText(jsonl.item_json(item))
     key = item.key if item.key.isprintable() else output.as_json(item.key)
     return f"{key}\t{jsonl.dump_value(item)}" if values else key
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 import pytest
 
-from kvnode.cli.app import cli
+from kvnode.cli.app import _exit_code, cli
 
 
 @pytest.mark.parametrize("value", ["-5", "-0.25", "-----BEGIN KEY-----"])
@@ -25,3 +25,8 @@ def test_a_mistyped_option_gets_a_suggestion() -> None:
 def test_an_unknown_command_gets_a_suggestion(typed: str, suggested: str) -> None:
     with pytest.raises(click.UsageError, match=rf"unknown command {typed}; did you mean {suggested}\?"):
         cli.main([typed, "k", "v"], standalone_mode=False)
+
+
+def test_a_missing_dependency_is_reported_in_one_line(capsys: pytest.CaptureFixture[str]) -> None:
+    assert _exit_code(ModuleNotFoundError(name="grpc")) == 1
+    assert "module grpc is missing; reinstall kvnode" in capsys.readouterr().err
