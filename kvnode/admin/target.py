@@ -16,7 +16,7 @@ from kvclient.net.addresses import Address, parse_seeds
 from kvclient.net.credentials import VARIABLES
 from kvnode import config as configuration
 from kvnode.config import Config
-from kvnode.local import plan, statefile
+from kvnode.local import plan, saved_config, statefile
 from kvnode.local.statefile import LocalError
 
 ADMIN = "admin"
@@ -102,14 +102,18 @@ def _check_one_cluster(config: Path | None, data_dir: Path | None) -> None:
 
 def _effective(path: Path) -> Path:
     """Return the configuration of the cluster running in this file's data directory, or `path` if none is running."""
-    directory = configuration.load(path).data_dir
+    directory = _load(path).data_dir
     effective = directory / statefile.CONFIG_FILE
     return effective if statefile.is_supervised(directory) and effective.exists() else path
 
 
+def _load(path: Path) -> Config:
+    return saved_config.load(path) if saved_config.is_saved_copy(path) else configuration.load(path)
+
+
 def from_file(path: Path) -> Target:
     """Return the cluster that a cluster file describes. Raises ConfigError."""
-    config = configuration.load(path)
+    config = _load(path)
     addresses = tuple(Address(node.host, node.port) for node in config.nodes)
     return Target(addresses, tuple(node.id for node in config.nodes), config.cluster_name, config.data_dir, config)
 

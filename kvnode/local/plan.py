@@ -2,12 +2,13 @@
 
 The first of these that exists is used: `--config`, the configuration that `--data-dir` was last started with,
 `./cluster.toml`, the configuration that `./.kvnode` was last started with, or three nodes on ports 7401 to 7403. Once
-nodes have served, their stored ring defines the membership (`kvnode.server.bootstrap`). Planning writes nothing to the
+nodes have served, their stored ring defines the membership (`kvnode.server.bootstrap`). Planning writes no data to the
 data directory.
 """
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import logging
 import os
@@ -16,6 +17,7 @@ import socket
 import tempfile
 from collections import Counter
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -23,7 +25,7 @@ from typing import Any
 from kvclient.errors import ConfigError
 from kvnode import config as configuration
 from kvnode.config import Config, GatewayConfig, NodeConfig
-from kvnode.local import statefile
+from kvnode.local import saved_config, statefile
 from kvnode.local.statefile import CONFIG_FILE, LOGS, LocalError
 from kvnode.util import files
 
@@ -57,7 +59,7 @@ def make(file: Path | None = None, data_dir: Path | None = None, nodes: int | No
     config = replace(config, data_dir=(data_dir or config.data_dir).absolute())
     before = _started_with(config)
     if (served := _from_saved_ring(config, before, nodes or AUTO)) is not None:
-        return served
+        return _with_stored_types(served, before)
     if nodes == AUTO:
         nodes = len(before.nodes) if before else max(NODES_DEFAULT, len(config.nodes), cores())
     if nodes is not None:
@@ -89,6 +91,21 @@ def _from_saved_ring(config: Config, before: Config | None, requested: int) -> C
     return with_ring(config, note, before.nodes if before else ())
 
 
+def _with_stored_types(config: Config, before: Config | None) -> Config:
+    """Keep a predefined CRDT store a value store on all nodes if any of them has plain values in it.
+
+    Each node makes the same check, but only for its own rows, and nodes that disagree about a type do not link (R89).
+    """
+    from kvnode.server import bootstrap
+
+    were_typed = bootstrap.predefined_crdt_stores(before) if before else set()
+    if bootstrap.predefined_crdt_stores(config) <= were_typed or statefile.is_supervised(config.data_dir):
+        return config
+    for node in config.nodes:
+        config = asyncio.run(bootstrap.keep_value_stores_of(config, node.id))
+    return config
+
+
 def with_ring(config: Config, note: Mapping[str, Any], before: tuple[NodeConfig, ...] = ()) -> Config:
     """Return `config` with the nodes, partitions and replica counts of a ring that a node has saved.
 
@@ -117,9 +134,24 @@ def find_source(file: Path | None, data_dir: Path | None) -> Path | None:
     before = (data_dir / CONFIG_FILE) if data_dir is not None else None
     candidates = (before, DEFAULT_CONFIG, None if data_dir else DEFAULT_DATA_DIR / CONFIG_FILE)
     found = next((path for path in candidates if path is not None and path.exists()), None)
-    if found is not None:
-        check_file_owner(found)
+    if found is None:
+        return None
+    check_file_owner(found)
+    if found == before and _is_superseded(found):
+        check_file_owner(DEFAULT_CONFIG)
+        return DEFAULT_CONFIG
     return found
+
+
+def _is_superseded(saved: Path) -> bool:
+    """Return whether a saved configuration is no longer valid, and ./cluster.toml describes the same cluster."""
+    with suppress(ConfigError):
+        configuration.load(saved)
+        return False
+    try:
+        return saved_config.load(saved).cluster_name == configuration.load(DEFAULT_CONFIG).cluster_name
+    except ConfigError:
+        return False
 
 
 def cores() -> int:
@@ -238,7 +270,7 @@ def _started_with(config: Config) -> Config | None:
     if not path.exists():
         return None
     try:
-        before = configuration.load(path)
+        before = saved_config.load(path)
     except ConfigError as error:
         raise LocalError(f"cannot read the configuration saved by an earlier `kvnode up`: {error}") from error
     if before.cluster_name != config.cluster_name:

@@ -11,13 +11,16 @@ Otherwise renaming all nodes at once would start a second, empty cluster next to
 
 from __future__ import annotations
 
+import asyncio
 import json
-from contextlib import closing
+import logging
+from contextlib import closing, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from kvnode.cluster.view import EPOCH, initial_epoch, ring_record
-from kvnode.config import Config, StoreConfig
+from kvnode.config import MERGING_STORES, Config, StoreConfig
 from kvnode.coordinator.hints import store as hint_store
 from kvnode.core.membership import Epoch
 from kvnode.core.quorum import Quorums
@@ -25,6 +28,7 @@ from kvnode.core.ring import RingNode, RingRecord
 from kvnode.storage import data_dir as directory
 from kvnode.storage.engine import Engine
 from kvnode.storage.errors import StorageError
+from kvnode.storage.rocksdb import RocksEngine
 
 _TYPES = "types"
 _UNKNOWN_ADDRESS = ("", 0)
@@ -33,6 +37,8 @@ node connects.
 """
 
 Snapshot = dict[str, Any]
+
+_log = logging.getLogger("kvnode")
 
 
 def make_snapshot(epoch: Epoch) -> Snapshot:
@@ -100,6 +106,43 @@ def _read_snapshot(path: Path, cluster: str, started_with: Config | None = None)
         return directory.read_ring(path) or (make_snapshot(initial_epoch(started_with)) if started_with else None)
     except StorageError:  # that node reports the error when it starts; it must not block the others
         return None
+
+
+def predefined_crdt_stores(config: Config) -> set[str]:
+    """Return the stores of `config` that have the name and the type of a CRDT store in the default configuration."""
+    return {name for name, type_ in MERGING_STORES if name in config.stores and config.stores[name].type == type_}
+
+
+def keep_value_stores(config: Config, engine: Engine, partitions: int) -> Config:
+    """Return `config` with type "value" for each predefined CRDT store in which `engine` holds plain values.
+
+    In release 0.1 these names were ordinary stores. The user never chose the new type, so it must not stop the node.
+    """
+    recorded = json.loads(engine.load_meta(_TYPES) or b"{}")
+    stores = dict(config.stores)
+    for name in sorted(predefined_crdt_stores(config)):
+        if name not in recorded and _has_rows(engine, partitions, name):
+            _log.warning(
+                'store "%s" holds plain values, so it keeps type = "value" instead of "%s"; set that type in'
+                " [stores.%s] on every node, and use another name for the CRDT store",
+                *(name, stores[name].type, name),
+            )
+            stores[name] = replace(stores[name], type=StoreConfig.type)
+    return replace(config, stores=stores)
+
+
+async def keep_value_stores_of(config: Config, node_id: str) -> Config:
+    """Apply `keep_value_stores` to the data directory of a stopped node, if it has served this cluster."""
+    path = config.data_dir / node_id
+    with suppress(StorageError):  # the node reports the error when it starts
+        if directory.cluster_served(path) == config.cluster_name:
+            loop = asyncio.get_running_loop()
+            engine = RocksEngine.open(path / "rows", config.limits, lambda error: None, loop, create=False)
+            try:
+                return keep_value_stores(config, engine, config.partitions)
+            finally:
+                await engine.close()
+    return config
 
 
 def check_store_types(config: Config, engine: Engine) -> None:

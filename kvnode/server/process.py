@@ -120,6 +120,7 @@ async def run(config: Config, node_id: str, reread: Callable[[], Config], *, acc
         )
         directory.mark_rows()
         first = bootstrap.first_epoch(config, node_id)
+        config = bootstrap.keep_value_stores(config, engine, first.ring.partitions)
         bootstrap.check_store_types(replace(config, partitions=first.ring.partitions), engine)
         kept = directory.identity
         identity = ProcessIdentity(node_id, kept.node_id, kept.incarnation, runtime.rng.getrandbits(63))

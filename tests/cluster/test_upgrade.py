@@ -4,33 +4,21 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import subprocess
 import sys
+from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import ROOT, kvnode
+from processes import kvnode
 
 from kvnode import __version__ as now
 from kvnode.local.plan import free_ports
 
-BEFORE, COMMIT_BEFORE = "0.2.0", "99cbfd8641bb6d07539c55b767dca510e702698d"
+BEFORE = "0.2.0"
 NAMES = ("n1", "n2", "n3")
-
-
-@pytest.fixture
-def installed_before(tmp_path: Path) -> Path:
-    """A directory with the packages of the previous release, which run on the dependencies of this one."""
-    archive = ["git", "-C", ROOT, "archive", "--output", tmp_path / "before.tar", COMMIT_BEFORE]
-    if not shutil.which("git") or subprocess.run(archive, check=False).returncode:
-        pytest.skip(f"version {BEFORE} is installed from the history, which this checkout lacks")
-    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--no-build-isolation", "--no-compile"]
-    pure = os.environ | {"KVNODE_COMPILE": "0"}
-    subprocess.run([*pip, "--target", tmp_path / "before", tmp_path / "before.tar"], env=pure, check=True)
-    return tmp_path / "before"
 
 
 def write_cluster_file(path: Path) -> None:
@@ -42,7 +30,10 @@ def write_cluster_file(path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_cluster_is_upgraded_and_rolled_back_under_load(tmp_path: Path, installed_before: Path) -> None:
+def test_a_cluster_is_upgraded_and_rolled_back_under_load(
+    tmp_path: Path, install_release: Callable[[str], Path]
+) -> None:
+    installed_before = install_release(BEFORE)
     write_cluster_file(tmp_path / "cluster.toml")
     versions = dict.fromkeys(NAMES, BEFORE)
 

@@ -161,3 +161,17 @@ def test_store_type_cannot_change_while_hints_hold_its_writes() -> None:
     HintStore(["n1"], engine).put(0, b"\0\7likes\0a/b", 1, Entry(b"\1" + bytes(61)))
     with pytest.raises(StorageError, match='"likes" holds data of type = "value"'):
         bootstrap.check_store_types(with_store(plain, StoreConfig("likes", type="counter")), engine)
+
+
+@pytest.mark.parametrize("was_typed", [False, True])
+def test_a_predefined_crdt_store_with_plain_values_stays_a_value_store(was_typed: bool) -> None:
+    """R89: release 0.1 had no store types, so its users may have values in a store named `counters`."""
+    engine, config = MemoryEngine(lambda then: then(), lambda error: None), local(3)
+    if was_typed:
+        bootstrap.check_store_types(config, engine)
+    row = EMPTY_KEY_STATE._replace(overlay=Entry(b"\1" + bytes(61)))
+    engine.put(b"\0\7counters\0k", row, sync=True, callback=None)
+    for _ in range(2):
+        kept = bootstrap.keep_value_stores(config, engine, config.partitions)
+        bootstrap.check_store_types(kept, engine)
+        assert (kept.stores["counters"].type, kept.stores["sets"].type) == ("counter" if was_typed else "value", "set")

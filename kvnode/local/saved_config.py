@@ -1,0 +1,58 @@
+"""Read the copy of the configuration that `kvnode up` saves in a data directory.
+
+Release 0.1 saved copies that later releases reject, such as one with public node addresses and no [security] table. The
+user did not write that file, and corrects their own instead. The copy still records where the data was placed.
+"""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from kvclient.errors import ConfigError
+from kvnode import config as configuration
+from kvnode.config import Config, NodeConfig, StoreConfig
+from kvnode.local.statefile import CONFIG_FILE, LOCK_FILE
+
+_BYTES_MAX = 1 << 20
+_QUORUM_KEYS = ("replicas", "q1", "q2")
+
+
+def is_saved_copy(path: Path) -> bool:
+    """Return whether `path` is the copy that a supervisor saved, and not a user's own file."""
+    return path.name == CONFIG_FILE and path.with_name(LOCK_FILE).exists()
+
+
+def load(path: Path) -> Config:
+    """Load a saved copy, in order to find or identify its cluster. Raises ConfigError.
+
+    If release 0.1 saved it and it is no longer valid, the result has only the cluster's name, nodes, partitions and
+    quorums. Never start nodes with the result.
+    """
+    try:
+        return configuration.load(path)
+    except ConfigError as error:
+        try:
+            with path.open("rb") as file:
+                data = file.read(_BYTES_MAX + 1)
+            tables = tomllib.loads(data.decode()) if len(data) <= _BYTES_MAX else None
+            if tables is not None and "security" not in tables:  # later releases always save this table
+                return _placement(tables, path.parent)
+        except (OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
+            raise error from None
+        raise
+
+
+def _placement(tables: Mapping[str, Any], directory: Path) -> Config:
+    nodes = tuple(
+        NodeConfig(node["id"], node["host"], node["port"], zone=node.get("zone", ""), weight=node.get("weight", 1.0))
+        for node in tables["nodes"]
+    )
+    stores = {configuration.DEFAULT_STORE: StoreConfig()}
+    for name, table in tables.get("stores", {}).items():
+        stores[name] = StoreConfig(name, **{key: table[key] for key in _QUORUM_KEYS if key in table})
+    cluster = tables["cluster"]
+    partitions = cluster.get("partitions", Config.partitions)
+    return Config(cluster["name"], nodes, directory, partitions=partitions, stores=stores)

@@ -1,0 +1,122 @@
+"""Data written by every release opens in this version (docs/reference/compatibility.md)."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+from old_releases import COMMITS
+from processes import RealCluster, kvnode
+
+import kvclient.sync
+from kvnode.local.plan import free_ports
+
+pytestmark = pytest.mark.slow
+
+COUNTERS = '[stores.counters]\ntype = "counter"\n'
+NODES = 4
+"""More than the replica count, so that one node has no row of the only key in the store `counters`."""
+
+
+@dataclass
+class OldData:
+    """What a release left in `directory`: cluster.toml, .kvnode, STORE.jsonl and, from 0.2 on, backup."""
+
+    version: str
+    directory: Path
+    address: str
+    operation_id: kvclient.OperationId
+    items: dict[tuple[str, str], kvclient.Item | None]
+
+
+@pytest.fixture(scope="module", params=COMMITS)
+def old(request: Any, install_release: Callable[[str], Path], tmp_path_factory: pytest.TempPathFactory) -> OldData:
+    version, directory, ports = request.param, tmp_path_factory.mktemp("old"), free_ports(NODES)
+    variables, address = os.environ | {"PYTHONPATH": str(install_release(version))}, f"127.0.0.1:{ports[0]}"
+
+    def run(*arguments: str) -> None:
+        subprocess.run([sys.executable, *arguments], env=variables, cwd=directory, timeout=120, check=True)
+
+    nodes = "".join(f'[[nodes]]\nid = "n{n}"\nhost = "127.0.0.1"\nport = {port}\n' for n, port in enumerate(ports, 1))
+    plain = f'[cluster]\nname = "old"\n{nodes}'
+    (directory / "cluster.toml").write_text(plain if version == "0.1.0" else plain + COUNTERS)
+    try:
+        run("-m", "kvnode", "up", "--detach", "--no-gateway")
+        wait_for_links(address)
+        run(str(Path(__file__).with_name("old_data_writer.py")), address, "written.pickle")
+        run("-m", "kvnode", "repair")  # an export of 0.1 reads one replica
+        for store in ("default", "counters"):
+            run("-m", "kvnode", "export", "--store", store, "--output", f"{store}.jsonl")
+        if version != "0.1.0":
+            run("-m", "kvnode", "backup", "backup", "--pace", "100")
+        for name in ("n1", "n2"):  # the other nodes stop cleanly
+            run("-m", "kvnode", "kill", name)
+    finally:
+        run("-m", "kvnode", "down")
+    (directory / "cluster.toml").write_text(plain + COUNTERS)  # as in the cluster file that is shipped since 0.2
+    written_by, operation_id, items = pickle.loads((directory / "written.pickle").read_bytes())
+    assert written_by == version
+    return OldData(version, directory, address, operation_id, items)
+
+
+def wait_for_links(address: str) -> None:
+    with kvclient.sync.connect(address, timeout=60, connect_timeout=60) as kv:
+        for _ in range(300):
+            if all([*node.get("peers", {}).values()] == ["up"] * (NODES - 1) for node in kv.status().values()):
+                return
+            time.sleep(0.2)
+    pytest.fail("the nodes did not link to each other")
+
+
+def assert_same(kv: kvclient.sync.Kv, items: dict[tuple[str, str], Any], *fields: str) -> None:
+    def describe(item: kvclient.Item | None) -> list[object] | None:
+        return None if item is None else [getattr(item, field) for field in fields]
+
+    found = {(store, key): describe(kv.store(store).get(key, consistency="strong")) for store, key in items}
+    assert found == {name: describe(item) for name, item in items.items()}
+
+
+def test_data_directories_open_with_their_values_etags_and_expiry(old: OldData) -> None:
+    for is_last_start in (False, True):
+        try:
+            started = kvnode("up", "--detach", "--no-gateway", cwd=old.directory)
+            assert started.returncode == 0, started.stderr
+            assert ('"counters" holds plain values' in started.stderr) == (old.version == "0.1.0")
+            wait_for_links(old.address)
+            with kvclient.sync.connect(old.address, timeout=60) as kv:
+                assert_same(kv, old.items, "raw", "is_json", "etag", "expires_at")
+                if is_last_start:
+                    assert kv.put("strong/0", "new", etag=old.items["default", "strong/0"].etag).value == "new"
+        finally:
+            kvnode("down", cwd=old.directory)
+
+
+def test_exports_and_backups_load(old: OldData, new_cluster: Callable[..., Any]) -> None:
+    def succeed(cluster: RealCluster, *arguments: str) -> None:
+        done = cluster.kvnode(*arguments, cwd=old.directory)
+        assert done.returncode == 0, done.stderr
+
+    is_first = old.version == "0.1.0"  # its exports have no expiry times, and it has no backups
+    counters = "renamed" if is_first else "counters"
+    items = {(counters if store == "counters" else store, key): item for (store, key), item in old.items.items()}
+    with new_cluster("imported", nodes=1) as cluster, kvclient.sync.connect(cluster.addresses, timeout=60) as kv:
+        succeed(cluster, "import", "default.jsonl")
+        succeed(cluster, "import", "counters.jsonl", "--store", counters)
+        assert_same(kv, items, "value", *(() if is_first else ("expires_at",)))
+    if not is_first:
+        with new_cluster("restored", nodes=1) as cluster, kvclient.sync.connect(cluster.addresses, timeout=60) as kv:
+            succeed(cluster, "restore", "backup")
+            assert_same(kv, items, "raw", "is_json", "expires_at")
+
+
+def test_a_pickled_operation_id_loads(old: OldData) -> None:
+    assert type(old.operation_id) is kvclient.OperationId
+    assert (len(old.operation_id.session), old.operation_id.sequence, old.operation_id.part) == (8, 1, 0)

@@ -1,0 +1,34 @@
+"""Installs earlier releases from the git history. They run on the dependencies of this version."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable
+from functools import cache
+from pathlib import Path
+
+import pytest
+from processes import ROOT
+
+COMMITS = {"0.1.0": "622021a242b0097058c9e6873df10deead2a2bf8", "0.2.0": "99cbfd8641bb6d07539c55b767dca510e702698d"}
+
+
+@pytest.fixture(scope="session")
+def install_release(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
+    """A function that installs a release once, and returns the directory to put on PYTHONPATH."""
+
+    @cache
+    def install(version: str) -> Path:
+        directory = tmp_path_factory.mktemp("release")
+        source, packages = directory / "source.tar", directory / "packages"
+        archive = ["git", "-C", ROOT, "archive", "--output", source, COMMITS[version]]
+        if not shutil.which("git") or subprocess.run(archive, check=False).returncode:
+            pytest.skip(f"version {version} is installed from the history, which this checkout lacks")
+        pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--no-build-isolation", "--no-compile"]
+        subprocess.run([*pip, "--target", packages, source], env=os.environ | {"KVNODE_COMPILE": "0"}, check=True)
+        return packages
+
+    return install
