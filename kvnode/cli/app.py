@@ -112,10 +112,10 @@ for _command in (transact, lock, status, hot, init, repair, lab):
 
 def main() -> NoReturn:
     """Run the command line and exit with one of the documented exit codes."""
-    os.umask(files.UMASK)
+    umask = os.umask(files.UMASK)  # `kvnode lock` restores it for its command
     output.configure_streams()
     try:
-        code = cli.main(prog_name="kvnode", standalone_mode=False)
+        code = cli.main(prog_name="kvnode", standalone_mode=False, obj=umask)
     except BaseException as error:
         code = _exit_code(error)
     _exit(code if isinstance(code, int) else DONE)
