@@ -146,11 +146,13 @@ def watch(key: str, cluster: ClusterOptions, as_json: bool) -> None:
     """Print the current value of KEY, then the latest value after each change, until Ctrl-C.
 
     An empty line (null with --json) means that the key does not exist. Intermediate values may be skipped.
+    The command keeps retrying during an outage of the cluster, unless --timeout is given.
     """
     from kvnode.bulk import jsonl
+    from kvnode.cli.outage import watch_through_outages
 
     async def work(store: Store) -> None:
-        async for item in store.watch(key):
+        async for item in watch_through_outages(store, key) if cluster.timeout is None else store.watch(key):
             if item is None:
                 output.echo("null" if as_json else "")
             else:
