@@ -1,0 +1,123 @@
+"""Tests of `kvnode lock` with real processes: the process tree, signals and the inherited environment (R81)."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shlex
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import kvclient.sync
+
+Start = Callable[..., subprocess.Popen[str]]
+
+STUBBORN = """
+import fcntl, os, signal, sys, time
+if os.fork():
+    time.sleep(float(sys.argv[2]))
+    sys.exit(7)
+os.setsid()
+signal.signal(signal.SIGTERM, signal.SIG_IGN)
+file = open(sys.argv[1], "w")
+fcntl.flock(file, fcntl.LOCK_EX)
+print("started", flush=True)
+time.sleep(60)
+"""
+"""A job with a child that leaves the session, ignores SIGTERM, and holds a file lock for as long as it lives."""
+
+COUNTING = """
+import signal
+signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGUSR1))
+print("started", flush=True)
+while (number := signal.sigwait((signal.SIGINT, signal.SIGUSR1))) == signal.SIGINT:
+    print("interrupt", flush=True)
+"""
+
+
+def lock_line(cluster: Any, name: str, *options: str) -> list[str]:
+    return [sys.executable, "-m", "kvnode", "lock", name, "--data-dir", str(cluster.directory), *options, "--"]
+
+
+@pytest.fixture
+def start(shared_cluster: Any) -> Iterator[Start]:
+    """Start `kvnode lock` in its own process group, and wait until its command prints "started"."""
+    started: list[subprocess.Popen[str]] = []
+
+    def run(name: str, *command: str, ttl: str = "10") -> subprocess.Popen[str]:
+        line = [*lock_line(shared_cluster, name, "--ttl", ttl), *command]
+        started.append(process := subprocess.Popen(line, stdout=subprocess.PIPE, text=True, process_group=0))
+        assert process.stdout is not None
+        assert process.stdout.readline() == "started\n"
+        return process
+
+    yield run
+    for process in started:
+        with suppress(ProcessLookupError):
+            process.kill()
+        process.communicate()
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can track a process that is orphaned at once")
+@pytest.mark.parametrize("event", ["terminated", "killed", "group killed", "stopped", "key deleted", "job exits"])
+def test_no_process_of_the_job_outlives_the_lock(shared_cluster: Any, start: Start, tmp_path: Path, event: str) -> None:
+    witness = tmp_path / "witness"
+    holder = start(event, sys.executable, "-c", STUBBORN, str(witness), "1" if event == "job exits" else "60", ttl="3")
+    with kvclient.sync.connect(shared_cluster.addresses) as kv:
+        if event == "group killed":
+            os.killpg(holder.pid, signal.SIGKILL)
+        elif event == "key deleted":
+            kv.delete(event, consistency="strong")
+            assert holder.wait(30) == 1
+        elif event != "job exits":
+            holder.send_signal({"terminated": signal.SIGTERM, "killed": signal.SIGKILL}.get(event, signal.SIGSTOP))
+        with kv.lock(event, ttl=30, wait=30), witness.open() as file:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # raises if the job's child is alive
+    holder.send_signal(signal.SIGCONT)
+    assert holder.wait(30) == {"terminated": 143, "stopped": 1, "key deleted": 1, "job exits": 7}.get(event, -9)
+
+
+def test_a_signal_reaches_the_command_once_whether_sent_to_the_wrapper_or_its_group(start: Start) -> None:
+    holder = start("signals", sys.executable, "-c", COUNTING)
+    assert holder.stdout is not None
+    for send in (os.kill, os.killpg, os.kill):
+        send(holder.pid, signal.SIGINT)
+        assert holder.stdout.readline() == "interrupt\n"
+        with suppress(subprocess.TimeoutExpired):
+            holder.wait(0.2)  # a signal that is sent while another is pending would be merged with it
+    holder.send_signal(signal.SIGUSR1)
+    assert (holder.stdout.read(), holder.wait(30)) == ("", 0)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_the_command_inherits_what_it_would_without_the_wrapper(shared_cluster: Any, tmp_path: Path) -> None:
+    job = tmp_path / "job"  # a script without a "#!" line
+    job.write_text(
+        "umask; grep -E 'Sig(Blk|Ign)' /proc/self/status; cut -d' ' -f5,6 /proc/self/stat; ls /proc/self/fd; cat <&5"
+    )
+    job.chmod(0o700)
+    wrapper = shlex.join(lock_line(shared_cluster, "inherits"))
+    script = f"umask 002; trap '' HUP; env {job} 5<{job}; echo; echo =; {wrapper} {job} 5<{job}; echo"
+    plain, wrapped = subprocess.check_output(["sh", "-c", script], text=True).split("=\n")
+    assert plain.startswith("0002\n")
+    assert wrapped == plain
+
+
+def test_a_missing_command_exits_as_in_a_shell(shared_cluster: Any) -> None:
+    done = subprocess.run([*lock_line(shared_cluster, "missing"), "./missing"], capture_output=True, check=False)
+    assert (done.returncode, done.stderr) == (127, b"kvnode: cannot run ./missing: No such file or directory\n")
+
+
+def test_waiting_for_the_lock_of_an_enclosing_command_is_refused(shared_cluster: Any) -> None:
+    line = lock_line(shared_cluster, "nested")
+    done = subprocess.run([*line, *line, "true"], capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 2
+    assert "would deadlock" in done.stderr
