@@ -21,11 +21,13 @@ from kvnode.runtime import Clock
 _SAMPLES: Final = 1024
 _SAMPLE_EVERY: Final = 8
 STATUS: Final = "status"
-"""The kind of request that is excluded from operation counts, so that monitoring does not count itself and a write that
-first requests its timestamp is not counted twice.
+"""The kind of status, timestamp, watch and maintenance requests, which the operation counts exclude. Otherwise
+monitoring would count itself, and a write that first requests its timestamp would count twice.
 """
 NO_STORE: Final = "none"
-"""Store class of a request that has no single key, or that ended before its store was looked up."""
+"""The `store_class` label (normally the store's type) of a request that has no single key, or that ended before its
+store was looked up.
+"""
 TURNED_AWAY: Final = "turned away"
 """Outcome label of a request that admission control rejected."""
 _OUTCOMES: Final = ("ok", "conflict", "not applied", "unknown", TURNED_AWAY)

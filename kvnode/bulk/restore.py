@@ -118,7 +118,10 @@ def _raised(tally: Tally) -> int:
 
 
 class _Restorer(Importer):
-    """An importer that never overwrites keys. An existing key is from an earlier run, or verification reports it."""
+    """An importer that never overwrites keys.
+
+    A key that already exists was either restored by an earlier run, or will be reported by the verification.
+    """
 
     async def _write(self, line: Line) -> None:
         # Siblings take several writes, so replace a partial set of them, but never another client's value.

@@ -62,7 +62,7 @@ class ChangeRequest:
         }.get(self.what, "the change was aborted")
 
     def message(self, extra: int = 0) -> m.ChangeMembership:
-        """Return the Change message for this request, with optional extra option flags."""
+        """Return the `ChangeMembership` message for this request, with the flags in `extra` added to its options."""
         return m.ChangeMembership(1, self.what, self.node, self.by, self.options | extra, self.ring)
 
 

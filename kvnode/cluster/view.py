@@ -92,7 +92,7 @@ class View:
         self.unsynced = {name.encode() for name, store in config.stores.items() if store.durability == "os"}
         """Names of the stores whose writes are acknowledged without a disk sync."""
         self.grace_ms_min = 1000 * min(store.gc_grace_s for store in config.stores.values())
-        """The shortest gc_grace of any store. A write younger than this is stale in no store (R37)."""
+        """The shortest gc_grace of any store. A write younger than this is never rejected as stale (R37)."""
         self.max_offset_ms = config.limits.max_offset_ms
         self.adopt(epoch or initial_epoch(config))
 
@@ -106,8 +106,8 @@ class View:
         old = _Layout(epoch, epoch.ring, self.names)
         new = _Layout(epoch, epoch.next, self.names) if epoch.next is not None else old
         self.digest = old.table.digest(epoch.ring.stores) ^ self._types
-        """Equal on two nodes in the same epoch exactly if they agree on replicas, quorum sizes and store
-        types (R89).
+        """A hash of the replica placement, quorum sizes and store types. Two nodes in the same epoch compare it to
+        check that they agree on these (R89).
         """
         self.preference = old.preference
         """For each partition, all nodes that serve clients, in preference order."""

@@ -136,7 +136,7 @@ class Request:
     def reply_unknown(self, why: str = codes.IN_DOUBT) -> None:
         """Reply that the outcome is unknown.
 
-        For any `why` but the default, a retry cannot determine the outcome either.
+        With the default `why`, a retry may determine the outcome. With any other, it cannot.
         """
         self.reply(make_reply(self.number, Result(op.UNKNOWN, code=why)))
 

@@ -23,7 +23,7 @@ from typing import Final
 SHARE_MIN: Final = 1 / 16
 _INCREASE: Final = 0.1
 _SLOWDOWN_FACTOR: Final = 1.5
-"""The share is halved when p99 exceeds the baseline by this factor, well before latency has doubled."""
+"""The repair rate is halved when the clients' p99 latency exceeds its baseline by this factor."""
 _BASELINE_MS_MIN: Final = 7.0
 """Lower bound for the baseline. A p99 below it is noise from garbage collection or scheduling."""
 SAMPLES_MIN: Final = 20

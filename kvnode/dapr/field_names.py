@@ -107,7 +107,7 @@ def _resembles(given: str, known: str) -> bool:
 
 
 def _closely_resembles(given: str, known: str) -> bool:
-    """Like `_resembles`, but never true for a different word, such as "eta", "concurrent" or "ttlPolicy"."""
+    """A stricter `_resembles` that matches only misspellings, not words such as "eta", "concurrent" or "ttlPolicy"."""
     if known == TTL_NAME:
         return _ttl_with_unit.fullmatch(given) is not None or _edit_distance(given, _normalize(known)) <= 2
     return _edit_distance(given, known) <= (1 if len(known) > 5 else 0)

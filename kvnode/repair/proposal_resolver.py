@@ -44,7 +44,7 @@ _ROUNDS_MAX = 32
 _ROUND_BYTES = 1024
 """Estimated cost of a round, excluding its record, charged to the repair budget."""
 _BELOW_MAX = 1024
-"""Maximum number of keys that wait for the repair budget after a replica rejected their record as below its floor."""
+"""Maximum number of keys that wait for the repair budget after a replica's purge floor blocked their commit."""
 _BELOW_TOGETHER = 32
 """Maximum number of those keys that are processed per loop iteration."""
 _BELOW_S_MIN = 0.01
@@ -164,12 +164,11 @@ class Resolver:
     # -- records below a floor
 
     def on_below_floor(self, link: Link, below: m.BelowFloor) -> None:
-        """Get a record accepted again at a higher ballot, because a replica rejected its commit as below its floor
-        (R12).
+        """Propose a record again at a higher ballot, after a replica's purge floor blocked its commit (R12).
 
-        Nothing is done if the key was purged meanwhile. The key is queued if the repair budget is spent. That is
-        common, because sending the rejected record often spends it, and resending would do so again. Beyond
-        `_BELOW_MAX` queued keys, the repair is left to the next read or anti-entropy session.
+        Nothing is done if the key was purged meanwhile. If the repair budget is exhausted, the key is queued rather
+        than dropped: sending the rejected record often exhausts the budget, so the next attempt would fail in the same
+        way. Beyond `_BELOW_MAX` queued keys, the repair is left to the next read or anti-entropy session.
         """
         key = below.key
         self._registers.get(key)  # raises MessageError for a malformed key

@@ -19,7 +19,7 @@ from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Rng
 
 ROWS = 256
-"""Maximum rows per batch. Reading them takes a millisecond on an idle node, and half that on a busy one."""
+"""Maximum rows per batch. Reading a batch takes 0.5 ms (on a busy node) to 1 ms (on an idle one)."""
 REST_S = 0.2
 """Pause between batches, which gives 1,280 rows per second at 0.5% of a core. Smaller batches would cost more, because
 the CPU caches are cold after each pause.
@@ -75,7 +75,10 @@ class RowScanner:
         """Number of times that any cursor has reached the end of the rows."""
 
     def tick(self, now_s: float) -> None:
-        """Read one batch for the next listener that is ready, and for all others at its position. Raises DamagedRow."""
+        """Read one batch of rows for the next listener that is ready. Raises DamagedRow.
+
+        Other listeners that are at the same scan position and have room receive the same batch.
+        """
         if now_s < self._rests_until_s:
             return
         for cursor in self._cursors:

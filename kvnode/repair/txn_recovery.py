@@ -37,8 +37,8 @@ class TxnRecovery:
         self._registers = registers
         self._transactions = transactions
         self._known: dict[bytes, tuple[float, float, frozenset[TxnId]]] = {}
-        """For each key: when it was last checked, since when it has held state of the same transactions, and their
-        names. The least recently checked key comes first.
+        """For each key: the time of its last check, the time when its current transactions were first seen, and the
+        ids of those transactions. The least recently checked key comes first.
         """
         self._now_s = 0.0
         self.ended = 0

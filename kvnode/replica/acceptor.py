@@ -107,7 +107,7 @@ class Acceptor:
         self._learn = learn
         self._max_offset_ms = hlc.max_offset_ms
         self._horizon = b""
-        """The HLC timestamp `max_offset` in the future, as bytes. Recomputed when an Accept exceeds it."""
+        """The current time plus `max_offset`, as an encoded HLC timestamp. Recomputed when an Accept exceeds it."""
         self.superseded = 0
         """Number of eventual writes that were already superseded when they arrived (protocol section 7)."""
         self.stale = 0
@@ -350,9 +350,11 @@ class Acceptor:
     def _is_stale(self, key: bytes, register: Register, version: Version, now_ms: int) -> bool:
         """Return whether an eventual write must be rejected because it may predate a purged delete (R37).
 
-        A write older than gc_grace is safe only if a committed change is known to supersede it. A proposal may never be
-        chosen, a record that only holds the deduplication table of an absent key supersedes nothing, and a change below
-        the write's base may belong to a key that was recreated after the purge.
+        A write older than gc_grace is safe only if a committed change is known to supersede it. These do not count:
+
+        - A proposal, because it may never be chosen.
+        - A record that holds only the deduplication table of an absent key.
+        - A change older than the write's base version, because the key may have been recreated after the purge.
         """
         age_ms = now_ms - timestamp_to_ms(version_timestamp(version))
         if age_ms <= self._view.grace_ms_min:

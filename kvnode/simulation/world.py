@@ -242,7 +242,10 @@ class SimHost:
         self._die(process, error)
 
     def _on_refusal(self, process: SimProcess, text: str) -> None:
-        """End a process whose identity the other nodes rejected (R1). Unless a backup was restored, fail the run."""
+        """End a process whose identity the other nodes rejected (R1).
+
+        This is expected only after the host was restored from a backup. In any other case the simulation fails.
+        """
         error = SimError(f"{self.name} was rejected by the cluster: {text}")
         if not self.is_restored:
             self.world.loop.fail(process, error)

@@ -60,7 +60,7 @@ class _Batch(Generic[Key, Result]):
         self._wake()
 
     async def _is_done(self, key: Key) -> bool:
-        """Run the call for one key. Return False if it should be retried after another call finishes."""
+        """Run the call for one key. Return False if it raised Overloaded and can be retried when another call ends."""
         try:
             self.results[key] = await self._one(key)
         except Overloaded as error:

@@ -10,7 +10,9 @@ TOKENS: Final = "lock-tokens"
 
 _QUEUE_MARK: Final = "\x1flock-queue"
 _STEM_BYTES_MAX: Final = 960
-"""Leaves room in a key of 1,024 bytes for a hash (16), the mark (11) and a client's id (17)."""
+"""Maximum bytes of a lock's key that its queue key repeats. Within the key limit of 1,024 bytes, this leaves room for
+a hash (16), `_QUEUE_MARK` (11) and a client's id (17).
+"""
 
 
 def queue_key(lock: str) -> str:

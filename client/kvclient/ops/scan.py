@@ -243,7 +243,7 @@ class _Scan:
         return sorted((key, bodies[0] if bodies == bodies[:1] * self.copies else b"") for key, bodies in found.items())
 
     def _leave(self, stream: _Stream) -> None:
-        """Release the stream's partitions, so that other streams may read them from its node."""
+        """Record that the stream's node is no longer being read for its partitions, so it can be chosen again."""
         for partition in stream.partitions:
             self._read_at[partition].discard(stream.link.name)
 

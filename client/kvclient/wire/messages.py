@@ -140,7 +140,10 @@ SCAN_VALUES includes the bodies. SCAN_COMPLETE fails instead of returning possib
 recover its state (R65). SCAN_STEPS lets a page end without any key and return only a cursor (MORE_AFTER_CURSOR).
 """
 SCAN_UNDECIDED: Final = 8
-"""Scan option: list keys that may have an undecided newer value with an empty body, and list their stores (R71)."""
+"""Scan option: if a key may have a newer value that is still undecided, return the key with an empty body (R71).
+
+A listing of stores then also includes the stores of such keys.
+"""
 
 
 class Get(Message, tag=10):
@@ -267,7 +270,10 @@ class Merge(Message, tag=18):
     ttl_ms: int
     """Time to live; 0 means no expiry."""
     read: bytes
-    """The causal context, as an encoded CRDT state: a put replaces exactly these operations. Empty replaces all."""
+    """The causal context: the encoded CRDT state that the client read.
+
+    A put replaces only the operations in that state. If the context is empty, the put replaces all operations.
+    """
 
 
 class SessionGet(Message, tag=19):
@@ -316,8 +322,8 @@ class Watch(Message, tag=29):
 # -- replies to client requests
 
 NO_MORE, MORE, MORE_AFTER_CURSOR = 0, 1, 2
-"""Values of `Page.more`: the last page; continue after the last key; the last row is only a cursor to
-continue after.
+"""Values of `Page.more`. NO_MORE: this is the last page. MORE: the scan continues after the last row.
+MORE_AFTER_CURSOR: the same, but the last row only marks the position and is not a result.
 """
 
 
@@ -670,7 +676,7 @@ class ResolveIntent(TxnRequest, tag=53):
     """Phase 2 on a secondary key: commit or roll back the transaction's intent. Reply: `Applied`."""
 
     is_applied: int
-    """1 makes the intent the key's value. 0 discards it, unless it belongs to a later run."""
+    """1 commits the intent. 0 rolls it back, unless a later run (retry) of the transaction has prewritten it."""
 
 
 # -- tombstone purge (R35); the ballot is that of the identity round that all N replicas accepted
@@ -821,7 +827,7 @@ class CheckCommits(Message, tag=87):
 
 
 class CheckCommitsReply(Message, tag=88):
-    """The reply to `CheckCommits`: how many commits changed the state, and which need their records."""
+    """The reply to `CheckCommits`: how many commits the replica applied, and the indexes of the records it lacks."""
 
     number: int
     changed: int

@@ -95,7 +95,7 @@ class ProposalStatus(TypedDict, total=False):
 
 
 class TombstoneStatus(TypedDict, total=False):
-    """The purging of tombstones. `waits_for` counts the blocked ones by the name of the replica that they need."""
+    """Tombstone purge statistics. `waits_for` maps a replica's name to the number of purges that it blocks."""
 
     waiting: int
     purged: int

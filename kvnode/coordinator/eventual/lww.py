@@ -261,7 +261,10 @@ class Eventual:
         )
 
     def _wait_until_clear(self, rpc: Rpc, write: EventualWrite) -> Waiting[bool]:
-        """Wait until the write can be assigned its version. Return False if the request has failed meanwhile."""
+        """Wait for any undecided proposal or write intent on the key, so that the write can be assigned its version.
+
+        Return False if the request has failed meanwhile.
+        """
         key, request = write.key, write.request
         if not self._can_reach(rpc, write):
             return False

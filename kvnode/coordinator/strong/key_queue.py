@@ -111,9 +111,9 @@ class KeyQueue:
     def add_part(self, operation: Operation, prewrites_max: int) -> None:
         """Queue a step of a multi-key transaction.
 
-        Only the latest run of a transaction may wait to lock the key: an earlier run would eventually get the lock with
-        no coordinator to release it. A transaction that already holds the lock is exempt from `prewrites_max`, because
-        the queued prewrites are waiting for it.
+        Only the latest run (retry) of a transaction may wait to lock the key: an earlier run would eventually get the
+        lock with no coordinator to release it. A transaction that already holds the lock is exempt from
+        `prewrites_max`, because the queued prewrites are waiting for it.
         """
         part, name = operation.part, operation.name
         if isinstance(part, Prewrite):
@@ -166,8 +166,8 @@ class KeyQueue:
     def take_while_locked(self, intent: Intent) -> None:
         """Move the operations that may run despite `intent` into `batch`.
 
-        These are a prewrite of the same transaction, or else reads if the intent only checks the key and does not write
-        it.
+        A waiting prewrite of the intent's own transaction runs alone. If there is none, reads may run, provided that
+        the intent only checks the key and does not write it.
         """
         own = self.prewrites.pop(intent.name, None)
         self.batch = [own] if own is not None else []

@@ -34,8 +34,8 @@ from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
 
 _SILENT_HEDGES: Final = 8
-"""Number of hedges that a node may cause without replying before it is queried last. A few are normal
-with a p95 delay.
+"""A node is queried last after it has caused this many hedged reads without replying. A few are normal, because a
+read is hedged at the 95th percentile of the response time.
 """
 _AVOID_S: Final = 0.5
 """How long such a node is queried last."""

@@ -41,7 +41,7 @@ STARTUP_GRACE_S: Final = 10.0
 KEYS_MAX: Final = 4096
 _REPLY_S: Final = 0.25
 _REPLY_MAX_S: Final = 1.0
-"""Reply timeouts: `_REPLY_S` once a quorum has replied, and `_REPLY_MAX_S` before that."""
+"""A query waits up to `_REPLY_MAX_S` for replies. Once a quorum has replied, the limit drops to `_REPLY_S`."""
 _WAIT_FRACTION: Final = 0.9
 """Maximum fraction of a request's remaining timeout spent waiting for its key to be recovered."""
 

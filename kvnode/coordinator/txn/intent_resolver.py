@@ -41,8 +41,8 @@ _GRACE_S: Final = 0.02
 node may not be the coordinator, and would otherwise repeatedly fence a transaction that takes longer than this.
 """
 _DOUBLINGS_MAX: Final = 5
-"""Limits that wait. Eventual operations wait for at most a second, and must see an abandoned intent
-resolved by then.
+"""Maximum number of times that `_GRACE_S` is doubled. An eventual operation waits for at most a second, so an
+abandoned intent must be resolved within that time.
 """
 _REPLY_S: Final = 0.5
 """Reply timeout, after which the request is sent again: to the same replica, or to the next if that one

@@ -238,7 +238,7 @@ class Transactions:
 
     @property
     def resolved_primaries(self) -> Container[bytes]:
-        """The primary keys with commit records whose secondaries are resolved, and that only remain to be dropped."""
+        """The primary keys that are waiting to drop a commit record, because its secondaries are all resolved."""
         return self._strong.piggybacked
 
     def resolve_secondaries(self, key: bytes, commit_record: CommitRecord) -> None:

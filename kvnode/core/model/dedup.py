@@ -70,7 +70,10 @@ _ISSUED_AT: Final = BALLOT_BYTES
 _ISSUED_END: Final = BALLOT_BYTES + 8
 _SPARE_AT: Final = BALLOT_BYTES - 8
 _SPARE_END: Final = BALLOT_BYTES - 6
-"""The first two bytes of a ballot's issue number are free: a million ballots per second reach them after nine years."""
+"""The two high bytes of a ballot's issue number, where an ADDED outcome stores part of its sum.
+
+They are otherwise zero: at a million ballots per second, the number would need them only after nine years.
+"""
 _NO_TIMESTAMP: Final = bytes(8)
 _NO_SERIES: Final = bytes(8)
 
@@ -104,7 +107,7 @@ class Completed(ValueObject):
 
     @property
     def run(self) -> int:
-        """For FENCED, the greatest run that is fenced."""
+        """For a FENCED outcome, the highest run (retry) number of the transaction that can no longer commit."""
         return int.from_bytes(self.stamped[-8:], "big")
 
     @property
@@ -139,7 +142,10 @@ class DedupTable:
         self._series: dict[bytes, dict[int, Completed]] = {}
         self._first_incomplete: dict[bytes, int] = {}
         self._earliest_ms: dict[bytes, int] = {}
-        """Cache of each series' earliest issue time, computed once for all the operations that a full table rejects."""
+        """The earliest issue time in each series of operation ids.
+
+        It is cached so that a full table does not recompute it for every operation that it rejects.
+        """
         self.size = 0
         self.forgot_until_ms = 0
         """The latest deadline of any outcome that was dropped."""
@@ -193,11 +199,10 @@ class DedupTable:
         return sequence < self._first_incomplete.get(series, 0)
 
     def may_have_forgotten(self, issued_ms: int, deadline_ms: int, ballot_ms: int) -> bool:
-        """Return whether an operation that is missing from the table may have completed, with its outcome since
-        dropped.
+        """Return whether the table may have dropped the outcome of an operation that it does not list.
 
-        `ballot_ms` is the current round's time. An operation within its deadline can be affected only by eviction, not
-        by expiry.
+        `ballot_ms` is the current round's time. Until the operation's deadline, its outcome can be evicted from a full
+        table but cannot expire.
         """
         is_evicted = issued_ms <= self.forgot_issued_ms
         return deadline_ms <= self.forgot_until_ms and (is_evicted or ballot_ms > deadline_ms)

@@ -116,7 +116,11 @@ class TxnState(NamedTuple):
 
 
 def encode_txn_state(intent: Intent | None, commit_records: dict[TxnId, CommitRecord], entry_bytes: int) -> bytes:
-    """Encode a key's transaction state. The result is empty, or its length is not a multiple of `entry_bytes`."""
+    """Encode a key's transaction state, or return b"" if it has none.
+
+    The state is appended to the deduplication table, whose entries take `entry_bytes` each. It is padded so that its
+    length is never a multiple of `entry_bytes`; the table's length then shows whether it is present.
+    """
     if intent is None and not commit_records:
         return b""
     fields = [None if intent is None else list(intent), [list(record) for record in commit_records.values()]]

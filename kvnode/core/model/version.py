@@ -95,7 +95,10 @@ class BallotIssuer:
         return ballot_make(max(timestamp, ballot_timestamp(seen) + 1), self._node_id, self._incarnation, self._number)
 
     def follow(self, ballot: Ballot) -> Ballot:
-        """Return a new ballot just above this issuer's own `ballot`, for the next promise of an Accept (R16, R19)."""
+        """Return a new ballot just above `ballot`, which this issuer must have issued.
+
+        An Accept asks the replicas to promise the new ballot, so that the next round can skip its prepare (R16, R19).
+        """
         self._number += 1
         return Ballot(ballot[:20] + self._number.to_bytes(8, "big"))
 
@@ -170,9 +173,9 @@ def entry_counts(entry: Entry, base: Version, base_is_absent: bool) -> bool:
 
 
 def entry_is_above(entry: Entry, base: Version) -> bool:
-    """Return whether an overlay entry is based on a change later than `base`, which was missed or purged (R15).
+    """Return whether an overlay entry is based on a change later than `base` (R15).
 
-    The result is meaningful only for entries for which `entry_counts` is false.
+    If so, that change was missed or has been purged. The result is meaningful only if `entry_counts` is false.
     """
     return entry[1 : 1 + BALLOT_BYTES] > (base[:BALLOT_BYTES] or NO_BASE_BALLOT)
 

@@ -94,7 +94,7 @@ class WorkingState:
         return dedup.ADDED, with_sum(self.version, total)
 
     def _merge(self, step: Edit, op: crdt.CrdtOp) -> tuple[int, Version]:
-        """Check the step's precondition and apply its CRDT operation. The register acts as one more replica (R87)."""
+        """Check the step's precondition, and apply its CRDT operation with the register as the CRDT actor (R87)."""
         if (step.check == CHECK_ABSENT and self.content) or (
             step.check == CHECK_ETAG and not (self.content and step.version == self.version)
         ):

@@ -67,7 +67,7 @@ class Verdict(IntEnum):
     UNKNOWN = 5
     """The commit refers to a proposal that this replica does not hold (R12)."""
     FLOOR = 6
-    """The key is absent, and the commit's ballot is at or below its floor (R12)."""
+    """The key is absent, and the commit's ballot is at or below the partition's purge floor (R12)."""
     SUPERSEDED = 7
     """The overlay entry is older than the current state. It is acknowledged but not stored (R29)."""
     MISMATCH = 8
@@ -75,7 +75,7 @@ class Verdict(IntEnum):
     TOO_EARLY = 9
     """A purge step arrived too early."""
     GONE = 10
-    """A purge step found that the key was already removed: it is absent, with a floor at or above the step's ballot."""
+    """The key was already purged: it is absent, and the purge floor is at or above the purge step's ballot."""
 
 
 class Register:
@@ -442,7 +442,7 @@ def digests_agree(local: bytes, other: bytes) -> bool:
 
 
 def digest_greatest(encoded: bytes) -> Ballot:
-    """Return the greatest ballot in an encoded digest for which `digests_agree` holds."""
+    """Return the greatest ballot in an encoded digest. The digest must have passed `digests_agree`."""
     return Ballot(encoded[1:29])
 
 

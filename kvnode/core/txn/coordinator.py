@@ -72,8 +72,9 @@ class TxnStateMachine:
 
     @property
     def lacks_versions(self) -> bool:
-        """After APPLIED: True if some secondaries never acknowledged the prewrite, so their versions
-        must be queried.
+        """True if some secondaries never acknowledged the prewrite, so their new versions must be queried.
+
+        Meaningful only after the transaction has ended as APPLIED.
         """
         return len(self._ready) < len(self.versions) - 1
 

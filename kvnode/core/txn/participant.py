@@ -32,11 +32,14 @@ from kvnode.core.paxos.key_state import WorkingState
 
 _RESTART_BITS: Final = 32
 RUN_MAX: Final = (1 << 63) - 1
-"""The greatest run number. A fence at this run blocks every run."""
+"""The greatest run number. A run is one try at committing a transaction; a client retry or a restart starts a new run.
+
+A fence keeps all runs up to its number from committing, so a fence at `RUN_MAX` blocks every run.
+"""
 ATTEMPT_MAX: Final = (RUN_MAX >> _RESTART_BITS) - 1
 COMMIT_RECORDS_BYTES_MAX: Final = 256 * 1024
-"""Size limit for a key's commit records. Above it the key commits no more transactions as a primary, because every
-record of the key carries them.
+"""Size limit for a key's commit records, which are copied into every Paxos value of the key. Above the limit, no
+further transaction can commit with this key as its primary.
 """
 
 

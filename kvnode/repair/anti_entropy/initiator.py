@@ -311,8 +311,9 @@ class AntiEntropy:
         *,
         sends_all: bool,
     ) -> Waiting[bool]:
-        """List the keys under the given tree nodes for the peer, which sends its newer records, then send those it
-        lacks.
+        """Exchange the records that differ under the given tree nodes.
+
+        This node lists its keys, the peer sends its newer records, and this node then sends those that the peer lacks.
         """
         keys: dict[int, bytes] = {}
         summaries: list[bytes] = []

@@ -323,7 +323,7 @@ class Responder:
                 self._registers.get(key).floor = NO_BALLOT
 
     def on_check_commits(self, link: Link, message: m.CheckCommits) -> None:
-        """Commit the listed ballots that this node has accepted (R12), and reply with the records that it lacks.
+        """Commit the listed ballots that this node has accepted (R12), and report which records it lacks.
 
         The reply is paced by the repair budget.
         """

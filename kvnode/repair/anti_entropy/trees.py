@@ -229,7 +229,10 @@ class Trees:
     # -- reading a partition
 
     def slice(self, prefix: bytes, after: bytes, *, is_shown: bool) -> tuple[list[tuple[bytes, KeyState]], bool]:
-        """Return the next slice of a partition's rows after the key `after`, and whether it is the last slice."""
+        """Return the next slice of a partition's rows after the key `after`, and whether it is the last slice.
+
+        With `is_shown`, only durable state is returned, as required for anything that is sent to a peer (R6).
+        """
         start = after + b"\0" if after != prefix else prefix
         return self._registers.some_rows(start, prefix + b"\xff", SLICE_ROWS, SLICE_BYTES, durable_only=is_shown)
 
