@@ -418,7 +418,10 @@ class Partitions:
         return sorted({*cluster.table.stores, *names}, key=str.encode)
 
     async def count_undecided(self, store: str, prefix: str) -> int:
-        """Count the keys that may have a newer value than an eventual scan returns; 0 if there are `outdated_nodes`."""
+        """Count the keys that may have an undecided write newer than the value that an eventual scan returns.
+
+        Return 0 if any connected node is too old to report such keys (see `outdated_nodes`).
+        """
         if self.outdated_nodes:
             return 0
         count = 0

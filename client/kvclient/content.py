@@ -48,7 +48,7 @@ class _CheckedJson(RawJson):
 
 
 def encode(value: Any) -> bytes:
-    """Encode `value` as stored content. Raises InvalidRequest if it would not read back equal."""
+    """Encode `value` as a tag byte and a payload. Raises InvalidRequest if it would not read back equal."""
     kind = type(value)
     if kind is bytes:
         return _BYTES_PREFIX + value  # type: ignore[no-any-return]
@@ -88,7 +88,7 @@ def _invalid_json(raw: bytes, error: Exception) -> KvError:
 
 
 def is_json(content: bytes) -> bool:
-    """Return whether `content` is tagged as JSON."""
+    """Return whether the tag byte of the encoded value `content` marks it as JSON."""
     return content[0] == TAG_JSON
 
 

@@ -26,9 +26,9 @@ from kvclient.wire.messages import ADD, CHECK_NONE, DELETE, PUT, REMOVE, Applied
 from kvclient.wire.values import NO_VERSION
 
 READ_AGE_S_MAX: Final = 30.0
-"""Maximum age of the value read by `update` when its result is written: half of the minimum gc_grace.
+"""Maximum time between the read and the write of an `update`: half of the minimum gc_grace.
 
-A later write could resurrect data that a purge has removed (R88).
+A write based on an older read could resurrect data whose tombstone has been purged (R88).
 """
 _SUPPORTED_ACTIONS: Final = {
     "counter": (PUT, DELETE, ADD),

@@ -172,7 +172,7 @@ def item_content(item: Item | None) -> bytes:
 
 
 def item_from_body(key: str, body: bytes, explain: Mapping[str, Any] | None = None) -> Item | None:
-    """Build an item from a record body. Return None for an empty body or a tombstone."""
+    """Build an item from an encoded `body` (version, times and value). Return None if it is empty or a tombstone."""
     if body_is_absent(body):
         return None
     if body[BODY_HEADER_BYTES] > TAG_JSON:
@@ -182,7 +182,7 @@ def item_from_body(key: str, body: bytes, explain: Mapping[str, Any] | None = No
 
 
 def merged_item(key: str, body: bytes, explain: Mapping[str, Any] | None = None) -> Item:
-    """Build an item from the body of a CRDT. An empty CRDT gives the value 0 or no elements."""
+    """Build an item from a CRDT's `body` (version, times and state). An empty CRDT gives 0 or no elements."""
     state = body[BODY_HEADER_BYTES:]
     value = decode(state).value
     is_one_of_many = state[0] & ~EMPTY_CRDT == TAG_SIBLINGS

@@ -152,7 +152,10 @@ def check_operation_id(operation: OperationId) -> OperationId:
 
 
 class Series:
-    """Assigns sequence numbers to one client's operations, and tracks the incomplete ones per key."""
+    """A series of operation ids, which share eight random bytes and have consecutive sequence numbers.
+
+    It assigns the numbers to one client's operations, and tracks for each key those that have no definite outcome yet.
+    """
 
     def __init__(self) -> None:
         self.id = runtime.random_bytes(SERIES_BYTES)
@@ -162,7 +165,7 @@ class Series:
         self._open: dict[bytes, int | OrderedDict[int, None]] = {}
 
     def begin(self, *names: bytes) -> int:
-        """Assign the next sequence, mark it as incomplete on each of `names`, and return it."""
+        """Assign and return the next sequence number, and mark its operation as incomplete on each key in `names`."""
         self._sequence = sequence = self._sequence + 1
         for name in names:
             held = self._open.setdefault(name, sequence)
@@ -173,7 +176,7 @@ class Series:
         return sequence
 
     def first_incomplete(self, name: bytes) -> int:
-        """Return the lowest incomplete sequence on `name`, or 0 if there is none."""
+        """Return the lowest sequence number on the key `name` that has no definite outcome yet, or 0 if none."""
         held = self._open.get(name, 0)
         return held if isinstance(held, int) else next(iter(held))
 
@@ -238,9 +241,10 @@ class IssuedIds:
         self._series[operation.series] = _Sent(operation.times)
 
     def in_flight(self, operation: OperationId) -> asyncio.Future[None] | None:
-        """Return a future for the end of the call in flight that is this id's only sender, or None.
+        """Return a future that resolves when the call that is sending this id ends, or None if there is no such call.
 
-        The caller must wait for it, because a concurrent second attempt would invalidate that call's rejections.
+        Only a call that is the id's sole sender is tracked. Another call with the id must wait for it: with a
+        concurrent attempt, a rejection would no longer prove that the write was not applied.
         """
         return self._in_flight.get(operation[:2])
 
@@ -268,7 +272,11 @@ class IssuedIds:
         return attempt
 
     def end(self, operation: OperationId, next_attempt: int) -> None:
-        """End a call for which `begin` returned an attempt. `next_attempt` is 0 unless all were definitely rejected."""
+        """Record the end of a call for which `begin` returned a nonzero attempt number.
+
+        If all of the call's attempts were definitely rejected, `next_attempt` is the number with which a later call
+        continues. Otherwise it is 0.
+        """
         self._in_flight.pop(operation[:2]).set_result(None)
         series = self._series.get(operation.series)
         if next_attempt and series is not None:

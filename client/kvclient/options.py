@@ -199,7 +199,10 @@ class Plans:
 
 
 def select_check(plan: WritePlan, etag: str | None, create: bool) -> int:
-    """Return the CHECK_* condition of a strong write; first-write without an ETag creates. Raises InvalidRequest."""
+    """Return the CHECK_* condition of a strong write. Raises InvalidRequest.
+
+    In first-write mode, a write without an ETag requires that the key does not exist.
+    """
     if etag is not None:
         if create:
             raise invalid_argument("create", "cannot be combined with an ETag: pass only one of them")

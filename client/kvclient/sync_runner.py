@@ -157,11 +157,12 @@ class Shared:
     def __init__(self, connecting: Connecting) -> None:
         self._connecting = connecting
         self._threads: dict[int, Thread] = {}
-        """By process id. Threads inherited from a parent stay referenced, so that the child never closes their
-        resources.
+        """The background thread of each process, by process id.
+
+        A forked child keeps its parent's entry, so that garbage collection never closes the parent's resources.
         """
         self._locks: dict[int, threading.Lock] = {}
-        """By process id, because the parent's lock may have been held during the fork."""
+        """One lock per process id. A forked child cannot use its parent's, which may have been held at the fork."""
         self._is_closed = False
 
     def here(self) -> Thread:

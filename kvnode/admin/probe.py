@@ -26,7 +26,10 @@ FRAME_BYTES_MAX = 16 << 20
 _read = m.reader(m.HANDSHAKES, m.CLIENT_REPLIES)
 TIMEOUT_S = 2.0
 CHANGE_TIMEOUT_S = 10.0
-"""A ring change is decided within 5 seconds or not at all, and the node may first wait for an unresponsive peer."""
+"""Timeout for a membership change request.
+
+A change is decided within 5 seconds or not at all, and the node may first wait for an unresponsive peer.
+"""
 Stats = dict[str, Any]
 
 
@@ -82,7 +85,10 @@ async def change(addresses: Iterable[tuple[str, int]], cluster: str, change_requ
 
 
 def _most_informative(errors: list[ProbeError]) -> ProbeError:
-    """Return the last error, preferring any other to "down" so that a dead node does not hide a rejection."""
+    """Return the last error whose state is not "down", so that a dead node does not hide a rejection.
+
+    If all nodes are down, return the last error.
+    """
     return min(
         reversed(errors), key=lambda error: error.state == "down", default=ProbeError("no node address to query")
     )

@@ -25,7 +25,11 @@ strong write.
 """
 READERS_MAX = 16
 PAUSE_S_MAX = 1.0
-"""Longest pause between pages. A page that was slow because it waited for a dead node put no load on the others."""
+"""Longest pause between the pages of a throttled backup.
+
+A pause grows with the time that its page took. It is capped because a page that only waited for a dead node put no load
+on the other nodes.
+"""
 
 OnPage = Callable[[list[Item], list[bytes]], Awaitable[None]]
 """Callback that receives each page of items and their exported lines."""

@@ -51,7 +51,7 @@ class Checkpoint:
         self.done = 0
         """All lines up to and including this line number are done."""
         self.bad = 0
-        """Number of those lines that were skipped as invalid."""
+        """Number of lines up to `done` that were skipped as invalid."""
         self.step = STEP
         """Number of lines between saves."""
         self._saved = 0

@@ -58,9 +58,9 @@ class Exported:
     invalid_json: int = 0
     """Number of values that were tagged as JSON but are invalid, and were therefore exported as bytes."""
     undecided: int = 0
-    """Without a quorum: the number of keys with a write that the replica does not know to be committed."""
+    """For an export without a quorum, the number of keys with a write that is not known to be committed."""
     outdated_nodes: list[str] = field(default_factory=list)
-    """The nodes that are too old to report such keys."""
+    """The nodes that are too old to report keys with undecided writes."""
 
     @property
     def lines(self) -> int:
@@ -133,7 +133,7 @@ async def _to_stream(kv: Kv, job: ExportJob, stream: IO[bytes]) -> Exported:
 
 
 def _identity(job: ExportJob) -> str:
-    """Return the part of the temporary file's name that lets only the same job resume it."""
+    """Return a hash of the job's options. It goes into the temporary file's name, so only the same job resumes it."""
     identity = output.as_json([FORMAT, job.cluster, job.store, job.prefix, job.is_complete])
     return xxhash.xxh3_64_hexdigest(identity.encode())
 

@@ -30,7 +30,7 @@ _JSON_FORMATS: dict[str, tuple[str, Callable[[JsonReader], Iterator[Entry]]]] = 
 }
 _MARKERS = {jsonl.BEGIN, jsonl.END, jsonl.INCOMPLETE}
 _FIELDS_MAX = 16
-"""An object with more members than this is not taken for a single entry, even if one of them is "key"."""
+"""A JSON object with more members than this is not detected as one key-value entry, even if it has a "key"."""
 
 
 class ReadOptions(NamedTuple):
@@ -47,15 +47,15 @@ class Input(NamedTuple):
     """An input whose format is known."""
 
     entries: Iterator[Entry]
-    """Raises InvalidRequest, which names the line, if the rest of the input cannot be read."""
+    """The input's entries. Iteration raises InvalidRequest, which names the line, if the rest cannot be read."""
     format: str = "jsonl"
     description: str = ""
     is_plain: bool = True
-    """Whether the lines of the file itself, as opposed to its decompressed or converted form, number the entries."""
+    """True if entries are numbered by the lines of the file itself, which was not decompressed or converted."""
 
     @property
     def unit(self) -> str:
-        """What `Entry.number` counts."""
+        """The unit in which the input's entries are numbered: "line" or "record"."""
         return "line" if self.format in ("jsonl", "csv", "tsv") else "record"
 
 

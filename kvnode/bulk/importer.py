@@ -47,9 +47,9 @@ NO_QUORUM_RETRY_S = 3.0
 next run can resume.
 """
 LINE_BYTES_MAX = 512 << 20
-"""Enough for a key and a 64 MiB value (the largest that a cluster can allow) with every byte escaped."""
+"""Maximum line length: a key and a 64 MiB value (the largest that a cluster can allow) with every byte escaped."""
 DIGEST_BYTES_MAX = 32 << 20
-"""A larger file is identified by this much of its content, its size and its modification time."""
+"""Maximum bytes hashed to identify an input file. For a larger file, its size and modification time count too."""
 PROBLEMS_SHOWN_MAX = 20
 STORES_MAX = 1024
 """Number of store handles to cache, because a file may name any number of stores."""
@@ -243,7 +243,7 @@ class Importer:
         self._entries = source.entries
         self._last_read = progress.done
         self._finished: dict[int, int] = {}
-        """The number of each finished entry beyond the checkpoint, by the number of the entry before it."""
+        """Finished lines beyond the checkpoint, as a map from the preceding line's number to their own."""
         self._remedy = ""
         """What to do about the invalid entry at `_bad_at`."""
         self._failed_at = 0
@@ -415,7 +415,7 @@ class Importer:
         self._report_problem(f"line {entry.line}{record}: {self._error_message(error)}")
 
     def _note_invalid(self, number: int, remedy: str) -> None:
-        """Record invalid input that the checkpoint must not pass."""
+        """Record that line `number` is invalid, so that the checkpoint does not advance past it."""
         self._failed_at = min(self._failed_at or number, number)
         if not self._bad_at or number < self._bad_at:
             self._bad_at, self._remedy = number, remedy

@@ -61,7 +61,10 @@ class _Outline:
         return chunk.replace('\\"', "")
 
     def feed(self, chunk: str) -> bool:
-        """Return whether the next chunk closes a bracket that no chunk has opened. Raises InvalidRequest."""
+        """Consume the next chunk, and return whether it closes a bracket that was opened before the first chunk.
+
+        Raises InvalidRequest if the nesting is too deep.
+        """
         parts = self.unescape(chunk).split('"')
         outside = "".join(parts[self._is_in_string :: 2])
         self._is_in_string ^= len(parts) % 2 == 0
@@ -110,7 +113,7 @@ class JsonStream:
         return found[0]
 
     def upcoming(self, count: int) -> str:
-        """Return up to `count` characters at the cursor that have been read already."""
+        """Return up to `count` buffered characters at the cursor, without consuming them or reading more."""
         return self._text[self._at : self._at + count]
 
     def elements(self) -> Iterator[None]:

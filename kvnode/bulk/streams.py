@@ -22,7 +22,7 @@ from kvnode.bulk.jsonl import Line
 VIEW = "latin-1"
 CHUNK_BYTES = 64 << 10
 BLANK_LINES_MAX = 1 << 20
-"""Maximum number of consecutive blank lines, which is the number of rows in a spreadsheet."""
+"""Maximum number of consecutive blank lines. It equals the row limit of a spreadsheet."""
 _GZIP = b"\x1f\x8b"
 _OTHER_FILES = {
     b"PK\x03\x04": "a ZIP archive or an .xlsx or .ods workbook; unpack it, or save the sheet as CSV",
@@ -43,7 +43,10 @@ class Entry(NamedTuple):
     """Position for resuming, which increases from entry to entry. In line-based formats it equals `line`."""
     line: int
     parse: Callable[[], Line | None]
-    """Returns None if there is nothing to write. Raises InvalidRequest, after which later entries are still valid."""
+    """Parses the entry, and returns None if there is nothing to write.
+
+    It raises InvalidRequest for an invalid entry; later entries can still be read.
+    """
 
 
 class Text(NamedTuple):
@@ -153,7 +156,7 @@ def too_many_blank_lines(line: int) -> InvalidRequest:
 
 
 def decode(view: str) -> str:
-    """Return the text that a piece of the input stands for. Raises InvalidRequest unless it is valid UTF-8."""
+    """Decode UTF-8 input that was read as Latin-1 text (`VIEW`). Raises InvalidRequest unless it is valid UTF-8."""
     try:
         return view if view.isascii() else view.encode(VIEW).decode()
     except UnicodeDecodeError as error:

@@ -25,7 +25,7 @@ DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bar
 HEADER_ROWS_MAX = 50
 """The header must be among this many rows at the start."""
 COLUMNS_MAX = 16_384
-"""The number of columns in a spreadsheet."""
+"""Maximum number of columns in a row. It equals the column limit of a spreadsheet."""
 _ATTRIBUTES = ("store", "expires_at")
 _EXCEL_HINT = re.compile(r'"?sep=(.)"?[\r\n]')
 
@@ -218,7 +218,10 @@ class TableReader:
 
 
 def _is_too_wide(line: str, delimiter: str, *, is_quoted: bool) -> bool:
-    """Count the delimiters outside quotes, because `csv` would build every cell first."""
+    """Return whether `line` has more than `COLUMNS_MAX` cells.
+
+    This counts the delimiters outside quotes, because the `csv` module would first build every cell in memory.
+    """
     count = 0
     for at in range(0, len(line), streams.CHUNK_BYTES):
         parts = line[at : at + streams.CHUNK_BYTES].split('"')

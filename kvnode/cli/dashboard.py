@@ -25,7 +25,10 @@ from kvnode.local import partition, statefile
 
 FAULTS = ("kill", "restart", "pause", "resume", "cut", "heal")
 FAULT_TIMEOUT_S = 8.0
-"""Shorter than the gateway's drain timeout. The supervisor still completes a request that takes longer."""
+"""How long the live page waits for the supervisor to inject a fault; less than the gateway's drain timeout.
+
+The supervisor still completes a request that takes longer.
+"""
 _NODE_FIELDS = ("node", "state", "address", "keys", "bytes", "ops_per_s", "p99_ms", "peers", "hints", "repairs")
 
 

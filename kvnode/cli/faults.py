@@ -12,8 +12,9 @@ from kvnode.cli.options import config_option, data_dir_option
 from kvnode.local import statefile
 
 RESTART_TIMEOUT_S = 700.0
-"""A node may take up to `drain_timeout_s` (at most 600 s) to stop. The supervisor limits both the stop
-and the start.
+"""How long `kvnode restart` waits for the supervisor, which has its own limits for the stop and the start.
+
+A node may take up to `drain_timeout_s` (at most 600 s) to stop.
 """
 REQUEST_TIMEOUT_S = 100.0
 

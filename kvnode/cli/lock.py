@@ -30,15 +30,18 @@ if TYPE_CHECKING:
 
 TTL_S: Final = 10.0
 WARNING_S_MAX: Final = 5.0
-"""If the lease is not renewed, the command gets SIGTERM when a fifth of the TTL is left for it, but at most this."""
+"""If the lease is not renewed, SIGTERM precedes SIGKILL by a fifth of the TTL, or by this if it is less."""
 MARGIN_S_MAX: Final = 1.0
-"""It gets SIGKILL a tenth of the TTL before the lease expires, but at most this long before."""
+"""The command gets SIGKILL shortly before its lease expires: by a tenth of the TTL, or by this if it is less."""
 GRACE_S: Final = 0.5
 """Time that the command gets to exit if the lock is lost without warning, because its key was changed."""
 POLL_S_MAX: Final = 0.1
 TOKEN_VARIABLE: Final = "KVNODE_LOCK_TOKEN"
 HELD_VARIABLE: Final = "KVNODE_LOCKS_HELD"
-"""The `_describe` text of each lock that an enclosing `kvnode lock` holds, separated by spaces."""
+"""Environment variable that lists the locks held by enclosing `kvnode lock` commands, separated by spaces.
+
+Each lock is identified by its `_describe` text.
+"""
 
 
 @base.command(short_help="Run a command while holding a lock.")

@@ -47,12 +47,12 @@ class Job(NamedTuple):
     """The watchdog's first argument, as JSON. The command follows it."""
 
     deadlines_fd: int
-    """A pipe with one deadline per line, by which the tree must have ended. Its end means "stop now"."""
+    """A pipe with one line per deadline by which the command's processes must end. End of file means "stop now"."""
     signals_fd: int
     """A pipe with one byte for each signal that `kvnode lock` has received."""
     deadline_s: float
     warning_s: float
-    """How long before a deadline the tree gets SIGTERM."""
+    """How long before a lease deadline the command's process tree gets SIGTERM."""
     signal_mask: list[int]
 
 
@@ -66,7 +66,7 @@ class ProcessTree:
         self._foreign: set[int] = set()
         self._foreign, self._known = self.members(), set()
         self.exit_codes: dict[int, int | None] = {}
-        """For each child whose process id was entered here, its exit code once `reap` has seen it end."""
+        """Exit codes by process id. The caller adds a child with None, and `reap` fills in the code when it ends."""
 
     def members(self) -> set[int]:
         """Return the process ids. Without a subreaper, an orphan is found only if an earlier call has seen it."""
@@ -174,7 +174,7 @@ class _Watchdog:
         return LOST if code is None else code
 
     def _lease_left_s(self) -> float:
-        """Return the time until the tree must get SIGTERM."""
+        """Return the seconds until the command's process tree must get SIGTERM."""
         return self._deadline_s - self._job.warning_s - time.monotonic() if self._is_renewed else 0
 
     def _wait_until_empty(self, limit_s: float, before_deadline_s: float) -> None:

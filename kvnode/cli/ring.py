@@ -254,8 +254,9 @@ class ChangeRunner:
         self._supervised = found.data_dir if found.data_dir and statefile.is_supervised(found.data_dir) else None
 
     def run(self, *starts: str) -> None:
-        """Preview the change, ask for confirmation, start it and wait for it. `starts` names the nodes
-        that it needs.
+        """Preview the change, ask for confirmation, start it and wait for it.
+
+        `starts` names the nodes whose processes a local cluster must start first.
         """
         are_running = [self._start(name) for name in starts] if self._supervised else []
         if not all(are_running):

@@ -58,7 +58,10 @@ because Kubernetes sets such variables for its services.
 TOKEN_VARIABLE = "DAPR_API_TOKEN"
 """Environment variable with the API token that callers of the gateway must send."""
 GATEWAY_SERVER = "gateway-tls"
-"""Name of the gateway's server certificate. Its user certificate is valid only for client authentication (S2)."""
+"""Name of the gateway's server certificate.
+
+The gateway needs one besides its user certificate, which is valid only for client authentication (S2).
+"""
 
 
 def is_loopback(host: str) -> bool:

@@ -33,7 +33,7 @@ class Location:
     response_aliases: Mapping[str, str] = field(default_factory=dict)
     """Maps a field name used in responses to the name that requests use for the same field."""
     is_free_form: bool = False
-    """Whether programs choose names of their own here."""
+    """Whether this part of a request may also hold names that the calling program defines, as metadata does."""
 
 
 ITEM = Location("an item", frozenset({"key", "value", "etag", "metadata", "options", "contentType"}), {"data": "value"})

@@ -98,6 +98,10 @@ class ComponentSettings:
     socket_mode: int = 0o660
     """The permission bits of the socket. The default admits a sidecar that runs as another user in the same group."""
     bounds: Bounds = Bounds(body_bytes_max=64 * 1024 * 1024)
-    """The body limit is higher here, because a sidecar may accept larger bodies and batches items into one message."""
+    """The resource limits.
+
+    The body limit is higher than the gateway's, because a sidecar may accept larger bodies and batches items into one
+    message.
+    """
     drain_s: float = 10.0
     """Seconds that in-flight calls have to finish at shutdown."""

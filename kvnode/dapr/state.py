@@ -328,7 +328,7 @@ class StateStore:
     async def _each(
         self, call: Call, requests: Sequence[Request], one: Callable[[str, Request], Awaitable[Result]]
     ) -> list[Result | StateError]:
-        """Call `operation` for each request: in order for the same key, and concurrently for different keys."""
+        """Call `one` for each request: in order for the same key, and concurrently for different keys."""
         names = [self._name(request.key) for request in requests]
 
         async def numbered(number: int) -> Result:
@@ -464,9 +464,9 @@ def _element(item: Item) -> bytes:
 
 
 def _end_of_prefix(key: str, start: int) -> str | None:
-    """Return a scan position past practically all keys that have the same `||` prefix as `key`.
+    """Return a scan cursor that skips practically all keys that share `key`'s prefix up to the next `||`.
 
-    Return None if that position is not after `key` or is too long to be a key.
+    The separator is searched from `start`. Return None if the cursor is not after `key` or is too long to be a key.
     """
     end = key[: key.index(SEPARATOR, start) + len(SEPARATOR)] + _LAST
     return end if key < end and len(end.encode()) <= KEY_BYTES_MAX else None

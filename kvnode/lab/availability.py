@@ -11,8 +11,9 @@ PUBLISHED: Final = (
     ("Riak 2.2.3, strong", "8 s", "1 s"),
     ("Consul 1.0.2", "14 s", "8 s"),
 )
-"""Full outage on isolation and on rejoin, from the README of `SOURCE`. The isolated node is the leader, if there is
-one.
+"""Rows of (store, outage when a node is isolated, outage when it rejoins), from the README of `SOURCE`.
+
+The outages are those of the whole cluster. The isolated node is the leader, if there is one.
 """
 
 

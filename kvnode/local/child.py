@@ -22,7 +22,7 @@ LOG_LINES = 5
 
 Reporter = Callable[[str], None]
 Phase = Literal["starting", "serving", "waiting", "paused", "stopping", "down"]
-"""In the "waiting" phase, the node is waiting to be admitted by `kvnode join` or `kvnode replace`."""
+"""The state of a child process. "waiting" means that a node awaits admission by `kvnode join` or `kvnode replace`."""
 
 
 class Child:

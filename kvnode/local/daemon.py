@@ -20,9 +20,9 @@ from kvnode.local.statefile import LocalError
 from kvnode.util import files
 
 START_TIMEOUT_S = 90.0
-"""Longer than the supervisor's own timeout for starting its nodes (`supervisor.START_TIMEOUT_S`)."""
+"""How long `start` waits for the supervisor; longer than its own limit (`supervisor.START_TIMEOUT_S`)."""
 STOP_MARGIN_S = 15.0
-"""Added to the nodes' drain timeout. By then the supervisor has killed any node that did not drain."""
+"""How long `stop` waits beyond the nodes' drain timeout. By then the supervisor has killed any remaining node."""
 LOG_NAME = "supervisor.log"
 NO_GATEWAY = "--no-gateway"
 

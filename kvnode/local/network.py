@@ -27,7 +27,10 @@ from kvnode.local.statefile import LocalError
 from kvnode.util import files
 
 NODES_MAX = 12
-"""Each ordered pair needs a listener and about four sockets, so more nodes may exhaust the file descriptors."""
+"""Maximum number of nodes in a cluster with proxies.
+
+Each ordered pair needs a listener and about four sockets, so more nodes may exhaust the file descriptors.
+"""
 PEERS_FILE = "peers.json"
 """The file in the data directory that lists the proxy address for each pair of nodes."""
 

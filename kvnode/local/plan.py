@@ -38,7 +38,10 @@ CPU_QUOTA = Path("/sys/fs/cgroup/cpu.max")
 """The cgroup CPU limit: the quota and the period, both in microseconds."""
 METRICS_PORT = 9401
 FREE_PORTS = range(12_000, 32_000)
-"""Below the kernel's ephemeral port range, so that a free port stays free until its node starts."""
+"""The range from which free ports are picked.
+
+It is below the kernel's ephemeral port range, so that a free port stays free until its node starts.
+"""
 
 _log = logging.getLogger("kvnode")
 
@@ -92,9 +95,9 @@ def _from_saved_ring(config: Config, before: Config | None, requested: int) -> C
 
 
 def _with_stored_types(config: Config, before: Config | None) -> Config:
-    """Keep a predefined CRDT store a value store on all nodes if any of them has plain values in it.
+    """Return `config` with type "value" for each predefined CRDT store in which any node holds plain values.
 
-    Each node makes the same check, but only for its own rows, and nodes that disagree about a type do not link (R89).
+    A node makes the same check only for its own rows, and nodes that disagree about a type refuse to connect (R89).
     """
     from kvnode.server import bootstrap
 

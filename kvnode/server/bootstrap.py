@@ -116,7 +116,8 @@ def predefined_crdt_stores(config: Config) -> set[str]:
 def keep_value_stores(config: Config, engine: Engine, partitions: int) -> Config:
     """Return `config` with type "value" for each predefined CRDT store in which `engine` holds plain values.
 
-    In release 0.1 these names were ordinary stores. The user never chose the new type, so it must not stop the node.
+    In release 0.1, stores with these names held plain values. The user never chose the CRDT type, so the mismatch must
+    not stop the node.
     """
     recorded = json.loads(engine.load_meta(_TYPES) or b"{}")
     stores = dict(config.stores)

@@ -26,7 +26,7 @@ _log = logging.getLogger("kvnode")
 
 
 def raise_limit(needed: int) -> int:
-    """Raise the soft limit on open files to `wanted`, or as far as allowed, and return how many of those are available.
+    """Raise the soft limit on open files to `needed`, or as far as allowed. Return the limit, capped at `needed`.
 
     The limit is never lowered. It is raised no higher than needed, because child processes may iterate over every
     possible descriptor.

@@ -11,8 +11,9 @@ import os
 import socket
 
 _TIMEOUT_S = 1.0
-"""Send timeout for when systemd's queue is full. It blocks the event loop, but a lost READY would get
-the node killed.
+"""How long a send may block if systemd's queue is full.
+
+Blocking stalls the event loop, but systemd would kill the node if READY were lost.
 """
 
 _log = logging.getLogger("kvnode")

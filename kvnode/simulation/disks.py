@@ -28,7 +28,10 @@ from kvnode.storage.group_commit import Group
 from kvnode.storage.memory import MemoryDisk, MemoryEngine
 
 COMPLETION_DELAY_S = 0.0001
-"""Maximum delay between a group reaching the disk and the event loop being notified. Its rows are already readable."""
+"""Maximum delay between a write batch reaching the disk and the event loop being notified.
+
+The batch's rows are readable during the delay.
+"""
 
 OnRow = Callable[[int, bytes, KeyState], None]
 
@@ -41,9 +44,9 @@ class SimDisk(MemoryDisk):
         self.index, self.rng = index, rng
         self.write_s = 0.00005
         self.sync_s = 0.0005
-        """Mean time in seconds to complete a group without a sync (`write_s`) and with one (`sync_s`)."""
+        """Mean time in seconds to write a batch of rows without a sync (`write_s`) and with one (`sync_s`)."""
         self.fails = False
-        """If true, the next group fails with EIO."""
+        """If true, the next write batch fails with EIO."""
         self.is_unreadable = False
         """If true, reading a row fails with EIO."""
         self.is_damaged = False
@@ -60,7 +63,7 @@ class SimDisk(MemoryDisk):
 
     @property
     def is_stalled(self) -> bool:
-        """Whether the disk is stalled: no group completes while this is true."""
+        """Whether the disk is stalled: no write completes while this is true."""
         return self._is_stalled
 
     @is_stalled.setter
@@ -81,7 +84,7 @@ class SimDisk(MemoryDisk):
             self.on_change()
 
     def write(self, group: Group) -> None:
-        """Write a group without syncing it, and notify `on_written`."""
+        """Write a batch of rows without syncing it, and notify `on_written`."""
         super().write(group)
         if self.on_written is not None:
             self._notify(self.on_written, group)
@@ -89,18 +92,18 @@ class SimDisk(MemoryDisk):
             self._unsynced.append(group)
 
     def lose(self, keep: int = 0) -> None:
-        """Simulate a power failure in which only the first `keep` unsynced groups survive."""
+        """Simulate a power failure in which only the first `keep` unsynced write batches survive."""
         super().lose(keep)
         if self.on_durable is not None:
             self._resolve_unsynced(keep)
 
     def sync(self) -> None:
-        """Make all written groups durable."""
+        """Make everything that was written durable."""
         super().sync()
         self._resolve_unsynced(len(self._unsynced))
 
     def _resolve_unsynced(self, count: int) -> None:
-        """Report the first `count` unsynced groups as durable and discard the rest."""
+        """Report the first `count` unsynced write batches as durable and discard the rest."""
         groups, self._unsynced = self._unsynced[:count], []
         if self.on_durable is not None:
             for group in groups:
@@ -199,7 +202,7 @@ class SimEngine(MemoryEngine):
         self.groups.failed(error)
 
     def _on_change(self) -> None:
-        """React to a change in the disk's faults: become writable again, or resume a stalled group."""
+        """React to a change in the disk's faults: become writable again, or resume a stalled write."""
         if not self.disk.is_full:
             self.writable = True
         if not self.disk.is_stalled and self._group is not None and self._timer is None:
@@ -208,8 +211,8 @@ class SimEngine(MemoryEngine):
     def crash_disk(self, keep_unsynced: int | None) -> bool:
         """Crash the engine and return whether any written data was lost.
 
-        The first `keep_unsynced` groups since the last sync survive; None keeps all. If a sync is in progress, it
-        completes with probability 0.5 and all groups survive.
+        The first `keep_unsynced` write batches since the last sync survive; None keeps all. If a sync is in progress,
+        it completes with probability 0.5, in which case all batches survive.
         """
         disk = self.disk
         disk.on_change = None

@@ -58,8 +58,9 @@ MAIN = "world"
 """The name of the host on which `SimWorld.run` runs its coroutine."""
 
 STEPS_S = (2e-6, 1e-5, 1e-5, 1e-4)
-"""Choices for the virtual time per callback, drawn per world. On slower machines more crashes interrupt
-an operation.
+"""Choices for the virtual time that one callback takes; each simulation draws one.
+
+A longer time models a slower machine, on which crashes more often interrupt an operation.
 """
 
 SOCKETS_BYTES = (1024, 16 * 1024, SOCKET_BYTES)
@@ -86,7 +87,7 @@ class SimHost:
         """The replica number, which identifies the disk. A replacement disk gets a new number."""
         self.disk = SimDisk(index, world.stream(f"disk {self.name}"))
         self.has_run = self.has_left = False
-        """`has_left` is true once the node has been removed from the cluster and has shut down."""
+        """Whether the node has ever started (`has_run`), and whether it has left the ring and exited (`has_left`)."""
         self.node_id = self.rng.getrandbits(64) or 1
         self.incarnation = 0
         self.is_bound = False
@@ -100,8 +101,9 @@ class SimHost:
         self.has_missed = False
         """True if the node could not store a write that it coordinated. Recorded only in runs without anti-entropy."""
         self.hints: list[Hints] = []
-        """The hinted handoff of each past and current process, in runs without anti-entropy. Any may have dropped
-        hints.
+        """The hinted handoff component of each past and current process, kept to check whether any dropped hints.
+
+        It is recorded only in simulations without anti-entropy.
         """
         self.ends_s: list[float] = []
         """The virtual times at which processes on this host ended, for any reason."""

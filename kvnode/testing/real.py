@@ -24,7 +24,7 @@ from kvnode.testing.simulated import SimulatedFaults
 DELETES_MAX = 500
 """Number of keys per store that are deleted in one pass."""
 PASSES_MAX = 10
-"""If keys remain after this many passes, starting a new cluster is cheaper."""
+"""Maximum passes of deleting all keys between tests. If keys remain after that, a new cluster is cheaper."""
 
 
 @dataclass(frozen=True)

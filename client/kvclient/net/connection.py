@@ -82,8 +82,9 @@ _IDLE_TICKS: Final = 20
 _CLOCK_TICKS: Final = 240
 _OVERLOAD_PERIOD_TICKS: Final = 40
 BURST: Final = 4096
-"""Number of overload rejections that are retried regardless of the rejection rate: one full set of
-in-flight requests.
+"""Number of overload rejections that the client retries regardless of the rejection rate.
+
+It allows for one full set of in-flight requests to be rejected at once.
 """
 _EXPIRY_INTERVAL_MIN_S: Final = 0.005
 _read: Final = m.reader(m.HANDSHAKES, m.HEARTBEATS, m.CLIENT_REPLIES)
@@ -252,7 +253,7 @@ class NodeConnection(asyncio.Protocol):
 
     @property
     def is_overloaded(self) -> bool:
-        """True if the node recently rejected more than half of the requests, after an allowance of `BURST`."""
+        """True if the node's recent overload rejections exceed `BURST` plus half of the recent requests."""
         return self.overloads > BURST + (self._last_id - self._period_start_id) // 2
 
     def note_serving(self, is_serving: bool) -> None:

@@ -81,7 +81,7 @@ class ConnectionPool:
         self.lock_queues: dict[tuple[str, str], Any] = {}
         """The `LockQueue` of each lock that this client waits for or holds, by store and key."""
         self.held_locks: dict[tuple[str, str, object], object] = {}
-        """The `Loss` of each lock that this client holds, by store, key and the holding task or thread."""
+        """Maps (store, key, holding task or thread) to the `Lease.lost` signal of each lock that this client holds."""
         self._failures: dict[Address, NotConnected | None] = {}
         """Error of the latest connection attempt to each address; None if it succeeded."""
         self._changed: asyncio.Future[None] = self.loop.create_future()
@@ -167,7 +167,7 @@ class ConnectionPool:
         return self._group.create_task(work)
 
     def retire(self, series: Series) -> None:
-        """Replace `series` with a new one, because one of its operations ended with an unknown outcome."""
+        """Start a new series of operation ids, because an operation of `series` ended with an unknown outcome."""
         if self.series is series:
             self.series = Series()
 

@@ -12,7 +12,10 @@ import re
 from collections.abc import Iterable
 
 NAMES_MAX = 1024
-"""Number of undeclared names that one client checks. A program that uses more of them generates its names."""
+"""Maximum number of undeclared store names that one client checks for typing mistakes.
+
+A program that uses more names than this is assumed to generate them.
+"""
 _SIMILARITY_MIN = 0.75
 _log = logging.getLogger(__name__)
 

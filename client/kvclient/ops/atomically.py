@@ -39,13 +39,16 @@ MakeSteps = Callable[[Any, Sequence[Operation]], KeySteps]
 Read = Callable[[bytes], Awaitable[bytes]]
 _NO_STEP: Final[Step] = KEEP, CHECK_NONE, "", b"", 0
 SELF_CONFLICTS_MAX: Final = 2
-"""A function that invalidates its own reads in this many runs in a row will never commit."""
+"""Number of consecutive tries in which a transaction function may invalidate its own reads before the call fails.
+
+A function that keeps doing so would never commit.
+"""
 _enclosing: Final[ContextVar[tuple[TxnRetryLoop, ...]]] = ContextVar("enclosing transactions", default=())
 """The transactions whose functions the current code was called from."""
 
 
 def note_write(name: bytes) -> None:
-    """Record that the client has written a key directly, in case a transaction function made that call."""
+    """If called from within a transaction function, record that it wrote a key outside its transaction."""
     for enclosing in _enclosing.get():
         enclosing.note_write(name)
 
@@ -67,13 +70,13 @@ class _Touched:
         self.part = part
         """The last buffered write to the key, if any."""
         self.body = body
-        """The body that was read, or None if the key was not read."""
+        """The encoded version and value that were read, or None if the key was not read."""
         self.is_checked = False
         """Whether the commit must validate that the key is unchanged since it was read."""
 
     @property
     def item(self) -> Item | None:
-        """The item that the function sees: its own write if there is one, otherwise the value read."""
+        """The item that the transaction function sees: its own write if there is one, otherwise the value read."""
         written = self.part.last_write
         if written is None:
             return item_from_body(self.part.key, self.body or b"")
@@ -81,7 +84,7 @@ class _Touched:
 
     @property
     def sent(self) -> KeySteps:
-        """The step to commit for this key, with the validation of the read as its condition."""
+        """The operation to commit for this key. If the read is validated, it requires the key to be unchanged."""
         action, check, etag, content, ttl_ms = self.part.steps[0] if self.part.steps else _NO_STEP
         if self.is_checked:
             read = item_from_body(self.part.key, self.body or b"")
@@ -216,20 +219,24 @@ class TxnRetryLoop:
         self._began_s = cluster.loop.time()
         self._run = _Run()
         self._reread: dict[bytes, bytes] = {}
-        """Bodies from the previous run's validation reads, which the next run reuses."""
+        """The encoded values that the last validation read, by key. The retry uses them instead of reading again."""
         self._conflicts = 0
         self._self_conflicts = 0
         self._last_conflict: EtagMismatch | None = None
         self._took_s = 0.0
-        """Duration of the last commit that conflicted. A commit with less time left would end with an
-        unknown outcome.
+        """Duration of the last commit that conflicted.
+
+        No further commit is sent with less time left than this, because it would time out with an unknown outcome.
         """
         self._key_lock: asyncio.Lock | None = None
         """The local lock of a contended key. A call holds at most one, which rules out deadlock."""
         self._holds_key_lock = False
 
     def begin(self) -> Transaction:
-        """Start a run and return the handle to pass to the function. Raises DeadlineExceeded or InvalidRequest."""
+        """Start one try of the transaction, and return the handle to pass to the transaction function.
+
+        Raises DeadlineExceeded or InvalidRequest.
+        """
         self._self_conflicts = 0 if self._run.overwritten is None else self._self_conflicts + 1
         if self._self_conflicts >= SELF_CONFLICTS_MAX:
             raise InvalidRequest(
@@ -251,16 +258,16 @@ class TxnRetryLoop:
             _enclosing.reset(token)
 
     def note_write(self, name: bytes) -> None:
-        """Record that the function has written a key through the client."""
+        """Record that the transaction function has written a key through the client, bypassing the transaction."""
         touched = self._run.get(name)
         if touched is not None and touched.is_checked and not self._run.is_over:
             self._run.overwritten = touched.part.key
 
     def check_result(self, result: object, handle_type: type = Transaction) -> None:
-        """Raise InvalidRequest if the function returned its work instead of doing it.
+        """Raise InvalidRequest if the transaction function returned its work instead of doing it.
 
-        That is the case for a coroutine or a lazy iterator if it refers to the transaction, or if the run has accessed
-        no key. Other iterators are ordinary results.
+        A coroutine or a lazy iterator counts as such work if it refers to the transaction, or if the function has
+        accessed no key. Other iterators are ordinary results.
         """
         if not isinstance(result, Coroutine | Iterator | AsyncIterator):
             return
@@ -276,9 +283,9 @@ class TxnRetryLoop:
         )
 
     async def commit(self) -> bool:
-        """Commit the run, or validate its reads if it wrote nothing. Return False if it conflicted and must be retried.
+        """Commit the function's writes, or only validate its reads if it wrote nothing.
 
-        Raises the same errors as a strong write.
+        Return False after a conflict; the function must then run again. Raises the same errors as a strong write.
         """
         if not any(touched.part.steps for touched in self._run.values()):
             return await self._validate_reads()
@@ -302,7 +309,10 @@ class TxnRetryLoop:
         return True
 
     async def handle_error(self, error: Exception) -> None:
-        """Re-raise the function's exception, unless its reads were inconsistent, in which case the caller retries."""
+        """Re-raise the transaction function's exception if the function read a consistent snapshot.
+
+        Otherwise return normally, so that the caller runs the function again.
+        """
         try:
             is_consistent = await self._validate_reads()
         except KvError as read_error:
@@ -311,7 +321,7 @@ class TxnRetryLoop:
             raise error
 
     async def _validate_reads(self) -> bool:
-        """Read the run's keys again and return whether they are unchanged, which proves a consistent snapshot."""
+        """Reread the keys that the function read. Return True if none changed, which proves a consistent snapshot."""
         self._run.is_over = True
         read = {name: touched.body for name, touched in self._run.items() if touched.is_checked}
         if len(read) < 2:
@@ -330,9 +340,10 @@ class TxnRetryLoop:
         return await self._fetch(name)
 
     async def _acquire_key_lock(self, lock: asyncio.Lock) -> bool:
-        """Wait for a key's local lock, at most until the deadline. Return False if this call already requested it.
+        """Wait for a key's local lock, at most until the deadline, and return True.
 
-        Also return False in a nested transaction, which could otherwise wait for the one that encloses it.
+        Return False at once if this transaction has already requested the lock. A nested transaction does the same,
+        because it could otherwise wait for the transaction that encloses it.
         """
         if self._key_lock is lock or self._is_nested:
             return False
@@ -354,7 +365,7 @@ class TxnRetryLoop:
         self._key_lock, self._holds_key_lock = None, False
 
     async def _fetch(self, name: bytes) -> bytes:
-        """Read a key strongly and return its body, which may be that of a tombstone."""
+        """Read a key strongly and return its encoded version and value, which may be a tombstone."""
         message = Get(0, name, 1, 0, max(1, int(self._left_s() * 1000)), 0)
         try:
             body = (await retry.get(self._cluster, message, self._began_s + self._timeout_s)).body

@@ -18,7 +18,7 @@ from kvclient.wire.messages import Explain, Result
 REPLY_TIMEOUT_S = 2.0
 """Time limit for an EXPLAIN reply. A node itself waits up to one second for the other replicas."""
 _REFUSED = "is refused"
-"""Prefix with which nodes of every version start the verdict for a strong read that would fail."""
+"""The start of a node's `strong_read` report if that read would fail. It is the same in every node version."""
 
 Stats = dict[str, Any]
 
@@ -80,7 +80,10 @@ def _combine(owners: Iterable[str], replies: Mapping[str, Stats], failures: Mapp
 
 
 def _reads(usable: list[str], replies: Mapping[str, Stats]) -> Stats:
-    """Return which node would serve a strong and an eventual read now: the first able one in routing order."""
+    """Report which nodes would serve a strong and an eventual read now.
+
+    For each kind of read, that is the first node in routing order that can serve it.
+    """
     verdicts = [(owner, str(replies[owner]["strong_read"])) for owner in usable]
     able = [found for found in verdicts if not found[1].startswith(_REFUSED)]
     by, strong = (able or verdicts or [("", f"{_REFUSED}: no replica replied")])[0]

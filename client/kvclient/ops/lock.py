@@ -271,6 +271,6 @@ class _Attempts:
 
 
 def _check_is_lock(mismatch: EtagMismatch) -> None:
-    """Raise `mismatch` if the key never expires: it is then ordinary data, and would never become free."""
+    """Raise `mismatch` if the existing key has no TTL. Such a key is ordinary data, not a lock, and is never freed."""
     if mismatch.current is not None and mismatch.current.expires_at is None:
         raise mismatch

@@ -37,17 +37,24 @@ from kvclient.options import Concurrency, Consistency, Ttl
 
 PRESENCE_S_MIN: Final = 0.1
 PRESENCE_S_MAX: Final = 30.0
-"""A presence key has the TTL of its lock, within these bounds. It is the longest that a dead waiter delays others."""
+"""Upper bound on the TTL of a presence key, which shows that a waiting client is alive.
+
+The key has its lock's TTL, clamped between `PRESENCE_S_MIN` and this. A dead waiter delays others by at most the key's
+TTL.
+"""
 QUEUE_TTL_S: Final = 3600.0
-"""Removes the queue key if all of its clients have died. Live clients rewrite it after half of this time."""
+"""TTL of a lock's queue key, which removes it if all its clients die. Live clients rewrite it at half this time."""
 ENTRIES_MAX: Final = 1024
-"""A client that finds the queue full waits for all of its entries, but later arrivals do not wait for that client."""
+"""Maximum number of entries in a lock's queue.
+
+A client that finds the queue full waits for all of them without being listed, so later arrivals do not wait for it.
+"""
 _ENTRY_BYTES_MAX: Final = 48
 RACE_PAUSE_S: Final = 0.008
 """Mean pause after the second lost compare-and-swap in a row. It doubles with each further one."""
 RETRY_PAUSE_S: Final = 0.2
 LEAVE_ATTEMPTS_MAX: Final = 8
-"""After this many conflicts, a leaving client's entries stay in the queue until another client removes them."""
+"""Maximum attempts of a client to remove itself from a lock's queue. After that, another client removes it."""
 
 
 class LockStore(Protocol):
@@ -125,14 +132,14 @@ class LockQueue:
         """The error that has permanently stopped `_publish`."""
         self._item: Item | None = None
         self._entries: list[_Entry] = []
-        """The content of `_item`, the latest known state of the queue key."""
+        """The (ticket, client) pairs in `_item`, which is the latest known state of the lock's queue key."""
         self._gone: dict[str, int] = {}
         """For other clients in `_entries`, the ticket up to which their waiters are known to have left."""
         self._last = 0
-        """This client's greatest ticket."""
+        """The highest ticket (position in the lock's queue) that this client has taken."""
         self._served = 0
         self._latest_left = 0
-        """The ticket of the waiter that most recently left from the first place of `_waiters`."""
+        """The ticket of the last waiter that left while it was at the head of `_waiters`."""
         self._published_first = 0
         self._presence_due_s = 0.0
         self._queue_due_s = 0.0
@@ -220,7 +227,10 @@ class LockQueue:
         return item
 
     def _observe(self, item: Item | None) -> None:
-        """Adopt a state of the queue key, including a ticket from a write of this client whose reply was lost."""
+        """Record `item` as the latest state of the queue key.
+
+        If it holds a new ticket of this client, assign that ticket, even if the reply to its write was lost.
+        """
         self._item, self._entries = item, _parse_entries(item)
         self._gone = {client: self._gone[client] for _, client in self._entries if client in self._gone}
         ticket = max((ticket for ticket, client in self._entries if client == self._client), default=0)
@@ -276,7 +286,10 @@ class LockQueue:
         self._published_first, self._presence_due_s = presence.first, now_s + ttl_s / 2
 
     async def _write_queue(self) -> None:
-        """Remove the entries that have left, and append one for the waiters without a ticket. Raises EtagMismatch."""
+        """Update the queue key: drop departed waiters, and add one ticket for this client's new waiters.
+
+        Raises EtagMismatch if the key has changed since it was last seen.
+        """
         entries = [entry for entry in self._entries if self._is_waiting(entry)]
         if self._needs_ticket():
             ticket = max([self._last, *(entry.ticket for entry in self._entries)]) + 1
@@ -316,7 +329,7 @@ class LockQueue:
             waiter.woken.set()
 
     def _retire(self) -> None:
-        """Make the next call for this lock start with a new client id."""
+        """Unregister this queue object, so that the next call for the lock creates a new one with a new client id."""
         if self._cluster.lock_queues.get((self._store.name, self._lock)) is self:
             del self._cluster.lock_queues[self._store.name, self._lock]
 
@@ -327,7 +340,7 @@ def is_transient(error: KvError) -> bool:
 
 
 async def _back_off(races: int) -> None:
-    """Pause after a conflict. The first one usually means only that the known state of the queue was old."""
+    """Sleep after a failed compare-and-swap, unless it is the first, which usually means only a stale cached queue."""
     if races:
         await asyncio.sleep(runtime.fraction() * RACE_PAUSE_S * 2 ** min(races, 6))
 

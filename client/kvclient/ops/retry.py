@@ -235,7 +235,7 @@ class WriteRetryLoop:
     deadline_s: float
     _: KW_ONLY
     may_repeat: bool
-    """Whether resending is safe: the request has an operation id, or gets a timestamp before it takes effect."""
+    """Whether resending is safe, because all attempts share one operation id or one timestamp assigned in advance."""
     operation_id: str = ""
     series: Series | None = None
     is_named: bool = False

@@ -46,7 +46,7 @@ CHUNK = 256
 """Number of items that the sync client passes between threads at once."""
 T = TypeVar("T")
 _Row = tuple[str, bytes]
-"""A key and its body. In a complete scan, an empty body means that the key needs a strong read."""
+"""A key and its encoded value. In a complete (quorum) scan, an empty value means that the key needs a strong read."""
 Read = Callable[[list[str]], Awaitable[Mapping[str, Item | KvError | None]]]
 
 
@@ -95,7 +95,10 @@ async def pages(
 async def stores(
     cluster: ConnectionPool, *, complete: bool, timeout_s: float, partitions: Sequence[int] = ()
 ) -> list[str]:
-    """Return the names of the stores with keys in `partitions` (empty: all), read from the replicas of "default"."""
+    """Return the names of the stores that have keys in `partitions` (empty: all).
+
+    The names are read from the nodes that replicate the store "default".
+    """
     listing = _Scan(cluster, "", "", SCAN_COMPLETE if complete else 0, None, timeout_s)
     return [name async for rows in listing.rows("", partitions) for name, _ in rows]
 
@@ -114,7 +117,7 @@ async def undecided(cluster: ConnectionPool, store: str, prefix: str, timeout_s:
 
 
 def read_quorum(cluster: ConnectionPool, store: str) -> int:
-    """Return the number of replicas that intersects every strong write quorum and every majority."""
+    """Return how many replicas a read needs in order to intersect every strong write quorum and every majority."""
     settings = cluster.table.settings(store)
     return settings.replicas - min(settings.q2, settings.majority) + 1
 
@@ -213,9 +216,10 @@ class _Scan:
                         return
 
     async def rows(self, after: str, partitions: Sequence[int] = ()) -> AsyncIterator[list[_Row]]:
-        """Yield sorted batches of rows with keys greater than `after`, each up to the key that all streams reached.
+        """Yield sorted batches of the rows with keys greater than `after`.
 
-        After a membership change, all streams restart from the last key yielded.
+        Each batch ends at the last key that all streams have reached. After a membership change, all streams restart
+        from the last key yielded.
         """
         while True:
             self._take_ring()
@@ -233,7 +237,7 @@ class _Scan:
                 return
 
     def _merged(self, parts: list[list[_Row]]) -> list[_Row]:
-        """Merge the streams' rows by key. A key gets an empty body unless all of its copies are present and equal."""
+        """Merge the streams' rows by key. If a key's copies differ or one is missing, its value is left empty."""
         if parts == parts[:1] * self.copies:
             return parts[0]
         found = defaultdict(list)
@@ -303,7 +307,7 @@ class _Scan:
         return bool(owners) and all(self._refusals.get(name, 0) >= REFUSALS_MAX for name in owners)
 
     def _owners(self, partition: int) -> list[NodeConnection]:
-        """Return the usable replicas of a partition that are not already being read for it, best first."""
+        """Return a partition's usable replicas, best first, except those from which the scan is already reading it."""
         links = self.cluster.router.owners(partition, self._replicas)
         return [link for link in links if link.name not in self._read_at[partition]]
 

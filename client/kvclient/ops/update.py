@@ -58,7 +58,7 @@ class Update:
         """Number of requests that had been sent for the key when the call started."""
         self.made = b""
         self.raised: BaseException | None = None
-        """The exception from the function's latest run, not yet delivered; None if that run produced `made`."""
+        """The exception that the update function last raised, until it is delivered; None if the function returned."""
         self.operation_id: OperationId | None = None
         """The id of the write in flight that contains this call's result."""
         self.lost: EtagMismatch | None = None

@@ -37,9 +37,9 @@ from kvclient.wire.values import Version, version_before
 WAITING_MAX: Final = 16_384
 IDLE_MAX: Final = 256
 IDLE_BYTES_MAX: Final = 16 * 1024
-"""Larger values are not cached for idle keys."""
+"""Size limit for the value that stays cached for a key with no pending updates."""
 KNOWN_S: Final = 1.0
-"""An item older than this is read again, because a conflict costs more than a read."""
+"""How long a key's cached item is reused. An older one is read again, because a conflict costs more than a read."""
 APPLYING_S: Final = 0.01
 """Time budget for running functions in one batch. Remaining calls wait for the next write, so the event
 loop can run.
@@ -48,7 +48,7 @@ LATE_S: Final = 0.05
 """Grace period after a call's deadline, so that the more specific error of its pending request can arrive first."""
 WINS_MIN: Final = 8
 WINS_MAX: Final = 64
-"""Most consecutive successful writes after which a client pauses to let any contending clients write."""
+"""Maximum number of consecutive successful writes before a client pauses to let any contending clients write."""
 
 
 class UpdateQueue:
@@ -206,7 +206,10 @@ class _Key:
             self._lose(calls, results.mismatch(self._cluster.seen, made[-1].key, change, reply))
 
     def _raise(self, calls: list[Update]) -> None:
-        """Finish a batch in which every function raised. Calls that started after the read are retried instead."""
+        """Finish a batch in which every update function raised, by delivering each call's exception.
+
+        A call that started after the key was read may have seen a stale value, so it is retried instead.
+        """
         for call in calls:
             if call.since < self._sent and call.raised is not None:
                 call.end(call.raised)

@@ -29,7 +29,11 @@ VERSION: Final = 2
 WAIT_S: Final = 30.0
 """Duration of one poll, and therefore the longest that a partitioned replica can hide a change."""
 WAIT_S_MIN: Final = 0.1
-"""Minimum poll duration. Expiry triggers no notification, so a poll ends when the value expires, give or take skew."""
+"""Minimum duration of one poll.
+
+Nodes send no notification when a value expires, so a poll is timed to end at the expiry. With clock skew it may end too
+early, and this minimum then limits the polling rate.
+"""
 PAUSE_S: Final = 1.0
 """Interval between strong reads while no replica can be polled."""
 
@@ -60,7 +64,7 @@ async def _read(cluster: ConnectionPool, name: bytes, timeout_s: float) -> bytes
 
 
 async def _wait_for_change(cluster: ConnectionPool, name: bytes, body: bytes) -> bytes | None:
-    """Poll a replica for a body newer than `body`. Return None if a strong read is due."""
+    """Long-poll a replica for an encoded value newer than `body`. Return None if a strong read is due."""
     router, now_s = cluster.router, cluster.loop.time()
     table, seen = router.table, body_version(body)
     owners = [link for link in router.owners(table.partition(name), table.copies(name)) if _can_watch(link)]

@@ -53,7 +53,7 @@ class Mutation(NamedTuple):
     parts: Sequence[tuple[bytes, bytes]] = ()
     """For ATOMIC, replaces `content`: each wire name with its encoded steps, starting with `name`."""
     since_s: float = 0.0
-    """For ATOMIC, the loop time of the caller's first try; 0 if this operation is the first."""
+    """For a multi-key (ATOMIC) write, the loop time of the transaction's first try; 0 if this is the first try."""
 
     @property
     def names(self) -> Sequence[bytes]:
@@ -99,7 +99,7 @@ async def commit(
 
 
 def _written_body(reply: Applied | Conflict, content: bytes, created_ms: int, ttl_ms: int) -> bytes:
-    """Reconstruct the body that a write stored; empty if the reply does not determine it."""
+    """Rebuild the body (version, times and value) that a write stored; empty if the reply does not determine it."""
     if isinstance(reply, Conflict) or reply.superseded or not reply.version:
         return b""
     return body_pack(reply.version, created_ms + ttl_ms if ttl_ms else 0, created_ms, content)
@@ -161,10 +161,10 @@ async def _mutate(
 
 
 def _parts_packed(change: Mutation, first_incomplete: Callable[[bytes], int], since_ms: int) -> bytes:
-    """Encode the content of an ATOMIC write.
+    """Encode the keys and steps of a multi-key (ATOMIC) write.
 
-    Retries resend it unchanged. An outdated first incomplete sequence is harmless: the node only keeps outcomes for
-    longer.
+    Retries resend the result unchanged, so a key's `first_incomplete` sequence number may be outdated. That is
+    harmless: the node only keeps the outcomes of earlier operations for longer.
     """
     packed: bytes = msgpack.packb([since_ms, [(name, first_incomplete(name), steps) for name, steps in change.parts]])
     return packed
@@ -182,7 +182,7 @@ async def _mutate_named(
 
     Unless this client issued the id and knows that it is unused (`IssuedIds`), any client may have sent it before. The
     call then starts as a second attempt, whose rejection is recorded (R23), and a rejection of this call alone is never
-    reported as "not applied". The first incomplete sequence is 0 in both cases.
+    reported as "not applied". In both cases `first_incomplete` is 0, so the nodes discard no earlier outcomes.
     """
     if operation.part:
         raise InvalidRequest(f"the operation id {operation} belongs to an update: only update() accepts it")
@@ -219,7 +219,10 @@ async def _mutate_named(
 
 
 async def _wait_for_first_call(cluster: ConnectionPool, operation: OperationId, deadline_s: float) -> None:
-    """Wait for another call of this client that is so far the only sender of this id. Raises OutcomeUnknown."""
+    """If another call of this client is the sole sender of this operation id, wait until that call ends.
+
+    Raises OutcomeUnknown at the deadline.
+    """
     while (ending := cluster.issued.in_flight(operation)) is not None:
         await asyncio.wait((ending,), timeout=max(0.0, deadline_s - cluster.loop.time()))
         if not ending.done():

@@ -112,7 +112,10 @@ class ReadCache:
                 self._keep(name, known)
 
     def on_written(self, name: bytes, began_s: float, plan: ReadPlan, body: bytes) -> None:
-        """Update a cached key after a write that started at `began_s`. `body` is its result; empty if unknown."""
+        """Update a cached key after a write that started at `began_s`.
+
+        `body` is the encoded version and value that the write stored, or empty if they are unknown.
+        """
         before = self._forget(name)
         if before is None or not body:
             return

@@ -31,7 +31,10 @@ class SessionVersions:
     """
 
     def __init__(self, token: str | None = None, client: SessionVersions | None = None) -> None:
-        """Start from `token`, if given. Versions from nodes, but not from the token, are also recorded in `client`."""
+        """Start with the versions in `token`, if it is given.
+
+        Versions that nodes report later are also recorded in `client`, the client-wide table. The token's are not.
+        """
         self._client = client
         known, self._is_partial = _parse(token) if token else ({}, False)
         self._versions = OrderedDict(known)  # a dict finds its first key in O(n)
@@ -67,7 +70,10 @@ class SessionVersions:
 
 
 def _parse(token: str) -> tuple[dict[bytes, Version], bool]:
-    """Return a token's versions and whether it is partial. An invalid token is treated as empty and partial."""
+    """Return a token's versions, and whether it omits some that its session observed.
+
+    An invalid token is treated as one that omits all of them.
+    """
     if not isinstance(token, str):
         raise InvalidRequest(f"a session token must be str, not {token!r:.80}")
     try:

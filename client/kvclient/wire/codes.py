@@ -26,7 +26,10 @@ LIMITS_DIFFER: Final = "other limits"
 # -- Reasons why an outcome is unknown. A node sends each as OUTCOME_UNKNOWN, with its own message.
 
 IN_DOUBT: Final = "in doubt"
-"""Too few replicas acknowledged the write. This is the only reason for which a retry can determine the outcome."""
+"""The outcome is unknown because too few replicas acknowledged the write.
+
+Unlike with the other causes of an unknown outcome, a retry can determine the outcome.
+"""
 NOT_RETRYABLE: Final = "sent once"
 ALREADY_COMPLETED: Final = "answered"
 OUTCOME_EVICTED: Final = "crowded out"
@@ -35,9 +38,12 @@ OUTCOME_EXPIRED: Final = "too late to tell"
 # -- Reasons why a link ends
 
 IDLE: Final = "idle"
-"""The client was idle. All earlier requests got their replies, and no later request is executed."""
+"""The node closed an idle connection. It has replied to all earlier requests, and executes no later one."""
 DRAINED: Final = "drained"
-"""The node is shutting down, with the guarantee of IDLE (R21). The client reconnects at once."""
+"""The node is shutting down. It has replied to all earlier requests, and executes no later one (R21).
+
+The client reconnects at once.
+"""
 SHUTDOWN: Final = "shutdown"
 PROTOCOL_ERROR: Final = "protocol"
 WRONG_CLUSTER: Final = "cluster"

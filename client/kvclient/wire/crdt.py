@@ -42,7 +42,8 @@ ACTOR_BYTES = 16
 AMOUNT_MAX = (1 << 56) - 1
 """Limit on the magnitude of an actor's subtotal and of a value assigned to a counter.
 
-It ensures that the register's subtotal, which offsets all the others, always fits in 64 bits.
+A strong put sets the total by giving the Paxos register a subtotal that offsets all the others. The limit ensures that
+this subtotal always fits in 64 bits.
 """
 
 _Seen = list[tuple[bytes, int]]
@@ -104,7 +105,7 @@ def decode(content: bytes) -> State:
 
 
 def parse_operand(tag: int, content: bytes) -> Any:
-    """Decode the operand of an operation on a CRDT of type `tag` from the content of a plain value.
+    """Decode the operand of an operation on a CRDT of type `tag`. `content` is encoded like a non-CRDT value.
 
     Return an amount for a counter, sorted unique elements for a set, or `content` itself for siblings. Raises
     ValueError.

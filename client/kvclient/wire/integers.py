@@ -24,7 +24,7 @@ _integer = re.compile(rb"%c[ \t\n\r]*(-?(?:0|[1-9][0-9]{0,18}))[ \t\n\r]*" % TAG
 
 
 def parse_integer(content: bytes) -> int | None:
-    """Return the 64-bit integer in `content`: 0 if it is empty, None if it holds anything else."""
+    """Return the 64-bit integer in the encoded value `content`: 0 if it is empty, None if it holds anything else."""
     if not content:
         return 0
     found = _integer(content)

@@ -111,7 +111,7 @@ IDLE: Final = codes.IDLE
 DRAINED: Final = codes.DRAINED
 DENIED: Final = codes.DENIED
 STALE_EPOCH: Final = codes.STALE_EPOCH
-"""These four codes are also available here, where earlier releases defined them."""
+"""This error code and the three before it are aliases of those in `codes`. Earlier releases defined them here."""
 
 HELLO_FIELDS: Final = {"protocol": int, "cluster": str, "role": str}
 """Required fields of `Hello`. `role` is "client" or "node".
@@ -120,7 +120,10 @@ A client may send "" as `cluster` to accept any, and may add a `token` string. A
 """
 _IDENTITY_FIELDS: Final = {"name": str, "node_id": int, "incarnation": int, "process": int, "epoch": int}
 NODE_FIELDS: Final = {**_IDENTITY_FIELDS, "found": int, "age": int}
-"""`found` and `age` are the generations of the node's data directory at process start and now (R1)."""
+"""The fields that a node adds to `Hello`.
+
+`found` is the generation of its data directory at process start, and `age` is the current generation (R1).
+"""
 WELCOME_FIELDS: Final = {"protocol": int, "cluster": str, "time_ms": int, **_IDENTITY_FIELDS}
 """Required fields of `Welcome`.
 
@@ -169,7 +172,10 @@ class Mutate(Message, tag=11):
     attempt: int
     """Attempt number, starting at 1."""
     first_incomplete: int
-    """The lowest sequence of the series on this key whose outcome the client does not have yet."""
+    """The lowest sequence number in `series` whose outcome on this key the client does not have yet.
+
+    The nodes may discard the outcomes of the operations below it.
+    """
     issued_at_ms: int
     deadline_ms: int
     action: int
@@ -188,7 +194,7 @@ class Mutate(Message, tag=11):
     ttl_ms: int
     """Time to live; 0 means no expiry."""
     w: int
-    """Number of acknowledgements to wait for, raised to Q2 (R27)."""
+    """Number of acknowledgements to wait for. A number below the accept quorum Q2 is raised to Q2 (R27)."""
 
 
 class Write(Message, tag=12):
@@ -200,7 +206,7 @@ class Write(Message, tag=12):
     """Number of acknowledgements to wait for; 0 accepts any durable copy, including a hint."""
     timeout_ms: int
     content: bytes
-    """Empty for a delete."""
+    """The encoded value; empty for a delete."""
     ttl_ms: int
     token: Version
     """The latest version of the key that the client has observed, or empty."""
@@ -306,7 +312,11 @@ class ChangeMembership(Message, tag=9):
 
 
 CHANGE_DRY_RUN, CHANGE_DEAD, CHANGE_ACCEPT_LOSS = 1, 2, 4
-"""Membership change flags: only report the plan; the node is permanently gone; proceed even if writes may be lost."""
+"""Flags of a membership change.
+
+CHANGE_DRY_RUN only reports the plan. CHANGE_DEAD declares the node permanently gone. CHANGE_ACCEPT_LOSS proceeds even
+if writes may be lost.
+"""
 
 
 class Watch(Message, tag=29):
@@ -332,7 +342,7 @@ class ItemReply(Message, tag=20):
 
     number: int
     body: bytes
-    """The record body. A body without content means that the key does not exist."""
+    """The key's version, times and value, encoded as in `values`. If the value is empty, the key does not exist."""
     explanation: dict[str, Any]
     """Details of how the read was served; empty unless requested."""
 
@@ -354,7 +364,7 @@ class Applied(Message, tag=21):
         return split_sum(self.version)
 
     def crdt_body(self) -> bytes:
-        """Return the key's new body from the reply to an operation on a CRDT."""
+        """Return the key's new body (version, times and state) from the reply to an operation on a CRDT."""
         return self.version
 
 
@@ -363,7 +373,7 @@ class Conflict(Message, tag=22):
 
     number: int
     body: bytes
-    """The key's current body. A body without content means that the key does not exist."""
+    """The key's current version, times and value. If the value is empty, the key does not exist."""
 
 
 class Failed(Message, tag=23):
@@ -390,7 +400,7 @@ class TimestampReply(Message, tag=25):
 
     number: int
     stamp: bytes
-    """Entry flags (1 byte) and version (44 bytes)."""
+    """The flags (1 byte) and the version (44 bytes) that the eventual write will have."""
 
 
 class Committed(Message, tag=27):
@@ -410,7 +420,7 @@ class ConflictAt(Message, tag=28):
     position: int
     """Index of the failed key in the request."""
     body: bytes
-    """The key's current body. A body without content means that the key does not exist."""
+    """The failed key's current version, times and value. If the value is empty, the key does not exist."""
 
 
 class Page(Message, tag=26):
@@ -418,7 +428,7 @@ class Page(Message, tag=26):
 
     number: int
     rows: list[tuple[str, bytes]]
-    """Pairs of key and body. The body is empty unless values were requested."""
+    """Pairs of key and body (version, times and value). The body is empty unless values were requested."""
     more: int
     """NO_MORE, MORE or MORE_AFTER_CURSOR."""
 
@@ -426,8 +436,10 @@ class Page(Message, tag=26):
 # -- between replicas; every request carries the membership epoch (R40)
 
 READ_DIGEST, READ_STATE, READ_RECOVERED = 0, 1, 2
-"""Values of `Read.what`: the key's digest; its full state; its full state once it is recovered after a
-restart (R65).
+"""Values of `Read.what`.
+
+READ_DIGEST requests the key's digest, and READ_STATE its full state. READ_RECOVERED also requests the full state, but
+only after a restarted replica has recovered the key (R65).
 """
 
 
@@ -466,7 +478,7 @@ class Accept(Message, tag=32):
     body: bytes
     window: bytes
     base: Version
-    """The version that the record is based on; empty if the round began with a prepare."""
+    """The version from which the proposed value was computed; empty if the round began with a prepare."""
     next_ballot: Ballot
     """The ballot to promise along with this accept, so that the next round can skip its prepare."""
     commit: Ballot
@@ -478,7 +490,7 @@ class Accepted(Message, tag=33):
 
     number: int
     overlay: bytes
-    """An overlay entry newer than the record, or empty."""
+    """The key's overlay entry (its latest eventual write) if that is newer than the accepted value; else empty."""
 
 
 class Nack(Message, tag=34):
@@ -489,11 +501,11 @@ class Nack(Message, tag=34):
 
 
 class UnseenOverlay(Message, tag=35):
-    """The `Accept` was rejected because it would overwrite an overlay entry that the proposer has not folded (R10)."""
+    """The `Accept` was rejected because it would overwrite an eventual write that the proposer has not seen (R10)."""
 
     number: int
     overlay: bytes
-    """Always empty: the entry may not be durable yet, and the next prepare returns it."""
+    """Always empty, because the conflicting eventual write may not be durable yet. The next prepare returns it."""
 
 
 class Commit(Message, tag=36):
@@ -503,19 +515,22 @@ class Commit(Message, tag=36):
     key: bytes
     ballot: Ballot
     body: bytes
-    """Empty if the receiver should already have the record."""
+    """The chosen value, or empty if the receiver should already have it."""
     window: bytes
 
 
 class UnknownBallot(Message, tag=37):
-    """The receiver of a commit lacks that ballot's record; the sender must resend the commit with it (R12)."""
+    """The receiver of a `Commit` lacks the value of that ballot; the sender must resend the commit with it (R12)."""
 
     key: bytes
     ballot: Ballot
 
 
 class BelowFloor(Message, tag=38):
-    """A commit was rejected because its ballot is not above the purge floor (R12)."""
+    """A commit was rejected because its ballot is at or below the purge floor (R12).
+
+    The floor is the ballot up to which the partition's tombstones may have been purged.
+    """
 
     key: bytes
     floor: Ballot
@@ -540,7 +555,7 @@ class Read(Message, tag=40):
 
 
 class Digest(Message, tag=41):
-    """The reply to a digest `Read`: the key's state without its content. See `kvnode.core.paxos.register`."""
+    """The reply to a digest `Read`: the key's state without its value. See `kvnode.core.paxos.register`."""
 
     number: int
     digest: bytes
@@ -550,14 +565,17 @@ class Entry(Message, tag=42):
     """Replicate an eventual write. Reply: `Written`."""
 
     number: int
-    """0 requests no reply."""
+    """The request id, or 0 if the sender wants no reply."""
     epoch: int
     key: bytes
     entry: bytes
 
 
 class Repair(Message, tag=64):
-    """Like `Entry`, but taken from a replica's stored state, so it is never rejected as too old (R37)."""
+    """Replicate an eventual write that is taken from a replica's stored state.
+
+    Unlike an `Entry`, it is never rejected as too old (R37).
+    """
 
     number: int
     epoch: int
@@ -566,7 +584,7 @@ class Repair(Message, tag=64):
 
 
 class Written(Message, tag=43):
-    """The entry is stored with the durability that its store requires."""
+    """The reply to `Entry`: the eventual write is stored with the durability that its store requires."""
 
     number: int
     superseded: int
@@ -580,7 +598,7 @@ class Forward(Message, tag=44):
 
 
 class Fenced(Message, tag=54):
-    """The transaction's runs up to and including `run` were not applied and never will be (R55)."""
+    """The transaction's runs (tries at committing) numbered up to `run` were not applied and never will be (R55)."""
 
     number: int
     run: int
@@ -594,7 +612,7 @@ class ForwardReply(Message, tag=45):
 
 
 class Commits(Message, tag=46):
-    """A batch of commit notifications without records, as a flat list: key, ballot, key, ballot, ..."""
+    """A batch of commit notifications without their values, as a flat list: key, ballot, key, ballot, ..."""
 
     epoch: int
     commits: Annotated[list[bytes], Meta(max_length=2 * COMMITS_MAX)]
@@ -640,7 +658,11 @@ class TxnRequest(Message):
     series: bytes
     sequence: int
     run: int
-    """Identifies the run (the attempt and the try within it), or the last run that the request covers."""
+    """The run number, which identifies one try at committing the transaction.
+
+    It combines the client's attempt number with the coordinator's restarts within that attempt. In a request that
+    covers several runs, it is the last of them.
+    """
     issued_at_ms: int
     deadline_ms: int
 
@@ -659,13 +681,14 @@ class Prewrite(TxnRequest, tag=51):
     txn_primary: bytes
     """The key of the transaction's primary, which records the decision."""
     steps: bytes
-    """The steps, encoded like the content of a TRANSACT."""
+    """The transaction's operations on this key, encoded like `Mutate.content` for the action TRANSACT."""
 
 
 class CheckTxnStatus(TxnRequest, tag=52):
-    """Query a transaction's outcome at its primary. Reply: `Applied`, `Fenced`, or `Failed` if it is in progress.
+    """Query a transaction's outcome at its primary key. Reply: `Applied`, `Fenced`, or `Failed` if it is in progress.
 
-    If the transaction is undecided and not in progress, the query fences it, so that no run up to this one can commit.
+    If the transaction is undecided and not in progress, the query fences it: none of its runs (tries at committing)
+    numbered up to `run` can commit afterwards.
     """
 
     is_older: int
@@ -682,7 +705,11 @@ class ResolveIntent(TxnRequest, tag=53):
 # -- tombstone purge (R35); the ballot is that of the identity round that all N replicas accepted
 
 PURGE_DONE, PURGE_OTHER, PURGE_SOON, PURGE_GONE = 0, 1, 2, 3
-"""Purge step outcomes: done (now or earlier); the key no longer has that tombstone; too early; already removed."""
+"""Outcomes of a tombstone purge step.
+
+PURGE_DONE: the step was done, now or earlier. PURGE_OTHER: the key no longer has that tombstone. PURGE_SOON: it is too
+early for the step. PURGE_GONE: the tombstone was already removed.
+"""
 
 
 class PurgeStep(Message):
@@ -713,13 +740,17 @@ class PurgeReply(Message, tag=63):
     outcome: int
     """One of the PURGE_* values."""
     age_ms: int
-    """Time since the tombstone was anchored on the responder."""
+    """Time since the responder performed purge step 1 (`Anchor`) for the tombstone."""
 
 
 # -- hinted handoff
 
 HINT_TAKEN, HINT_STALE, HINT_LATER = 0, 1, 2
-"""Hint outcomes: applied or not needed; permanently rejected as too old (R37); temporarily rejected."""
+"""Outcomes of delivering a hint.
+
+HINT_TAKEN: it was applied or not needed. HINT_STALE: it is permanently rejected as too old (R37). HINT_LATER: it is
+rejected for now.
+"""
 
 
 class Hints(Message, tag=70):
@@ -800,7 +831,7 @@ class TreeKeysReply(Message, tag=84):
     sent: int
     changed: int
     lacking: bytes
-    """Tree positions of the keys that the responder lacks."""
+    """The encoded Merkle tree positions of the listed keys for which the responder needs the sender's state."""
 
 
 class Records(Message, tag=85):

@@ -32,7 +32,7 @@ class RoundStatus(TypedDict, total=False):
 
 
 class CrdtStatus(TypedDict, total=False):
-    """The CRDT reads that merged several states, and the largest values written."""
+    """CRDT statistics: the reads that had to merge several states, and the largest values written."""
 
     joined_by_reads: int
     bytes_max: int
@@ -139,7 +139,7 @@ class NodeStatus(TypedDict, total=False):
 
     # Storage
     keys: int | None
-    """None until the node has counted its keys after startup."""
+    """The number of live keys on the node, or None until it has counted them after startup."""
     bytes: int
     disk: DiskStatus
     syncs: int
@@ -189,7 +189,7 @@ class NodeStatus(TypedDict, total=False):
     clients: str
     certificate_ends_s: float
     certificate_days: float
-    """Present only if the certificate expires soon."""
+    """Days until the node's certificate expires. Present only if it expires soon."""
 
     # Added by the program that queried the node
     cluster: str

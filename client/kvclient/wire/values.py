@@ -42,15 +42,16 @@ EMPTY_CRDT: Final = 128
 """Flag in the tag of a CRDT whose value is empty. Readers treat such a value as a tombstone."""
 
 ENTRY_ABSENT: Final = 1
-"""Entry flag: this eventual write was based on a missing key (R7)."""
+"""Flag of an eventual write: it was based on a missing key (R7)."""
 ENTRY_CRDT: Final = 2
-"""Entry flag: the entry is a CRDT, which needs no base version."""
+"""Flag of an eventual write: its value is a CRDT, which needs no base version."""
 
 KEY_BYTES_MAX: Final = 1024
 STORE_BYTES_MAX: Final = 128
 TTL_MS_MAX: Final = 100 * 365 * 86_400_000
-"""100 years of 365 days (3,153,600,000 s). More suggests a unit error, and expiry times must stay well
-within 48 bits.
+"""The longest TTL: 100 years of 365 days (3,153,600,000 s).
+
+A longer one suggests a unit error, and expiry times must stay well within 48 bits.
 """
 
 _TIMES: Final = struct.Struct(">QQ")
@@ -82,12 +83,12 @@ def body_expires_ms(body: bytes, at: int = 0) -> int:
 
 
 def body_content(body: bytes, at: int = 0) -> bytes:
-    """Return the content of the body at offset `at`; empty means tombstone."""
+    """Return the tagged value in the body that starts at offset `at`; empty means tombstone."""
     return body[at + BODY_HEADER_BYTES :]
 
 
 def body_header(body: bytes) -> bytes:
-    """Return a body without its content, which is a tombstone with the same version and times."""
+    """Return the version and times of `body` without its value. The result is a valid tombstone."""
     return body[:BODY_HEADER_BYTES]
 
 
@@ -128,7 +129,7 @@ def stamp_pack(version: Version, is_absent: bool) -> bytes:
 
 
 def stamp_unpack(stamp: bytes) -> tuple[Version, bool]:
-    """Decode a stamp of STAMP_BYTES bytes; the inverse of `stamp_pack`."""
+    """Decode a stamp into an eventual write's version and whether it is based on a missing key; see `stamp_pack`."""
     return Version(stamp[1:STAMP_BYTES]), bool(stamp[0] & ENTRY_ABSENT)
 
 

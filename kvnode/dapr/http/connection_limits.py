@@ -147,8 +147,10 @@ class LimitedProtocol(HttpToolsProtocol):
             self._reject(431, self._header_limit_message())
 
     def _feed(self, data: bytes) -> None:
-        """Feed `data` to the parser. An upgrade request is parsed again without `Upgrade`, or its body
-        would be lost.
+        """Feed `data` to the parser.
+
+        A request with an `Upgrade` header is parsed again without that header, because its body would otherwise be
+        lost.
         """
         try:
             self.parser.feed_data(data)

@@ -9,7 +9,11 @@ from kvnode.lab.lww_store import Replica
 
 HOUR_S, SLIGHTLY_S = 3600, 25
 SETUP = Setup(limits={"max_offset_ms": 60_000, "timeout_s": 90.0})
-"""A node trusts its own clock within half of `max_offset_ms`. The request timeout must be longer than that error."""
+"""Limits that tolerate a large clock error.
+
+A node trusts its own clock if the error is within half of `max_offset_ms`, and the request timeout must be longer than
+that error.
+"""
 
 
 async def run(lab: Lab) -> None:
