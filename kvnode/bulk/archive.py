@@ -22,7 +22,7 @@ from xxhash import xxh3_64_intdigest
 
 from kvclient import Item
 from kvclient.errors import ConfigError, InvalidRequest
-from kvclient.ops.lock import TOKENS
+from kvclient.ops.lock_keys import TOKENS
 from kvnode.admin import output
 from kvnode.bulk import archive_limits, exporter, jsonl
 from kvnode.util import destination
@@ -206,17 +206,19 @@ def check(file: IO[bytes], name: str, copy: IO[bytes] | None = None) -> Summary:
 
 
 def _summary(pieces: Iterator[bytes]) -> Summary:
-    checksum, last = hashlib.sha256(), bytearray(next(pieces, b""))
-    if last != _FIRST_LINE:
-        raise ValueError(f"unknown header {bytes(last[:40])!r}; this version reads backup format {FORMAT}")
+    checksum, last, size = hashlib.sha256(), [next(pieces, b"")], 0
+    if last != [_FIRST_LINE]:
+        raise ValueError(f"unknown header {last[0][:40]!r}; this version reads backup format {FORMAT}")
     for piece in pieces:
-        if last.endswith(b"\n") or len(last) > SUMMARY_BYTES_MAX:  # then it is not the summary
-            checksum.update(last)
-            last.clear()
-        last += piece
+        if last[-1].endswith(b"\n") or size > SUMMARY_BYTES_MAX:  # then it is not the summary
+            for earlier in last:
+                checksum.update(earlier)
+            last, size = [], 0
+        last.append(piece)
+        size += len(piece)
     try:
-        summary = msgspec.json.decode(last, type=dict[str, Summary])[jsonl.END]
-    except (msgspec.DecodeError, KeyError) as error:
+        summary = msgspec.json.decode(b"".join(last), type=dict[str, Summary])[jsonl.END]
+    except (msgspec.DecodeError, KeyError, RecursionError) as error:
         raise ValueError("the summary line is missing or corrupt") from error
     if summary.sha256 != checksum.hexdigest():
         raise ValueError("SHA-256 checksum mismatch")

@@ -16,10 +16,14 @@ from xxhash import xxh3_128_intdigest
 from kvclient.content import NESTING_MAX
 
 MIB = 1 << 20
-LINE_BYTES_MAX = 129 * MIB
-"""A 64 MiB value (the largest that a cluster can allow) with every byte escaped, and 1 MiB for the other fields."""
+LINE_BYTES_MAX = 65 * MIB
+"""A 64 MiB value (the largest that a cluster can allow), and 1 MiB for the other fields."""
+_ENCODED_BYTES_MAX = {b'"base64":': 87 * MIB, b'"json":': 129 * MIB}
+"""The limit for a line with a field that enlarges the value: by a third, or by escaping every byte."""
 LINE_NESTING_MAX = NESTING_MAX + 3
 """A sibling's value is inside the line's object, a list and another object."""
+_NESTING_CHECKED_BYTES = MIB
+"""Nesting is checked at about 10 MB/s, so only this far into a line. The parser checks the rest during the restore."""
 RATIO_MAX = 400
 """The gzip level of `kvnode backup` shrinks even zeros only 230-fold. The format allows 1,032-fold."""
 RATIO_FREE_BYTES = 16 * MIB
@@ -27,6 +31,8 @@ RATIO_FREE_BYTES = 16 * MIB
 _PIECE_BYTES = 64 * 1024
 _INPUT_BYTES_MAX = 8 * _PIECE_BYTES
 """The most input that one piece may take, including read-ahead. Endless headers or padding yield no output at all."""
+_SINGLE_BYTE_COST = 16
+"""`gzip` reads names and padding byte by byte, which is slow, so such a read uses up this much of the limit."""
 _RECENT_LINES_MAX = 65_536
 """Lines remembered to detect repetition. Lines that are further apart do not help compression."""
 _NOT_STRUCTURE = bytes(set(range(256)) - set(b'"[]{}'))
@@ -44,8 +50,9 @@ class _Input:
     def read(self, size: int) -> bytes:
         data, self._head = self._head[:size] or self._file.read(size), self._head[size:]
         self.total += len(data)
+        self.limit -= _SINGLE_BYTE_COST - 1 if size == 1 else 0
         if self.total > self.limit:
-            raise ValueError(f"more than {_INPUT_BYTES_MAX // 1024} KiB of the gzip stream contain no data")
+            raise ValueError("a long run of its bytes contains no data")
         if self._copy is not None:
             self._copy.write(data)
         return data
@@ -75,6 +82,10 @@ class _Nesting:
         return max(depths)
 
 
+def _line_bytes_max(first_piece: bytes) -> int:
+    return max([LINE_BYTES_MAX, *(limit for field, limit in _ENCODED_BYTES_MAX.items() if field in first_piece)])
+
+
 def pieces(head: bytes, file: IO[bytes], copy: IO[bytes] | None = None) -> Iterator[bytes]:
     """Yield the decompressed lines of `head` followed by `file`. A long line comes in several pieces.
 
@@ -94,15 +105,17 @@ def pieces(head: bytes, file: IO[bytes], copy: IO[bytes] | None = None) -> Itera
             recent.clear()
         recent.add(digest)
         is_flat = piece.endswith(b"\n") and piece.count(b"[") + piece.count(b"{") <= LINE_NESTING_MAX
-        nesting, line_end = None if is_flat else _Nesting(), total + LINE_BYTES_MAX
+        nesting, start = None if is_flat else _Nesting(), total
+        bytes_max = LINE_BYTES_MAX if is_flat else _line_bytes_max(piece)
         while piece:
             total += len(piece)
             source.limit = source.total + _INPUT_BYTES_MAX
-            if total > line_end:
-                raise ValueError(f"line {number:,} is longer than {LINE_BYTES_MAX // MIB} MiB")
+            if total - start > bytes_max:
+                raise ValueError(f"line {number:,} is longer than {bytes_max // MIB} MiB")
             if total > RATIO_FREE_BYTES and total > RATIO_MAX * source.total:
                 raise ValueError(f"it expands more than {RATIO_MAX}-fold; if you recompressed it, use `gzip -1`")
             if nesting is not None and nesting.deepest(piece) > LINE_NESTING_MAX:
                 raise ValueError(f"line {number:,} has a value that is nested deeper than {NESTING_MAX} levels")
+            nesting = nesting if total - start < _NESTING_CHECKED_BYTES else None
             yield piece
             piece = b"" if piece.endswith(b"\n") else lines.readline(_PIECE_BYTES)

@@ -19,7 +19,7 @@ from kvclient.content import encode
 from kvclient.errors import EtagMismatch, InvalidRequest, KvError
 from kvclient.item import item_content
 from kvclient.ops.batch import IN_FLIGHT_MAX, each
-from kvclient.ops.lock import TOKENS
+from kvclient.ops.lock_keys import TOKENS
 from kvnode.admin import output
 from kvnode.admin.target import Target
 from kvnode.bulk import archive, checkpoint, importer

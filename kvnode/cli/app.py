@@ -32,6 +32,7 @@ from kvnode.cli.lab import lab
 from kvnode.cli.lock import lock
 from kvnode.cli.options import config_option, data_dir_option
 from kvnode.cli.repair import repair
+from kvnode.cli.salvage import salvage
 from kvnode.cli.status import status
 from kvnode.cli.transact import transact
 from kvnode.local import statefile
@@ -49,7 +50,7 @@ SECTIONS = {
     "Cluster": ("up", "down", "status", "hot", "repair", "init"),
     "Membership": ("ring", "join", "leave", "replace", "plan", "apply", "abort"),
     "Keys": ("get", "watch", "put", "add", "remove", "delete", "transact", "scan", "lock", "explain"),
-    "Stores": ("stores", "export", "import", "backup", "restore"),
+    "Stores": ("stores", "export", "import", "backup", "restore", "salvage"),
     "Security": ("certs", "token", "reload"),
     "Fault injection": ("kill", "pause", "resume", "restart", "partition", "heal"),
     "Learning": ("lab",),
@@ -106,7 +107,7 @@ def cli() -> None:
 for _commands in (keys, bulk, ring, faults, gateway, security):
     for _command in _commands.COMMANDS:
         cli.add_command(_command)
-for _command in (transact, lock, status, hot, init, repair, lab):
+for _command in (transact, lock, status, hot, init, repair, salvage, lab):
     cli.add_command(_command)
 
 

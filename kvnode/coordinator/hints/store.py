@@ -30,6 +30,13 @@ def keeps_entries(engine: Engine, store: str) -> bool:
     return any(len(row) > _TIME_BYTES and name.split("/", 3)[3].startswith(f"{store}\0") for name, row in rows)
 
 
+def parse_hint(name: str, row: bytes) -> tuple[str, bytes, Entry]:
+    """Return a stored hint's target node, its row key, and its overlay entry, which may be empty."""
+    node, _, rest = name[len(PREFIX) :].partition("/")
+    partition, _, key_name = rest.partition("/")
+    return node, bytes.fromhex(partition) + key_name.encode(), Entry(row[_TIME_BYTES:])
+
+
 class HintStore:
     """Reads and writes the on-disk hints of one node."""
 
@@ -91,18 +98,15 @@ class HintStore:
         some = list(islice(self._left, _LOAD_BATCH))
         targets = {name: index for index, name in enumerate(self._names)}
         for name, row in some:
-            node, _, rest = name[len(PREFIX) :].partition("/")
-            partition, _, key_name = rest.partition("/")
-            key = bytes.fromhex(partition) + key_name.encode()
+            node, key, entry = parse_hint(name, row)
             target = targets.get(node, -1)
             queue = queues.by_node.get(target)
             is_possible = queues.has_room and is_row_key(key)
             if queue is None or not is_possible:  # the node was removed, or the limits have changed
-                if queue is None and is_possible and len(row) > _TIME_BYTES:
-                    redirect(key, Entry(row[_TIME_BYTES:]))
+                if queue is None and is_possible and entry:
+                    redirect(key, entry)
                 self._engine.remove_meta(name, sync=False, callback=None)
             elif not queue.contains(key) and (target, key) not in self._removed:
-                entry = Entry(row[_TIME_BYTES:])
                 version = entry_version(entry) if entry else NO_VERSION
                 since_ms = int.from_bytes(row[:_TIME_BYTES], "big")
                 queues.restore(target, key, Hint(since_ms, len(key) + HINT_BYTES + len(entry), version))

@@ -138,11 +138,10 @@ class Round:
         self.promises[replica] = promise
         if not self.tally.won:
             return Next.WAIT
-        ballot, base = max((p.greatest for p in self.promises.values()), key=lambda pair: pair[0])
+        ballot, base, is_settled = select_base(self.promises)
         self.base_ballot, self.base = ballot, base
-        is_settled = any(p.settled and p.committed_ballot == ballot for p in self.promises.values())
         is_absent = is_settled or version_is_absent(base.version)
-        entry, stale = _entry_to_fold(self.promises, base, is_absent, self.ballot)
+        entry, stale = entry_to_fold(self.promises, base, is_absent, self.ballot)
         if stale:
             self.seen = max(self.seen, stale)
             return Next.RETRY
@@ -265,7 +264,13 @@ class Round:
         assert self.next_ballot > self.ballot
 
 
-def _entry_to_fold(
+def select_base(promises: dict[int, ReplicaState]) -> tuple[Ballot, Record, bool]:
+    """Return the greatest ballot in `promises`, its record, and whether that is a settled tombstone (R15)."""
+    ballot, base = max((p.greatest for p in promises.values()), key=lambda pair: pair[0])
+    return ballot, base, any(p.settled and p.committed_ballot == ballot for p in promises.values())
+
+
+def entry_to_fold(
     promises: dict[int, ReplicaState], base: Record, is_absent: bool, ballot: Ballot
 ) -> tuple[Entry, Ballot]:
     """Select the overlay entry to fold into `base`, and detect a stale round (R15).

@@ -164,6 +164,12 @@ class CommitPrimary(ValueObject):
         return result
 
 
+def has_committed(table: dedup.DedupTable, name: TxnId) -> bool:
+    """Return whether a participant's deduplication table shows that the transaction `name` committed (R55)."""
+    known = table.find(*name)
+    return name in table.commit_records or (known is not None and known.result not in (dedup.FENCED, dedup.REFUSED))
+
+
 class CheckTxnStatus(ValueObject):
     """Query a transaction's status at its primary. If it has not committed, fence all runs up to `run` (R55)."""
 
@@ -188,7 +194,7 @@ class CheckTxnStatus(ValueObject):
         known = table.find(*name)
         # Even if nothing is recorded: a commit accepted by one replica could otherwise be chosen later.
         key.must_accept = True
-        if name in table.commit_records or (known is not None and known.result not in (dedup.FENCED, dedup.REFUSED)):
+        if has_committed(table, name):
             return Result(APPLIED, version=_written_version(known))
         if known is None and self._is_forgotten(key, operation):
             return Result(FENCED, run=RUN_MAX)

@@ -36,7 +36,7 @@ def backup_of(value: object) -> bytes:
         (HEADER, b'{"key":"k","value":1}\n' * 50_000, "line 3 repeats an earlier line"),
         (HEADER + START, b"a" * MIB, "expands more than 400-fold"),
         (HEADER + START, b'",' + b"[" * MIB, "nested deeper than 200 levels"),
-        (HEADER, b"", "contain no data"),
+        (HEADER, b"", "contains no data"),
     ],
     ids=["zeros", "blank lines", "one line repeated", "endless line", "nesting", "no content"],
 )

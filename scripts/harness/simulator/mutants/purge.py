@@ -125,17 +125,17 @@ def fold_ignores_purged_tombstone(patch: Patcher) -> None:
 
 
 def fold_never_assumes_purge(patch: Patcher) -> None:
-    fold = proposer._entry_to_fold
-    patch.setattr(proposer, "_entry_to_fold", lambda promises, base, absent, _: fold(promises, base, absent, NO_BALLOT))
+    fold = proposer.entry_to_fold
+    patch.setattr(proposer, "entry_to_fold", lambda promises, base, absent, _: fold(promises, base, absent, NO_BALLOT))
 
 
 def fold_assumes_purge_only_for_absent_keys(patch: Patcher) -> None:
-    fold = proposer._entry_to_fold
+    fold = proposer.entry_to_fold
 
     def absent_only(promises: Any, base: Any, is_absent: bool, ballot: Any) -> Any:
         return fold(promises, base, is_absent, ballot if is_absent else NO_BALLOT)
 
-    patch.setattr(proposer, "_entry_to_fold", absent_only)
+    patch.setattr(proposer, "entry_to_fold", absent_only)
 
 
 def purge_drops_live_dedup_table(patch: Patcher) -> None:
