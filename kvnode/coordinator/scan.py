@@ -197,7 +197,7 @@ class Scans:
             else:
                 request.fail(codes.QUORUM_UNREACHABLE, _NOT_CONFIRMED)
 
-        self._recovery.learn_all(keys, request.started_s + self._timeout_s, on_recovered)
+        self._recovery.learn_all(sorted(keys), request.started_s + self._timeout_s, on_recovered)
 
     def _keys(
         self, partition: int, scan: m.Scan, unrecovered: list[bytes]

@@ -17,7 +17,7 @@ from scripts.harness.simulator.shrink import shrink
 from scripts.harness.simulator.swarm import draw
 
 ROOT = Path(__file__).resolve().parents[2]
-SEEDS = (1, 6, 9, 22)
+SEEDS = (1, 6, 9, 22, 24, 25)
 MUTANT = "accept_quorum_is_one"
 
 
