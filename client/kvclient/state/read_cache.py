@@ -32,7 +32,7 @@ _OVERHEAD_BYTES: Final = 600
 class _Entry:
     """A cache entry: a completed read, or one that is still in flight."""
 
-    __slots__ = ("reply", "began_s", "plan", "size_bytes")
+    __slots__ = ("began_s", "plan", "reply", "size_bytes")
 
     def __init__(self, began_s: float, plan: ReadPlan, reply: asyncio.Future[ItemReply | KvError | None]) -> None:
         self.began_s = began_s
