@@ -428,8 +428,9 @@ class Node:
         self.runtime.timers.call_later(TICK_S, self._tick)
 
     def _persist_time(self) -> None:
-        """Persist the cluster time with each new generation, so that it is no older than the data
-        written so far (R24).
+        """Persist the cluster time whenever the data directory's generation counter is incremented.
+
+        The stored time is then no older than the data written so far (R24).
         """
         self.engine.put_meta(_TIME, self.clock.majority_time_ms().to_bytes(8, "big"), sync=True, callback=None)
 

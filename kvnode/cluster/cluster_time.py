@@ -48,7 +48,8 @@ class ClusterClock:
     def __init__(self, clock: Clock, offset_ms_max: int, majority_time_ms: int = 0) -> None:
         """Wrap the machine's `clock`.
 
-        `majority_time_ms` is the majority time stored on disk before the last restart.
+
+        `majority_time_ms` is the latest time that a majority of clocks had reached, as stored before the last restart.
         """
         self._clock = clock
         self.monotonic_s = clock.monotonic_s
@@ -57,7 +58,7 @@ class ClusterClock:
         self._anchor_s = clock.monotonic_s()
         self._anchor_ms = float(clock.wall_ms())
         self._follows = True
-        """If false, the wall clock is ignored and time is extrapolated from the anchor with the monotonic clock."""
+        """If false, the wall clock is ignored and time is extrapolated from `_anchor_ms` with the monotonic clock."""
         self._majority_s, self._majority_ms = self._anchor_s, float(majority_time_ms)
         self._from_ms = self._until_ms = 0
         """Fast path: a wall clock reading in this range is returned without further checks."""
@@ -83,7 +84,7 @@ class ClusterClock:
         return int(self._majority_at(self._clock.monotonic_s()))
 
     def learn(self, majority_time_ms: int) -> None:
-        """Advance the majority time to the value that another node reports, if that is later."""
+        """Adopt another node's report of the latest time that a majority of clocks has reached, if it is later."""
         now_s = self._clock.monotonic_s()
         if majority_time_ms > self._majority_at(now_s):
             self._majority_s, self._majority_ms = now_s, float(majority_time_ms)
@@ -125,8 +126,8 @@ class ClusterClock:
     def _use_earliest(self, earliest_ms: int) -> None:
         """Switch to the earliest clock, whose offset from this node's time is `earliest_ms`, if it is clearly behind.
 
-        Requires a known majority time as a lower bound. Without one, a clock that has no battery would lead back to
-        1970.
+        This requires a lower bound: a time that a majority of clocks is known to have reached. Without one, a machine
+        whose clock has no battery would set the time back to 1970.
         """
         now_s, now_ms = self._clock.monotonic_s(), self.wall_ms()
         if earliest_ms < -self._near_ms and self._majority_ms and self._majority_at(now_s) < now_ms - 2 * self._near_ms:
@@ -139,7 +140,10 @@ class ClusterClock:
             self._evaluate()
 
     def _evaluate(self) -> int:
-        """Return the cluster time: the wall clock unless it has jumped, and never less than the majority time."""
+        """Return the cluster time, which is the wall clock unless that has jumped.
+
+        It is never less than the latest time that a majority of clocks has reached.
+        """
         now_s = self._clock.monotonic_s()
         now_ms = self._clock.wall_ms()
         expected_ms = self._expected_ms(now_s)

@@ -34,7 +34,7 @@ def load_epoch(engine: Engine) -> Epoch | None:
 
 
 def parse_decision(body: bytes) -> Epoch:
-    """Return the epoch stored in the body of a ring-change record (R39)."""
+    """Return the epoch stored in `body`, the value that Paxos chose for a membership change (R39)."""
     return unpack(content_payload(body_content(body)))
 
 
@@ -91,7 +91,7 @@ class Epochs:
         return self._own.node_id in epoch.former or self._view.membership.member(self._own.name) is not None
 
     def on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
-        """Adopt the next ring if the changed key is a ring key with a committed value (R39)."""
+        """Adopt the next ring if the changed key is the one on which Paxos chose it, and is committed (R39)."""
         if key.startswith(RING_PREFIX) and after.committed_ballot and not after.committed.is_tombstone:
             self.take(parse_decision(after.committed.body))
 

@@ -31,8 +31,10 @@ from kvnode.runtime import Clock
 from kvnode.storage.engine import Engine
 
 PERIOD_S: Final = 1.0
-"""Minimum time between two increments. Other nodes store each reported generation, which costs them one small row per
-second for each node that is being written to.
+"""Minimum time between two increments of the data directory's generation counter.
+
+Other nodes store each reported generation, which costs them one small row per second for each node that is being
+written to.
 """
 _META: Final = "age"
 

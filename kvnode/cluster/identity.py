@@ -37,10 +37,14 @@ from kvnode.storage.errors import REPLACE_NODE_ADVICE
 
 _CANDIDATES_MAX: Final = 64
 _GONE_S: Final = 15.0
-"""A candidate is no longer listed after this long without a connection attempt. It retries every few seconds."""
+"""A node that wants to join is no longer listed after this long without a connection attempt.
+
+Such a node retries every few seconds.
+"""
 _SAVE_S: Final = 0.25
-"""Reported generations are written in one batch at most this often. One sync for each would grow with the square of the
-number of nodes.
+"""Minimum interval between batched writes of the directory generations that other nodes report.
+
+With one sync per report, the number of syncs would grow with the square of the number of nodes.
 """
 
 
@@ -77,7 +81,7 @@ class Identities:
         self.is_new = is_new
         self._bindings: dict[str, ProcessIdentity] = {}
         self._durable: dict[str, ProcessIdentity] = {}
-        """The bindings that are on disk. A binding has no effect before it is durable (R1)."""
+        """The bindings of node names to identities that are on disk. A binding has no effect before that (R1)."""
         self._generations: dict[str, int] = {}
         """The highest directory generation that each node has reported."""
         self._candidates: dict[str, tuple[Candidate, float]] = {}
@@ -229,7 +233,7 @@ class Identities:
         )
 
     def _note_candidate(self, fields: dict[str, Any]) -> None:
-        """Remember a candidate. Its handshake fields are untrusted input."""
+        """Remember a node that wants to join. Its handshake fields are untrusted input."""
         name, host, port = fields["name"], fields.get("host"), fields.get("port")
         zone, weight = fields.get("zone"), fields.get("weight")
         if not (type(host) is str and type(port) is int and type(zone) is str and isinstance(weight, int | float)):

@@ -28,7 +28,7 @@ class Ceiling:
     ) -> None:
         stored = engine.load_meta(_META)
         self.durable = int.from_bytes(stored, "big") if stored else 0
-        """The ceiling that is on disk, as an HLC timestamp."""
+        """The HLC timestamp, stored on disk, up to which ballots can be promised without a disk sync."""
         self.restart_promise = ballot_greatest_at(self.durable) if stored else Ballot(b"")
         """The ballot that stands in for all promises made before the last restart (R11)."""
         self._engine = engine

@@ -61,7 +61,7 @@ LOST: Final = NoReply.LOST
 EXPIRED: Final = NoReply.EXPIRED
 
 MOVED_S: Final = 0.01
-"""Delay before an RPC that met a newer ring looks up its key's replicas again."""
+"""How long an RPC waits, after a node reports a different ring, before it looks up its key's replicas again."""
 
 
 Reply = tuple[int, m.Message | NoReply]

@@ -38,7 +38,7 @@ def check_ballot(key: bytes, ballot: bytes) -> None:
 
 
 def check_parts(key: bytes, ballot: bytes, body: bytes, window: bytes, entry: bytes) -> None:
-    """Raise MessageError unless a key, committed record and overlay entry from another replica are well formed.
+    """Raise MessageError unless a key, committed record and eventual write from another replica are well formed.
 
     The record and the entry may each be empty.
     """
@@ -50,7 +50,7 @@ def check_parts(key: bytes, ballot: bytes, body: bytes, window: bytes, entry: by
 
 
 def check_entry(entry: bytes) -> None:
-    """Raise MessageError unless an overlay entry has a valid size, valid flags and a timestamp in the valid range.
+    """Raise MessageError unless an eventual write (overlay entry) has a valid size, flags and timestamp.
 
     The range check ensures that a later write can always get a higher timestamp.
     """
@@ -104,7 +104,8 @@ def check_records(fields: list[bytes]) -> list[list[bytes]]:
 def promise_message(number: int, key_state: KeyState, floor: Ballot, before: Ballot) -> m.Promise:
     """Build the Promise message that reports `key_state`.
 
-    `before` is the ballot that was promised before this request. The floor is included only if the key is absent (R37).
+    `before` is the ballot that was promised before this request. `floor`, the partition's purge floor (the promise that
+    purged keys leave behind), is included only if the key is absent (R37).
     """
     accepted, committed = key_state.accepted, key_state.committed
     return m.Promise(
@@ -179,7 +180,7 @@ def to_key_state(state: ReplicaState) -> KeyState:
 def spread_version(state: ReplicaState, visible: bytes) -> Version:
     """Return the version by which read repair compares this replica with the others.
 
-    This is the version of `visible`, the body that the replica exposes. A settled tombstone counts as having no
-    version, so that it is never copied to other replicas (R38).
+    This is the version of `visible`, the body that the replica exposes. A settled (ready to purge) tombstone counts as
+    having no version, so that it is never copied to other replicas (R38).
     """
     return NO_VERSION if state.settled and visible == state.committed.body else body_version(visible)

@@ -37,8 +37,9 @@ _STORE_FIELDS: Final = (
     "replicas", "q1", "q2", "r", "w", "consistency", "concurrency", "durability", "mix", "ttl_s", "type",
 )  # fmt: skip
 _CLIENT_FALLBACKS: Final = 2
-"""Number of fallback nodes per partition in the clients' routing table. A client may use any node, but with 160 nodes
-the full table would be 800 KB from each of them.
+"""Number of fallback nodes per partition in the clients' routing table.
+
+A client may use any node, but with 160 nodes each node would send a client a full table of 800 KB.
 """
 _LIMITS: Final = (
     "value_bytes_max", "timeout_s", "timeout_s_max", "link_requests_max", "scan_page_max", "max_offset_ms",
@@ -139,8 +140,8 @@ class View:
     def is_active(self) -> bool:
         """Whether this node takes part in the current epoch.
 
-        False, and the node rejects other nodes' requests, until it has deleted the stale rows that it must not use in
-        the new ring (R42).
+        It is false until the node has deleted the stale rows that it must not use in the new ring (R42). Until then,
+        the node rejects other nodes' requests.
         """
         return self.epoch == self.membership.number
 
@@ -182,7 +183,7 @@ class View:
         )
 
     def _place_rings(self, epoch: Epoch) -> Placement:
-        """Return the placement of the ring key: only current members vote on the next ring (R39)."""
+        """Return the placement of the key on which Paxos chooses the next ring. Only current members vote (R39)."""
         owners = tuple(self.names.index(node.id) for node in epoch.ring.nodes if node.node_id not in epoch.dead)
         half, members = len(owners) // 2 + 1, _bits(owners)
         quorums = Quorums(len(owners), half, half)
@@ -199,7 +200,8 @@ class View:
     def of_key(self, key: bytes) -> Placement:
         """Return the placement of a row key. Raises BadName.
 
-        The ring key of another epoch gets a placement with that epoch, so that every node rejects requests for it.
+        Each epoch has a key on which Paxos chooses the next ring. Such a key from another epoch gets a placement with
+        that epoch, so that every node rejects requests for it.
         """
         if not key.startswith(RING_PREFIX):
             return self.of(key[2:])
@@ -241,7 +243,7 @@ class View:
         return 1000 * self.of_key(key).store.gc_grace_s
 
     def settle_after_ms(self, key: bytes) -> int:
-        """Return how long a tombstone must be anchored before it can be settled (R35).
+        """Return the minimum time between steps 1 (anchor) and 2 (settle) of a tombstone's purge (R35).
 
         This is `grace_ms` plus the maximum difference between two clocks.
         """

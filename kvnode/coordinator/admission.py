@@ -449,8 +449,8 @@ def _max_wait_s(message: Any, now_ms: int) -> float:
 def _is_only_attempt(message: Any) -> bool:
     """Return whether rejecting this request proves that no attempt of the operation was applied.
 
-    Limits can differ between nodes and over time, so an earlier attempt, or an eventual write with the same timestamp,
-    may have been applied (R21).
+    It does not for a retry, or for an eventual write, which may have been sent before with the same timestamp. Limits
+    can differ between nodes and over time, so the earlier attempt may have been applied (R21).
     """
     return message.attempt == 1 if isinstance(message, m.Mutate) else not isinstance(message, m.Write)
 

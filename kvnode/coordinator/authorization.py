@@ -32,8 +32,9 @@ _OF_ONE_KEY: Final = (m.PUT, m.DELETE, m.TRANSACT, m.ADD, m.REMOVE)
 _NAME_BYTES_MAX: Final = STORE_BYTES_MAX + 1 + KEY_BYTES_MAX
 """Names in the audit log are truncated to this. A longer name is rejected, but only after it has been logged."""
 _NEXT_TOKEN: Final = operand_pack(1, INTEGER_MIN)
-"""The only operand that the COUNT permission allows. Any other amount, or a TTL on the counter, could make the fencing
-tokens of other users' locks repeat (R81).
+"""The operand "add 1", the only change to a lock-token counter that the COUNT permission allows.
+
+Any other amount, or a TTL on the counter, could make the fencing tokens of other users' locks repeat (R81).
 """
 
 

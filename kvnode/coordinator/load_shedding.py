@@ -41,11 +41,12 @@ roughly halves the length of an iteration, and costs 4 to 20% of throughput.
 """
 PERSISTENT_S: Final = 1.0
 WAIT_S_MAX: Final = 1.0
-"""Longest expected wait that is accepted once the queue is persistent. A few hundred closed-loop clients form a
-persistent but harmless queue, which is half a second long on a slow machine.
+"""Longest expected wait at which a request is still admitted, once the queue has been non-empty for a second.
+
+A few hundred closed-loop clients form a persistent but harmless queue, which is half a second long on a slow machine.
 """
 WAIT_S: Final = 0.1
-"""How much longer than usual rounds may take before fewer requests are started."""
+"""If Paxos rounds take this much longer than usual, fewer queued requests are started per event-loop iteration."""
 TEXT: Final = "this node is overloaded; retry later and reduce the request rate"
 _SMOOTHING: Final = 0.1
 
@@ -86,15 +87,15 @@ class Backlog:
         periodically.
         """
         self._is_persistent = False
-        """True once the queue has persisted for a second, until it has been absent for a second."""
+        """Becomes true once requests have been queueing for a second, and false once they have not for a second."""
         self._since_s = 0.0
-        """The last time at which an observation agreed with `_is_persistent`."""
+        """The last monotonic time at which the observed queueing delay was consistent with `_is_persistent`."""
 
     def __len__(self) -> int:
         return len(self._waiting)
 
     def take(self, request: Request, message: Message, timeout_s: float) -> None:
-        """Start, queue or reject a request that arrived after `until_s`."""
+        """Start, queue or reject a request that arrived too late to bypass the queue (after `until_s`)."""
         now_s = request.started_s
         if not self._is_armed:
             self._arm()

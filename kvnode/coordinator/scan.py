@@ -39,8 +39,9 @@ partitions this takes about 30 ms, a third of it for the initial seeks.
 _STEP_BYTES: Final = 16 * 1024
 
 _CAUGHT_UP_PART: Final = 0.25
-"""Fraction of the timeout for which a scan waits for pending hints, and again for the other replicas to confirm the
-ring.
+"""Fraction of its timeout that a scan may spend on each of two waits.
+
+It waits for pending hints to arrive, and for the other replicas to confirm that its ring is current.
 """
 _NOT_CONFIRMED: Final = (
     "no quorum: a complete scan needs more replicas to confirm that this node is up to date; start the"
@@ -108,7 +109,10 @@ class Scans:
             self._dispatch(request, scan)
 
     def _confirm_ring(self, rpc: Rpc, request: Request, scan: m.Scan) -> Steps:
-        """Continue the scan once enough replicas confirm the ring to rule out writes in a newer one [J18]."""
+        """Continue the scan once enough replicas confirm that this node's ring is current [J18].
+
+        Their replies rule out that writes have completed in a newer ring.
+        """
         view, until_s = self._view, self._clock.monotonic_s() + _CAUGHT_UP_PART * self._timeout_s
         while self._check_serves(request, scan):
             placements = [view.of_partition(scan.store, number) for number in set(scan.partitions)]
@@ -204,8 +208,8 @@ class Scans:
     ) -> Generator[tuple[bytes, bytes | None, int], None, None]:
         """Yield (key, visible body, row size) for each matching row of one partition.
 
-        The body is None for an absent key, and empty for an undecided one (see SCAN_UNDECIDED). Row keys that need
-        recovery are appended to `unrecovered`.
+        The body is None for an absent key, and empty for a key whose latest write is undecided (see SCAN_UNDECIDED).
+        Row keys that need recovery are appended to `unrecovered`.
         """
         prefix, after, with_undecided = scan.prefix.encode(), scan.after.encode(), scan.options & m.SCAN_UNDECIDED
         base = partition.to_bytes(2, "big") + scan.store.encode() + b"\0"

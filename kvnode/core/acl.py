@@ -13,8 +13,9 @@ READ: Final = "read"
 WRITE: Final = "write"
 ADMIN: Final = "admin"
 COUNT: Final = "count"
-"""Permission to increment a store's lock-token counter. A user who may write any key of the store may also lock that
-key, which needs a token.
+"""Permission to increment the counter that issues the fencing tokens of a store's locks.
+
+A user who may write some key of the store may also lock that key, and taking a lock needs a token.
 """
 LOCK_TOKENS: Final = b"\0lock-tokens"
 

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 from kvclient.wire.values import NO_VERSION, Version
 
 HINT_BYTES: Final = 64
-"""Bytes charged per hint in addition to its key and entry: the row framing and most of the memory overhead."""
+"""Bytes charged per hint in addition to its key and stored write: the row framing and most of the memory overhead."""
 
 
 class Hint(NamedTuple):
@@ -31,7 +31,10 @@ class Hint(NamedTuple):
     """When the hint was first queued, in Unix milliseconds by this node's clock."""
     size_bytes: int
     version: Version
-    """Version of the stored entry to deliver. If empty, this node's current state of the key is delivered."""
+    """Version of the eventual write that is stored with the hint.
+
+    If empty, the hint stores no write, and this node's current state of the key is delivered.
+    """
 
 
 class EnqueueResult(IntEnum):
@@ -78,8 +81,8 @@ class HintQueue:
     def take(self) -> tuple[bytes, Hint] | None:
         """Mark the oldest waiting hint as sent and return it with its key.
 
-        Return None, and move the hint to the back, if another hint for the same key is in flight: the two
-        acknowledgements could not be distinguished.
+        If another hint for the same key is in flight, move the hint to the back and return None instead, because the
+        two acknowledgements could not be distinguished.
         """
         key = next(iter(self.waiting))
         if key in self.sent:
@@ -146,7 +149,11 @@ class HintQueues:
     def enqueue(
         self, target: int, key: bytes, now_ms: int, version: Version = NO_VERSION, entry_bytes: int = 0
     ) -> EnqueueResult:
-        """Queue a hint that `target` may lack `key`: the entry with `version` if given, else this node's state."""
+        """Queue a hint that node `target` may have missed a write of `key`.
+
+        With `version`, the hint delivers the stored eventual write of that version. Without it, the hint delivers this
+        node's current state of the key.
+        """
         queue = self.by_node[target]
         waiting, sent = queue.waiting.get(key), queue.sent.get(key)
         if waiting is not None and waiting.version >= version:

@@ -53,7 +53,7 @@ class Epoch(NamedTuple):
     former: tuple[int, ...] = ()
     """Ids of the most recently removed members."""
     base: Ballot = NO_BALLOT
-    """Every key is treated as having promised this ballot (R42)."""
+    """A lower bound on promises in this epoch: replicas treat it as promised for every key (R42)."""
 
     @property
     def is_joint(self) -> bool:
@@ -235,8 +235,9 @@ def begin_join(epoch: Epoch, candidate: Candidate) -> Epoch:
 
 
 def _with_unique_place(epoch: Epoch, node: RingNode) -> RingNode:
-    """Return a joining node with a unique placement key. Its name may be in use as the placement key of a replacement
-    node.
+    """Return the joining `node` with a unique placement key (the string that rendezvous hashing uses).
+
+    The default key is the node's name, but a replacement for an earlier node of that name may have inherited it.
     """
     taken = {other.place or other.id for other in epoch.ring.nodes}
     return node._replace(place=f"{node.node_id:016x}" if node.id in taken else "")

@@ -39,8 +39,8 @@ def key_position(key: bytes) -> int:
 def item_hash(key: bytes, state: KeyState) -> int:
     """Return the hash that a key contributes to its tree, or 0 if it has nothing to replicate.
 
-    Promises and accepted proposals are excluded (R13), and a settled tombstone equals an absent key (R38). The hash is
-    odd if and only if the key has a value, which lets the tree count live keys.
+    Promises and accepted proposals are excluded (R13), and a settled tombstone (one that is ready to be purged) hashes
+    like an absent key (R38). The hash is odd if and only if the key has a value, which lets the tree count live keys.
     """
     body, overlay, settled = state.committed.body, state.overlay, state.settled
     if overlay:

@@ -30,7 +30,7 @@ class Quorums(NamedTuple):
 
     @property
     def evidence(self) -> int:
-        """Number of promises needed to skip the accept phase when one of them reports the base as committed (R17)."""
+        """Number of promises needed to skip the accept phase, if one reports the latest record as committed (R17)."""
         return max(self.q1, self.read)
 
     def without(self, dead: int) -> Quorums:
@@ -171,7 +171,7 @@ class Voters:
     def has_enough_sources(self, sources: int) -> bool:
         """Return whether a new replica has all data once the nodes in `sources`, including itself, have streamed to it.
 
-        That is so when the remaining old replicas cannot form any quorum, not even a read quorum (R42).
+        That is so when the old replicas outside `sources` cannot form any quorum, not even a read quorum (R42).
         """
         quorums = self.quorums
         needed = min(quorums.n + 1 - min(quorums.q1, quorums.q2, quorums.read), self.members.bit_count())

@@ -25,14 +25,18 @@ _INCREASE: Final = 0.1
 _SLOWDOWN_FACTOR: Final = 1.5
 """The repair rate is halved when the clients' p99 latency exceeds its baseline by this factor."""
 _BASELINE_MS_MIN: Final = 7.0
-"""Lower bound for the baseline. A p99 below it is noise from garbage collection or scheduling."""
+"""Lower bound for the baseline client latency. A p99 below it is noise from garbage collection or scheduling."""
 SAMPLES_MIN: Final = 20
-"""Minimum number of requests in a latency observation. With fewer, the node counts as idle and the share rises."""
+"""Minimum number of requests in a latency observation.
+
+With fewer, the node counts as idle and the allowed repair rate rises.
+"""
 _SMOOTHING: Final = 0.3
 _DRIFT: Final = 1.01
 _DRIFT_AT_MIN: Final = 1.15
-"""Baseline growth per observation at the minimum share. With almost no repair running, a high p99 has another cause and
-soon becomes the new baseline.
+"""Growth of the baseline p99 latency per observation while repair is throttled to its minimum rate.
+
+With almost no repair running, a high p99 has another cause and soon becomes the new baseline.
 """
 DEFICIT_MAX_S: Final = 10.0
 """Maximum deficit that received repairs can cause, in seconds of the full rate. Senders wait at most this long."""
@@ -119,7 +123,7 @@ class RateLimiter:
         self._was_used = True
 
     def on_latency(self, p99_ms: float, samples: int) -> None:
-        """Adjust the share to the p99 latency of the `samples` client requests since the last call.
+        """Adjust the allowed repair rate to the p99 latency of the `samples` client requests since the last call.
 
         Call this whenever `SAMPLES_MIN` requests have completed, at least once and at most a few times per second.
         """
@@ -138,7 +142,7 @@ class RateLimiter:
         self.share = max(SHARE_MIN, self.share / 2) if is_slowed else min(1.0, self.share + _INCREASE)
 
     def invariants(self) -> None:
-        """Raise AssertionError if the share or a bucket is out of bounds."""
+        """Raise AssertionError if the allowed fraction of the rate, or a token bucket, is out of bounds."""
         assert SHARE_MIN <= self.share <= 1.0
         assert self._bytes <= self._bytes_per_s * _BUCKET_S
         assert self._operations <= self._operations_per_s * _BUCKET_S

@@ -89,12 +89,14 @@ class _Peer:
         self.samples_ms: deque[float] = deque(maxlen=_SAMPLES)
         """Recent samples of the peer's wall clock minus the local monotonic clock."""
         self.rough_ms: deque[tuple[float, float]] = deque(maxlen=_SAMPLES)
-        """Pairs of (sample, error bound) from the slow replies since the last fast one."""
+        """Pairs of (clock sample, error bound) from the slow heartbeat replies since the last fast one."""
         self.rtt_ms: float | None = None
         self.attempt: asyncio.Task[None] | None = None
         self.connection: Link | None = None
-        """The only active connection. An abandoned attempt can still connect, typically after the process was paused.
-        If it displaced this link, this link would go silent, be closed by the peer, and trigger another reconnection.
+        """The only active connection to the peer.
+
+        An abandoned attempt can still connect, typically after the process was paused, but must not replace this link.
+        The replaced link would go silent, be closed by the peer, and trigger another reconnection.
         """
         self.timer: TimerHandle | None = None
         self.certificate: Mapping[str, Any] = {}
@@ -370,7 +372,7 @@ class Dialer:
             peer.successor = self._attempt(peer)
 
     def _drop_successor(self, peer: _Peer) -> None:
-        """Close the peer's successor link.
+        """Close the peer's successor link, which was opened to replace the current one after a certificate change.
 
         A successor that is still connecting is kept if there is a link to replace, because it will use the new
         certificates.

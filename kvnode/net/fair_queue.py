@@ -19,7 +19,11 @@ from kvclient.wire import codes
 from kvnode.net.connection import Link
 
 REQUESTS_PER_ITERATION: Final = 1024
-"""About 10 ms of eventual reads or 80 ms of strong writes, far below the seconds after which peers time out a node."""
+"""Maximum number of client requests handled per event-loop iteration.
+
+That is about 10 ms of eventual reads or 80 ms of strong writes, far below the seconds after which peers time out a
+node.
+"""
 BYTES_PER_REQUEST: Final = 4096
 """Decoding this many bytes takes about as long as a small request, and is charged as one."""
 SHARE_MIN: Final = 32

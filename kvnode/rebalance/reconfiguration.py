@@ -65,7 +65,7 @@ class Reconfiguration:
         self._next_s = 0.0
         self._is_driving = False
         self._served_s = 0.0
-        """Monotonic time at which the change was last found not to cost any key its quorum."""
+        """The last monotonic time at which the membership change was not depriving any key of its quorum."""
 
     def handlers(self) -> dict[type[m.Message], Any]:
         """Return the handlers of this component, by message type."""
@@ -137,7 +137,7 @@ class Reconfiguration:
         request.reply(m.Result(request.number, self._describe(after, reports)))
 
     def _next(self, epoch: Epoch, reports: Reports, change: m.ChangeMembership) -> Epoch:
-        """Return the epoch that results from `change`. Raises Refusal if the change is not allowed."""
+        """Return the epoch that results from `change`. Raises ChangeRejected if the change is not allowed."""
         voters, up = self._view.of_key(ring_key(epoch.number)).voters, self._peers.up
         if not voters.can_complete_round(up):
             count, nodes = (up & voters.members).bit_count(), voters.members.bit_count()
@@ -185,8 +185,9 @@ class Reconfiguration:
         raise ChangeRejected(f"unknown membership change {change.what!r}")
 
     def _check_ready(self, epoch: Epoch, reports: Reports, *, waits: bool) -> None:
-        """Raise Refusal if a node is too old for membership changes or, with `waits`, is still finishing the previous
-        one.
+        """Raise ChangeRejected if a node's software version is too old for membership changes.
+
+        With `waits`, also raise it if a node is still finishing the previous change.
         """
         if outdated := self._outdated():
             raise ChangeRejected(

@@ -55,7 +55,7 @@ _PAUSE_S: Final = 0.002
 _RETRY_S: Final = 0.25
 _UNDECIDED_S: Final = 0.02
 _STAGGER_S: Final = 0.2
-"""How long each replica leaves an undecided proposal to those before it in the preference list."""
+"""Delay per position in the preference list before a replica runs a round to decide an undecided proposal."""
 
 
 class Streaming:
@@ -89,7 +89,10 @@ class Streaming:
         disk.
         """
         self._received: dict[int, dict[str, Ballot]] = {}
-        """The same, but including updates that are not yet on disk."""
+        """For each partition, the nodes that finished streaming it and their highest promised ballots.
+
+        Unlike `_durable`, this includes updates that are not yet on disk.
+        """
         self._promised = NO_BALLOT
         """Upper bound on the ballots that this node promised in earlier rings, excluding promises stored in rows."""
         self.leaving: list[int] = []
@@ -323,8 +326,9 @@ class Streaming:
     # -- cleanup
 
     def _start_cleanup(self) -> None:
-        """Start dropping the rows that this node no longer replicates, once all are on disk, where the scan can find
-        them.
+        """Start dropping the rows that this node no longer replicates.
+
+        The cleanup scans the disk, so it first waits until all pending rows are written.
         """
         is_gone = self._view.membership.member(self._view.names[self._view.local]) is None
         self.leaving = [
@@ -402,8 +406,8 @@ class Streaming:
 
 
 def _record_to_stream(key: bytes, image: KeyState) -> list[bytes]:
-    """Return the record to stream for a key, even if it is a settled tombstone.
+    """Return the record to stream for a key, even if it is a settled (ready to purge) tombstone.
 
-    The new replica anchors and settles the tombstone by itself (R35).
+    The new replica goes through the purge steps for that tombstone itself (R35).
     """
     return make_repair_record(key, image._replace(settled=False))

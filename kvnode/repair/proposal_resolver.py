@@ -3,7 +3,8 @@
 A failed coordinator leaves accepted proposals behind. Some were chosen and acknowledged without any replica being
 notified, and others were not chosen. After `_QUERY_AFTER_S`, a replica queries the other replicas, which usually
 reveals the outcome. A proposal that remains undecided blocks eventual writes and purges, so after `resolve_after_s` a
-replica runs an identity round. The replicas wait for staggered times so that they do not preempt each other.
+replica runs an identity round (a Paxos round that changes no value). The replicas wait for staggered times so that they
+do not preempt each other.
 
 At most `undecided_max` keys are tracked, and as many again are scheduled for a round. The row scanner finds keys that
 exceed these limits or were accepted before a restart.
@@ -46,7 +47,7 @@ _ROUND_BYTES = 1024
 _BELOW_MAX = 1024
 """Maximum number of keys that wait for the repair budget after a replica's purge floor blocked their commit."""
 _BELOW_TOGETHER = 32
-"""Maximum number of those keys that are processed per loop iteration."""
+"""Maximum number of keys proposed again per loop iteration after a replica's purge floor blocked their commit."""
 _BELOW_S_MIN = 0.01
 
 
@@ -79,7 +80,7 @@ class Resolver:
         self._running = 0
         self.resolved = 0
         self._below: dict[bytes, None] = {}
-        """Keys whose record was below a replica's floor and that wait for the repair budget, oldest first."""
+        """Keys whose commit a replica's purge floor blocked, waiting for the repair budget, oldest first."""
         self._is_armed = False
 
     def on_row(self, key: bytes, image: KeyState) -> None:
@@ -140,10 +141,11 @@ class Resolver:
         heapq.heappush(self._due, (now_s + delay_s, key))
 
     def _decide(self, key: bytes, now_s: float) -> None:
-        """Run an identity round to decide a key's proposal.
+        """Run a Paxos round that changes no value, to decide a key's accepted proposal.
 
-        A quorum of other replicas may complete the round without seeing the proposal, which then can never be chosen
-        but remains here. Retries therefore have the current value accepted again, by this node too.
+        A quorum of other replicas may complete the round without seeing the proposal, which can then never be chosen
+        but stays accepted on this node. A retry therefore proposes the current value again, so that this node accepts
+        it in place of the proposal.
         """
         self._running += 1
         kind = ACCEPT_AGAIN if self._tries[key] else RESOLVE

@@ -286,8 +286,8 @@ class Purge:
     ) -> Waiting[int]:
         """Send one purge step to the given replicas, all of which must perform it.
 
-        Returns the shortest time, in milliseconds, for which any of them has had the tombstone anchored. If one fails
-        or does not reply, returns -1 and schedules a retry.
+        Returns the shortest time, in milliseconds, since any of them performed step 1 (anchor). If one fails or does
+        not reply, returns -1 and schedules a retry.
         """
         age_ms = _INFINITE_MS
         rpc.send(replicas, self._clock.monotonic_s() + _REPLY_TIMEOUT_S, kind, key, ballot)
@@ -307,10 +307,10 @@ class Purge:
         return age_ms
 
     def _has_settled(self, key: bytes, ballot: Ballot) -> bool:
-        """Return whether this node has settled the tombstone at `ballot`.
+        """Return whether this node has completed purge step 2 (settle) for the tombstone at `ballot`.
 
-        If so, a replica that lacks it removed it in step 3 of an earlier attempt, which requires that all N had settled
-        it.
+        If so, a replica that lacks the tombstone must have removed it in step 3 of an earlier attempt. Step 3 starts
+        only after all N replicas have completed step 2.
         """
         image = self._registers.get(key).latest
         return image.settled and image.committed_ballot == ballot

@@ -25,7 +25,7 @@ REST_S = 0.2
 the CPU caches are cold after each pause.
 """
 BATCH_BYTES = 1 << 20
-"""Maximum bytes of records and entries per batch. 256 keys with full deduplication tables would take 150 KiB each."""
+"""Maximum bytes of row data per batch. 256 keys with full deduplication tables would take 150 KiB each."""
 _FIRST_S = 2.0
 _END = b"\xff\xff"
 

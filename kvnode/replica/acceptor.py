@@ -48,7 +48,7 @@ from kvnode.storage.engine import Engine
 _LEARN_S: Final = 1.0
 """How long a read waits for the recovery of its key after a restart (R65)."""
 _LATE_MS: Final = 1000
-"""An eventual write younger than this skips the staleness check."""
+"""An eventual write younger than this skips the check for whether it may predate a purged delete."""
 
 Learn = Callable[[bytes, float, Callable[[], None]], None]
 """Recovers a key, and calls back when that is done or at a monotonic deadline (R65)."""
@@ -101,7 +101,7 @@ class Acceptor:
         self._ceiling = ceiling
         self._hlc = hlc
         self._generation = generation
-        """Must be notified before each write that a reply depends on."""
+        """The data directory's generation counter. Notify it before each write that a reply depends on."""
         self._budget = budget
         self._clock = clock
         self._learn = learn
@@ -312,8 +312,8 @@ class Acceptor:
         Returns a HINT_* outcome for each record, and the number of records that changed the local state.
 
         With `is_hint`, the sender discards each record once it is acknowledged. Records are then made durable, which a
-        commit otherwise need not be. An entry older than the store's gc_grace is rejected, because the delete that
-        superseded it may have been purged (R37).
+        commit otherwise need not be. An eventual write older than the store's gc_grace is rejected, because the delete
+        that superseded it may have been purged (R37).
         """
         outcomes, changed, now_ms = bytearray(), 0, self._clock.wall_ms()
         for key, ballot, body, window, held in records:
@@ -420,7 +420,8 @@ class Acceptor:
 def make_repair_record(key: bytes, key_state: KeyState) -> list[bytes]:
     """Return the fields (`messages.RECORD_FIELDS`) that repair another replica's copy of a key.
 
-    They hold the committed record and the overlay, but never a proposal (R13) or a settled tombstone (R38).
+    They hold the committed record and the eventual write (overlay entry), but never a proposal (R13) or a settled
+    (ready to purge) tombstone (R38).
     """
     if key_state.settled or not key_state.committed_ballot:
         return [key, NO_BALLOT, b"", b"", key_state.overlay]

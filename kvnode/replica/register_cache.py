@@ -39,11 +39,14 @@ from kvnode.core.paxos.register import Register, Verdict, make_digest, visible_b
 from kvnode.storage.engine import Engine
 
 MISSED: Final = Ballot(b"\xff" * BALLOT_BYTES)
-"""A ballot above all others. It stands for any value that may have been chosen while this node was down."""
+"""A sentinel ballot above all others, for a key that may have had a value chosen while this node was down."""
 _NOTHING: Final = "nothing"
 """The name of a meta value that never exists. Removing it serves as a write barrier."""
 _FLOORS: Final = "floor/"
-"""Prefix of the meta values that store each partition's floor; the partition number follows."""
+"""Name prefix of the metadata values that store each partition's purge floor; the partition number follows.
+
+The floor is the ballot that acts as the promise of all absent keys in the partition.
+"""
 _EVICT_STEPS_MAX: Final = 8
 """Maximum number of eviction candidates examined per load. The cache may briefly exceed its limits, but no request
 incurs a full pass.
@@ -89,7 +92,7 @@ class Undecided:
         return len(self._since_s)
 
     def __contains__(self, key: bytes) -> bool:
-        """Return whether the key's proposal was accepted recently: it is tracked, and not because of `hurry`."""
+        """Return whether the key's proposal was accepted recently: it is tracked, and was not added by `hurry`."""
         return self._since_s.get(key, -inf) > -inf
 
     def note(self, key: bytes) -> None:
@@ -100,7 +103,10 @@ class Undecided:
             self.overflowed += 1
 
     def hurry(self, key: bytes) -> None:
-        """Make the key's proposal due for resolution because it blocks other work, unless it is already tracked."""
+        """Make an untracked proposal due for resolution now, because it blocks other work.
+
+        A proposal that is already tracked is left as it is.
+        """
         if key not in self._since_s and len(self._since_s) < self._keys_max:
             self._since_s[key] = -inf
 
@@ -170,11 +176,16 @@ class Registers:
         self._restart_promise = restart_promise
         self.promise_base: dict[bytes, Ballot] = {}
         self.listeners: list[OnChange] = []
-        """Called synchronously for each change of a committed record, an overlay or `settled`, possibly before the row
-        is on disk. The removal of a purged key is not a change (R38).
+        """Callbacks for each change of a key's committed record, eventual write (overlay entry) or `settled` flag.
+
+        They are called synchronously, possibly before the row is on disk. The removal of a purged key is not a change
+        (R38).
         """
         self.floors = {_parse_floor_name(name): Ballot(floor) for name, floor in engine.scan_meta(_FLOORS)}
-        """The floor of each partition that has one (R36), including floors that are still being written."""
+        """The purge floor of each partition that has one (R36), including floors that are still being written.
+
+        The floor is the ballot that acts as the promise of all absent keys in the partition.
+        """
         self.behind = 0
         """Bitmask of the nodes that may still hold hints for writes that this node missed before it started."""
         self.has_missed = False
@@ -252,9 +263,9 @@ class Registers:
     ) -> tuple[list[tuple[bytes, KeyState]], bool]:
         """Return a batch of rows with start <= key < end, and whether the range is exhausted. Raises DamagedRow.
 
-        The batch ends after `rows_max` rows, or once their records and entries exceed `bytes_max`. For a cached key,
-        the state in memory replaces the row: the latest state, or the durable one with `durable_only` (R6). Keys
-        without a row on disk are not included.
+        The batch ends after `rows_max` rows, or once their Paxos records and eventual writes exceed `bytes_max`. For a
+        cached key, the state in memory replaces the row: the latest state, or the durable one with `durable_only` (R6).
+        Keys without a row on disk are not included.
         """
         rows: list[tuple[bytes, KeyState]] = []
         size_bytes = 0
@@ -288,8 +299,8 @@ class Registers:
         """Record in memory that `ballot` was chosen for `key`. The commit can wait for the key's next row write (R12).
 
         A record that this replica had not accepted is written immediately, without a sync, because scans read rows and
-        a repair should persist. It is ignored if this node no longer replicates the key, because nothing would remove
-        it again (R43).
+        a repair should persist. Such a record is ignored if this node no longer replicates the key, because nothing
+        would remove it again (R43).
         """
         register = self.get(key)
         before = register.latest
@@ -359,7 +370,8 @@ class Registers:
     def remove(self, register: CachedRegister, callback: Callable[[], None]) -> None:
         """Remove the row of a purged key, and call `callback` once that is durable.
 
-        The partition's floor is written first, so that no crash can lose the row without keeping the floor (R36).
+        The partition's purge floor, which preserves the row's promise, is written first, so that no crash can lose both
+        (R36).
         """
         prefix = register.key[:2]
         self.floors[prefix] = floor = max(register.floor, self.floors.get(prefix, NO_BALLOT))

@@ -1,7 +1,7 @@
 """The replica's side of tombstone purging: anchor, settle and remove, each durable before it is acknowledged (R35).
 
-This module also removes rows that hold only a promise, which the partition's floor then covers (R6). `repair.purge`
-drives the steps, and `core.paxos.register` holds their rules.
+This module also removes rows that hold only a promise, and raises the partition's floor (the promise of all its absent
+keys) to cover it (R6). `repair.purge` drives the steps, and `core.paxos.register` holds their rules.
 
 Anchoring and settling each write one row atomically. A removal writes the floor and then deletes the row, in log order
 (R36), so a crash leaves neither change, only the floor, or both.
@@ -61,7 +61,10 @@ class Tombstones:
         return {m.Anchor: self.on_anchor, m.Settle: self.on_settle, m.Remove: self.on_remove}
 
     def on_anchor(self, link: Link, step: m.Anchor) -> None:
-        """Purge step 1: commit the tombstone's identity round, drop what it supersedes, and record the anchor time."""
+        """Purge step 1: commit the tombstone that all replicas accepted, and record the time.
+
+        The commit drops whatever the tombstone supersedes.
+        """
         if not self._takes(link, step):
             return
         key, ballot = step.key, step.ballot
@@ -70,7 +73,7 @@ class Tombstones:
         self._reply(link, step.number, register, register.anchor(ballot, self._clock.wall_ms()))
 
     def on_settle(self, link: Link, step: m.Settle) -> None:
-        """Purge step 2: mark the tombstone as settled, if it has been anchored for long enough by this node's clock."""
+        """Purge step 2: mark the tombstone as ready to remove, if step 1 was long enough ago by this node's clock."""
         if not self._takes(link, step):
             return
         key, ballot = step.key, step.ballot
@@ -82,7 +85,7 @@ class Tombstones:
         self._reply(link, step.number, register, verdict)
 
     def on_remove(self, link: Link, step: m.Remove) -> None:
-        """Purge step 3: raise the partition's floor and remove the row."""
+        """Purge step 3: raise the partition's floor (the promise of all its absent keys) and remove the row."""
         if not self._takes(link, step):
             return
         key, ballot = step.key, step.ballot
@@ -107,9 +110,10 @@ class Tombstones:
         return True
 
     def on_row(self, key: bytes, key_state: KeyState) -> None:
-        """Remove a row that holds only a promise older than gc_grace, and raise the floor to cover the promise (R6).
+        """Remove a row that holds only a promise older than gc_grace, and raise the purge floor to that promise (R6).
 
-        Otherwise, reads and deletes of keys that never existed would fill the disk with such rows.
+        The floor acts as the promise of all absent keys. Without this cleanup, reads and deletes of keys that never
+        existed would fill the disk with such rows.
         """
         if not key_state.promised or key_state.accepted_ballot or key_state.committed_ballot or key_state.overlay:
             return

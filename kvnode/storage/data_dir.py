@@ -32,7 +32,8 @@ IDENTITY_FILE = "identity.json"
 RING_FILE = "ring.json"
 FORMAT = 2
 """Version of the directory layout. Increase it for any change that an older release would misread or fail to maintain.
-Format 1 had no `since`, and its releases would not update that field after a crash.
+
+Format 1 had no `since` field in `identity.json`, and its releases would not update that field after a crash.
 """
 CHANGED_FORMAT = 3
 """Format of a directory whose node has seen a membership change. It locks out older releases, which would use the ring
@@ -158,8 +159,8 @@ class DataDirectory:
 def read_ring(path: Path) -> dict[str, Any] | None:
     """Return the ring that `save_ring` stored in the data directory `path`, or None.
 
-    A corrupt file counts as missing, and is rewritten when the node serves. The file only guards against an edited
-    cluster file, which is no reason to keep a node down. Raises StorageError if it cannot be read.
+    A corrupt file counts as missing, and is rewritten when the node serves. The file only serves to detect an edited
+    cluster file, so losing it is no reason to keep a node down. Raises StorageError if it cannot be read.
     """
     try:
         fields = _read(path / RING_FILE)

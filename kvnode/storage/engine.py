@@ -32,7 +32,10 @@ class Engine(Protocol):
 
     @property
     def writable(self) -> bool:
-        """False while free disk space is below the reserve. Callers may then only read, or write to free space."""
+        """False while free disk space is below the reserve.
+
+        Callers may then only read, or make writes whose purpose is to free space.
+        """
 
     @property
     def has_reserve(self) -> bool:

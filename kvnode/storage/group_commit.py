@@ -28,7 +28,10 @@ from kvnode.storage import row_codec
 
 GROUP_ROWS_MAX: Final = 4096
 GROUP_BYTES_MAX: Final = 8 << 20
-"""Half of the default write buffer, or about 10 ms of writing on a slow disk. Larger groups gain nothing."""
+"""Size limit of one group commit. Larger groups gain nothing.
+
+It is half of the default write buffer, or about 10 ms of writing on a slow disk.
+"""
 
 Callback = Callable[[], None]
 

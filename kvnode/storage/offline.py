@@ -27,7 +27,7 @@ _LINKED = ("CURRENT", "MANIFEST-*", "*.sst", "*.blob")
 _FILES_OPEN_MAX = 64
 """Table files kept open for each directory. A scan needs one for each level and each level-0 file."""
 _BISECT_BYTES = 64
-"""How far beyond the length of the last readable key the bisection distinguishes keys."""
+"""Precision of the search for the next readable key after a corrupt block, in bytes beyond a key's length."""
 
 Rows = Generator[tuple[bytes, bytes], None, bytes | None]
 

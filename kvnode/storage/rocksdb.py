@@ -54,11 +54,16 @@ _SPACE_CHECK_S = 0.05
 the sync thread releases the GIL, and reacquiring it costs both threads about 20 us.
 """
 _SPACE_CHECK_BYTES = 16 * 1024
-"""An unsynced group of this size also triggers a free-space check. Smaller groups cannot fill the disk between two
-generation updates, which are synced.
+"""An unsynced group of this size also triggers a free-space check.
+
+Smaller groups cannot fill the disk before the next synced group, because the data directory's generation counter is
+synced periodically.
 """
 _WRITE_BUFFERS = 3
-"""One buffer is being filled, one is being flushed, and a spare keeps a slow disk from stalling writes immediately."""
+"""Number of RocksDB write buffers (memtables).
+
+One is being filled, one is being flushed, and a spare keeps a slow disk from stalling writes immediately.
+"""
 _BLOB_BYTES_MIN = 32 * 1024
 """Rows of at least this size are stored in blob files. Otherwise every seek reads the next row of each table file,
 however large: 256 seeks among eight 8 MiB keys, each written twelve times, take minutes instead of 0.3 s.

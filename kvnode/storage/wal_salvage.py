@@ -23,7 +23,7 @@ class LogCopier:
         self._following = 0
         """The sequence number of the next batch, or 0 if it is unknown."""
         self._is_damaged = False
-        """True if damage follows the last intact batch, so that no sequence number shows its extent yet."""
+        """True if damage follows the last intact batch. The next intact batch will show how many writes were lost."""
 
     @property
     def lost(self) -> int:

@@ -45,7 +45,8 @@ class CrdtWrites:
     ) -> None:
         """Connect the collaborators.
 
-        `since` is the earliest writer id of this node after which it has lost no writes (R85).
+
+        `since` is this node's first writer id after its last unclean shutdown. No later write was lost (R85).
         """
         self._rpcs = rpcs
         self._peers = rpcs.peers
@@ -145,7 +146,7 @@ class CrdtWrites:
         entry: Entry,
         body: bytes,
     ) -> Steps:
-        """Wait until `w` replicas, including this one, have acknowledged the entry that was sent to them, and reply."""
+        """Wait until `w` replicas, including this one, have acknowledged the CRDT state `entry`, then reply."""
         kept, deadline_s, has_moved = 0, rpc.until_s, False
         while not placement.voters.includes_at_least(kept, w) or not kept >> self._local & 1:
             index, reply = yield NEXT_REPLY

@@ -81,9 +81,9 @@ class EventualWrite:
         self.ttl_ms = 0
 
     def entry(self, version: Version, *, is_absent: bool) -> Entry:
-        """Build the overlay entry that replicas store for this write.
+        """Build the overlay entry, the form in which replicas store this write beside the key's Paxos register.
 
-        `is_absent` is whether its base is an absent key.
+        `is_absent` is whether the write is made on top of an absent key.
         """
         created_ms = timestamp_to_ms(version_timestamp(version))
         expires_ms = created_ms + self.ttl_ms if self.ttl_ms and self.content else 0
@@ -248,8 +248,8 @@ class Eventual:
     def _is_clear(self, key: bytes, token: Version) -> bool:
         """Return whether a write can be assigned its version now.
 
-        Its base must be a chosen change that this replica knows, and no transaction may be about to replace it (R7,
-        R56).
+        The version builds on the key's latest strong write. This replica must know that write to be chosen, and no
+        transaction may be about to replace it (R7, R56).
         """
         register = self._registers.get(key)
         latest = register.latest
@@ -292,7 +292,7 @@ class Eventual:
         return is_possible
 
     def _stamp(self, write: EventualWrite, key_state: KeyState) -> tuple[Version, bool]:
-        """Return a new version for a write over `key_state`, and whether its base is an absent key."""
+        """Return a new version for a write on top of `key_state`, and whether it builds on an absent key."""
         committed, overlay = key_state.committed.version, key_state.overlay
         base, is_absent = committed, version_is_absent(committed) or key_state.settled
         held = entry_version(overlay)
@@ -338,7 +338,7 @@ class Eventual:
         """Return whether the client-supplied `version` is valid; if it is not, fail the request.
 
         A client may resend a write with the same version any number of times (R25). A version that no coordinator
-        issued is rejected, because its base could outrank every future ballot (R7).
+        issued is rejected, because the ballot in it could outrank every future ballot (R7).
         """
         request, timestamp, now_ms = write.request, version_timestamp(version), self._clock.wall_ms()
         if now_ms - timestamp_to_ms(timestamp) > 1000 * write.placement.store.gc_grace_s:
@@ -364,10 +364,11 @@ class Eventual:
         rpc.run(self._keep(rpc, write))
 
     def _keep(self, rpc: Rpc, write: EventualWrite) -> Steps:
-        """Store the write as hints, with an absent key as its base, and reply once they are durable.
+        """Store the write as hints, versioned as if the key were absent, and reply once they are durable.
 
         This node knows of no strong write to the key, so any replica that has one keeps it and the hinted write is
-        superseded. A token that names a strong write is rejected, because only a read could confirm it.
+        superseded. The request is rejected if the client's version token refers to a strong write, because only a read
+        could confirm that write.
         """
         request, placement = write.request, write.placement
         if version_base_ballot(write.token) > NO_BASE_BALLOT:
@@ -513,7 +514,7 @@ class Eventual:
         self._reply(request, body, tuple(bodies), tuple(repaired))
 
     def _repair(self, index: int, key: bytes, state: ReplicaState) -> bool:
-        """Send replica `index` the committed record and overlay entry in `state`.
+        """Send replica `index` the committed record and eventual write in `state`.
 
         Return False if they could not be sent.
         """

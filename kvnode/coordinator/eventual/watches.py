@@ -75,7 +75,10 @@ class Watches:
             self._timers.call_soon(partial(self._check, key))
 
     def _check(self, key: bytes) -> None:
-        """Complete the key's watches that have a newer visible version, and recheck after pending writes."""
+        """Complete the watches for which the key now has a newer visible version.
+
+        If watches remain and writes of the key are pending, check again once those are on disk.
+        """
         self._soon.discard(key)
         waits = self._waits.get(key)
         if waits is None:

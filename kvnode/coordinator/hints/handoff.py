@@ -51,12 +51,16 @@ _REPLY_S: Final = 30.0
 _EXAMINED_MAX: Final = 64
 """Maximum number of hints examined for one batch. Some may have to wait or may be obsolete."""
 _BACKFILLS_MAX: Final = 256
-"""Maximum number of generations of unacknowledged keys that wait to be converted to hints."""
+"""Maximum number of batches of unacknowledged keys that wait to be converted to hints.
+
+A batch (generation) holds the keys sent in about one second.
+"""
 _KEYS_PER_TICK: Final = 256
 """Keys processed per tick; about a millisecond of work."""
 _REFUSED_S: Final = 0.25
-"""Minimum interval between two backfills for nodes that rejected a stale epoch. It must be short enough that the
-backfill precedes the heartbeat that would acknowledge the rejected keys.
+"""Minimum interval between two passes that create hints for nodes that rejected a write because of its epoch.
+
+It must be short enough that the pass precedes the heartbeat reply that would mark the rejected keys as delivered.
 """
 _LATER_S: Final = 1.0
 """Pause before the next batch after the target has deferred a hint."""
@@ -89,14 +93,17 @@ class Hints:
         self._losses: defaultdict[int, int] = defaultdict(int)
         self._degraded = 0
         self._refusing = 0
-        """Bitmask of the nodes that have rejected an entry because of its epoch."""
+        """Bitmask of the nodes that have rejected an eventual write because of its epoch."""
         self._backfill_s = 0.0
-        """Earliest time of the next backfill for those nodes."""
+        """Earliest monotonic time at which hints are next created for the nodes in `_refusing`."""
         self._delivering: set[int] = set()
         """Nodes to which hints are being delivered."""
         self._available = 0
         self._reported: dict[int, tuple[int, bool]] = {}
-        """The last PendingHints report to each node: the link's loss count, and whether any hints were pending."""
+        """For each node, the state at the last PendingHints report to it.
+
+        The state is the number of times that its link had been lost, and whether any hints were pending.
+        """
         if self.is_on:
             self._rows.begin_loading()
 
@@ -132,7 +139,7 @@ class Hints:
     def keep(
         self, key: bytes, owners: tuple[int, ...], entry: Entry, *, sync: bool, callback: Callable[[], None]
     ) -> bool:
-        """Store a w="any" entry as hints for unreachable replicas, and call `callback` once they are durable.
+        """Store a w="any" write as hints for unreachable replicas, and call `callback` once they are durable.
 
         Returns False, and stores nothing, if hints are disabled or the hint queues are full.
         """
@@ -204,7 +211,8 @@ class Hints:
     def _report_pending(self) -> None:
         """Report to each available node whether hints are pending for it, once per link and whenever that changes.
 
-        A restarted node recovers each key before using it until all nodes have reported none (R65).
+        Until all nodes have reported that none are pending, a restarted node checks each key with the other replicas
+        before using it (R65).
         """
         if self._rows.is_loading:
             return
@@ -340,7 +348,7 @@ class Hints:
         return records, size_bytes
 
     def _redirect(self, key: bytes, entry: Entry) -> None:
-        """Redirect a hinted entry whose target no longer replicates the key to the current replicas (R43)."""
+        """Redirect a hinted write to the key's current replicas, because its target is no longer one of them (R43)."""
         placement = self._view.of_key(key)
         if placement.members & self._view.local_bit:
             self._peers.send((self._view.local,), m.Entry(0, placement.epoch, key, entry))
@@ -358,7 +366,7 @@ class Hints:
         return make_repair_record(key, key_state)
 
     def _hinted_record(self, target: int, key: bytes, hint: Hint) -> list[bytes] | None:
-        """Return the entry stored in a w="any" hint as a repair record, or None if its row has not been written yet."""
+        """Return the write stored in a w="any" hint as a repair record, or None if the hint is not on disk yet."""
         entry = self._rows.entry(target, key)
         if not entry or entry_version(entry) != hint.version:
             return None

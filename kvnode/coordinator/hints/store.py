@@ -68,7 +68,7 @@ class HintStore:
         self._engine.remove_meta(self._name(target, key), sync=False, callback=None)
 
     def entry(self, target: int, key: bytes) -> Entry:
-        """Return the overlay entry stored in a hint; empty if it has none or its row has not been written yet."""
+        """Return the eventual write stored in a hint; empty if it has none or its row has not been written yet."""
         row = self._engine.load_meta(self._name(target, key))
         return Entry(row[_TIME_BYTES:]) if row else NO_ENTRY
 
@@ -91,7 +91,8 @@ class HintStore:
     ) -> None:
         """Load the next batch of stored hints into `queues`.
 
-        `redirect` receives the entries of hints for removed nodes.
+
+        If a hint is for a removed node, `redirect` receives the eventual write that the hint stores.
         """
         if self._left is None:
             return

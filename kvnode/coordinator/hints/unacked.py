@@ -23,13 +23,13 @@ class UnackedKeys:
 
     def __init__(self, keys_max: int) -> None:
         self.keys: dict[bytes, int] = {}
-        """The current generation. Senders add their keys directly."""
+        """The keys sent in the current generation (a period of about a second). Senders add their keys directly."""
         self.forgotten = 0
         """Number of keys dropped before all nodes had acknowledged them."""
         self._keys_max = keys_max
         self._since_s = 0.0
         self._closed: deque[tuple[float, dict[bytes, int]]] = deque()
-        """Earlier generations, each with the time at which it was closed."""
+        """The keys of earlier generations (periods of about a second), each with the time that its period ended."""
         self._acked_s: defaultdict[int, float] = defaultdict(float)
         """By node index, the time up to which everything sent to the node counts as stored."""
 
@@ -40,7 +40,8 @@ class UnackedKeys:
     def tick(self, now_s: float, up: int) -> None:
         """Close the current generation if it is due, and drop those that all connected nodes have acknowledged.
 
-        `up` is the bitmask of the other nodes that are connected; no other node can acknowledge anything.
+        A generation holds the keys sent in about one second. `up` is the bitmask of the other nodes that are connected;
+        no other node can acknowledge anything.
         """
         if now_s - self._since_s >= GENERATION_S:
             self.close(now_s)
@@ -58,7 +59,7 @@ class UnackedKeys:
             self.keys = {}
 
     def close(self, now_s: float) -> None:
-        """Close the current generation and start a new one."""
+        """Close the current generation (the keys sent in about one second) and start a new one."""
         self._since_s = now_s
         if self.keys:
             self._closed.append((now_s, self.keys))
@@ -66,10 +67,13 @@ class UnackedKeys:
 
     @property
     def held(self) -> int:
-        """Number of keys in all generations."""
+        """Number of tracked keys, summed over all generations (periods of about a second)."""
         return len(self.keys) + sum(len(keys) for _, keys in self._closed)
 
     def unacknowledged(self, index: int) -> list[dict[bytes, int]]:
-        """Return the closed generations that node `index` has not acknowledged. They are no longer modified."""
+        """Return the sent keys that node `index` has not acknowledged, as one dictionary per closed generation.
+
+        A generation is a period of about a second. The dictionaries are no longer modified.
+        """
         since_s = self._acked_s[index]
         return [keys for closed_s, keys in self._closed if closed_s >= since_s]

@@ -68,7 +68,7 @@ class Commits:
         self._send(len(self._pending))
 
     def repair(self, index: int, key: bytes, ballot: Ballot, record: Record, overlay: bytes = b"") -> bool:
-        """Send replica `index` a chosen record, an overlay entry or both, without waiting for a reply (R12, R20, R31).
+        """Send replica `index` a chosen record, an eventual write or both, without waiting for a reply (R12, R20, R31).
 
         Returns whether the repair was sent. If the repair budget is spent or the link is full, the replica is left to a
         later read or to background repair.

@@ -69,13 +69,13 @@ class KeyQueue:
         self.rpc: Rpc
         self.waiting: list[Operation] = []
         self.prewrites: dict[TxnId, Operation] = {}
-        """The prewrite of each transaction that waits to lock the key; only its latest run is kept."""
+        """The prewrite of each transaction that waits to lock the key; only that of its latest try is kept."""
         self.endings: list[Operation] = []
         """Status checks and intent resolutions. They end transactions, so they never wait for one."""
         self.is_blocked = False
         """True if no batch is running and all queued operations are blocked by a transaction's intent."""
         self.holder: Intent | None = None
-        """The intent that a round found on the key, until a step that ends a transaction has run."""
+        """The transaction intent that a round found on the key. Cleared after a status check or intent resolution."""
         self.batch: list[Operation] = []
         """The operations of the running round or read."""
         self.since_s: float
@@ -137,7 +137,7 @@ class KeyQueue:
         return intent is not None and intent.name == name
 
     def _fence(self, name: TxnId, run: int) -> None:
-        """Reply FENCED to the transaction's queued prewrite, if its run number is at most `run`."""
+        """Reply FENCED (aborted) to the transaction's queued prewrite, if its run (try) number is at most `run`."""
         waiting = self.prewrites.get(name)
         if waiting is not None and isinstance(waiting.part, Prewrite) and waiting.part.run <= run:
             del self.prewrites[name]

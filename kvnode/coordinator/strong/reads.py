@@ -38,7 +38,7 @@ _SILENT_HEDGES: Final = 8
 read is hedged at the 95th percentile of the response time.
 """
 _AVOID_S: Final = 0.5
-"""How long such a node is queried last."""
+"""How long a node is queried last after it has caused several hedged reads without replying."""
 _HEDGES_PER_TICK: Final = 256
 _SAMPLES: Final = 128
 
@@ -193,7 +193,7 @@ class StrongReads:
         return _WAIT
 
     def _on_event(self, reading: _Reading, index: int, reply: m.Message | NoReply) -> _Found:
-        """Handle a read's other events: a full state, a hedge timer, a rejection or a missing reply."""
+        """Handle any event of a read except a digest: a full state, a hedge timer, a rejection or a missing reply."""
         if isinstance(reply, m.Promise):
             return self._on_state(reading, parse_promise(reply))
         if reply is _SLOW:
@@ -229,7 +229,7 @@ class StrongReads:
     def _on_digest(self, reading: _Reading, index: int, digest: bytes) -> _Found:
         """Handle a replica's digest.
 
-        If two replies suffice and it matches the local digest, the read ends without parsing it.
+        If two replies form a read quorum and the digest matches the local one, the read ends without parsing it.
         """
         self._hedges_caused[index] = 0
         reading.latest = index

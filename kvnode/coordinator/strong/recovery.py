@@ -79,11 +79,17 @@ class Recovery:
     # -- entry points
 
     def learn(self, key: bytes, deadline_s: float, callback: Callable[[], None]) -> None:
-        """Recover `key`, and call `callback` when that is done or a request with this deadline can wait no longer."""
+        """Recover `key`: find out from the other replicas which value is chosen.
+
+        `callback` is called when that is done, or when a request with the deadline `deadline_s` can wait no longer.
+        """
         self.learn_all((key,), deadline_s, lambda are_known: callback())
 
     def until_learned(self, rpc: Rpc, key: bytes, deadline_s: float) -> Steps:
-        """Like `learn`, as a step of `rpc`."""
+        """Suspend `rpc` until `key` is recovered, or until a request with this deadline can wait no longer.
+
+        Recovery finds out from the other replicas which value is chosen.
+        """
         done: Inbox[bool] = Inbox(rpc)
         self.learn(key, deadline_s, partial(done.put, True))
         yield from done.get()
@@ -177,11 +183,11 @@ class Recovery:
         voters: Voters,
         may_have_hints: int,
     ) -> None:
-        """Finish, and remove from `left`, each key whose chosen value the replies prove and this node holds.
+        """Finish the recovery of each key in `left` if the replies prove its chosen value and this node holds it.
 
-        A key for which another replica has a newer chosen record or overlay entry is added to `lacking`.
-        `may_have_hints` is the bitmask of the replicas that have not replied and may hold the only copy of an eventual
-        write.
+        Finished keys are removed from `left`. A key for which another replica has a newer chosen record or eventual
+        write is added to `lacking`. `may_have_hints` is the bitmask of the replicas that have not replied and may hold
+        the only copy of an eventual write.
         """
         for key, at in list(left.items()):
             if may_have_hints and self._registers.get(key).needs_recovery == MISSED:
@@ -220,9 +226,10 @@ class Recovery:
     def _decide(self, key: bytes, copies: int) -> None:
         """Recover a key with a Paxos round or a strong read, if a request is still waiting for it.
 
-        With `copies` 0, no other replica has newer data, and a round at a new ballot decides the local proposal. If it
-        stayed undecided, it could be chosen later and undo a write made now. Otherwise a strong read of `copies`
-        replicas, as many as replied, fetches the newer data; an eventual write may exist on only one of them.
+        With `copies` 0, no other replica has newer data, and a round at a new ballot decides the local proposal. If the
+        proposal stayed undecided, it could be chosen later and undo a write made now. With `copies` above 0, a strong
+        read of that many replicas (as many as replied) fetches the newer data; an eventual write may exist on only one
+        of them.
         """
         remaining_ms = int(1000 * (self._until_s(key) - self._clock.monotonic_s()))
         if remaining_ms <= 0:

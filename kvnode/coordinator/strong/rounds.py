@@ -207,7 +207,7 @@ class Strong:
         identity: int = RESOLVE,
         callback: Callable[[Result], None] | None = None,
     ) -> bool:
-        """Run a background identity round on `key`, which decides any accepted proposal without changing the value.
+        """Run a background Paxos round on `key`, which decides any accepted proposal without changing the value.
 
         Returns False, and does nothing, if the key is busy or the node has too many active keys.
         """
@@ -550,7 +550,7 @@ class Strong:
 
 
 def _are_reads(operations: list[Operation]) -> bool:
-    """Return whether all operations are reads that do not require an identity round."""
+    """Return whether all operations are ordinary reads, rather than internal ones that force a Paxos round."""
     for operation in operations:  # noqa: SIM110 - a generator costs more than one read
         if not operation.is_read or operation.identity >= ACCEPT_AGAIN:
             return False

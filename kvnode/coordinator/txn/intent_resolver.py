@@ -37,8 +37,10 @@ from kvnode.runtime import Runtime
 _POLL_S: Final = 0.005
 """Interval at which a blocked node checks whether the intent is gone. Usually another node resolves it."""
 _GRACE_S: Final = 0.02
-"""How long a blocked node polls before it queries the primary; doubled for each restart of the transaction. The queried
-node may not be the coordinator, and would otherwise repeatedly fence a transaction that takes longer than this.
+"""How long a node that is blocked by an intent waits before it queries the transaction's primary key.
+
+The time doubles with each restart of the transaction. A query that reaches a node other than the coordinator aborts the
+current try. Without the doubling, a transaction that takes longer than this could be aborted repeatedly.
 """
 _DOUBLINGS_MAX: Final = 5
 """Maximum number of times that `_GRACE_S` is doubled. An eventual operation waits for at most a second, so an
@@ -84,7 +86,7 @@ class IntentResolver:
         self._clock, self._timers = runtime.clock, runtime.timers
         self._edits = Edits(limits)
         self.coordinating: dict[TxnId, int] = {}
-        """The current run number of each transaction that this node is coordinating."""
+        """The current run (try) number of each transaction that this node is coordinating."""
         self._polling: dict[bytes, float] = {}
         """Blocked keys that are being polled, each with the monotonic time at which polling began."""
         self._resolving: set[bytes] = set()

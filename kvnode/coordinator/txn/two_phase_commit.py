@@ -55,10 +55,12 @@ _SETTING: Final = (m.PUT, m.DELETE)
 _LAST_MS: Final = 1000
 """How long after a transaction's deadline its status may still be queried at the primary."""
 _PAUSE_S: Final = 0.004
-"""Maximum random pause before another run, which gives the conflicting transaction time to finish."""
+"""Maximum random pause before a transaction restarts, which gives the conflicting transaction time to finish."""
 _RESTARTS_AT_ONCE: Final = 4
-"""Number of restarts before the pause starts to double. If two callers use the same operation id, two nodes coordinate
-the same attempt, and would fence each other's runs for as long as a secondary is locked.
+"""Number of restarts of a transaction after which the pause between restarts begins to double.
+
+The backoff is needed because if two callers use the same operation id, two nodes coordinate the same attempt, and would
+abort each other's tries for as long as a secondary is locked.
 """
 _DOUBLINGS_MAX: Final = 5
 _CLEANUP_S: Final = 2.0
@@ -225,7 +227,10 @@ class Transactions:
         part: TxnStep,
         on_result: Callable[[Result], Next],
     ) -> None:
-        """Submit a transaction step to the primary. When it completes, an event passes its result to `on_result`."""
+        """Submit a transaction step to the primary.
+
+        When the step completes, a callable that passes its result to `on_result` is put into `events`.
+        """
         mutate, key = work.mutate, work.keys[0]
         operation = Operation(
             steps, *work.name, mutate.attempt, work.first_incompletes[0], mutate.issued_at_ms,
@@ -277,7 +282,7 @@ class Transactions:
 
 
 def _prewrite_calls(events: Inbox[_Event], work: _Work, txn: TxnStateMachine) -> list[ParticipantCall]:
-    """Build the Prewrite request to each secondary for the current run."""
+    """Build the Prewrite request to each secondary for the transaction's current run (try)."""
     mutate, run = work.mutate, txn.run
 
     def on_prewrite(at: int, result: Result) -> None:
@@ -297,8 +302,8 @@ def _resolve_calls(
 ) -> list[ParticipantCall]:
     """Build the ResolveIntent request to each secondary.
 
-    With `refused_up_to` 0 the intents are committed; otherwise runs up to that number are aborted. `callback` receives
-    the key's position in the transaction and the result.
+    With `refused_up_to` 0 the intents are committed; otherwise the intents of the transaction's runs (tries) up to that
+    number are discarded. `callback` receives the key's position in the transaction and the result.
     """
 
     def make_request(number: int, epoch: int, key: bytes) -> m.TxnRequest:

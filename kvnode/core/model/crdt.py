@@ -67,7 +67,10 @@ class LimitExceeded(Exception):
 
 
 class Origin(NamedTuple):
-    """The writer that applies a CRDT operation, and its timestamp. The Paxos register has `writer` and `since` 0."""
+    """The writer that applies a CRDT operation, and the operation's timestamp.
+
+    For a strong operation, which a Paxos round applies, `writer` and `since` are both 0.
+    """
 
     writer: int
     since: int
@@ -150,7 +153,7 @@ def _actor(seen: dict[Actor, int], origin: Origin) -> Actor:
 def _apply_counter(state: State, op: CrdtOp, actor: Actor, timestamp: int) -> tuple[Dots, list[DotValue]]:
     """Apply a counter operation, and return the dots to keep and the new dot values.
 
-    A put, which only the register may apply, sets the total. Concurrent adds are counted on top of it.
+    A put sets the total, and is allowed only in a Paxos round. Concurrent adds are counted on top of it.
     """
     kept = {dot: dot_value for dot, dot_value in state.dots.items() if dot[0] != actor}
     subtotal = op.operand - sum([part for _, part in kept.values()]) + (state.value if op.action == ADD else 0)
@@ -185,8 +188,8 @@ _KINDS: Final = {TAG_COUNTER: _apply_counter, TAG_SET: _apply_set, TAG_SIBLINGS:
 def _times(body: bytes, content: bytes, op: CrdtOp, timestamp: int) -> tuple[int, int]:
     """Return the expiry and creation times of the value after an operation.
 
-    An operation that leaves the value empty changes neither time. The later operation determines the times in a join,
-    so otherwise a value that received an add concurrently with its expiry would never expire.
+    An operation that leaves the value empty changes neither time. A CRDT join takes the times from the later operation,
+    so without this rule, a value that received an add just as it expired would never expire.
     """
     expires_ms, created_ms = body_times(body) if body else (0, 0)
     if content_tag(content) >= EMPTY_CRDT:
@@ -244,7 +247,7 @@ def _surviving_dots(state: State, other: State) -> Dots:
 
 
 def merge_overlay(record: bytes, one: Entry, other: Entry = NO_ENTRY) -> Entry:
-    """Join up to two CRDT overlay entries with a record's body, and return the result as an overlay entry.
+    """Join up to two eventual CRDT writes (overlay entries) with a Paxos record's body into one overlay entry.
 
     Return NO_ENTRY if the record already contains all their operations.
     """
@@ -253,14 +256,17 @@ def merge_overlay(record: bytes, one: Entry, other: Entry = NO_ENTRY) -> Entry:
 
 
 def make_overlay_entry(body: bytes) -> Entry:
-    """Return an overlay entry for a CRDT body. Such an entry does not depend on a base record."""
+    """Return an overlay entry (a stored eventual write) for a CRDT body.
+
+    Unlike a last-write-wins entry, it applies on top of any Paxos record of the key.
+    """
     return Entry(_FLAGS + body)
 
 
 def combine_entries(base: bytes, one: Entry, other: Entry) -> Entry:
-    """Combine two overlay entries that apply to `base`: join them if they are CRDTs, else return the later one.
+    """Combine two eventual writes (overlay entries): join them if they are CRDTs, else return the later one.
 
-    `one` may be NO_ENTRY.
+    `base` is the body of the Paxos record that both apply to. `one` may be NO_ENTRY.
     """
     if other[0] & ENTRY_CRDT:
         return merge_overlay(base, one, other)

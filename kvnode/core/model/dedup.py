@@ -1,7 +1,8 @@
 """The per-key deduplication table, which gives retried operations exactly-once semantics as in RIFL (R23, R24).
 
-The table is stored in the key's record. For each series of operation ids it keeps the first incomplete sequence number,
-below which the client has received every result, and the outcome of each operation from that number on.
+The table is stored in the key's record. An operation id consists of a client's *series* and a sequence number. For each
+series the table keeps the first incomplete sequence number, below which the client has received every result, and the
+outcome of each operation from that number on.
 
 Outcomes are dropped in two ways (R24), and the table records how far each has advanced:
 
@@ -38,30 +39,38 @@ ENTRIES_MAX: Final = 1024
 """Maximum entries per key (R24). 1,024 entries of 77 bytes keep the table under 80 KiB."""
 
 KEPT_LATE_MAX: Final = 64
-"""With more entries than this, none is kept past its deadline, because every write of the key carries them all."""
+"""Maximum table size at which outcomes are kept past their deadline, for late retries.
+
+A larger table drops them at the deadline, because every write of the key carries the whole table.
+"""
 
 KEEP_AFTER_DEADLINE_MS: Final = 60_000
 
 EVICT_AFTER_MS: Final = 500
-"""Minimum age of an outcome before it can be evicted, measured from its issue time to the ballot's time. An eviction
-also rejects queued operations that were issued earlier. This limits a key to about 2,000 series per second, regardless
-of their timeouts.
+"""Minimum age of an outcome before it can be evicted, measured from its issue time to the ballot's time.
+
+An eviction also rejects queued operations that were issued earlier. This limits a key to about 2,000 client series
+(sequences of operation ids) per second, regardless of their timeouts.
 """
 
 AHEAD_MS: Final = 5000
-"""An issue time more than this far after the ballot's time is wrong or forged. Such operations cannot be evicted until
-that time, so they may fill only half of the table.
+"""An operation's issue time is wrong or forged if it is more than this far after the ballot's time.
+
+The outcomes of such operations cannot be evicted before their issue time, so they may fill only half of the table.
 """
 
 FORGOTTEN: Final = 0
-"""Not an outcome: marks the one entry that records how far expiry and eviction have advanced."""
+"""Marks a table's bookkeeping entry, which holds no outcome but the times up to which outcomes were dropped."""
 APPLIED: Final = 1
 UNCHANGED: Final = 2
 REFUSED: Final = 3
 ADDED: Final = 4
-"""An add was applied, and its sum is part of the result (R72)."""
+"""Outcome of an integer add that was applied. The resulting sum is recorded with it (R72)."""
 FENCED: Final = 5
-"""A status check found the transaction uncommitted at its primary. No run up to the recorded one can commit (R55)."""
+"""Outcome of a transaction that a status check at its primary key found uncommitted.
+
+The outcome records a run (try) number. No run of the transaction up to that number can commit (R55).
+"""
 
 _ENTRY: Final = struct.Struct(f">8sQQBQ{VERSION_BYTES}s")
 ENTRY_BYTES: Final = _ENTRY.size
@@ -90,7 +99,9 @@ class Completed(ValueObject):
         self.result = result
         self.deadline_ms = deadline_ms
         self.stamped = stamped
-        """The version, with the operation's issue time in the timestamp field, which is always 0 in a strong version.
+        """The version that the operation wrote, with the operation's issue time packed into its timestamp field.
+
+        That field is free, because it is always 0 in the version of a strong write.
 
         For ADDED, the sum is stored in the index field, and the two-byte index in the ballot's spare bytes. All entries
         thus have the same size, with the issue time at the same offset.
@@ -125,7 +136,7 @@ def completed(result: int, issued_ms: int, deadline_ms: int, version: Version = 
 
 
 def fenced(run: int, issued_ms: int, deadline_ms: int) -> Completed:
-    """Build an outcome that prevents all runs of a transaction up to `run` from committing."""
+    """Build an outcome that prevents a transaction's runs (tries) up to number `run` from committing."""
     version = Version(bytes(VERSION_BYTES - 8) + run.to_bytes(8, "big"))
     return completed(FENCED, issued_ms, deadline_ms, version)
 
@@ -213,8 +224,9 @@ class DedupTable:
         """Ensure that one more outcome fits, evicting old ones if necessary. Return False if the operation must be
         rejected.
 
-        A series never evicts its own outcomes, or any issued after its earliest one. More of its operations may be in
-        flight, and it frees space itself as `first_incomplete` advances.
+        `series` identifies the client's sequence of operation ids. Only outcomes issued before the earliest outcome of
+        that series are evicted. More operations of the series may be in flight, and the series frees its own space as
+        `first_incomplete` advances.
         """
         if issued_ms > ballot_ms + AHEAD_MS and self.size >= ENTRIES_MAX // 2 and self._is_ahead(ballot_ms + AHEAD_MS):
             return False
@@ -251,12 +263,12 @@ class DedupTable:
         self._earliest_ms = {}
 
     def record(self, series: bytes, first_incomplete: int, sequence: int, outcome: Completed) -> None:
-        """Record an outcome, and drop the outcomes of its series below `first_incomplete`, which must not exceed
-        `sequence`.
+        """Record an operation's outcome, and drop the outcomes that its client has already received.
 
-        The table keeps `first_incomplete` only while the series has entries, so the new entry inherits the latest times
-        of the entries that it replaces. Otherwise a delayed attempt of one of them could arrive after the number that
-        rejects it has expired.
+        Those are the outcomes in `series` with a sequence number below `first_incomplete`, which must not exceed
+        `sequence`. The table keeps `first_incomplete` only while the series has outcomes, so the new outcome inherits
+        the latest deadline and issue time of the dropped ones. Otherwise `first_incomplete` could expire too early to
+        reject a delayed attempt of a dropped operation.
         """
         entries = self._series.get(series)
         if entries is None:
@@ -301,7 +313,7 @@ class DedupTable:
         return max(last_ms, self.forgot_until_ms) + KEEP_AFTER_DEADLINE_MS if last_ms or self.forgot_until_ms else 0
 
     def invariants(self) -> None:
-        """Raise AssertionError if the size is wrong or an entry lies below its series' first incomplete sequence.
+        """Raise AssertionError if the size is wrong, or if an outcome that its client has acknowledged is still kept.
 
         The size may exceed ENTRIES_MAX a little, because fences and resolved intents are recorded even when the table
         is full.
@@ -336,7 +348,10 @@ def decode_txn_state(encoded: bytes) -> TxnState:
 
 
 def latest_intent(state: KeyState) -> Intent | None:
-    """Return the intent in a replica's latest record of a key, or None. That record may be an unchosen proposal."""
+    """Return the transaction intent (lock) in a replica's latest Paxos record of a key, or None.
+
+    That record may be a proposal that was not chosen.
+    """
     return decode_txn_state((state.accepted if state.accepted_ballot else state.committed).window).intent
 
 

@@ -21,8 +21,10 @@ from typing import Final
 COUNTER_BITS: Final = 16
 _ROLLBACK_MASK: Final = 0x7F
 _FAR: Final = 0x80
-"""Writer-id flag that puts far-future timestamps in a separate sequence. Without it, a client token could cause one of
-them to be issued again once the clock approaches it.
+"""Flag in the writer id that marks timestamps issued far ahead of physical time, to keep them unique.
+
+A client's version token can force such a timestamp. Without the flag, the clock could issue the same timestamp again
+under the same writer id once physical time approaches it.
 """
 TIMESTAMP_MAX: Final = (1 << 63) - 1
 """Largest valid timestamp. No clock produces a greater one, so a peer that sends one is faulty."""

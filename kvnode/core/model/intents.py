@@ -24,7 +24,7 @@ _KEYS_BYTES_MAX: Final = 8 << 20
 """Limit on the decompressed key list of one commit record. 4,096 keys of maximum length take 4 MiB."""
 
 TxnId = tuple[bytes, int]
-"""A transaction's id: the series and sequence of its operation id."""
+"""A transaction's id, which is its operation id: the client's series id and a sequence number."""
 
 
 class Intent(ValueObject):
@@ -63,7 +63,7 @@ class Intent(ValueObject):
         self.series = series
         self.sequence = sequence
         self.run = run
-        """The latest run of the transaction that has prewritten this intent (R54)."""
+        """The number of the transaction's latest run (try) that has prewritten this intent (R54)."""
         self.first_incomplete = first_incomplete
         self.issued_ms = issued_ms
         self.deadline_ms = deadline_ms
@@ -83,7 +83,7 @@ class Intent(ValueObject):
 
     @property
     def priority(self) -> tuple[int, bytes, int]:
-        """Sort key for competing transactions, oldest first. It is the same in every run and attempt."""
+        """Sort key for competing transactions, oldest first. It stays the same across retries."""
         return self.since_ms, self.series, self.sequence
 
 

@@ -142,19 +142,23 @@ class Operation:
 
 # Kinds of identity rounds, which leave the value unchanged.
 RESOLVE: Final = 1
-"""Establish that the latest record is chosen, from the promises if possible and otherwise by an Accept (R32)."""
+"""Kind of identity round (a Paxos round that changes no value) that establishes that the latest record is chosen.
+
+The promises prove this if possible; otherwise the round sends an Accept (R32).
+"""
 ACCEPT_AGAIN: Final = 2
-"""Have a quorum accept the latest record again at this round's ballot (R12)."""
+"""Kind of identity round in which a quorum accepts the key's latest record again, unchanged, at a new ballot (R12)."""
 ANCHOR: Final = 3
-"""Have all N replicas accept a tombstone at this round's ballot, as step 1 of a purge. Other records are left as they
-are (R35).
+"""Kind of identity round in which all N replicas accept a tombstone at one ballot, as step 1 of its purge (R35).
+
+A record that is not a tombstone is left as it is.
 """
 
 
 def identity_read(
     kind: int, min_replies: int, now_ms: int, timeout_s: float, callback: Callable[[Result], None]
 ) -> Operation:
-    """Return an internal read that forces an identity round of the given `kind`.
+    """Return an internal read that forces a Paxos round of the given `kind` without changing the value.
 
     `min_replies` is the number of replicas that must accept; 0 means a quorum.
     """
@@ -186,7 +190,7 @@ class Result(ValueObject):
     - VALUE, CONFLICT: `body` is the current body, without content if the key is absent.
     - APPLIED: `version` is the new version, or empty if nothing changed. For a CRDT add or remove it is the whole body.
     - NOT_APPLIED: `code` is the error code, and `is_final` means that no other attempt took effect either.
-    - FENCED: no run of the transaction up to `run` can take effect.
+    - FENCED: no run (try) of the transaction up to number `run` can take effect.
     """
 
     __slots__ = ("anchor", "body", "code", "explanation", "is_final", "kind", "run", "text", "version")
@@ -213,7 +217,7 @@ class Result(ValueObject):
         self.is_final = is_final
         self.explanation = explanation
         self.anchor = anchor
-        """For an ANCHOR round, the ballot at which all N replicas accepted the tombstone; NO_BALLOT if they did not."""
+        """For step 1 of a purge (ANCHOR), the ballot at which all N replicas accepted the tombstone, or NO_BALLOT."""
         self.run = run
         self.text = text
         """For NOT_APPLIED, an error message that replaces the default one for `code`, or ""."""

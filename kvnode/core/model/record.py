@@ -24,8 +24,9 @@ from kvclient.wire.values import (
 from kvnode.core.model.value_object import ValueObject
 
 Entry = NewType("Entry", bytes)
-"""An overlay entry (an eventual write stored beside the Paxos register): one byte of flags, then a body. Empty means no
-entry.
+"""An overlay entry: an eventual write that is stored beside the key's Paxos register.
+
+It consists of one byte of flags and a body (version, times and content). Empty means no entry.
 """
 
 NO_ENTRY: Final = Entry(b"")
@@ -76,40 +77,44 @@ ENTRY_BODY_AT: Final = 1
 
 
 def entry_make(body: bytes, *, absent: bool) -> Entry:
-    """Return an overlay entry for `body`. `absent` means that the write was made while the key did not exist (R7)."""
+    """Return an overlay entry (a stored eventual write) for `body`.
+
+    `absent` means that the write was made while the key did not exist (R7).
+    """
     return Entry((b"\x01" if absent else b"\x00") + body)
 
 
 def entry_flags(entry: Entry) -> int:
-    """Return the ENTRY_ABSENT and ENTRY_CRDT flags of an overlay entry."""
+    """Return the ENTRY_ABSENT and ENTRY_CRDT flags of an overlay entry (a stored eventual write)."""
     return entry[0]
 
 
 def entry_is_crdt(entry: Entry) -> bool:
-    """Return whether an overlay entry holds a CRDT."""
+    """Return whether an overlay entry (a stored eventual write) holds a CRDT."""
     return bool(entry[0] & ENTRY_CRDT)
 
 
 def entry_body(entry: Entry) -> bytes:
-    """Return the body of an overlay entry."""
+    """Return the body (version, times and content) of an overlay entry, which is a stored eventual write."""
     return entry[ENTRY_BODY_AT:]
 
 
 def entry_version(entry: Entry) -> Version:
-    """Return the version of an overlay entry."""
+    """Return the version of an overlay entry (a stored eventual write)."""
     return Version(entry[ENTRY_BODY_AT : ENTRY_BODY_AT + VERSION_BYTES])
 
 
 def entry_is_absent_based(entry: Entry) -> bool:
-    """Return whether an overlay entry was written while the key did not exist."""
+    """Return whether an eventual write (overlay entry) was made while the key did not exist."""
     return bool(entry[0] & ENTRY_ABSENT)
 
 
 class KeyState(ValueObject):
-    """A replica's stored state of one key: its Paxos acceptor state and its overlay entry (R6).
+    """A replica's stored state of one key: its Paxos acceptor state and its eventual write (overlay entry) (R6).
 
     `accepted` and `committed` are `NO_RECORD` when their ballot is `NO_BALLOT`. `promised` is the promise stored in the
-    row. The in-memory promise may be greater, in which case the promise ceiling covers it (R11).
+    row. The in-memory promise may be greater, in which case the node's promise ceiling, a durable upper bound on such
+    promises, covers it (R11).
     """
 
     __slots__ = (

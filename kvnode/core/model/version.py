@@ -1,11 +1,11 @@
 """Ballots (R5), versions (R7), and the comparisons between an overlay entry and a record (R8, R15).
 
-Ballots order Paxos rounds, and versions order values. They are not interchangeable: an identity round gives an old
-version a high ballot, so selecting the base by version could revive an abandoned proposal (counterexample M4a).
+Ballots order Paxos rounds, and versions order values. They are not interchangeable: a round that changes no value gives
+an old version a high ballot, so selecting the base by version could revive an abandoned proposal (counterexample M4a).
 
-A version is (base ballot, HLC timestamp, writer id or index). An overlay entry *counts* (applies) over a round's base
-record if the round must fold it in (R15). It is *visible* if eventual reads return it instead of the committed record
-(R8). `kvclient.wire.values` defines the byte layout.
+A version is (base ballot, HLC timestamp, writer id or index). An overlay entry (a stored eventual write) *counts* if a
+round must fold (merge) it into the record that the round starts from (R15). It is *visible* if eventual reads return it
+instead of the committed record (R8). `kvclient.wire.values` defines the byte layout.
 """
 
 from __future__ import annotations
@@ -114,11 +114,12 @@ def version_eventual(base_ballot: Ballot, timestamp: int, writer: int) -> Versio
 
 
 def version_fold(base: Version, entry: Version) -> Version:
-    """Return the version of a record after an overlay entry is folded into it (R7).
+    """Return the version of a Paxos record after an eventual write (overlay entry) is merged into it (R7).
 
-    The version has the entry's timestamp and the greater of the two base ballots. The entry's base ballot is greater
-    only if it refers to a tombstone that was purged since. Keeping that ballot prevents other copies of the entry from
-    permanently outranking the folded record.
+    `base` is the record's version. The result has the entry's timestamp and the greater of the two base ballots (the
+    ballots of the strong writes that they build on). The entry's base ballot is greater only if it refers to a
+    tombstone that was purged since. Keeping that ballot prevents other copies of the entry from permanently outranking
+    the merged record.
     """
     return Version(max(base[:BALLOT_BYTES] or NO_BASE_BALLOT, entry[:BALLOT_BYTES]) + entry[BALLOT_BYTES:])
 
@@ -160,11 +161,11 @@ def version_text(version: Version) -> str:
 
 
 def entry_counts(entry: Entry, base: Version, base_is_absent: bool) -> bool:
-    """Return whether a round must fold an overlay entry into its base record (R15).
+    """Return whether a Paxos round must merge an eventual write (overlay entry) into the current record (R15).
 
-    That is so if the entry is based on exactly that record and has a later version. A CRDT entry is always folded,
-    because its version does not show which operations it contains (R87). `base` is empty if there is no record, and
-    `base_is_absent` is also true for a settled tombstone.
+    `base` is that record's version, or empty if there is no record. The entry is merged if it was written on top of
+    exactly that record and has a later version. A CRDT entry is always merged, because its version does not show which
+    operations it contains (R87). `base_is_absent` is also true for a settled (ready to purge) tombstone.
     """
     if entry[0] and (base_is_absent or entry[0] & ENTRY_CRDT):
         return True
@@ -181,7 +182,7 @@ def entry_is_above(entry: Entry, base: Version) -> bool:
 
 
 def entry_visible(entry: Entry, committed: Version, committed_is_settled: bool) -> bool:
-    """Return whether eventual reads see an overlay entry instead of the committed record (R8).
+    """Return whether eventual reads see an eventual write (overlay entry) instead of the committed record (R8).
 
     `committed` is the record's version, or empty if there is no record.
     """

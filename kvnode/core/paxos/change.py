@@ -1,9 +1,9 @@
 """The CASPaxos change function: compute a key's next record from its base record and a batch of operations.
 
-It folds the overlay entry into the base, applies expiry (R63), and then runs the operations in order, each with its own
-version and result (R14-R16). It checks each mutation against the deduplication table and its deadline (R23-R24). It
-also determines whether the results can be returned after the prepare phase or need an accept first (R17). `proposer`
-selects the base.
+The base record is the key's current value. The function merges any eventual write (overlay entry) into it, applies
+expiry (R63), and then runs the operations in order, each with its own version and result (R14-R16). It checks each
+mutation against the deduplication table and its deadline (R23-R24). It also determines whether the results can be
+returned after the prepare phase or need an accept first (R17). `proposer` selects the base.
 
 The function is pure, so a retry at a higher ballot can safely run it again on that ballot's base.
 """
@@ -64,7 +64,7 @@ class Change(ValueObject):
 def apply(
     ballot: Ballot, base: Record, entry: Entry, operations: list[Operation], now_ms: int, *, is_settled: bool = False
 ) -> Change:
-    """Fold the overlay `entry` into the record `base`, then apply `operations` in order.
+    """Merge the eventual write `entry` into the current record `base`, then apply `operations` in order.
 
     Args:
         ballot: The round's ballot, which supplies the new versions and the time for expiry.
@@ -102,8 +102,8 @@ def apply(
 def _unrecorded(operation: Operation, result: Result) -> Result:
     """Return the result to report when the outcome cannot be recorded, because the key is being purged.
 
-    An unrecorded rejection of a retry is not final, so it is reported as UNKNOWN (R23). A retry after the purge gets a
-    definite rejection.
+    The rejection of a retried operation is final only once it is in the deduplication table, so here it is reported as
+    UNKNOWN (R23). A retry after the purge gets a definite rejection.
     """
     return result if operation.is_read or operation.is_first_try else Result(UNKNOWN, code=codes.IN_DOUBT)
 
@@ -161,8 +161,8 @@ def _repeat(key: WorkingState, known: Completed) -> Result:
 def _reject_late(key: WorkingState, operation: Operation) -> Result:
     """Reject an operation that is past its deadline (R24).
 
-    The rejection is final only if this round's ballot, once chosen, excludes every round that could still run the
-    operation. Otherwise the outcome is UNKNOWN.
+    The rejection is final only if no other round can run the operation once this round's ballot is chosen. Otherwise
+    the outcome is UNKNOWN.
     """
     if operation.is_first_try:
         return Result(NOT_APPLIED, code=codes.DEADLINE_EXCEEDED, is_final=True)
@@ -187,8 +187,9 @@ def _reject_evicted(operation: Operation) -> Result:
 def _is_current(key: WorkingState, known: Version) -> bool:
     """Return whether a CRDT value is unchanged since the operation that produced the version `known`.
 
-    Only the origins are compared, because the deduplication table has no space for the version's timestamp (R23).
-    The missing timestamp is harmless for a superseded version, which matches no ETag anyway.
+    Only the last field of the two versions (`version_origin`) is compared, because the deduplication table has no space
+    for the version's timestamp (R23). The missing timestamp is harmless for a superseded version, which matches no ETag
+    anyway.
     """
     return version_origin(key.version) == version_origin(known)
 

@@ -35,8 +35,10 @@ class WorkingState:
         self.changes = 0
         self.must_accept = False
         self.is_locked = self.window.intent is not None
-        """Whether a transaction has locked the key (R54), now or at the start of the round. In the latter case the
-        overlay was not folded, so other operations must wait for the next round.
+        """Whether a transaction has locked the key (R54), now or at the start of the round.
+
+        A round that starts with a lock does not merge the key's eventual write (overlay entry) into the record. Other
+        operations must therefore wait for the next round, even if this round releases the lock.
         """
 
     def take(self, body: bytes) -> None:
@@ -46,7 +48,7 @@ class WorkingState:
         self.content = b"" if body_is_absent(body) else body_content(body)
 
     def do(self, op: crdt.CrdtOp) -> bool:
-        """Apply a CRDT operation with the register as its actor. Return whether the value changed."""
+        """Apply a CRDT operation with the Paxos register as the CRDT actor. Return whether the value changed."""
         timestamp = max(ballot_timestamp(self.ballot), version_timestamp(self.version) + 1)
         body = crdt.apply_op(self.body, op, crdt.Origin(0, 0, timestamp))
         if body == self.body:

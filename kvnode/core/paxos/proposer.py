@@ -1,8 +1,9 @@
 """The CASPaxos proposer: one round on one key, as a state machine without I/O (R14-R19).
 
-A round runs prepare and accept, or only accept if a cached promise allows it. It selects the base record and the
-overlay entry to fold, runs the change function (`change`), and counts the votes. `kvnode.coordinator.strong.rounds`
-sends the messages and handles timeouts and backoff. The caller passes in each reply and acts on the returned `Next`:
+A round runs prepare and accept, or only accept if a cached promise allows it. It selects the base (current) record and
+the eventual write (overlay entry) to merge into it, runs the change function (`change`), and counts the votes.
+`kvnode.coordinator.strong.rounds` sends the messages and handles timeouts and backoff. The caller passes in each reply
+and acts on the returned `Next`:
 
     prepare -- promises --> ANSWERED (no accept is needed) | PROPOSE (send Accept to all N) | RETRY
     accept  -- acks ------> CHOSEN (return the results, commit lazily) | RETRY (start a new round above `seen`)
@@ -67,7 +68,8 @@ class Next(IntEnum):
 class CachedPromise(ValueObject):
     """A quorum of promises that lets a key's next round skip the prepare. It is valid once, at exactly `ballot` (R19).
 
-    `record` was chosen at `record_ballot`, and `overlay` is the latest overlay entry in that round's acknowledgements.
+    `record` was chosen at `record_ballot`, and `overlay` is the latest eventual write (overlay entry) reported in that
+    round's acknowledgements.
     """
 
     __slots__ = ("ballot", "overlay", "record", "record_ballot")
@@ -129,7 +131,10 @@ class Round:
     # -- Phase 1: prepare
 
     def on_promise(self, replica: int, promise: ReplicaState, now_ms: int) -> Next:
-        """Handle a promise. With Q1 promises, select the base, fold the overlay and apply the operations (R15-R17)."""
+        """Handle a promise. Once a prepare quorum (Q1) has promised, compute the round's results (R15-R17).
+
+        That selects the current record, merges any eventual write (overlay entry) into it, and applies the operations.
+        """
         if self.sent or replica in self.promises:
             return Next.WAIT
         self.tally.add_yes(replica)
@@ -152,10 +157,10 @@ class Round:
         return self._propose(outcome)
 
     def _has_evidence(self, ballot: Ballot) -> bool:
-        """Return whether the promises prove that the base is chosen, so that no accept is needed (R17).
+        """Return whether the promises prove that the current record is chosen, so that no accept is needed (R17).
 
-        Any Q1 empty promises prove that the key is absent: they intersect the quorum of every record chosen at a lower
-        ballot, and no lower ballot can be chosen any more.
+        A prepare quorum of promises without a record proves that the key is absent: it intersects the accept quorum of
+        every record chosen at a lower ballot, and no lower ballot can be chosen any more.
         """
         if not ballot:
             return True
@@ -171,8 +176,8 @@ class Round:
     def begin_cached(self, cached: CachedPromise, local: Entry, now_ms: int) -> Next:
         """Start the round in phase 2 with a cached promise (R19).
 
-        `local` is the overlay entry at this node's own replica. Return PROPOSE, or RETRY if the promise cannot be used,
-        in which case nothing has been proposed.
+        `local` is the eventual write (overlay entry) at this node's own replica. Return PROPOSE, or RETRY if the
+        promise cannot be used, in which case nothing has been proposed.
         """
         assert cached.ballot == self.ballot > cached.record_ballot
         self.base_ballot, self.base = cached.record_ballot, cached.record
@@ -220,8 +225,8 @@ class Round:
     def anchor(self) -> Ballot:
         """Return this round's ballot if it proposed an unchanged tombstone with an empty deduplication table (R24).
 
-        Otherwise return NO_BALLOT. Once all N replicas have accepted it, that ballot anchors the tombstone, which is
-        step 1 of a purge (R35).
+        Otherwise return NO_BALLOT. Once all N replicas have accepted it, that ballot identifies the tombstone in step 1
+        of its purge (R35).
         """
         record = self.record
         is_bare = record.is_tombstone and not record.window
@@ -235,7 +240,10 @@ class Round:
         return self.on_refused(replica)
 
     def on_refused(self, replica: int) -> Next:
-        """Handle a rejection that left the replica unchanged: an unseen overlay entry, clock skew or a full disk."""
+        """Handle a rejection that left the replica unchanged.
+
+        The cause is clock skew, a full disk, or an eventual write at the replica that this round has not seen.
+        """
         self.tally.add_no(replica)
         if self.sent:
             self.refused |= 1 << replica
@@ -273,10 +281,11 @@ def select_base(promises: dict[int, ReplicaState]) -> tuple[Ballot, Record, bool
 def entry_to_fold(
     promises: dict[int, ReplicaState], base: Record, is_absent: bool, ballot: Ballot
 ) -> tuple[Entry, Ballot]:
-    """Select the overlay entry to fold into `base`, and detect a stale round (R15).
+    """Select the eventual write (overlay entry) to merge into the record `base`, and detect a stale round (R15).
 
-    Return the latest applicable entry (for CRDTs, the join of all), and the greatest base ballot that proves the round
-    stale. Either may be empty.
+    Return the latest applicable entry (for CRDTs, the join of all), and a ballot. If an entry builds on a strong write
+    that is newer than `base` and not below `ballot`, the round is stale, and the greatest ballot of such a write is
+    returned. Either result may be empty.
 
     An entry may be based on a change that is newer than `base` but below this round's `ballot`. Then that change has
     been purged (P1), or this round cannot win anyway. Such an entry is later than the base, so it applies.

@@ -4,8 +4,9 @@ Take the digests of at least N-Q2+1 replicas, and let m be the greatest accepted
 replica reports m as committed, or Q2 have accepted it, then m is chosen. The replies intersect the accept quorum of
 every ballot chosen before the read began, so m is not stale (P2). No clock is involved.
 
-Two kinds of overlay entry force a full Paxos round: one that applies to the record, because it must be accepted before
-a strong read returns it (M8d), and one with a greater base ballot, because it proves that the replies missed a change.
+Two kinds of eventual write (overlay entry) force a full Paxos round: one that applies to the record, because it must be
+accepted before a strong read returns it (M8d), and one that builds on a newer strong write, because it proves that the
+replies missed a change.
 
 `kvnode.coordinator.strong.reads` sends the requests, hedges them, and falls back to a round.
 """
@@ -33,7 +34,7 @@ class Evidence(IntEnum):
     UNPROVED = 2
     """All replicas have replied without a conclusive result. Query them once more, then run a round."""
     ROUND = 3
-    """A Paxos round is needed, because of an overlay entry or a transaction's intent."""
+    """A Paxos round is needed, because of an eventual write (overlay entry) or a transaction's intent."""
 
 
 def is_chosen(ballot: Ballot, digests: Collection[Digest], q2: int) -> bool:
@@ -46,8 +47,8 @@ def is_chosen(ballot: Ballot, digests: Collection[Digest], q2: int) -> bool:
 def latest_chosen(digests: Mapping[int, Digest], voters: Voters) -> Ballot | None:
     """Return the greatest ballot in `digests` if they form a read quorum and prove it chosen, and otherwise None.
 
-    NO_BALLOT means that the key has no record. Unlike a strong read, this ignores the overlay, because recovery after a
-    restart needs only the register (R65).
+    NO_BALLOT means that the key has no record. Unlike a strong read, this ignores eventual writes, because recovery
+    after a restart needs only the Paxos register (R65).
     """
     responders = sum(1 << replica for replica in digests)
     if not voters.can_read(responders):
@@ -62,8 +63,8 @@ def latest_chosen(digests: Mapping[int, Digest], voters: Voters) -> Ballot | Non
 def local_read_obstacle(state: KeyState, seen: Version, now_ms: int) -> str:
     """Return the reason why a replica cannot serve a session read by itself, or "" if it can (R49).
 
-    `seen` is the latest version of the key that the session has seen. A settled tombstone does not count as a record,
-    because the key may have been recreated with smaller versions (R38).
+    `seen` is the latest version of the key that the session has seen. A settled (ready to purge) tombstone does not
+    count as a record, because the key may have been recreated with smaller versions (R38).
     """
     committed = state.committed
     if not state.committed_ballot or state.settled:
@@ -116,8 +117,8 @@ class FastRead:
     def _needs_round(self, ballot: Ballot) -> bool:
         """Return whether the read needs a Paxos round.
 
-        It does if an overlay entry applies to the record at `ballot` or proves that the replies missed a change, or if
-        a transaction may already have changed the key (R56).
+        It does if an eventual write (overlay entry) applies to the record at `ballot` or proves that the replies missed
+        a change, or if a transaction may already have changed the key (R56).
         """
         if any(digest.is_locked and digest.greatest == ballot for digest in self._digests.values()):
             return True
@@ -141,9 +142,10 @@ class FastRead:
         return version, is_settled or version_is_absent(version)
 
     def _has_crossed_a_purge(self) -> bool:
-        """Return whether the replies may span a purge, mixing an old record with a purged key (R37).
+        """Return whether the key may have been purged between two replies, so that one shows an obsolete record (R37).
 
-        That is possible if one reply's floor is at or above another reply's unsettled record.
+        That is possible if one reply's purge floor (the ballot up to which the replica has purged keys) is at or above
+        the ballot of another reply's record, unless that record is a settled (ready to purge) tombstone.
         """
         floor = max(digest.floor for digest in self._digests.values())
         return bool(floor) and any(
@@ -162,7 +164,7 @@ class FastRead:
 
     @property
     def is_inconclusive(self) -> bool:
-        """After PENDING: True if a quorum has replied, but further replies are needed for a proof."""
+        """True if a quorum has replied, but a proof needs further replies. Valid after `on_digest` returns PENDING."""
         return len(self._digests) >= self.needed
 
     @property
@@ -176,8 +178,8 @@ class FastRead:
     def laggards(self) -> list[int]:
         """The replicas that replied without the chosen record and need read repair (R20).
 
-        The list is empty for a settled tombstone. It is equivalent to an absent key, and spreading it again would undo
-        the purge (R38).
+        The list is empty for a settled (ready to purge) tombstone. Such a tombstone is equivalent to an absent key, and
+        copying it to other replicas would undo the purge (R38).
         """
         if any(digest.is_settled and digest.committed_ballot == self.ballot for digest in self._digests.values()):
             return []

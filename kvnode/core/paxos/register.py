@@ -61,7 +61,7 @@ class Verdict(IntEnum):
     NACK = 2
     """The acceptor has promised a greater ballot."""
     UNSEEN = 3
-    """The Accept skipped the prepare, and would overwrite an overlay entry that its proposer has not seen (R10)."""
+    """The Accept skipped the prepare, and would overwrite an eventual write that its proposer has not seen (R10)."""
     SKEW = 4
     """The ballot's time is too far ahead of this replica's clock (R5)."""
     UNKNOWN = 5
@@ -69,7 +69,7 @@ class Verdict(IntEnum):
     FLOOR = 6
     """The key is absent, and the commit's ballot is at or below the partition's purge floor (R12)."""
     SUPERSEDED = 7
-    """The overlay entry is older than the current state. It is acknowledged but not stored (R29)."""
+    """The eventual write is older than the current state. It is acknowledged but not stored (R29)."""
     MISMATCH = 8
     """A purge step found a state other than the expected tombstone."""
     TOO_EARLY = 9
@@ -104,8 +104,9 @@ class Register:
 
     @property
     def promise(self) -> Ballot:
-        """The effective promise: the greatest of the promised ballot, the committed ballot and, for an absent key, the
-        floor (R6).
+        """The effective promise: the greater of the promised ballot and the committed ballot (R6).
+
+        For an absent key it is also at least the purge floor, the ballot that preserves the promises of purged keys.
         """
         floor = self.floor if self.floor and self.is_absent else NO_BALLOT
         return max(self.promised, self.latest.committed_ballot, floor)  # `promised` is never below the accepted ballot.
@@ -162,7 +163,7 @@ class Register:
         return Verdict.REPEAT
 
     def commit(self, ballot: Ballot, record: Record) -> Verdict:
-        """Commit the chosen `ballot`, and drop the accepted record and overlay entry that it supersedes (R12).
+        """Commit the chosen `ballot`, and drop the accepted record and the eventual write that it supersedes (R12).
 
         `record` may be NO_RECORD if this replica holds the proposal. A commit neither checks nor lowers the promise,
         and need not be synced to disk.
@@ -221,7 +222,7 @@ class Register:
         return Verdict.DONE
 
     def settle(self, ballot: Ballot, now_ms: int, grace_ms: int) -> Verdict:
-        """Purge step 2: mark the tombstone as settled, at least `grace_ms` after it was anchored at this replica.
+        """Purge step 2: mark the tombstone as settled (ready to be removed), at least `grace_ms` after step 1 here.
 
         The caller must wait until the state is durable before it acknowledges.
         """
@@ -237,10 +238,11 @@ class Register:
         return Verdict.DONE
 
     def remove(self, ballot: Ballot, horizon: Ballot) -> Verdict:
-        """Purge step 3: remove the tombstone after all N replicas have settled it.
+        """Purge step 3: remove the tombstone after all N replicas have completed step 2 (`settle`).
 
-        The floor rises to the greatest ballot ever promised for the key, so that the promise outlives the row (R36,
-        C11). The caller must make the floor durable before the removal.
+        The purge floor, which acts as the promise of all absent keys in the partition, rises to the greatest ballot
+        ever promised for the key, so that the promise outlives the row (R36, C11). The caller must make the floor
+        durable before the removal.
 
         Return TOO_EARLY if the floor would exceed `horizon`: a floor from a clock that was ahead would block every new
         key in the range.
@@ -253,7 +255,10 @@ class Register:
         return self._raise_floor(ballot, horizon)
 
     def forget_promise(self, horizon: Ballot) -> Verdict:
-        """Remove a key that holds nothing but a promise, and raise the floor to cover that promise (R6)."""
+        """Remove a key that holds nothing but a promise, and raise the purge floor to that promise (R6).
+
+        The floor acts as the promise of all absent keys in the partition.
+        """
         if not self.is_absent or self.latest.overlay or self.pins:
             return Verdict.MISMATCH
         return self._raise_floor(NO_BALLOT, horizon)
@@ -289,7 +294,7 @@ class Register:
     def on_removed(self) -> None:
         """Record that the key's removal is durable.
 
-        If the key has been recreated and those rows are not yet durable, the settled tombstone stays visible. Readers
+        If the key has been recreated and those rows are not yet durable, the purged tombstone stays visible. Readers
         treat it as an absent key (R38).
         """
         self.pins -= 1
@@ -333,9 +338,10 @@ class Register:
 
 
 def _is_unseen(overlay: Entry, record: Record, base: Version) -> bool:
-    """Return whether an Accept that skipped the prepare would overwrite an overlay entry that it has not seen (R10).
+    """Return whether an Accept that skipped the prepare would overwrite an eventual write that it has not seen (R10).
 
-    The entry is unseen if it is later than `base` or, for a CRDT, if it has an operation that `record` lacks.
+    The write `overlay` is unseen if it is later than `base`, the version that `record` was computed from, or, for a
+    CRDT, if it has an operation that `record` lacks.
     """
     if entry_is_crdt(overlay):
         return bool(crdt.merge_overlay(record.body, overlay))
@@ -357,7 +363,7 @@ def _committed(state: KeyState, ballot: Ballot, record: Record) -> KeyState:
 
 
 def remaining_overlay(record: bytes, overlay: Entry) -> Entry:
-    """Return the overlay entry that remains after the body `record` is committed (R30).
+    """Return the eventual write (overlay entry) that remains after a record with the body `record` is committed (R30).
 
     The result is NO_ENTRY if the record supersedes the entry or contains all its CRDT operations.
     """
@@ -367,7 +373,10 @@ def remaining_overlay(record: bytes, overlay: Entry) -> Entry:
 
 
 def visible_body(state: KeyState) -> bytes:
-    """Return the body that an eventual read sees: the overlay entry, the committed record, or empty if neither (R8)."""
+    """Return the body (version, times and content) that an eventual read sees (R8).
+
+    It is that of the eventual write (overlay entry) or of the committed record, or empty if neither is visible.
+    """
     overlay = state.overlay
     if overlay and entry_visible(overlay, state.committed.version, state.settled):
         return entry_body(overlay)
@@ -387,9 +396,7 @@ _LOCKED: Final = 128
 
 
 class Digest(NamedTuple):
-    """A replica's state of a key without the values: the ballots, versions, flags and floor that a quorum read needs
-    (R20).
-    """
+    """A replica's state of a key without the values, for quorum reads: ballots, versions, flags, purge floor (R20)."""
 
     accepted_ballot: Ballot
     accepted_version: Version
@@ -435,8 +442,8 @@ def digests_agree(local: bytes, other: bytes) -> bool:
     """Return whether two encoded digests prove the current record for a read quorum of two (R20).
 
     This is the case if `local` has a committed record and nothing else, and `other` has the same greatest ballot with
-    no overlay entry and no floor. The check needs no parsing, because the greatest ballot comes first in a digest. It
-    is 4 times as fast as `FastRead`, and a property test checks that the two agree.
+    no eventual write (overlay entry) and no purge floor. The check needs no parsing, because the greatest ballot comes
+    first in a digest. It is 4 times as fast as `FastRead`, and a property test checks that the two agree.
     """
     return local[0] == _COMMITTED and other[0] in _PLAIN and other[1:29] == local[1:29]
 

@@ -10,8 +10,9 @@ implements the steps at each key. The caller passes in every result and acts on 
     REFUSED         aborted: report `failure`, and discard the intents of runs up to `refused_up_to`
     UNKNOWN         outcome unknown: report `failure`; a request that encounters an intent will resolve it
 
-Invariant: "not applied" is reported only for runs that can never commit. Either they are fenced at the primary, or they
-belong to a first attempt, whose only coordinator knows the outcome of every CommitPrimary that it sent.
+A *run* is one try at committing the transaction. Invariant: "not applied" is reported only for runs that can never
+commit. Either they are fenced (barred from committing) at the primary, or they belong to a first attempt, whose only
+coordinator knows the outcome of every CommitPrimary that it sent.
 """
 
 from __future__ import annotations
@@ -79,7 +80,10 @@ class TxnStateMachine:
         return len(self._ready) < len(self.versions) - 1
 
     def on_prewrite_result(self, position: int, run: int, result: Result) -> Next:
-        """Handle the Prewrite result of the secondary at `position`. Results from other runs are ignored."""
+        """Handle the Prewrite result of the secondary key at `position`.
+
+        The result is ignored unless `run` is the transaction's current run (try).
+        """
         if run != self.run or not self._is_prewriting:
             return Next.WAIT
         if result.kind is not APPLIED:
@@ -139,9 +143,10 @@ class TxnStateMachine:
         return Next.CHECK_STATUS
 
     def _restart(self, fence: int) -> Next:
-        """Start a new run above `fence`, after a waiting request fenced the current one.
+        """Start a new run (try) of the transaction, after a blocked request has fenced (aborted) the current one.
 
-        If the fence belongs to a later attempt, another coordinator has taken over, and the outcome here is UNKNOWN.
+        The new run's number is above `fence`, the highest fenced run. If `fence` belongs to a later attempt by the
+        client, another coordinator has taken over, and the outcome here is UNKNOWN.
         """
         run = 1 + (self.run if fence == RUN_MAX else max(self.run, fence))
         if run > last_run(self._attempt):

@@ -44,17 +44,17 @@ further transaction can commit with this key as its primary.
 
 
 def first_run(attempt: int) -> int:
-    """Return the number of the first run of the client's attempt `attempt`."""
+    """Return the first run number of the client's attempt `attempt`. A run is one try at committing a transaction."""
     return attempt << _RESTART_BITS
 
 
 def last_run(attempt: int) -> int:
-    """Return the greatest run number that belongs to the client's attempt `attempt`."""
+    """Return the last run number of the client's attempt `attempt`. A run is one try at committing a transaction."""
     return first_run(attempt + 1) - 1
 
 
 def restarts(run: int) -> int:
-    """Return how many times the coordinator had restarted the transaction before `run`."""
+    """Return how many times the coordinator had restarted the transaction before its try with the number `run`."""
     return run & ((1 << _RESTART_BITS) - 1)
 
 
@@ -98,7 +98,10 @@ class Prewrite(ValueObject):
         return Result(APPLIED, version=body_version(new_body))
 
     def _renew(self, key: WorkingState, intent: Intent) -> Result:
-        """Raise an existing intent of this transaction to the current run, so that aborting an earlier run keeps it."""
+        """Update this transaction's existing intent to the current run (try) number.
+
+        The abort of an earlier run then does not discard the intent.
+        """
         if intent.digest != self.digest:
             return Result(NOT_APPLIED, code=codes.OPERATION_ID_REUSED)
         if self.run > intent.run:
@@ -135,11 +138,12 @@ class CommitPrimary(ValueObject):
         self.run = run
         self.since_ms = since_ms
         self.secondaries = secondaries
-        """Row keys of the secondaries, all of which have acknowledged the prewrite of this run."""
+        """Row keys of the secondaries, all of which have acknowledged the prewrite of this run (try)."""
 
     def do(self, key: WorkingState, operation: Operation) -> Result:
-        """Apply the primary's mutation and add a commit record, or return FENCED if a status check has
-        fenced this run.
+        """Apply the primary key's mutation and add a commit record.
+
+        Return FENCED instead if a status check has barred this run (try) of the transaction from committing.
         """
         table, name = key.window, operation.name
         known = table.find(*name)
@@ -171,7 +175,10 @@ def has_committed(table: dedup.DedupTable, name: TxnId) -> bool:
 
 
 class CheckTxnStatus(ValueObject):
-    """Query a transaction's status at its primary. If it has not committed, fence all runs up to `run` (R55)."""
+    """Query a transaction's status at its primary key.
+
+    If it has not committed, fence it: none of its runs (tries) up to number `run` can commit afterwards (R55).
+    """
 
     __slots__ = ("deadline_ms", "run")
     __match_args__: ClassVar[tuple[str, ...]] = ("run", "deadline_ms")
@@ -179,16 +186,17 @@ class CheckTxnStatus(ValueObject):
     def __init__(self, run: int, deadline_ms: int) -> None:
         self.run = run
         self.deadline_ms = deadline_ms
-        """The transaction's deadline, until which a fence is needed (R24). The status check itself may
-        come much later.
+        """The transaction's deadline. The fence that keeps it from committing must be stored until then (R24).
+
+        The status check itself may come much later.
         """
 
     def do(self, key: WorkingState, operation: Operation) -> Result:
         """Return APPLIED if the transaction committed, and otherwise FENCED.
 
-        With `is_final`, FENCED means that the transaction never committed. Without it, the outcome is no longer on
-        record. Intents can still be discarded then: there is no commit record, so no secondary has an intent of a
-        committed transaction.
+        If the result's `is_final` is set, FENCED means that the transaction never committed. Otherwise the outcome is
+        no longer on record. Intents can still be discarded then: there is no commit record, so no secondary has an
+        intent of a committed transaction.
         """
         table, name = key.window, operation.name
         known = table.find(*name)
@@ -211,8 +219,9 @@ class CheckTxnStatus(ValueObject):
         return Result(FENCED, run=run, is_final=True)
 
     def _is_forgotten(self, key: WorkingState, operation: Operation) -> bool:
-        """Return whether the outcome may have been dropped from the table, which then rejects every run
-        anyway (R24).
+        """Return whether the deduplication table may have dropped the transaction's outcome.
+
+        If so, the table rejects every further try of the transaction anyway (R24).
         """
         table, ballot_ms = key.window, key.ballot_ms
         return (
@@ -235,7 +244,7 @@ class ResolveIntent(ValueObject):
     def __init__(self, is_applied: bool, run: int) -> None:
         self.is_applied = is_applied
         self.run = run
-        """If the transaction did not commit, the greatest run that is fenced. An intent of a later run is kept."""
+        """If the transaction did not commit, the number of its last aborted run (try). A later run's intent is kept."""
 
     def do(self, key: WorkingState, operation: Operation) -> Result:
         """Resolve the intent if it is present, and return APPLIED with the version that it wrote, if known."""

@@ -28,7 +28,7 @@ _NUMBERS = 1 << 16
 
 
 class KeySummary(NamedTuple):
-    """The peer's summary of one key: its shortened item hash and the two times of its visible version."""
+    """The peer's summary of one key: its shortened hash, and two timestamps that roughly order its version."""
 
     item: int
     times: tuple[int, int]
@@ -100,6 +100,10 @@ def _check(packed: bytes, size: int) -> None:
 
 
 def version_times(image: KeyState) -> tuple[int, int]:
-    """Return the base ballot's time and the HLC timestamp of a key's visible version, which roughly order versions."""
+    """Return two HLC timestamps that roughly order the versions of a key.
+
+    The first is that of the strong write that the visible version builds on. The second is that of the eventual write
+    on top of it, or 0.
+    """
     version = max(image.committed.version, entry_version(image.overlay))
     return ballot_timestamp(version_base_ballot(version)), version_timestamp(version)

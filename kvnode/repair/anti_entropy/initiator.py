@@ -48,7 +48,7 @@ _TRIES_MAX = 30
 """Maximum attempts per peer in a manual repair: about a minute, during which the peer may be busy with another node."""
 
 Range = tuple[int, int]
-"""A range, identified by (replication factor, partition)."""
+"""The keys that one Merkle tree covers, identified by (replication factor, partition)."""
 
 
 class AntiEntropy:
@@ -378,7 +378,7 @@ class Partner:
     def __init__(self, every_s: float) -> None:
         """Create a schedule with a session every `every_s` seconds.
 
-        NEVER_S means that the peer is the regular initiator, so this node starts a session only after `soon` is called.
+        Pass NEVER_S if the peer is the regular initiator; this node then starts a session only after `soon` is called.
         """
         self._every_s = every_s
         self._failures = 0
@@ -390,7 +390,7 @@ class Partner:
         self.compared_s: float | None = None
 
     def soon(self, now_s: float) -> None:
-        """Schedule a session in RETURN_S seconds and reset the backoff."""
+        """Schedule a session in RECONNECT_DELAY_S seconds and reset the backoff."""
         self.returned_s = now_s
         self.due_s = now_s + RECONNECT_DELAY_S
         self._failures = 0

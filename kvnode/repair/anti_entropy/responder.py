@@ -44,7 +44,7 @@ _BATCH_BYTES = 64 * 1024
 _SESSION_IDLE_S = 5.0
 """How long the current initiator may be silent before another may start a session with this node."""
 _COMMITS_PER_OPERATION = 4
-"""Commit notifications per operation of the repair budget. They are cheap because they change only memory."""
+"""Number of commit notifications that count as one operation in the repair budget. They change only memory."""
 _SKIPPED_BATCHES_MAX = 15
 """Maximum number of consecutive batches that skip commit notifications."""
 
@@ -152,8 +152,9 @@ class Responder:
         self._send_reply(link, m.TreeDiff(walk.number, self._trees.bits, codec.pack_numbers(numbers)))
 
     def on_list(self, link: Link, message: m.TreeKeys) -> None:
-        """Compare the initiator's key list with the local keys, send the records it lacks, and reply with those missing
-        here.
+        """Compare the initiator's key list with the local keys, and send the records that the initiator lacks.
+
+        The reply lists the keys that this node needs in return.
         """
         number, partition, level = message.number, message.partition, message.level
         codec.unpack_numbers(message.numbers), codec.unpack_keys(message.keys)
@@ -265,7 +266,7 @@ class Responder:
         return True
 
     def _send_commits(self, delivery: Delivery, batch: list[list[bytes]]) -> Waiting[list[list[bytes]] | None]:
-        """Send commit notifications for the records without an overlay, and return the records that must still be sent.
+        """Send commit notifications for the records with no eventual write, and return those that must still be sent.
 
         Returns None if the peer does not reply.
         """
@@ -316,7 +317,8 @@ class Responder:
     def _lift_floors(self, records: list[list[bytes]]) -> None:
         """Clear the purge floor of streamed keys for which this node is a new replica.
 
-        A floor from an earlier ring does not apply to them, because nothing is purged while the ring is joint (R42).
+        The floor is the ballot up to which commits of absent keys are rejected. One from an earlier ring does not apply
+        to these keys, because nothing is purged during a membership change (R42).
         """
         for key, ballot, *_ in records:
             if ballot and self._view.of_key(key).voters.joining_only & self._view.local_bit:

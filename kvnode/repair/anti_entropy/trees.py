@@ -31,9 +31,12 @@ from kvnode.storage.engine import Engine
 SLICE_ROWS: Final = 128
 """Maximum rows read per loop iteration, which takes about half a millisecond."""
 SLICE_BYTES: Final = 1 << 20
-"""Maximum bytes of records and entries per slice. A slice stays in memory while its records are sent."""
+"""Maximum bytes of row data read per loop iteration. These rows stay in memory while they are sent."""
 PAUSE_S: Final = 0.002
-"""Pause between slices, at which a million rows take 20 seconds. It grows while clients are slowed or hints arrive."""
+"""Pause between two slices (batches) of rows in a tree build. At this pace, a million rows take 20 seconds.
+
+The pause grows while client latency is raised or this node is receiving hints.
+"""
 _BARRIER_S: Final = 0.005
 _CHANGES_MAX: Final = 65_536
 _BARRIER_META: Final = "trees/barrier"
@@ -52,7 +55,7 @@ class _Building:
         self.trees = trees
         self.cursor = b""
         self.changes: dict[bytes, tuple[int, int, int]] = {}
-        """Maps each changed row key that no slice has read yet to (replication factor, position, item hash)."""
+        """Maps each changed row key that the build has not read yet to (replication factor, position, item hash)."""
 
     def on_change(self, key: bytes, copies: int, position: int, old: int, new: int) -> None:
         if key <= self.cursor and key not in self.changes:
@@ -237,5 +240,5 @@ class Trees:
         return self._registers.some_rows(start, prefix + b"\xff", SLICE_ROWS, SLICE_BYTES, durable_only=is_shown)
 
     def pause_s(self) -> float:
-        """Return the pause between two slices, which grows when the repair budget is throttled."""
+        """Return the pause between two batches of scanned rows, which grows when the repair budget is throttled."""
         return PAUSE_S * self._budget.slowness
