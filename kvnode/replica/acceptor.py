@@ -109,7 +109,7 @@ class Acceptor:
         self._horizon = b""
         """The current time plus `max_offset`, as an encoded HLC timestamp. Recomputed when an Accept exceeds it."""
         self.superseded = 0
-        """Number of eventual writes that were already superseded when they arrived (protocol section 7)."""
+        """Number of eventual writes that were already superseded when they arrived (decision 0002)."""
         self.stale = 0
         """Number of eventual writes that were rejected as older than gc_grace (R37)."""
 
