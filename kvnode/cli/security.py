@@ -8,6 +8,7 @@ from pathlib import Path
 
 import click
 
+from kvclient.errors import ConfigError
 from kvnode import config as configuration
 from kvnode.admin import output, target
 from kvnode.cli.base import command
@@ -36,7 +37,7 @@ def certs(
     expire.
 
     Run it on the machine that has ca.key, and keep that file there: anyone who has it can impersonate any node or user.
-    The output lists which files to copy to which host.
+    The output lists which files to copy to which host. Keys and certificates that you supplied are never overwritten.
     """
     from kvnode.security import certificates
 
@@ -57,14 +58,22 @@ def certs(
         output.notice(f"the cluster file has no [users.{unknown[0]}] table; nodes reject this user until you add one")
     made = certificates.make(loaded, days, users)
     rows = [(name, _host_label(loaded, name), ", ".join(path.name for path in loaded.pair(name))) for name in made]
-    output.echo(
-        output.table(("name", "host", "files"), rows) if rows else "all certificates are still valid; none was issued"
-    )
+    supplied = certificates.check_supplied(loaded, users)
+    if rows:
+        output.echo(output.table(("name", "host", "files"), rows))
+    else:
+        output.echo("no certificate was issued" if supplied else "all certificates are still valid; none was issued")
     if rows and not loaded.is_local:
         output.echo(
             f"copy these files and {loaded.ca.name} from {loaded.ca.parent} to the same path on each host;"
             " do not copy ca.key"
         )
+    if supplied:
+        output.notice(
+            f"kvnode did not generate the files of {', '.join(supplied)}, and neither changes nor renews them"
+        )
+    if problems := [problem for problem in supplied.values() if problem]:
+        raise ConfigError("\n".join(problems))
 
 
 def _host_label(config: Config, name: str) -> str:

@@ -20,7 +20,8 @@ import grpc
 from cryptography import x509
 
 from kvclient.errors import ConfigError
-from kvclient.net.tls import FIRST_BYTE, Channel
+from kvclient.net.tls import FIRST_BYTE, Channel, refuse_password
+from kvnode.security.diagnosis import pair_problem
 from kvnode.util import files
 
 _TLS_REQUIRED = (
@@ -81,8 +82,7 @@ class ServerCertificate:
                 return previous
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             context.minimum_version = ssl.TLSVersion.TLSv1_3
-            # Without a password, OpenSSL would prompt on the terminal.
-            context.load_cert_chain(self._cert, self._key, password="")
+            context.load_cert_chain(self._cert, self._key, password=refuse_password)
             ends = x509.load_pem_x509_certificate(pems[1]).not_valid_after_utc
         except ConfigError:  # ConfigError is a ValueError, which the last clause would catch.
             raise
@@ -92,13 +92,21 @@ class ServerCertificate:
                 f" `kvnode certs` on the machine that has ca.key, and copy {self._cert.name} and {self._key.name} here;"
                 ' or set tls = "off" if a proxy terminates TLS'
             ) from error
+        except PermissionError as error:
+            raise ConfigError(f"cannot read {error.filename}: {error.strerror}; give this user access") from error
         except (OSError, ValueError) as error:
             raise ConfigError(
-                f"{self._cert} and {self._key.name} are not a matching certificate and key: {error}"
+                f"{self._cert} and {self._key.name} are not a matching certificate and key: {self._explain() or error}"
             ) from error
         if ends <= datetime.now(UTC):
-            raise ConfigError(f"{self._cert} expired on {ends:%Y-%m-%d}: renew it with `kvnode certs`")
+            raise ConfigError(f"{self._cert} cannot be used: {self._explain() or f'it expired on {ends:%Y-%m-%d}'}")
         return _Loaded(pems, context)
+
+    def _explain(self) -> str:
+        try:
+            return pair_problem(self._cert, self._key)
+        except OSError:
+            return ""
 
 
 class _Https(Channel):

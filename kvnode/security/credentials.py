@@ -33,8 +33,8 @@ class Credentials:
     def __init__(self, config: Config, name: str) -> None:
         """Load the certificate files of node `name`.
 
-        In a loopback-only cluster, missing or expired certificates are issued automatically (S3). In any other cluster,
-        unusable files raise ConfigError.
+        In a loopback-only cluster, missing or expired certificates are issued automatically, unless the operator
+        supplied the node's certificate or key (S3). Otherwise, unusable files raise ConfigError.
         """
         self._cluster, self._name = config.cluster_name, name
         self._paths = (config.ca, *config.pair(name))
@@ -42,12 +42,19 @@ class Credentials:
         self._read: list[bytes] = []
         try:
             self.renew()
-        except ConfigError:
+        except ConfigError as unusable:
             if not config.is_local:
                 raise
             from kvnode.security import certificates  # imported late because a node has no other use for `cryptography`
 
-            certificates.make(config, certificates.CA_DAYS)
+            if certificates.is_supplied(config, name):
+                raise
+            try:
+                certificates.make(config, certificates.CA_DAYS)
+            except ConfigError as error:
+                if all(path.exists() for path in self._paths):
+                    raise ConfigError(f"{unusable}; reissuing it failed: {error}") from error
+                raise
             self.renew()
 
     def renew(self) -> bool:
@@ -60,7 +67,8 @@ class Credentials:
             if not path.exists():
                 raise ConfigError(
                     f"{path} is missing; run `kvnode certs` on the machine that has ca.key, and copy {ca.name},"
-                    f" {cert.name} and {key.name} to {ca.parent} on this machine"
+                    f" {cert.name} and {key.name} to {ca.parent} on this machine, or put the files from your own CA"
+                    " there"
                 )
         read = [ca.read_bytes(), cert.read_bytes(), files.read_key(key)]
         if read == self._read:
@@ -72,12 +80,15 @@ class Credentials:
             accepting.verify_mode = ssl.CERT_OPTIONAL
             accepting.num_tickets = 0  # sessions are never resumed
             certificate = _test_handshake(accepting, dialling)
-        except ssl.SSLError as error:
-            why = getattr(error, "verify_message", "") or error.reason or error
+        except OSError as error:
+            from kvnode.security.diagnosis import node_problem  # imported late because it loads `cryptography`
+
+            why = node_problem(ca, cert, key) or getattr(error, "verify_message", "") or error
             raise ConfigError(f"{cert} with {key.name} and {ca.name} cannot be used: {why}") from error
         if (uri := certificate_uri(certificate)) != self._uri_of(self._name):
             raise ConfigError(
-                f"{cert} was issued for {uri or 'an unknown identity'}, not for {self._uri_of(self._name)}"
+                f"{cert} was issued for {uri or 'an unknown identity'}, not for {self._uri_of(self._name)};"
+                " it needs that URI as a subject alternative name"
             )
         issuers: dict[Any, Any] = {each["subject"]: each for each in dialling.get_ca_certs()}
         if certificate["issuer"] not in issuers:  # otherwise `trusts` could not detect the issuer's removal

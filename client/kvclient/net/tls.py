@@ -8,10 +8,11 @@ reports an empty write buffer with 60 MiB pending, and does not report failed ha
 from __future__ import annotations
 
 import asyncio
+import errno
 import ssl
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any, Final, cast
+from typing import Any, Final, NoReturn, cast
 from urllib.parse import quote
 
 FIRST_BYTE: Final = 0x16
@@ -50,9 +51,13 @@ def make_context(role: int, ca: str, cert: str = "", key: str = "") -> ssl.SSLCo
     context.set_ecdh_curve("prime256v1")
     context.load_verify_locations(ca)
     if cert:
-        # an empty password keeps OpenSSL from prompting for one
-        context.load_cert_chain(cert, key or None, password="")
+        context.load_cert_chain(cert, key or None, password=refuse_password)
     return context
+
+
+def refuse_password() -> NoReturn:
+    """Raise OSError. OpenSSL calls this for an encrypted key, where it would otherwise prompt on the terminal."""
+    raise OSError(errno.EINVAL, "the private key is encrypted with a password; use an unencrypted copy")
 
 
 class Channel(asyncio.Protocol):
