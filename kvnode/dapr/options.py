@@ -139,6 +139,8 @@ def with_operation(save: Save, metadata: Mapping[str, str]) -> Save:
     if save.etag or save.concurrency == "first-write":
         raise errors.malformed("an add or remove cannot use an ETag or first-write: use metadata.least to bound a sum")
     if value == "remove" or amount.lstrip().startswith("["):
+        if _INTEGER.fullmatch(least):
+            raise errors.malformed("metadata.least bounds a sum, and has no effect on a list or set: remove it")
         return save._replace(amount=_elements(amount), removes=value == "remove")
     return save._replace(amount=_integer("value", amount), least=_integer("metadata.least", least) if least else None)
 

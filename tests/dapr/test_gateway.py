@@ -159,9 +159,10 @@ def test_health_and_outcomes_reflect_the_loss_of_quorum(tmp_path: Path) -> None:
         assert http.post("/v1.0/state/strong", json=[{"key": "k", "value": 2}]).status_code == 204
         cluster.control("kill", "n2")
         wait_until(http, 500)
-        refused = http.get("/v1.0/healthz/outbound")
+        refused = http.get("/v1.0/healthz/quorum")
         assert "no quorum" in refused.json()["message"]
         assert http.get("/v1.0/healthz").status_code == 204  # The gateway itself is still healthy.
+        assert http.get("/v1.0/healthz/outbound").status_code == 204  # New SDK clients wait for this.
         refused = http.post("/v1.0/state/strong", json=[{"key": "k", "value": 3}])
         assert (*code(refused), refused.headers["x-outcome"]) == (503, "ERR_STATE_SAVE", "not-applied")
         cluster.control("restart", "n2")
@@ -178,8 +179,8 @@ def wait_until_gone(url: str) -> None:
 
 
 def wait_until(http: httpx.Client, status: int) -> None:
-    """Wait until the outbound health check returns `status`."""
-    while http.get("/v1.0/healthz/outbound").status_code != status:
+    """Wait until the quorum health check returns `status`."""
+    while http.get("/v1.0/healthz/quorum").status_code != status:
         time.sleep(0.05)
 
 

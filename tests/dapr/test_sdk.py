@@ -296,7 +296,7 @@ def check_unknown(cluster: RealCluster, client: DaprClient) -> None:
 
 
 def check_not_applied(gateway: Gateway, client: DaprClient) -> None:
-    while httpx.get(f"{gateway.url}/v1.0/healthz/outbound").status_code == 204:
+    while httpx.get(f"{gateway.url}/v1.0/healthz/quorum").status_code == 204:
         pass
     for code, work in {
         "ERR_STATE_SAVE": lambda: client.save_state("strong", "k", "3"),

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import re
 import signal
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, closing
@@ -34,7 +35,7 @@ from kvnode.dapr.grpc.server import Caller, Fault, Route, Service, error_info, e
 from kvnode.dapr.metadata import CAPABILITIES
 from kvnode.dapr.protos import components_pb2
 from kvnode.dapr.protos.pool import POOL
-from kvnode.dapr.settings import ComponentSettings
+from kvnode.dapr.settings import SEPARATOR, ComponentSettings
 from kvnode.dapr.state import Entry, StateStore
 from kvnode.util import logs
 
@@ -53,6 +54,12 @@ INIT_TIMEOUT_S = 5.0
 
 _LENGTH_BYTES = 3
 """Maximum growth, in bytes, of an item's protobuf length prefix when the item replaces its error placeholder."""
+_ENCRYPTED = re.compile(rb"[A-Za-z0-9+/]{38,}+={0,2}\|\|")
+"""The start of a value that a sidecar encrypted: nonce, ciphertext and tag (28 bytes or more) in base64, then `||` and
+the key's name. No JSON text starts like this.
+"""
+_OUTBOX_MARKER = re.compile(r"outbox-[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+"""The key that a sidecar's outbox adds to a transaction, and reads to learn whether the transaction committed."""
 
 
 def make_fault(error: StateError) -> Fault:
@@ -143,7 +150,7 @@ class Component:
         """Read one key. The response for a missing key has neither data nor an ETag."""
         store = self._store(caller).in_session(options.get_session_token(request.metadata))
         entry = await store.with_siblings(request.metadata).get(
-            request.key, convert.parse_consistency(request, _default_consistency(request.metadata))
+            request.key, convert.parse_consistency(request, _default_consistency(request))
         )
         metadata = convert.make_metadata(entry, store.session_token)
         if entry is None:
@@ -163,7 +170,7 @@ class Component:
 
     async def delete(self, request: components_pb2.DeleteRequest, caller: Caller) -> components_pb2.DeleteResponse:
         """Delete one key."""
-        delete = convert.parse_delete(request, consistency=_default_consistency(request.metadata))
+        delete = convert.parse_delete(request, consistency=_default_consistency(request))
         await self._store(caller).delete(delete)
         return components_pb2.DeleteResponse()
 
@@ -177,7 +184,7 @@ class Component:
             (
                 item.key,
                 (
-                    convert.parse_consistency(item, _default_consistency(item.metadata)),
+                    convert.parse_consistency(item, _default_consistency(item)),
                     item.metadata.get(SIBLINGS_NAME, "false"),
                 ),
             )
@@ -216,9 +223,7 @@ class Component:
     ) -> components_pb2.BulkDeleteResponse:
         """Delete several keys independently. The call is not atomic."""
         options.check_count(len(request.items))
-        deletes = [
-            convert.parse_delete(item, consistency=_default_consistency(item.metadata)) for item in request.items
-        ]
+        deletes = [convert.parse_delete(item, consistency=_default_consistency(item)) for item in request.items]
         await self._store(caller).delete_all(deletes)
         return components_pb2.BulkDeleteResponse()
 
@@ -270,17 +275,26 @@ def _instance(caller: Caller) -> str:
     return caller.metadata.get(INSTANCE_NAME, "")
 
 
-def _default_consistency(metadata: Mapping[str, str]) -> str:
+def _default_consistency(
+    request: components_pb2.GetRequest | components_pb2.SetRequest | components_pb2.DeleteRequest,
+) -> str:
     """Return the consistency for a request that specifies none, or "" for the store's default.
 
-    Actors and workflows, which send a `partitionKey`, get "strong" because they must read their own writes.
+    Actors and workflows, which send a `partitionKey`, get "strong" because they must read their own writes. So does an
+    outbox marker, because a sidecar that misses it may discard the message of a committed transaction.
     """
-    return "strong" if metadata.get("partitionKey") else ""
+    is_marker = _OUTBOX_MARKER.fullmatch(request.key.rpartition(SEPARATOR)[2])
+    return "strong" if is_marker or request.metadata.get("partitionKey") else ""
 
 
 def _save(request: components_pb2.SetRequest, store: StateStore, call: Call = Call.SAVE) -> options.Save:
     return convert.parse_save(
-        request, call, store.name, content_type=request.content_type, consistency=_default_consistency(request.metadata)
+        request,
+        call,
+        store.name,
+        content_type=request.content_type,
+        consistency=_default_consistency(request),
+        is_encrypted=bool(_ENCRYPTED.match(request.value)),
     )
 
 

@@ -31,13 +31,16 @@ def parse_consistency(request: Any, default: str = "") -> Consistency | None:
     return options.parse_consistency(name, options.metadata_consistency(get_metadata(request)), default)
 
 
-def parse_save(item: Any, call: Call, store: str, *, content_type: str = "", consistency: str = "") -> Save:
+def parse_save(
+    item: Any, call: Call, store: str, *, content_type: str = "", consistency: str = "", is_encrypted: bool = False
+) -> Save:
     """Convert a StateItem or a SetRequest to a `Save`. Raises StateError if it is invalid.
 
-    `content_type` and `consistency` are the defaults for an item that does not specify them.
+    `content_type` and `consistency` are the defaults for an item that does not specify them. The content type of
+    an encrypted value describes its plaintext, so it is ignored.
     """
     metadata = get_metadata(item)
-    value = options.parse_value(item.value, metadata.get("contentType", "") or content_type)
+    value = options.parse_value(item.value, "" if is_encrypted else metadata.get("contentType", "") or content_type)
     write_options = _parse_options(item, metadata, consistency)
     save = Save(item.key, value, item.etag.value, *write_options, options.parse_ttl(metadata, call, store, item.key))
     return options.with_operation(save, metadata)

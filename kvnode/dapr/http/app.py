@@ -34,6 +34,7 @@ from kvnode.dapr.settings import GatewaySettings
 from kvnode.dapr.state import PAGE_LIMIT, States, StateStore
 
 BINARY = b"application/octet-stream"
+_NOT_SERVING = "the gateway is starting or shutting down"
 _HEADERS = frozenset({
     b"content-length", b"transfer-encoding", b"content-type", b"if-match", b"if-none-match", b"consistency",
     b"concurrency", b"cache-control", b"dapr-api-token", b"host", b"origin", b"sec-fetch-site", b"sec-fetch-mode",
@@ -276,7 +277,9 @@ class Api:
             case "GET", ["healthz"]:
                 return self._health(request)
             case "GET", ["healthz", "outbound"]:
-                return await self._outbound()
+                return self._outbound()
+            case "GET", ["healthz", "quorum"]:
+                return await self._quorum()
             case "GET", ["metadata"]:
                 return responses.json_response(200, self._metadata.to_json())
             case "PUT", ["metadata", name]:
@@ -294,11 +297,16 @@ class Api:
             return responses.plain_error_response(500, "ERR_HEALTH_APPID_NOT_MATCH", "dapr app-id does not match")
         return NO_CONTENT
 
-    async def _outbound(self) -> HttpResponse:
-        problem = "the gateway is starting or shutting down" if self._quorums is None else await self._quorums.check()
-        if problem:
-            text = f"dapr outbound is not ready: {problem}"
+    def _outbound(self) -> HttpResponse:
+        """Report ready even without a quorum: every new SDK client waits for this, also for eventual requests."""
+        if self._quorums is None:
+            text = f"dapr outbound is not ready: {_NOT_SERVING}"
             return responses.plain_error_response(500, "ERR_OUTBOUND_HEALTH_NOT_READY", text)
+        return NO_CONTENT
+
+    async def _quorum(self) -> HttpResponse:
+        if problem := _NOT_SERVING if self._quorums is None else await self._quorums.check():
+            return responses.plain_error_response(500, "ERR_HEALTH_NOT_READY", problem)
         return NO_CONTENT
 
 

@@ -1,4 +1,4 @@
-"""The outbound health check: whether every key has a quorum. The cluster is queried at most once per second."""
+"""The quorum health check: whether every key has a quorum. The cluster is queried at most once per second."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Iterable
 import kvclient
 
 CACHE_S = 1.0
-"""Seconds for which a result is cached. Every sidecar and load balancer polls every few seconds, and the nodes' own
+"""Seconds for which a result is cached. Every load balancer and monitor polls every few seconds, and the nodes' own
 view is no fresher than this.
 """
 

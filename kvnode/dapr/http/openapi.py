@@ -203,6 +203,9 @@ def _other_paths() -> Json:
         "/v1.0/metadata/{name}": {"parameters": [name], "put": attribute},
         "/v1.0/healthz": {"get": _operation("Check that the gateway is ready", [], {204: "The gateway is ready"}, 500)},
         "/v1.0/healthz/outbound": {
+            "get": _operation("Check that the stores are initialized", [], {204: "The stores are initialized"}, 500)
+        },
+        "/v1.0/healthz/quorum": {
             "get": _operation("Check that every partition has a quorum", [], {204: "Every partition has a quorum"}, 500)
         },
         "/v1.0/shutdown": {"post": _operation("Stop the gateway", [], {204: "Shutdown has started"}, 403, 503)},
