@@ -9,7 +9,7 @@ COPY kvnode kvnode
 # The lock file also lists development tools, so use it only as version constraints.
 RUN sed -n '/^[a-z]/s/ \\$//p' requirements.lock > constraints.txt \
     && python -m venv /opt/kvnode \
-    && /opt/kvnode/bin/pip install --quiet --no-cache-dir --constraint constraints.txt '.[gateway]'
+    && /opt/kvnode/bin/pip install --quiet --no-cache-dir --constraint constraints.txt .
 
 FROM python:3.11-slim-bookworm
 # A new volume inherits the owner and mode of its mount point.

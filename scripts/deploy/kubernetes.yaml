@@ -28,8 +28,10 @@ metadata:
 spec:
   serviceName: kvnode
   replicas: 3
-  podManagementPolicy: Parallel  # one node alone never becomes ready; updates still roll one pod at a time
-  minReadySeconds: 10  # lets clients reconnect to a node before the next one restarts
+  podManagementPolicy: Parallel  # a node is not ready without a quorum, so OrderedReady would never start the second
+  # With Parallel, a rolling update can stop a pod while another is down, and it ignores the disruption budget
+  # (https://github.com/kubernetes/kubernetes/issues/96218). Apply changes with restart-pods.sh instead.
+  updateStrategy: { type: OnDelete }
   selector:
     matchLabels: { app.kubernetes.io/name: kvnode }
   template:
