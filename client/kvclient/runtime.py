@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import random
+import sys
 import time
 
 
@@ -15,6 +16,8 @@ def now_s() -> float:
 
     Leases need this clock (R81), because the event loop's clock stops while the machine is suspended.
     """
+    if sys.platform == "darwin":  # mach_continuous_time; `time.monotonic` is mach_absolute_time, which stops in sleep
+        return time.clock_gettime(time.CLOCK_MONOTONIC_RAW)
     return time.clock_gettime(time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic()
 
 

@@ -26,7 +26,7 @@ from typing import IO, Any
 from crc32c import crc32c
 
 from kvnode.storage.errors import REPLACE_NODE_ADVICE, DamagedRow, StorageError
-from kvnode.util import files
+from kvnode.util import files, system
 
 IDENTITY_FILE = "identity.json"
 RING_FILE = "ring.json"
@@ -40,7 +40,6 @@ CHANGED_FORMAT = 3
 from the cluster file (R39).
 """
 NODE_ID_BITS = 64
-_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,10 +101,11 @@ class DataDirectory:
         _make(path)
         lock = _locked(path)
         try:
-            boot_id = _boot_id() if boot_id is None else boot_id
+            boot_id = system.boot_id() if boot_id is None else boot_id
             before = _read_identity(path) or _new_identity(path, cluster, node, random_bits)
             _check_owner(path, before, cluster, node)
-            lost = before.volatile and not before.clean and before.boot_id != boot_id
+            # Without a recorded boot id, as after release 0.2 on macOS, no reboot is assumed.
+            lost = before.volatile and not before.clean and before.boot_id not in ("", boot_id)
             if lost and not accept_data_loss:
                 raise StorageError(_loss_text(path))
             incarnation = before.incarnation + 1
@@ -332,10 +332,3 @@ def _write(path: Path, name: str, fields: dict[str, Any]) -> None:
 
 def _checksum(fields: dict[str, Any]) -> int:
     return crc32c(json.dumps(fields, sort_keys=True).encode())
-
-
-def _boot_id() -> str:
-    try:
-        return _BOOT_ID.read_text("ascii").strip()
-    except OSError:  # Not Linux: reboots cannot be detected, so none is assumed.
-        return ""
