@@ -192,11 +192,15 @@ def put(
     if (value is None) == (file is None):
         raise click.UsageError("pass exactly one of VALUE and --file")
     if value is None or value == "-":
-        stored = jsonl.parse_value_bytes((file or sys.stdin.buffer).read(), kind)
+        stored = jsonl.read_value(file or sys.stdin.buffer)
     else:
         stored = jsonl.parse_value(value, kind)
+
+    def parsed(bytes_max: int) -> Any:
+        return jsonl.parse_value_bytes(stored, kind, bytes_max) if isinstance(stored, bytes) else stored
+
     given = specified(w=_parse_w(w), **checks)
-    item = cluster.use(lambda store: store.put(key, stored, **given), writes=True)
+    item = cluster.use(lambda store: store.put(key, parsed(store.value_bytes_max), **given), writes=True)
     if item.explain and item.explain.get("superseded"):
         output.notice("the write succeeded, but a newer write has already superseded it")
     if as_json:
