@@ -13,6 +13,7 @@ import asyncio
 import difflib
 import logging
 import os
+import re
 import signal
 import sys
 from collections.abc import Callable
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
     from kvnode.local.supervisor import Supervisor
 
 DONE, FAILED, USAGE, MISMATCH, REFUSED, UNKNOWN = range(6)
+_MESSAGE_CHARS_MAX = 1500
 
 
 SECTIONS = {
@@ -177,6 +179,10 @@ def _client_exit_code(error: KvError) -> int:
 
 
 def _fail(message: str, code: int) -> int:
+    # A message may quote an argument or a setting of any length. Keep both ends, which have the cause and the remedy.
+    message = re.sub(r"(\S{200})\S{200,}(\S{100})", r"\1...\2", message)
+    if len(message) > _MESSAGE_CHARS_MAX:
+        message = f"{message[: _MESSAGE_CHARS_MAX // 2]} ... {message[-_MESSAGE_CHARS_MAX // 2 :]}"
     if logs.is_kept() and not output.is_terminal(sys.stderr):
         logging.getLogger("kvnode").critical("%s", message)
     else:
