@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import IO
 
 from kvclient.errors import ConfigError
+from kvclient.net.files import read_bytes
 
 UMASK = 0o077
 _ROOT = 0
@@ -145,4 +146,4 @@ def read_key(path: Path) -> bytes:
     if found.st_mode & UMASK & ~(stat.S_IRGRP if is_root_owned else 0):
         remedy = f"chgrp {os.getegid()} and chmod 640" if is_root_owned else "chmod 600"
         raise ConfigError(f"other users can read the private key {path} and impersonate its owner; run {remedy} {path}")
-    return path.read_bytes()
+    return read_bytes(path)
