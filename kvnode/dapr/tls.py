@@ -20,6 +20,7 @@ import grpc
 from cryptography import x509
 
 from kvclient.errors import ConfigError
+from kvclient.net.files import read_bytes
 from kvclient.net.tls import FIRST_BYTE, Channel, refuse_password
 from kvnode.security.diagnosis import pair_problem
 from kvnode.util import files
@@ -77,7 +78,7 @@ class ServerCertificate:
 
     def _load(self, previous: _Loaded | None) -> _Loaded:
         try:
-            pems = files.read_key(self._key), self._cert.read_bytes()
+            pems = files.read_key(self._key), read_bytes(self._cert)
             if previous and previous.pems == pems:
                 return previous
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
