@@ -17,6 +17,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from kvclient.errors import ConfigError
+from kvclient.net.files import read_bytes
 from kvclient.net.tls import Channel, certificate_uri, make_context, make_uri
 from kvnode.config import Config
 from kvnode.net.connection import Link
@@ -70,7 +71,7 @@ class Credentials:
                     f" {cert.name} and {key.name} to {ca.parent} on this machine, or put the files from your own CA"
                     " there"
                 )
-        read = [ca.read_bytes(), cert.read_bytes(), files.read_key(key)]
+        read = [read_bytes(ca), read_bytes(cert), files.read_key(key)]
         if read == self._read:
             return False
         try:
