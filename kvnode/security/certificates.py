@@ -30,6 +30,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvclient.errors import ConfigError
+from kvclient.net.files import read_bytes
 from kvclient.net.tls import make_uri
 from kvnode.config import GATEWAY_SERVER, Config
 from kvnode.config.schema import first_duplicate
@@ -169,9 +170,9 @@ def _load_ca(config: Config, missing: Iterable[str] = ()) -> tuple[Key, x509.Cer
         _create_ca(config)
     if problem := diagnosis.key_problem(path):
         raise ConfigError(f"cannot issue certificates in {path.parent}: {problem}")
-    key = serialization.load_pem_private_key(path.read_bytes(), None)
+    key = serialization.load_pem_private_key(read_bytes(path), None)
     try:
-        ca = x509.load_pem_x509_certificates(config.ca.read_bytes())[0]
+        ca = x509.load_pem_x509_certificates(read_bytes(config.ca))[0]
     except ValueError as error:
         raise ConfigError(f"{config.ca} or {path.name} is corrupt or not in PEM format; restore both files") from error
     if key.public_key() != ca.public_key():
@@ -204,7 +205,7 @@ def _create_ca(config: Config) -> None:
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .sign(key, hashes.SHA256())
     )
-    before = config.ca.read_bytes() if config.ca.exists() else b""
+    before = read_bytes(config.ca) if config.ca.exists() else b""
     trusted = certificate.public_bytes(serialization.Encoding.PEM) + before
     provenance.write(config.ca, {config.ca.with_suffix(".key"): _pem(key), config.ca: trusted})
 
@@ -241,7 +242,7 @@ def _check_own_ca(config: Config) -> None:
 def _signed_by(ca: x509.Certificate, path: Path) -> x509.Certificate | None:
     """Return the certificate at `path`, or None if it is missing, corrupt or not signed by `ca`."""
     try:
-        found = x509.load_pem_x509_certificate(path.read_bytes())
+        found = x509.load_pem_x509_certificate(read_bytes(path))
         found.verify_directly_issued_by(ca)
     except (FileNotFoundError, InvalidSignature, TypeError, UnsupportedAlgorithm, ValueError):
         return None
@@ -255,7 +256,7 @@ def _is_due(cert: Path, key: Path, owner: _Subject, ca: x509.Certificate) -> boo
     can leave it behind.
     """
     found = _signed_by(ca, cert)
-    if found is None or (key.exists() and not provenance.is_key_of(found, key.read_bytes())):
+    if found is None or (key.exists() and not provenance.is_key_of(found, read_bytes(key))):
         return True
     begins, ends = found.not_valid_before_utc, found.not_valid_after_utc
     has_names = any(extension.value == owner.names for extension in found.extensions)
