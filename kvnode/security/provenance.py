@@ -18,6 +18,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 
 from kvclient.errors import ConfigError
+from kvclient.net.files import read_bytes
 from kvnode.util import files
 
 CA_PREFIX: Final = "kvnode CA "
@@ -105,7 +106,7 @@ def _digest(data: bytes) -> str:
 
 def _read(path: Path) -> bytes:
     try:
-        return path.read_bytes()
+        return read_bytes(path)
     except FileNotFoundError:
         return b""
 
