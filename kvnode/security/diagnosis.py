@@ -15,6 +15,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
+from kvclient.net.files import read_bytes
 from kvnode.security.provenance import is_generated, is_key_of, read_certificates
 
 
@@ -26,7 +27,7 @@ def pair_problem(cert: Path, key: Path) -> str:
     if key.exists():
         if problem := key_problem(key):
             return problem
-        if not is_key_of(chain[0], key.read_bytes()):
+        if not is_key_of(chain[0], read_bytes(key)):
             return f"{key.name} is not the key of the first certificate in {cert.name}; install files of the same pair"
     return _period_problem(cert, chain)
 
@@ -34,7 +35,7 @@ def pair_problem(cert: Path, key: Path) -> str:
 def key_problem(key: Path) -> str:
     """Check that `key` holds an unencrypted private key."""
     try:
-        serialization.load_pem_private_key(key.read_bytes(), None)
+        serialization.load_pem_private_key(read_bytes(key), None)
     except TypeError:
         return (
             f"{key.name} is encrypted with a password, which kvnode cannot ask for; use a decrypted copy"
