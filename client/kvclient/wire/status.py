@@ -91,6 +91,8 @@ class ProposalStatus(TypedDict, total=False):
 
     undecided: int
     resolved: int
+    settled: int
+    """Equal to `resolved`; this is its name in release 0.1."""
     overflowed: int
 
 
