@@ -1,13 +1,14 @@
-"""Bounded reading of the small files that configure a client or a node: TOML, tokens and PEM.
+"""Bounded reading of the small files that configure a client or a node: TOML, JSON, tokens and PEM.
 
 A path may name something much larger than expected, such as a database dump or /dev/zero, so nothing here reads more
-than `FILE_BYTES_MAX`.
+than a fixed limit.
 """
 
 from __future__ import annotations
 
 import codecs
 import errno
+import json
 import os
 import re
 import tomllib
@@ -17,6 +18,8 @@ from typing import Any
 from kvclient.errors import ConfigError
 
 FILE_BYTES_MAX = 1 << 20
+JSON_BYTES_MAX = 4 << 20
+"""Limit for state files. The largest lists an address for each pair of 256 nodes, about 2 MiB."""
 TOML_NESTING_MAX = 32
 TOML_WORD_CHARS_MAX = 1000
 """Maximum length of a number or an unquoted key. Python cannot print an integer of more than 4,300 digits."""
@@ -38,13 +41,21 @@ _STRING_OR_COMMENT = (
 )
 
 
-def read_bytes(path: str | os.PathLike[str]) -> bytes:
-    """Return the contents of a file. Raises OSError, with errno EFBIG if it is larger than `FILE_BYTES_MAX`."""
+def read_bytes(path: str | os.PathLike[str], bytes_max: int = FILE_BYTES_MAX) -> bytes:
+    """Return the contents of a file. Raises OSError, with errno EFBIG if it is larger than `bytes_max`."""
     with open(path, "rb") as file:
-        data = file.read(FILE_BYTES_MAX + 1)
-    if len(data) > FILE_BYTES_MAX:
-        raise OSError(errno.EFBIG, f"the file is larger than the limit of {FILE_BYTES_MAX:,} bytes", os.fspath(path))
+        data = file.read(bytes_max + 1)
+    if len(data) > bytes_max:
+        raise OSError(errno.EFBIG, f"the file is larger than the limit of {bytes_max:,} bytes", os.fspath(path))
     return data
+
+
+def read_json(path: str | os.PathLike[str]) -> Any:
+    """Parse a JSON file of at most `JSON_BYTES_MAX`. Raises OSError, or ValueError if it is invalid."""
+    try:
+        return json.loads(read_bytes(path, JSON_BYTES_MAX))
+    except RecursionError as error:
+        raise ValueError("it is nested too deeply") from error
 
 
 def marked_encoding(data: bytes) -> str | None:
