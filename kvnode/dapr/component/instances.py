@@ -18,6 +18,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from kvclient import ConfigError
+from kvclient.net.files import read_json
 from kvnode.dapr import options
 from kvnode.dapr.errors import Call, StateError
 from kvnode.dapr.field_names import TTL_NAME
@@ -138,7 +139,7 @@ class Instances:
     def _read(self) -> dict[str, dict[str, str]]:
         path = self._directory / FILE_NAME
         try:
-            saved = json.loads(path.read_bytes())
+            saved = read_json(path)
             if saved["format"] != FORMAT:
                 raise ConfigError(f"{path} has format {saved['format']}, but this version supports only {FORMAT}")
             used = {str(name): select_properties(properties) for name, properties in saved["instances"].items()}
