@@ -25,6 +25,7 @@ from typing import Any
 
 import msgspec
 
+from kvclient.net.files import read_json
 from kvnode.util import files
 
 STATE_FILE = "supervisor.json"
@@ -110,7 +111,7 @@ def load(directory: Path) -> State | None:
     """Return the state file in `directory`, whether or not its supervisor is alive, or None if there is none."""
     path = directory / STATE_FILE
     try:
-        fields = json.loads(path.read_text(encoding="utf-8"))
+        fields = read_json(path)
         if fields["version"] != STATE_VERSION:
             raise LocalError(
                 f"{path} has format {fields['version']}, but this version uses format {STATE_VERSION}; use the kvnode"
