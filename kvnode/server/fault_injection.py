@@ -18,6 +18,7 @@ from typing import Any, Literal, get_args
 from rocksdict import Rdict
 
 from kvclient.errors import ConfigError
+from kvclient.net.files import read_json
 from kvnode.runtime import RealClock
 from kvnode.storage.group_commit import Group
 from kvnode.storage.rocksdb import RocksEngine
@@ -60,7 +61,7 @@ _EXPECTED: dict[str, tuple[str, Callable[[Any], bool]]] = {
 def load(path: Path) -> Faults:
     """Read the faults from a JSON file; a missing file means no faults. Raises ConfigError if the file is invalid."""
     try:
-        fields = json.loads(path.read_text("utf-8"))
+        fields = read_json(path)
     except FileNotFoundError:
         return HEALTHY
     except OSError as error:
