@@ -25,6 +25,7 @@ from typing import IO, Any
 
 from crc32c import crc32c
 
+from kvclient.net.files import read_json
 from kvnode.storage.errors import REPLACE_NODE_ADVICE, DamagedRow, StorageError
 from kvnode.util import files, system
 
@@ -306,7 +307,7 @@ def _read(file: Path) -> dict[str, Any] | None:
     Raises ValueError if the file is malformed, and StorageError if it cannot be read.
     """
     try:
-        fields = json.loads(file.read_bytes())
+        fields = read_json(file)
     except FileNotFoundError:
         return None
     except OSError as error:
