@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import json
 import logging
 import os
 import resource
@@ -27,6 +26,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from kvclient.errors import ConfigError
+from kvclient.net.files import read_json
 from kvclient.wire.status import NodeStatus
 from kvnode import __version__
 from kvnode.cluster.identity import ProcessIdentity
@@ -205,7 +205,7 @@ def _peers(file: str, name: str) -> dict[str, tuple[str, int]]:
     if not file:
         return {}
     try:
-        overrides = json.loads(Path(file).read_bytes())[name]
+        overrides = read_json(file)[name]
         return {other: (str(host), int(port)) for other, (host, port) in overrides.items()}
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         raise ConfigError(f"{PEERS_VARIABLE} is {file}, which has no valid peer addresses for {name}") from error
