@@ -89,6 +89,8 @@ class View:
         """Indexes of the other live nodes."""
         self.partitions = config.partitions
         self._stores = config.stores
+        self.refuses_undeclared = config.undeclared_stores == "refuse"
+        """Whether the names in client requests must pass `check_declared`."""
         self._types = types_digest(config)
         self.unsynced = {name.encode() for name, store in config.stores.items() if store.durability == "os"}
         """Names of the stores whose writes are acknowledged without a disk sync."""
@@ -218,6 +220,15 @@ class View:
         if not name.isascii():
             _check_utf8(name)
         return self._tables.get(store, self._default)[xxh3_64_intdigest(name) % self.partitions]
+
+    def check_declared(self, name: bytes) -> None:
+        """Raise BadName unless the store of a valid name is declared in the cluster file or in the ring."""
+        store = name.partition(b"\0")[0]
+        if store not in self._tables:
+            raise BadName(
+                f'store {store.decode()!r} is not declared, and the cluster has undeclared_stores = "refuse"; check'
+                " the name, or add a [stores.NAME] table to the cluster file and restart the nodes"
+            )
 
     def of_partition(self, store: str, partition: int) -> Placement:
         """Return the placement of one partition of a store."""

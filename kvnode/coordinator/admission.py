@@ -167,7 +167,10 @@ class Admission:
             if path is None:
                 self._queue_slow_request(request, message)
                 return
-            placement = self._peers.view.of(message.name)
+            view = self._peers.view
+            placement = view.of(message.name)
+            if view.refuses_undeclared:
+                view.check_declared(message.name)
             request.store_class = placement.store.type
             if placement.is_local:
                 statistics = self._statistics
