@@ -6,6 +6,7 @@ import difflib
 from typing import TYPE_CHECKING
 
 from kvclient.errors import KvError
+from kvclient.net.store_names import closest
 from kvnode.admin import output
 
 if TYPE_CHECKING:
@@ -29,6 +30,8 @@ async def warn_if_unknown_store(kv: Kv, store: str, *, writes: bool = False) -> 
         return False
     if store in known:
         return False
+    if closest(store, (name for name in known if kv.store(name).is_configured)):
+        return True  # the client has logged a warning
     near = difflib.get_close_matches(store, known, 1)
     what = f"creating new store {store!r}" if writes else f"store {store!r} does not exist"
     meant = f"did you mean {near[0]!r}?" if near else "list the stores with `kvnode stores`"
