@@ -1,13 +1,60 @@
 """Check distributed locks from the clients' point of view (R81).
 
 No client may acquire a lock while another still considers its lease valid, no lease may outlast the lock's key, and
-fencing tokens must increase.
+fencing tokens must increase. In the queue workload, waiters must also be served in order of arrival, and dead clients
+must not delay them by more than one TTL.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Final
+
 from kvclient import Item, Lease
+from scripts.harness.simulator.scenario import Scenario
 from scripts.harness.simulator.violation import fail_check
+
+QUEUE_TTL_MS: Final = 4000
+"""The TTL of the queue workload's lock. It is long enough that a live client never misses a renewal."""
+JOIN_S: Final = 1.0
+"""Time within which a call joins the queue. Calls that start closer together may be served in either order."""
+HAND_OVER_S: Final = 2.0
+"""Time that a hand-over may take beyond one TTL: the lock key's extra lifetime, and the requests."""
+
+
+def is_queue_workload(scenario: Scenario) -> bool:
+    """Return whether a scenario guarantees the queue's order: its locks have long TTLs, and only clients fail."""
+    ttls_ms = {act.ttl_ms for acts in scenario.clients for act in acts if act.f == "lock"}
+    return ttls_ms == {QUEUE_TTL_MS} and all(fault.kind == "client" for fault in scenario.faults)
+
+
+class QueueChecker:
+    """Checks the order and the delay with which the waiters of one lock are served."""
+
+    def __init__(self, deaths_s: Mapping[str, float]) -> None:
+        """`deaths_s` is a live view of when each killed client died."""
+        self._deaths_s = deaths_s
+        self._arrivals_s: dict[str, float] = {}
+        self._left_s = 0.0
+
+    def arrive(self, name: str, now_s: float) -> None:
+        """Record that client `name` has started to wait."""
+        self._arrivals_s[name] = now_s
+
+    def serve(self, name: str, now_s: float) -> None:
+        """Record that client `name` has acquired the lock, and check that it was neither early nor late."""
+        arrived_s = self._arrivals_s.pop(name)
+        for other, since_s in self._arrivals_s.items():
+            if other not in self._deaths_s and since_s + JOIN_S < arrived_s:
+                fail_check("lock waiter was overtaken", f"{other} arrived {arrived_s - since_s:.1f} s before {name}")
+        delay_s = now_s - max(arrived_s, self._left_s, *self._deaths_s.values())
+        if delay_s > QUEUE_TTL_MS / 1000 + HAND_OVER_S:
+            fail_check("lock waiter is served late", f"{name} waited {delay_s:.1f} s for a lock without a live holder")
+
+    def leave(self, name: str, now_s: float) -> None:
+        """Record that client `name` has released the lock or given up."""
+        self._arrivals_s.pop(name, None)
+        self._left_s = now_s
 
 
 class LockChecker:
@@ -19,6 +66,8 @@ class LockChecker:
         self._leases: dict[str, list[tuple[str, Lease]]] = {}
         self.count = 0
         """Total number of lock acquisitions."""
+        self.queue: QueueChecker | None = None
+        """Set in runs of the queue workload."""
 
     def enter(self, key: str, name: str, lease: Lease) -> None:
         """Record that client `name` acquired the lock `key`, and check the lease against earlier ones."""

@@ -34,7 +34,8 @@ class Nemesis:
         self.damaged: set[int] = set()
         """Nodes that are allowed to stay down, because one of their rows was corrupted or lost."""
         self.is_over = False
-        self.dead_clients: set[str] = set()
+        self.dead_clients: dict[str, float] = {}
+        """The loop time at which each killed client died."""
         self._active: list[Fault] = []
         self._cuts: dict[Fault, Fault] = {}
         """The partition that each triggered "last copy" fault has created."""
@@ -178,7 +179,7 @@ class Nemesis:
         name = client_name(int(fault.amount))
         if name in self.world.clients:
             self.world.kill_client(name)
-            self.dead_clients.add(name)
+            self.dead_clients.setdefault(name, self.world.loop.time())
 
     # -- applying the fault state
 

@@ -25,6 +25,7 @@ from scripts.harness.checkers.history import Operation
 from scripts.harness.checkers.operation import describe
 from scripts.harness.simulator.crdt_check import TYPES
 from scripts.harness.simulator.hints_only import disable_anti_entropy
+from scripts.harness.simulator.lock_check import QueueChecker, is_queue_workload
 from scripts.harness.simulator.membership import END_S, Operator
 from scripts.harness.simulator.nemesis import Nemesis, client_name
 from scripts.harness.simulator.oracle import Oracle
@@ -156,6 +157,8 @@ class Trial:
         self.context = RunContext(self.world, self.oracle, scenario.value_bytes)
         self.context.locks.clocks_differ = not clocks_are_correct(scenario)
         self.nemesis = Nemesis(self.world, scenario, self._on_start)
+        if is_queue_workload(scenario):
+            self.context.locks.queue = QueueChecker(self.nemesis.dead_clients)
         self.world.on_disk_lost = self.oracle.on_disk_lost
         self.oracle.live_replica_count = self.world.live_replica_count
         self.operator = Operator(self.world, scenario, self.nemesis)

@@ -11,12 +11,13 @@ Sources: Groce et al., "Swarm testing" (2012); FoundationDB's BUGGIFY for the li
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
 from scripts.harness.simulator import faults
 from scripts.harness.simulator.faults import CLOCK_FAULTS, PERMANENT
+from scripts.harness.simulator.lock_check import QUEUE_TTL_MS
 from scripts.harness.simulator.scenario import Action, Change, Cluster, Fault, Scenario
 from scripts.harness.txn_workload import ACCOUNTS, CALLS
 
@@ -92,6 +93,8 @@ class Bias:
     """Number of clients that watch a key."""
     locks: int = 0
     """Number of times that each client acquires a lock."""
+    queued_locks: int = 0
+    """Number of times that each client then waits its turn for a lock with a long TTL (`lock_check`)."""
     sums: bool = False
     """Whether counters are incremented with `add` instead of `update`."""
     has_sessions: bool = False
@@ -158,6 +161,7 @@ def draw(seed: int, bias: Bias = NO_BIAS) -> Scenario:
         )
     clients = tuple(_with_a_watch(watching, acts) if at < watchers else acts for at, acts in enumerate(clients))
     clients = tuple(_with_locks(watching, acts, locks) for acts in clients)
+    clients = tuple((*acts, *_queued_locks(watching, bias.queued_locks)) for acts in clients)
     wrong = _draw_faults(rng, bias, cluster, len(clients), horizon_ms)
     if not compares and chance.random() < 0.5:
         wrong = (_long_partition(chance, cluster, horizon_ms), *wrong)
@@ -307,6 +311,13 @@ def _with_locks(rng: random.Random, acts: tuple[Action, ...], count: int) -> tup
         act = Action("lock", ("lock",), ttl_ms=ttl_ms, timeout_ms=3000, option=rng.choice(("0", "0.5", "2")))
         acts = (*acts[:at], act, *acts[at:])
     return acts
+
+
+def _queued_locks(rng: random.Random, count: int) -> Iterator[Action]:
+    """Yield `count` acquisitions of the shared lock, held long enough that the other clients queue up."""
+    for _ in range(count):
+        pause_ms, held = rng.choice((0.0, 0.0, 1500.0)), rng.choice(("0", "0.1", "0.4"))
+        yield Action("lock", ("lock",), ttl_ms=QUEUE_TTL_MS, timeout_ms=60_000, pause_ms=pause_ms, option=held)
 
 
 def _long_partition(rng: random.Random, cluster: Cluster, horizon_ms: float) -> Fault:

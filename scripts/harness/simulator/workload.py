@@ -383,13 +383,20 @@ class Worker:
 
     async def lock(self, act: Action, key: str) -> None:
         """Acquire the lock if it becomes free in time, check it, and hold it for a while."""
+        queue = self._context.locks.queue
+        if queue is not None:
+            queue.arrive(self._name, self._loop.time())
         with suppress(KvError):
             async with self._kv.lock(key, ttl=act.ttl_ms / 1000, wait=act.timeout_ms / 1000) as lease:
+                if queue is not None:
+                    queue.serve(self._name, self._loop.time())
                 self._context.locks.enter(key, self._name, lease)
                 until_ms = WALL_EPOCH_MS + (lease.lost.at_s - EPOCH_S) * 1000
                 item = await self._kv.get(key, consistency="strong", timeout=act.ttl_ms / 1000)
                 self._context.locks.check_key(key, self._name, lease, until_ms, item)
                 await asyncio.sleep(act.ttl_ms / 1000 * float(act.option))
+        if queue is not None:
+            queue.leave(self._name, self._loop.time())
 
     async def _write(self, act: Action, key: str, value: str | None) -> None:
         """Make an eventual write, or an eventual delete if `value` is None."""

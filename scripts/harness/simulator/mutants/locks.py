@@ -1,9 +1,13 @@
-"""Mutants that let two clients believe that they hold the same lock (R81)."""
+"""Mutants that let two clients believe that they hold the same lock, or that break the lock's queue (R81)."""
 
 from __future__ import annotations
 
+import asyncio
+from typing import Any
+
 from kvclient import runtime
 from kvclient.ops.lock import Lease
+from kvclient.ops.lock_queue import LockQueue, Waiter
 from scripts.harness.simulator.patching import Patcher
 
 
@@ -25,3 +29,25 @@ def lease_is_timed_from_the_reply(patch: Patcher) -> None:
         lease.lost.at_s = runtime.now_s() + lease._ttl_s
 
     patch.setattr(Lease, "_write", mutated)
+
+
+def new_arrival_skips_the_queue(patch: Patcher) -> None:
+    """A call tries the lock's key before it looks at the queue, so it can win the race against the next waiter."""
+
+    async def mutated(queue: LockQueue, waiter: Waiter) -> bool:
+        return True
+
+    patch.setattr(LockQueue, "is_empty", mutated)
+
+
+def dead_waiters_expire_in_turn(patch: Patcher) -> None:
+    """A waiter gives each dead predecessor a TTL of its own, counted from when it starts to watch that predecessor."""
+    wait = LockQueue._wait_until_gone
+
+    async def mutated(queue: LockQueue, entry: Any) -> None:
+        until_s = queue._cluster.loop.time() + queue._waiters[0].ttl_s
+        await wait(queue, entry)
+        if entry in queue._entries:  # a client that leaves in good order removes its entry
+            await asyncio.sleep(until_s - queue._cluster.loop.time())
+
+    patch.setattr(LockQueue, "_wait_until_gone", mutated)

@@ -154,6 +154,16 @@ LOCKED: Final = Bias(
     horizon_ms=3000.0,
 )
 """Clients that contend for one lock, get delayed responses, and crash."""
+QUEUED: Final = replace(
+    LOCKED,
+    locks=0,
+    queued_locks=3,
+    limits={"max_offset_ms": 100, "key_queue_max": 1024, "requests_in_flight_max": 16384, "round_timeout_s": 1.0},
+    is_steered=False,
+    faults=("client",),
+    fault_count=3,
+)
+"""Clients that queue for one lock on a healthy cluster, some of which crash while they wait."""
 WATCHED: Final = replace(PARTITIONS, is_steered=False, fs=("put", "delete"), watchers=3)
 
 TRANSACTED: Final = Bias(transactions=1.0)
@@ -420,6 +430,8 @@ MUTANTS: Final = (
         bias=LOCKED,
     ),
     Mutant(locks.lease_is_timed_from_the_reply, "R81", "a lease outlasts the lock's key", seeds=100, bias=LOCKED),
+    Mutant(locks.new_arrival_skips_the_queue, "R81", "a lock waiter is overtaken", seeds=100, bias=QUEUED),
+    Mutant(locks.dead_waiters_expire_in_turn, "R81", "each dead waiter adds a TTL of delay", seeds=100, bias=QUEUED),
     Mutant(transactions.status_check_leaves_no_fence, "R55", TORN, 100, TRANSACTED),
     Mutant(transactions.commit_after_first_prewrite, "R55", TORN, 100, TRANSACTED),
     Mutant(transactions.abort_rolls_back_every_run, "R55", TORN, 300, TRANSACTED),
