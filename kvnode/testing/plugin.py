@@ -78,4 +78,6 @@ def _local_copy(config: object) -> Config:
     """Copy the node count, stores and limits of `config`, but not its possibly production hosts, paths and users."""
     if not isinstance(config, Config):
         raise TypeError(f"kv_config must return kvnode.config.load(PATH) or kvnode.config.local(NODES), not {config!r}")
-    return replace(local(len(config.nodes)), stores=config.stores, limits=config.limits)
+    return replace(
+        local(len(config.nodes)), stores=config.stores, limits=config.limits, undeclared_stores=config.undeclared_stores
+    )
