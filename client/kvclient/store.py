@@ -23,6 +23,7 @@ from kvclient.ops import scan as scans
 from kvclient.ops.atomically import Transaction, TxnRetryLoop, note_write, note_writes
 from kvclient.ops.batch import each, unique_keys
 from kvclient.ops.explain import explain_key
+from kvclient.ops.lock import Lease
 from kvclient.ops.read import cached_or_session
 from kvclient.ops.transact import KeySteps
 from kvclient.ops.update import Update
@@ -382,10 +383,10 @@ class Store:
             change = Mutation(name, PUT, check, etag_on_wire(etag), content, ttl_ms, plan.strong_w)
             reply, issued_at_ms = await write.mutate(self._cluster, change, timeout_s, operation_id)
             item = results.item_applied(self._seen, key, change, reply, issued_at_ms)
-            note_write(name)
+            note_write(self._cluster, name)
             return item
         reply = await write.write(self._cluster, name, plan.w, content, ttl_ms, timeout_s, exactly_once=once)
-        note_write(name)
+        note_write(self._cluster, name)
         version = reply.version
         self._seen.note(name, version)
         stamp_ms = version_stamp_ms(version)
@@ -495,13 +496,13 @@ class Store:
         if not plan.strong and etag is None and operation_id is None:
             applied = await write.write(self._cluster, name, plan.w, b"", 0, timeout_s, exactly_once=once)
             self._seen.note(name, applied.version)
-            note_write(name)
+            note_write(self._cluster, name)
             return
         check = CHECK_NONE if etag is None else select_check(plan, etag, create=False)
         change = Mutation(name, DELETE, check, etag_on_wire(etag), b"", 0, plan.strong_w)
         reply, _ = await write.mutate(self._cluster, change, timeout_s, operation_id)
         results.version_applied(self._seen, key, change, reply)
-        note_write(name)
+        note_write(self._cluster, name)
 
     async def add(
         self,
@@ -550,7 +551,7 @@ class Store:
         reply, issued_at_ms = await write.mutate(self._cluster, change, timeout_s, operation_id)
         if isinstance(reply, Conflict):
             raise add.make_error(amount, least, results.current_item(self._seen, key, change, reply))
-        note_write(name)
+        note_write(self._cluster, name)
         return results.item_applied(self._seen, key, change, reply, issued_at_ms)
 
     async def remove(
@@ -616,7 +617,7 @@ class Store:
 
     def _lock(
         self, key: str, ttl: float, wait: float | None, value: Any, thread: object = None
-    ) -> AbstractAsyncContextManager[lock.Lease]:
+    ) -> AbstractAsyncContextManager[Lease]:
         """Implement `lock`. The sync client passes the calling thread, which then owns the lock instead of a task."""
         self._row_name(key)
         if self.type != "value":
@@ -686,7 +687,7 @@ class Store:
         call = Update(key, self._row_name(key), function, default, self._encode, read, r, ttl_ms, timeout_s)
         try:
             item = await update.run(self._cluster, self._updates.take, call, operation_id)
-            note_write(call.name)
+            note_write(self._cluster, call.name)
             return item
         finally:  # updates are batched across sessions, so take the observed version from the client
             if version := self._cluster.seen.version(call.name):
@@ -754,7 +755,7 @@ class Store:
         parts = [self._part(*each) for each in (key.items() if isinstance(key, Mapping) else [(key, operations)])]
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
         made = await transact.run(self._cluster, self._seen, parts, timeout_s, operation_id)
-        note_writes(parts)
+        note_writes(self._cluster, parts)
         return made if isinstance(key, Mapping) else made.get(key)
 
     async def atomically(

@@ -18,7 +18,7 @@ from kvclient.wire import messages as m
 from kvclient.wire.crdt import TAG_COUNTER, TYPES
 from kvclient.wire.messages import Message
 from kvclient.wire.status import HotKey, NodeStatus
-from kvclient.wire.values import STAMP_BYTES, VERSION_BYTES
+from kvclient.wire.values import NO_VERSION, STAMP_BYTES, VERSION_BYTES
 from kvnode.cluster.peers import ClientLink, Link
 from kvnode.cluster.rpc import EXPIRED, NEXT_REPLY, UNSENT, Rpc, RpcTable, Steps
 from kvnode.cluster.view import BadName, Placement
@@ -33,10 +33,10 @@ from kvnode.coordinator.scan import Scans
 from kvnode.coordinator.slow_requests import SlowRequestQueue
 from kvnode.coordinator.strong.rounds import Strong
 from kvnode.coordinator.txn.two_phase_commit import Transactions
-from kvnode.coordinator.validation import BadField, Edits
+from kvnode.coordinator.validation import BadField, Edits, is_token_counter
 from kvnode.core.acl import READ, User
 from kvnode.core.model.hlc import is_plausible
-from kvnode.core.model.operation import CHECK_NONE, Operation, Result, read_operation
+from kvnode.core.model.operation import CHECK_NONE, Edit, Operation, Result, read_operation
 from kvnode.core.model.version import version_timestamp
 from kvnode.metrics import STATUS, Statistics
 from kvnode.runtime import Runtime
@@ -95,7 +95,7 @@ class Admission:
         self._slow_requests = slow_requests
         self._maintenance = maintenance
         self._statistics = statistics
-        self._clock = runtime.clock
+        self._clock, self._rng = runtime.clock, runtime.rng
         self._limits = limits
         self._timeout_ms_max = int(limits.timeout_s_max * 1000)
         self._value_bytes_in_flight_max = limits.outbox_bytes_max // 4
@@ -304,12 +304,27 @@ class Admission:
         self._edits.check_content(message.content, message.ttl_ms)
         write.content, write.ttl_ms = message.content, message.ttl_ms
         request.weigh(message.content)
-        if not placement.is_local:
+        if is_token_counter(message.name):
+            self._write_token_counter(request, placement, message)
+        elif not placement.is_local:
             self._eventual.keep(write)
         elif len(timestamp) in (0, STAMP_BYTES):
             self._eventual.write(write, timestamp)
         else:
             raise BadField(f"timestamp must be {STAMP_BYTES} bytes long, got {len(timestamp)}")
+
+    def _write_token_counter(self, request: Request, placement: Placement, message: m.Write) -> None:
+        """Run an eventual write to a fencing token counter as a strong one, which can keep the maximum (R81).
+
+        Taking a maximum is idempotent, so a retry does not need the operation id of the first attempt.
+        """
+        if not placement.is_local:
+            request.fail_no_quorum(self._peers, placement, placement.quorums.q2, is_write=True)
+            return
+        step = Edit(CHECK_NONE, NO_VERSION, message.content, 0, never_lowers=True)
+        series, now_ms = self._rng.getrandbits(64).to_bytes(8, "big"), self._clock.wall_ms()
+        operation = Operation((step,), series, 1, 1, 1, now_ms, now_ms + message.timeout_ms, request.reply_result)
+        self._strong.submit(placement.prefix + message.name, placement, operation)
 
     def _merge(self, request: Request, placement: Placement, merge: m.Merge) -> None:
         deadline_s, w = self._check_eventual(request, placement, merge.timeout_ms, merge.w)

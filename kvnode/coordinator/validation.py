@@ -15,6 +15,7 @@ from kvclient.wire.integers import OPERAND_BYTES, operand_unpack
 from kvclient.wire.values import NO_VERSION, TAG_JSON, TTL_MS_MAX, Version, content_tag, parse_etag
 from kvnode.cluster.view import Placement
 from kvnode.config import Limits
+from kvnode.core.acl import LOCK_TOKENS
 from kvnode.core.model.crdt import CrdtOp, parse_op
 from kvnode.core.model.operation import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, Edit
 
@@ -37,21 +38,21 @@ class Edits:
     def parse(self, placement: Placement, mutate: m.Mutate) -> tuple[Edit, ...]:
         """Return the steps of a single-key mutation. Raises BadField."""
         if mutate.action == m.TRANSACT:
-            return self.parse_packed(placement, mutate.content, mutate.issued_at_ms)
+            return self.parse_packed(placement, mutate.name, mutate.content, mutate.issued_at_ms)
         step = self._parse_step(
             placement, mutate.action, mutate.check, mutate.etag, mutate.content, mutate.ttl_ms, mutate.issued_at_ms
         )
-        return (step,)
+        return protect_tokens(mutate.name, (step,))
 
-    def parse_packed(self, placement: Placement, packed: bytes, issued_at_ms: int) -> tuple[Edit, ...]:
-        """Return the steps encoded in `packed`, the content of a TRANSACT request. Raises BadField."""
+    def parse_packed(self, placement: Placement, name: bytes, packed: bytes, issued_at_ms: int) -> tuple[Edit, ...]:
+        """Return the steps for the key `name` in `packed`, the content of a TRANSACT request. Raises BadField."""
         steps = parse_steps(packed)
         if len(steps) > 1 and placement.store.type in TYPES:
             raise BadField(f"store {placement.store.name!r} holds CRDTs, which allow only one step per key")
-        return tuple([
+        return protect_tokens(name, tuple([
             self._parse_step(placement, action, check, etag, content, ttl_ms, issued_at_ms)
             for action, check, etag, content, ttl_ms in steps
-        ])  # fmt: skip
+        ]))  # fmt: skip
 
     def _parse_step(
         self, placement: Placement, action: int, check: int, etag: str, content: bytes, ttl_ms: int, issued_at_ms: int
@@ -102,6 +103,22 @@ class Edits:
             raise BadField(f"unknown content tag {content_tag(content)}; expected 0 (bytes) or 1 (JSON)")
         if not 0 <= ttl_ms <= TTL_MS_MAX:
             raise BadField(f"ttl must be 0 (never expires) to {TTL_MS_MAX} ms, got {ttl_ms} ms")
+
+
+def is_token_counter(name: bytes) -> bool:
+    """Return whether a wire name is that of a store's fencing token counter (R81)."""
+    return name.endswith(LOCK_TOKENS) and name.count(b"\0") == 1
+
+
+def protect_tokens(name: bytes, steps: tuple[Edit, ...]) -> tuple[Edit, ...]:
+    """Return `steps`, marked as `never_lowers` if they change a fencing token counter. CRDT steps ignore the mark."""
+    if not is_token_counter(name):
+        return steps
+    return tuple([
+        Edit(step.check, step.version, step.content, step.expires_at_ms, step.amount, step.least, step.crdt_op,
+             step.only_checks, never_lowers=True)
+        for step in steps
+    ])  # fmt: skip
 
 
 def parse_transaction(mutate: m.Mutate) -> tuple[int, list[tuple[bytes, int, bytes]]]:

@@ -38,7 +38,7 @@ MakeSteps = Callable[[Any, Sequence[Operation]], KeySteps]
 """Builds the `KeySteps` for a key, named as the caller names it, and a list of operations."""
 Read = Callable[[bytes], Awaitable[bytes]]
 _NO_STEP: Final[Step] = KEEP, CHECK_NONE, "", b"", 0
-SELF_CONFLICTS_MAX: Final = 2
+SELF_CONFLICTS_MAX: Final = 4
 """Number of consecutive tries in which a transaction function may invalidate its own reads before the call fails.
 
 A function that keeps doing so would never commit.
@@ -47,18 +47,18 @@ _enclosing: Final[ContextVar[tuple[TxnRetryLoop, ...]]] = ContextVar("enclosing 
 """The transactions whose functions the current code was called from."""
 
 
-def note_write(name: bytes) -> None:
+def note_write(cluster: ConnectionPool, name: bytes) -> None:
     """If called from within a transaction function, record that it wrote a key outside its transaction."""
     for enclosing in _enclosing.get():
-        enclosing.note_write(name)
+        enclosing.note_write(cluster, name)
 
 
-def note_writes(parts: Iterable[KeySteps]) -> None:
+def note_writes(cluster: ConnectionPool, parts: Iterable[KeySteps]) -> None:
     """Call `note_write` for each key that a committed transaction has changed."""
     if _enclosing.get():
         for part in parts:
             if any(step[0] != KEEP for step in part.steps):
-                note_write(part.name)
+                note_write(cluster, part.name)
 
 
 class _Touched:
@@ -257,9 +257,9 @@ class TxnRetryLoop:
         finally:
             _enclosing.reset(token)
 
-    def note_write(self, name: bytes) -> None:
+    def note_write(self, cluster: ConnectionPool, name: bytes) -> None:
         """Record that the transaction function has written a key through the client, bypassing the transaction."""
-        touched = self._run.get(name)
+        touched = self._run.get(name) if cluster is self._cluster else None
         if touched is not None and touched.is_checked and not self._run.is_over:
             self._run.overwritten = touched.part.key
 
@@ -305,7 +305,7 @@ class TxnRetryLoop:
         except OutcomeUnknown as error:
             text = f"the transaction may or may not be applied ({error.__cause__ or error}): read its keys to check"
             raise OutcomeUnknown(text, retryable=False) from error
-        note_writes(parts)
+        note_writes(self._cluster, parts)
         return True
 
     async def handle_error(self, error: Exception) -> None:

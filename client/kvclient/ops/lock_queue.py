@@ -299,7 +299,7 @@ class LockQueue:
                 entries.append(_Entry(ticket, self._client))
             else:
                 self._assign(ticket)
-        key, etag = queue_key(self._lock), self._item and self._item.etag
+        key, etag = queue_key(self._lock), None if self._item is None else self._item.etag
         try:
             if entries:
                 value = [list(entry) for entry in entries]

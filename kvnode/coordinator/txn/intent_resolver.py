@@ -231,7 +231,8 @@ class IntentResolver:
             )
             return
         try:
-            steps = self._edits.parse_packed(placement, packed, message.issued_at_ms) if packed else ()
+            name = key[len(placement.prefix) :]
+            steps = self._edits.parse_packed(placement, name, packed, message.issued_at_ms) if packed else ()
         except BadField:  # this node's limits differ from the coordinator's
             _send_result(link, number, Result(NOT_APPLIED, code=codes.LIMITS_DIFFER))
             return

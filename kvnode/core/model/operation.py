@@ -20,9 +20,11 @@ __all__ = ["CHECK_ABSENT", "CHECK_ETAG", "CHECK_NONE", "Edit", "Operation", "Res
 class Edit(ValueObject):
     """One step of a mutation: a precondition and a change. An operation's steps are applied all or nothing."""
 
-    __slots__ = ("amount", "check", "content", "crdt_op", "expires_at_ms", "least", "only_checks", "version")
+    __slots__ = (
+        "amount", "check", "content", "crdt_op", "expires_at_ms", "least", "never_lowers", "only_checks", "version",
+    )  # fmt: skip
     __match_args__: ClassVar[tuple[str, ...]] = (
-        "check", "version", "content", "expires_at_ms", "amount", "least", "crdt_op", "only_checks",
+        "check", "version", "content", "expires_at_ms", "amount", "least", "crdt_op", "only_checks", "never_lowers",
     )  # fmt: skip
 
     def __init__(
@@ -35,6 +37,7 @@ class Edit(ValueObject):
         least: int = 0,
         crdt_op: CrdtOp | None = None,
         only_checks: bool = False,
+        never_lowers: bool = False,
     ) -> None:
         self.check = check
         """CHECK_NONE, CHECK_ETAG (the current version must be `version`), or CHECK_ABSENT (the key must not exist)."""
@@ -51,6 +54,8 @@ class Edit(ValueObject):
         self.crdt_op = crdt_op
         """The operation to apply to a CRDT value. If set, this is the only step and `content` is empty (R87)."""
         self.only_checks = only_checks
+        self.never_lowers = never_lowers
+        """Whether the key is a fencing token counter, which is never lowered or deleted and never expires (R81)."""
 
 
 class TxnStep(Protocol):

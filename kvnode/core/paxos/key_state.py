@@ -86,6 +86,11 @@ class WorkingState:
             if total is None or not content:
                 expires_at_ms = step.expires_at_ms
             new_content = step.content if total is None else integer_content(total)
+            if step.never_lowers:
+                expires_at_ms = 0
+                if _lowers(content, new_content):
+                    new_content = content
+                    total = None if total is None else parse_integer(content)
             changed = changed or bool(content or new_content)
             content = new_content
         if not changed:
@@ -112,6 +117,12 @@ def _sum(content: bytes, amount: int, least: int) -> int | None:
     """Return the integer in `content` plus `amount`, or None if it is not an integer or out of range (R72)."""
     number = parse_integer(content)
     return None if number is None or not least <= number + amount <= INTEGER_MAX else number + amount
+
+
+def _lowers(content: bytes, new_content: bytes) -> bool:
+    """Return whether `content` is an integer, and `new_content` is a smaller integer, another value or empty."""
+    before, after = parse_integer(content), parse_integer(new_content)
+    return bool(content) and before is not None and (not new_content or after is None or after < before)
 
 
 def precondition_fails(steps: tuple[Edit, ...], body: bytes) -> bool:

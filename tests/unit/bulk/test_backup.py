@@ -138,9 +138,7 @@ async def test_restoring_a_line_twice_applies_it_once(kv: kvclient.Kv, new: Any,
     assert not journal.exists()
 
 
-@pytest.mark.parametrize(
-    ("key", "ttl"), [("lasting", None), ("expiring", 3600), ("more", None), ("more", 3600), ("lock-tokens", None)]
-)
+@pytest.mark.parametrize(("key", "ttl"), [("lasting", None), ("expiring", 3600), ("more", None), ("more", 3600)])
 async def test_a_concurrent_write_by_another_client_is_detected_and_not_overwritten(
     kv: kvclient.Kv, new: Any, file: Path, key: str, ttl: int | None
 ) -> None:

@@ -421,10 +421,11 @@ async def test_an_exception_is_not_propagated_if_its_reads_cannot_be_validated(c
 
 async def test_a_transaction_that_always_conflicts_raises_deadline_exceeded(cluster: Any, kv: kvclient.Kv) -> None:
     await stored(kv, ada=10_000, bob=0)
+    other = await cluster.connect()
 
     async def lose(tx: Transaction) -> None:
         await move(tx)
-        await kv.put("ada", 10_000, consistency="strong")
+        await other.put("ada", 10_000, consistency="strong")
 
     with pytest.raises(kvclient.DeadlineExceeded, match=r"conflicted with other writes \d+ times within 0.3 s"):
         await kv.atomically(lose, timeout=0.3)
