@@ -191,6 +191,7 @@ def put(
 
     if (value is None) == (file is None):
         raise click.UsageError("pass exactly one of VALUE and --file")
+    stored: object
     if value is None or value == "-":
         stored = jsonl.read_value(file or sys.stdin.buffer)
     else:
@@ -242,7 +243,10 @@ def _operand(type_: str, what: tuple[str, ...]) -> int | list[str]:
             )
     if len(what) > 1:
         raise InvalidRequest(f"expected one integer to add, got {len(what)}")
-    return int(what[0])
+    try:
+        return int(what[0])
+    except ValueError as error:  # Python converts at most 4,300 digits
+        raise InvalidRequest(f"amount must fit in 64 bits, but has {len(what[0]):,} digits") from error
 
 
 def _print_updated(item: Item, as_json: bool) -> None:
