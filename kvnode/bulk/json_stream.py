@@ -35,13 +35,21 @@ def check_size(entry: str | bytes, value_bytes_max: int) -> None:
     Parsing many small elements takes twenty times their size in memory. An entry may be larger than its value only if
     the value is a single string that is escaped or in base64.
     """
-    if len(entry) > max(value_bytes_max, _SIBLINGS_BYTES_MAX) + _WRAPPER_BYTES_MAX:
-        outline = _Outline()
-        for at in range(0, len(entry), streams.CHUNK_BYTES):
-            chunk = entry[at : at + streams.CHUNK_BYTES]
-            outline.feed(chunk if isinstance(chunk, str) else chunk.decode(streams.VIEW))
-            if outline.unquoted > _WRAPPER_BYTES_MAX:
-                raise InvalidRequest(f"the value is too large: about {len(entry):,} bytes, limit {value_bytes_max:,}")
+    bytes_max = max(value_bytes_max, _SIBLINGS_BYTES_MAX) + _WRAPPER_BYTES_MAX
+    if len(entry) <= bytes_max:
+        return
+    outline, escapes = _Outline(), 0
+    for at in range(0, len(entry), streams.CHUNK_BYTES):
+        chunk = entry[at : at + streams.CHUNK_BYTES]
+        chunk = chunk if isinstance(chunk, str) else chunk.decode(streams.VIEW)
+        outline.feed(chunk)
+        escapes += chunk.count("\\")
+        if outline.unquoted > _WRAPPER_BYTES_MAX:
+            break
+    # Base64 stores three bytes in four, and an escape stores at least one byte in six.
+    stored_bytes_min = min(len(entry) * 3 // 4 if entry.isascii() else len(entry), len(entry) - 5 * escapes)
+    if outline.unquoted > _WRAPPER_BYTES_MAX or stored_bytes_min > bytes_max:
+        raise InvalidRequest(f"the value is too large: about {len(entry):,} bytes, limit {value_bytes_max:,}")
 
 
 class _Outline:

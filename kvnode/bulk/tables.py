@@ -26,6 +26,7 @@ HEADER_ROWS_MAX = 50
 """The header must be among this many rows at the start."""
 COLUMNS_MAX = 16_384
 """Maximum number of columns in a row. It equals the column limit of a spreadsheet."""
+ROW_LINES_MAX = 100_000
 _ATTRIBUTES = ("store", "expires_at")
 _EXCEL_HINT = re.compile(r'"?sep=(.)"?[\r\n]')
 
@@ -62,7 +63,9 @@ def find_header(head: str, delimiters: str, columns: Columns) -> Header:
             names = [cell.encode(streams.VIEW).decode(errors="replace").strip() for cell in row]
             if index == 0:
                 first_rows.append(Header(delimiter, names, line))
-            if len(names) > 1 and key in map(_folded, names):
+            # Below other rows, a cell "key" alone may be data in a file that has no header.
+            is_header = index == 0 or columns.key or any(_folded(name) in jsonl.CONTENTS for name in names)
+            if is_header and len(names) > 1 and key in map(_folded, names):
                 is_padded = all(cell.startswith(" ") for cell in row[1:])
                 names = [name.strip('"') for name in names] if is_padded else names
                 headers.append(Header(delimiter, names, line, index > 0, is_padded))
@@ -165,6 +168,10 @@ class TableReader:
                 if number - last > streams.BLANK_LINES_MAX:
                     raise streams.too_many_blank_lines(last + 1)
                 continue
+            if number - self._row_line >= ROW_LINES_MAX:
+                raise InvalidRequest(
+                    f"line {self._row_line}: the row has more than {ROW_LINES_MAX:,} lines; add the closing quote"
+                )
             if len(line) > COLUMNS_MAX and _is_too_wide(line, delimiter, is_quoted=self._row_bytes > 0):
                 raise InvalidRequest(f"line {self._row_line}: the row has more than {COLUMNS_MAX:,} columns")
             last = number

@@ -62,6 +62,8 @@ def read_lines(file: IO[bytes]) -> list[tuple[int, bytes]]:
                 f"line {number}: a transaction has at most {OPERATIONS_MAX:,} operations in {INPUT_BYTES_MAX:,} bytes"
                 " of input; nothing was applied. Use `kvnode import` for more"
             )
+    if lines and lines[0][1].lstrip().startswith(b"["):
+        raise InvalidRequest("the input is a JSON array; put each operation on its own line, as `jq -c '.[]'` does")
     if not lines:
         raise InvalidRequest("the input has no operations; see `kvnode transact --help`")
     return lines

@@ -16,7 +16,7 @@ from kvclient.content import decode, encode
 from kvclient.errors import InvalidRequest
 from kvnode.bulk import formats, jsonl, streams
 from kvnode.bulk.formats import ReadOptions
-from kvnode.bulk.json_stream import JsonStream
+from kvnode.bulk.json_stream import JsonStream, check_size
 from kvnode.bulk.tables import Columns
 
 LIMIT = 1 << 16
@@ -123,7 +123,7 @@ REFUSED = {
     "line 2: .* truncated": '[{"key": "a", "value": 1}\n',
     "line 1: .* after the comma": '{"a": 1,}',
     "line 1: .* the end of the file, found": '{"a": 1} x',
-    "--key-column NAME, or pass --no-header": "ada,1\nbob,2\n",
+    "--key-column NAME, or pass --no-header": "ada,1\nkey,5\nbob,2\n",
     "choose with --value-column": "key,value,comment\na,1,x\n",
     '2 columns named "a"': "key,a,a\nk,1,2\n",
     "line 2: .* column without a name": "key,value\na,1,5\n",
@@ -151,6 +151,14 @@ def test_unusable_input_is_refused_with_its_cause(message: str) -> None:
     with pytest.raises(InvalidRequest, match=message) as refused:
         read(REFUSED[message])
     assert len(str(refused.value)) < 400
+
+
+def test_an_entry_may_exceed_the_value_limit_only_by_its_encoding() -> None:
+    limit = 5 << 20
+    check_size(json.dumps({"key": "k", "base64": "A" * (limit * 4 // 3)}), limit)
+    check_size(json.dumps({"key": "k", "json": json.dumps(["a"] * (limit // 5))}), limit)
+    with pytest.raises(InvalidRequest, match="too large"):
+        check_size(json.dumps({"key": "k", "value": "a" * 2 * limit}), limit)
 
 
 class Endless(io.BytesIO):

@@ -12,7 +12,7 @@ from kvclient.net import credentials, files
 from kvclient.net.addresses import parse_seeds
 from kvnode import config
 from kvnode.bulk import jsonl
-from kvnode.cli import transact
+from kvnode.cli import app, transact
 from kvnode.dapr import component_files
 
 ENCODINGS = ["utf-8-sig", "utf-16", "utf-32"]
@@ -85,6 +85,13 @@ def test_oversized_token_and_certificate_files_are_refused(tmp_path: Path, monke
 def test_a_transaction_stops_reading_at_its_limit() -> None:
     with pytest.raises(InvalidRequest, match="line 4097: a transaction has at most 4,096 operations"):
         transact.read_lines(io.BytesIO(b"{}\n" * 5000))
+
+
+def test_an_error_that_quotes_a_huge_argument_stays_short(capsys: pytest.CaptureFixture[str]) -> None:
+    for argument in ("x" * 100_000, "x " * 50_000):
+        assert app._exit_code(InvalidRequest(f"cannot use {argument}; try another")) == app.USAGE
+        message = capsys.readouterr().err
+        assert (len(message) < 2000, message.endswith("; try another\n")) == (True, True)
 
 
 def test_a_deeply_nested_argument_is_refused_instead_of_stored_as_text() -> None:

@@ -1,0 +1,67 @@
+"""Mistyped store names: the client's warning, and the cluster setting that refuses undeclared stores."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from scripted import ScriptedCluster
+
+from kvclient import InvalidRequest, Put
+from kvclient.net.store_names import closest
+from kvnode import config
+
+
+@pytest.fixture
+async def typed() -> AsyncIterator[ScriptedCluster]:
+    scripted = ScriptedCluster(merging=("counter",))
+    await scripted.start()
+    yield scripted
+    await scripted.close()
+
+
+@pytest.mark.parametrize(
+    ("name", "meant"),
+    [("sesions", "sessions"), ("SESSIONS", "sessions"), ("session", "sessions"), ("orders", None), ("shard2", None)],
+)
+def test_only_a_similar_name_counts_as_mistyped(name: str, meant: str | None) -> None:
+    assert closest(name, ["default", "sessions", "shard1"]) == meant
+
+
+async def test_a_client_warns_once_per_name(typed: ScriptedCluster, caplog: pytest.LogCaptureFixture) -> None:
+    kv = await typed.connect()
+    for name in ("countr", "counter", "orders", "countr"):
+        kv.session().store(name)
+    (warning,) = [record.getMessage() for record in caplog.records if record.name.startswith("kvclient")]
+    assert "'countr' is not declared" in warning
+    assert "did you mean 'counter'?" in warning
+
+
+async def test_nodes_refuse_every_request_for_a_key_of_an_undeclared_store(typed: ScriptedCluster) -> None:
+    world = typed.world
+    world.config = replace(world.config, undeclared_stores="refuse")
+    for index in range(3):
+        world.restart(index)
+        world.run()
+    kv = await typed.connect()
+    other = kv.store("other")
+    for call in (
+        lambda: other.put("k", 1),
+        lambda: other.put("k", 1, consistency="strong"),
+        lambda: other.get("k"),
+        lambda: kv.transact({"a": Put(1), ("other", "k"): Put(1)}),
+    ):
+        with pytest.raises(InvalidRequest, match="store 'other' is not declared"):
+            await call()
+    assert await kv.get("a", consistency="strong") is None
+    await kv.transact({"a": Put(1), "b": Put(2)})
+    assert (await kv.get("b", consistency="strong")).value == 2
+
+
+def test_the_setting_is_written_only_if_it_is_not_the_default(tmp_path: Path) -> None:
+    usual = config.local(3, tmp_path)
+    strict = replace(usual, undeclared_stores="refuse")
+    assert "undeclared_stores" not in usual.to_toml(), "release 0.2 rejects unknown keys"
+    assert config.parse(strict.to_toml(), tmp_path) == strict
