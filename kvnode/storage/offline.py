@@ -5,16 +5,22 @@ links to the table files, and copies of the write-ahead logs without their damag
 
 An iterator stops at a corrupt block, and a sparse table's block can span many intact rows of the other tables. The
 reader therefore bisects for the next key at which an iterator works, and reads the range up to it without block
-checksums. This is safe because every row has its own checksum (R46).
+checksums. No corrupt row gets through, because every row has its own checksum (R46). RocksDB can crash on a corrupt
+block that it has not verified, so a child process reads that range.
 """
 
 from __future__ import annotations
 
+import resource
+import signal
+import struct
+import subprocess
+import sys
 from collections.abc import Generator, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, TemporaryFile
 
 from rocksdict import AccessType, Options, Rdict, ReadOptions
 
@@ -28,6 +34,10 @@ _FILES_OPEN_MAX = 64
 """Table files kept open for each directory. A scan needs one for each level and each level-0 file."""
 _BISECT_BYTES = 64
 """Precision of the search for the next readable key after a corrupt block, in bytes beyond a key's length."""
+_STALL_S = 60
+"""The child process ends if one row takes this long, because a corrupt block may also cause an endless loop."""
+_SIZES = struct.Struct(">II")
+"""The sizes of the key and the row, which precede each row in the child's output."""
 
 Rows = Generator[tuple[bytes, bytes], None, bytes | None]
 
@@ -74,28 +84,20 @@ class OfflineRows:
             yield row_codec.meta_name(key), value
 
     def _readable(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        while start < end and (stuck := (yield from self._range(start, end, verify=True))) is not None:
+        while start < end and (stuck := (yield from _range(self._db, start, end, verify=True))) is not None:
             self.damage.regions += 1
             start = self._next_readable(stuck, end)
-            yield from self._range(stuck, start, verify=False)
+            yield from self._unverified(stuck, start)
 
-    def _range(self, start: bytes, end: bytes, *, verify: bool) -> Rows:
-        """Yield the rows with start <= key < end. If an error ends that early, return the first key not reached."""
-        options = ReadOptions()
-        options.set_iterate_upper_bound(end)
-        options.set_verify_checksums(verify)
-        cursor = self._db.iter(options)
-        cursor.seek(start)
-        while cursor.valid():
-            key = cursor.key()
-            yield key, cursor.value()
-            start = key + b"\0"
-            cursor.next()
-        try:
-            cursor.status()
-        except Exception:  # rocksdict raises the base class `Exception`.
-            return start
-        return None
+    def _unverified(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows of a range that a child process reads without block checksums, until it ends or crashes."""
+        line = [sys.executable, "-P", "-m", __name__, self._db.path(), start.hex(), end.hex()]
+        with TemporaryFile(dir=self._db.path()) as rows:
+            subprocess.run(line, stdin=subprocess.DEVNULL, stdout=rows, stderr=subprocess.DEVNULL, check=False)
+            rows.seek(0)
+            while len(sizes := rows.read(_SIZES.size)) == _SIZES.size:
+                key_bytes, row_bytes = _SIZES.unpack(sizes)
+                yield rows.read(key_bytes), rows.read(row_bytes)
 
     def _next_readable(self, stuck: bytes, end: bytes) -> bytes:
         """Return a key after `stuck` at which a seek succeeds, as early as bisection finds one, or else `end`."""
@@ -111,12 +113,39 @@ class OfflineRows:
         return min(high.to_bytes(width), end)
 
     def _can_seek(self, key: bytes, end: bytes) -> bool:
-        with closing(self._range(key, end, verify=True)) as rows:
+        with closing(_range(self._db, key, end, verify=True)) as rows:
             try:
                 next(rows)
             except StopIteration as stop:
                 return stop.value is None
         return True
+
+
+def _range(database: Rdict, start: bytes, end: bytes, *, verify: bool) -> Rows:
+    """Yield the rows with start <= key < end. If an error ends that early, return the first key not reached."""
+    options = ReadOptions()
+    options.set_iterate_upper_bound(end)
+    options.set_verify_checksums(verify)
+    cursor = database.iter(options)
+    cursor.seek(start)
+    while cursor.valid():
+        key = cursor.key()
+        yield key, cursor.value()
+        start = key + b"\0"
+        cursor.next()
+    try:
+        cursor.status()
+    except Exception:  # rocksdict raises the base class `Exception`.
+        return start
+    return None
+
+
+def _open(path: str) -> Rdict:
+    options = Options(raw_mode=True)
+    options.create_if_missing(False)
+    options.set_paranoid_checks(False)  # a damaged table must not keep the others from being read
+    options.set_max_open_files(_FILES_OPEN_MAX)
+    return Rdict(path, options, {"default": options}, AccessType.read_only(False))
 
 
 @contextmanager
@@ -134,12 +163,8 @@ def read_stopped(directory: Path) -> Iterator[OfflineRows]:
         for log in logs:
             with Path(scratch, log.name).open("wb") as copy:
                 copier.copy(log.read_bytes(), copy)
-        options = Options(raw_mode=True)
-        options.create_if_missing(False)
-        options.set_paranoid_checks(False)  # a damaged table must not keep the others from being read
-        options.set_max_open_files(_FILES_OPEN_MAX)
         try:
-            database = Rdict(scratch, options, {"default": options}, AccessType.read_only(False))
+            database = _open(scratch)
         except Exception as error:
             reason = str(error).replace(scratch, str(rows))
             raise StorageError(f"cannot open the database in {rows} ({reason}); leave this directory out") from error
@@ -147,3 +172,19 @@ def read_stopped(directory: Path) -> Iterator[OfflineRows]:
             yield OfflineRows(database, Damage(rows=copier.lost, regions=0 if logs else 1))
         finally:
             database.close()
+
+
+def _dump_unverified(path: str, start: bytes, end: bytes) -> None:
+    """The child process: write the rows with start <= key < end to stdout."""
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    signal.alarm(_STALL_S)
+    # Start at the last intact key, because a seek into a corrupt block crashes more often than a step into it.
+    for key, row in _range(_open(path), start.removesuffix(b"\0"), end, verify=False):
+        signal.alarm(_STALL_S)
+        if key >= start:
+            sys.stdout.buffer.write(_SIZES.pack(len(key), len(row)) + key + row)
+            sys.stdout.flush()
+
+
+if __name__ == "__main__":
+    _dump_unverified(sys.argv[1], bytes.fromhex(sys.argv[2]), bytes.fromhex(sys.argv[3]))

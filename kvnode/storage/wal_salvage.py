@@ -45,7 +45,8 @@ class LogCopier:
 
 def _batches(log: bytes) -> Iterator[bytes | None]:
     """Yield each complete batch, and None for each damaged region."""
-    at, fragments = 0, []
+    at = 0
+    fragments: list[bytes] = []
     while at + HEADER.size <= len(log):
         if (left := BLOCK_BYTES - at % BLOCK_BYTES) < HEADER.size:
             at += left
@@ -74,7 +75,7 @@ def _is_record(log: bytes, at: int) -> bool:
     if not FULL <= kind <= LAST or at % BLOCK_BYTES + HEADER.size + length > BLOCK_BYTES:
         return False
     start = at + HEADER.size
-    return stored == _checksum(kind, log[start : start + length])
+    return bool(stored == _checksum(kind, log[start : start + length]))
 
 
 def _checksum(kind: int, payload: bytes) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import shutil
+import sys
 from pathlib import Path
 
 import pytest
@@ -86,6 +87,28 @@ def test_reading_continues_after_a_damaged_block(tmp_path: Path, pattern: str, a
     found, damage = read(directory)
     assert ROWS - 50 < found < ROWS
     assert damage.regions == 1
+
+
+def test_a_damaged_sparse_table_does_not_hide_the_rows_of_other_tables(tmp_path: Path) -> None:
+    directory, options = crashed(tmp_path, flushed=True), _options(LIMITS)
+    database = Rdict(str(directory / "rows"), options, {"default": options})
+    for number in (0, ROWS - 1):
+        database[key(number)] = row_codec.encode(key(number), image(number + 1))
+    database.flush()
+    database.close()
+    table = max((directory / "rows").glob("*.sst"))
+    overwrite(table, table.read_bytes().index(row_codec.encode(key(0), image(1))[-4:]))
+    assert read(directory) == (ROWS - 1, Damage(rows=1, regions=1))
+
+
+def test_a_crash_of_the_unverified_read_costs_only_its_block(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    directory, crashing = crashed(tmp_path, flushed=True), tmp_path / "crashing"
+    crashing.write_text("#!/bin/sh\nprintf abc\nkill -KILL $$\n")
+    crashing.chmod(0o700)
+    monkeypatch.setattr(sys, "executable", str(crashing))
+    overwrite(only(directory, "*.sst"), 9000)
+    found, damage = read(directory)
+    assert (ROWS - 50 < found < ROWS, damage) == (True, Damage(regions=1))
 
 
 def test_a_missing_log_is_reported_and_a_missing_manifest_is_an_error(tmp_path: Path) -> None:
