@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from kvclient import runtime
 from kvclient.errors import InvalidRequest, KvError
 from kvnode.admin import output
 from kvnode.cli import base
@@ -145,7 +144,7 @@ async def _run(
     from kvnode.cli import lock_watchdog
 
     def deadline_s() -> float:
-        return lease.lost.at_s - runtime.now_s() + time.monotonic() - min(MARGIN_S_MAX, ttl_s / 10)
+        return lease.lost.remaining_s + time.monotonic() - min(MARGIN_S_MAX, ttl_s / 10)
 
     tree = lock_watchdog.ProcessTree()
     deadlines_out, deadlines_in = _pipe()

@@ -6,9 +6,8 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Final
 
-from kvclient import Item, Store, runtime
-from kvclient.errors import KvError
-from kvclient.ops.lock_queue import is_transient
+from kvclient import Item, Store
+from kvclient.errors import InternalError, KvError
 from kvnode.admin import output
 
 PAUSE_S: Final = 0.5
@@ -28,9 +27,9 @@ async def watch_through_outages(store: Store, key: str) -> AsyncIterator[Item | 
                     last = [item]
                     yield item
         except KvError as error:
-            if not is_transient(error):
+            if not (error.retryable or isinstance(error, InternalError)):
                 raise
             if not is_interrupted:
                 output.notice(f"the watch is interrupted and keeps retrying: {error}")
                 is_interrupted = True
-            await asyncio.sleep(PAUSE_S * (0.5 + runtime.fraction()))
+            await asyncio.sleep(PAUSE_S)

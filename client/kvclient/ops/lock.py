@@ -41,6 +41,11 @@ class Loss:
         self._is_over = True
         self._event.set()
 
+    @property
+    def remaining_s(self) -> float:
+        """Seconds until the lease expires unless it is renewed; negative once it has expired."""
+        return self.at_s - runtime.now_s()
+
     def __bool__(self) -> bool:
         if runtime.now_s() >= self.at_s:  # a stalled process has not been notified yet
             self._is_over = True  # final, even if a renewal in flight succeeds
