@@ -161,6 +161,7 @@ async def test_crdts_are_joined_and_the_result_restores(tmp_path: Path) -> None:
     try:
         for cluster in (old, new):
             await cluster.start()
+        await (await old.connect()).add("lock-tokens", 7)
         for one, other in ((0, 1), (0, 2), (1, 2)):
             old.world.cut(one, other)
         for index in (0, 1):
@@ -170,7 +171,6 @@ async def test_crdts_are_joined_and_the_result_restores(tmp_path: Path) -> None:
             await kv.store("set").add("s", [str(index)], w=1)
             await kv.store("siblings").put("c", index, beside=True, w=1)
         await kv.put("expiring", 1, ttl=3600, w=1)
-        await kv.put("lock-tokens", 7, w=1)
         await kv.put(queue_key("lock"), 1, w=1)
         _, result = salvaged(old.world, tmp_path, 0, 1)
         assert result.summary.keys == 5
