@@ -59,8 +59,9 @@ class _Route(NamedTuple):
 
 
 class Api:
-    """The gateway's ASGI application. State requests fail until `begin`; it reports healthy between
-    `begin` and `end`.
+    """The gateway's ASGI application.
+
+    State requests fail until `begin` is called. The gateway reports itself healthy from then until `end` is called.
     """
 
     def __init__(
