@@ -38,7 +38,7 @@ _FIRST_LINE = msgspec.json.encode({jsonl.BEGIN: FORMAT}) + b"\n"
 _LEVEL = 1
 """The fastest gzip level, because compression shares one core with the rest of the backup."""
 _TOKEN_DIGITS_MAX = 18
-"""A longer lock token counter could overflow 64 bits when a restore increases it."""
+"""Maximum digits of a store's fencing token counter. A longer one could overflow 64 bits when a restore raises it."""
 
 
 class Tally(msgspec.Struct):
@@ -51,11 +51,14 @@ class Tally(msgspec.Struct):
     lock_tokens: int | None = None
     """The store's fencing token counter, if it has one. It is left out of the digest because a restore increases it."""
     digest: str = "0" * 16
-    """Sum modulo 2^64 of the XXH3-64 hashes of the other keys' lines, in hexadecimal."""
+    """Sum modulo 2^64 of the XXH3-64 hashes of the keys' export lines, in hexadecimal.
+
+    It excludes keys with an expiry time and the fencing token counter.
+    """
 
     @property
     def permanent(self) -> int:
-        """The number of keys that the digest covers."""
+        """The number of keys in the digest: all except those with an expiry time and the fencing token counter."""
         return self.keys - self.expiring - (self.lock_tokens is not None)
 
     def add(self, store: str, items: list[Item]) -> list[bytes]:

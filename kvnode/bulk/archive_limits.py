@@ -21,16 +21,22 @@ LINE_BYTES_MAX = 65 * MIB
 _ENCODED_BYTES_MAX = {b'"base64":': 87 * MIB, b'"json":': 129 * MIB}
 """The limit for a line with a field that enlarges the value: by a third, or by escaping every byte."""
 LINE_NESTING_MAX = NESTING_MAX + 3
-"""A sibling's value is inside the line's object, a list and another object."""
+"""Maximum JSON nesting of a backup line: that of a value, plus the three levels that enclose a sibling's value."""
 _NESTING_CHECKED_BYTES = MIB
 """Nesting is checked at about 10 MB/s, so only this far into a line. The parser checks the rest during the restore."""
 RATIO_MAX = 400
-"""The gzip level of `kvnode backup` shrinks even zeros only 230-fold. The format allows 1,032-fold."""
+"""Maximum compression ratio of a backup.
+
+At the gzip level of `kvnode backup`, even zeros shrink only 230-fold, whereas the gzip format allows 1,032-fold.
+"""
 RATIO_FREE_BYTES = 16 * MIB
-"""The ratio is not limited until this much has been decompressed."""
+"""The limit on the compression ratio (`RATIO_MAX`) applies only after this many bytes have been decompressed."""
 _PIECE_BYTES = 64 * 1024
 _INPUT_BYTES_MAX = 8 * _PIECE_BYTES
-"""The most input that one piece may take, including read-ahead. Endless headers or padding yield no output at all."""
+"""Maximum compressed bytes that may be read, including read-ahead, to produce one piece of output.
+
+This stops a stream of endless gzip headers or padding, which yields no output at all.
+"""
 _SINGLE_BYTE_COST = 16
 """`gzip` reads names and padding byte by byte, which is slow, so such a read uses up this much of the limit."""
 _RECENT_LINES_MAX = 65_536

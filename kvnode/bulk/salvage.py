@@ -159,7 +159,7 @@ def _merge(nodes: dict[Path, OfflineRows], file: IO[bytes]) -> Salvaged:
 
 
 def _keys(nodes: list[OfflineRows], hinted: dict[bytes, list[Entry]]) -> Iterator[tuple[bytes, Survivors]]:
-    """Yield each row key that a backup includes with its copies, in key order."""
+    """Yield `(row key, surviving copies)` for each key that belongs in a backup, in key order."""
     hints: list[tuple[bytes, KeyState | None]] = [(key, None) for key in sorted(hinted)]
     for key, copies in groupby(heapq.merge(hints, *(rows.scan() for rows in nodes), key=itemgetter(0)), itemgetter(0)):
         store, name = _split(key)

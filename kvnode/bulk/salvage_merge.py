@@ -22,7 +22,10 @@ from kvnode.core.paxos.proposer import ReplicaState, entry_to_fold, select_base
 from kvnode.core.txn.participant import has_committed
 
 _LAST_BALLOT = Ballot(b"\xff" * BALLOT_BYTES)
-"""The ballot of the imagined round. No round follows it, so no overlay entry can show it to be stale."""
+"""The highest possible ballot, used for the Paxos round that a salvage emulates.
+
+No round can follow it, so no stored eventual write can make that round appear stale.
+"""
 
 
 class Survivors:
@@ -44,11 +47,14 @@ class Survivors:
 
     @property
     def is_confirmed(self) -> bool:
-        """False if the base's value is only a proposal, which no survivor knows to be committed."""
+        """False if the value selected from the surviving replicas is a proposal that none knows to be committed."""
         return version_is_absent(self.base.version) or any(each.body == self.base.body for each in self.committed)
 
     def body(self, *, applies_intent: bool = False) -> bytes:
-        """Return the base, or the value of its intent, with the eventual writes that apply to it folded in."""
+        """Return the key's salvaged value: the value that Paxos selects, unless an eventual write supersedes it.
+
+        With `applies_intent`, the key's write intent takes the place of the selected value.
+        """
         base = Record(self.intent.body, b"") if applies_intent and self.intent and self.intent.body else self.base
         is_absent = self._is_settled or version_is_absent(base.version)
         entry, _ = entry_to_fold(self._promises, base, is_absent, _LAST_BALLOT)
@@ -60,9 +66,9 @@ class Doubt(NamedTuple):
 
     name: TxnId
     is_committed: bool
-    """If False, its outcome is unknown and its intents were discarded."""
+    """If False, the transaction's outcome is unknown and its intents were discarded."""
     keys: list[bytes]
-    """The row keys that may lack its write."""
+    """The row keys that may lack the transaction's write."""
 
 
 @dataclass(slots=True)
@@ -70,9 +76,9 @@ class _Transaction:
     keys: set[bytes] = field(default_factory=set)
     """The row keys that are known to take part."""
     locked: set[bytes] = field(default_factory=set)
-    """The keys whose base holds an intent."""
+    """The keys whose salvaged state still holds a write intent of the transaction."""
     done: set[bytes] = field(default_factory=set)
-    """The keys whose base reflects the outcome."""
+    """The keys whose salvaged state already reflects the transaction's outcome."""
     is_committed: bool = False
     is_confirmed: bool = False
     """True if a committed record, and not only a proposal, shows the commit."""
@@ -86,7 +92,10 @@ class Transactions:
         self._all: defaultdict[TxnId, _Transaction] = defaultdict(_Transaction)
         self._at_key: defaultdict[bytes, set[TxnId]] = defaultdict(set)
         self._undecided: defaultdict[bytes, set[TxnId]] = defaultdict(set)
-        """By series, the transactions with an intent and no commit record. An unknown participant may decide them."""
+        """The transactions with an intent but no commit record, by the `series` of their operation id.
+
+        A key that is not known to be a participant may still show their outcome.
+        """
 
     def __bool__(self) -> bool:
         return bool(self._all)
@@ -134,7 +143,7 @@ class Transactions:
             yield from ((name, self._all[name], table) for name in found)
 
     def resolve(self, survivors: Survivors, intent: Intent) -> tuple[bytes, bool]:
-        """Return the body of a key that holds `intent`, and whether it is known to be committed."""
+        """Return the salvaged value of a key that holds `intent`, and whether that value is known to be committed."""
         transaction = self._all[intent.name]
         if transaction.is_committed and intent.body:
             return survivors.body(applies_intent=True), transaction.is_confirmed

@@ -118,7 +118,10 @@ def parse_ttl(metadata: Mapping[str, str], call: Call, store: str, key: str) -> 
 
 
 def wants_siblings(metadata: Mapping[str, str]) -> bool:
-    """Return whether a read asks for all siblings of a value. Anything but "true" may be a program's own metadata."""
+    """Return whether a read's metadata asks for all siblings of a value.
+
+    Only "true" does. Other values are ignored, because a program may use the same metadata name for its own purposes.
+    """
     return metadata.get(SIBLINGS_NAME) == "true"
 
 

@@ -1,7 +1,8 @@
 """Issue the cluster's certificates, and renew them before they expire (S2, S3).
 
 Anyone who holds `ca.key` can impersonate any node or user. A certificate identifies its holder by a URI
-(`kvclient.tls.uri_of`). Node certificates are valid for both server and client authentication, and user certificates
+(`kvclient.net.tls.make_uri`). Node certificates are valid for both server and client authentication, and user
+certificates
 only for client authentication, so a user cannot impersonate a node's server. Server certificates also list their host
 names, for curl, browsers and other clients that do not check the URI.
 
@@ -102,7 +103,10 @@ def is_supplied(config: Config, name: str) -> bool:
 
 
 def check_supplied(config: Config, users: Iterable[str] = ()) -> dict[str, str]:
-    """Return each name that `make` skips, with the reason why its files are unusable, or "" if none was found."""
+    """Check the certificates and keys that the operator supplied, which `make` skips.
+
+    Return, for each such node or user, the reason why its files are unusable, or "" if no problem was found.
+    """
     problems = {}
     for role, name, _ in _subjects(config, users):
         if is_supplied(config, name):
@@ -252,8 +256,8 @@ def _signed_by(ca: x509.Certificate, path: Path) -> x509.Certificate | None:
 def _is_due(cert: Path, key: Path, owner: _Subject, ca: x509.Certificate) -> bool:
     """Return whether a certificate must be issued or reissued.
 
-    A missing key is no reason, because it may have been moved to its host. A mismatched key is one: a crash in `make`
-    can leave it behind.
+    A missing private key does not require it, because the key may have been moved to its host. A key that does not
+    match the certificate does, because a crash in `make` can leave one behind.
     """
     found = _signed_by(ca, cert)
     if found is None or (key.exists() and not provenance.is_key_of(found, read_bytes(key))):

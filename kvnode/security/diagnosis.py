@@ -47,7 +47,10 @@ def key_problem(key: Path) -> str:
 
 
 def node_problem(ca: Path, cert: Path, key: Path) -> str:
-    """Check a node's pair, its issuers in `ca`, and that it is valid for both ends of a connection."""
+    """Return the first problem with a node's certificate and key, or "" if there is none.
+
+    This also checks the certificate's issuers in `ca`, and that it is valid for both ends of a connection.
+    """
     trusted = read_certificates(ca)
     if not trusted:
         return _not_pem(ca)

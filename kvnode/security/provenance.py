@@ -54,7 +54,10 @@ def is_key_of(certificate: x509.Certificate, pem: bytes) -> bool:
 
 
 def supplied(ca: Path, cert: Path, key: Path) -> list[Path]:
-    """Return those of `cert` and `key` that exist and that kvnode did not generate. `ca` locates the record."""
+    """Return those of `cert` and `key` that exist and that kvnode did not generate.
+
+    The list of generated files is found through `ca`, the path of the CA file.
+    """
     contents = {cert: _read(cert), key: _read(key)}
     recorded = _read_record(ca)  # last, because another process may be replacing the files
     found = _parse(contents[cert])
@@ -66,7 +69,9 @@ def supplied(ca: Path, cert: Path, key: Path) -> list[Path]:
 
 
 def write(ca: Path, contents: Mapping[Path, bytes]) -> None:
-    """Record `contents`, then write the files in order. The caller holds the CA's lock and has checked `supplied`.
+    """Add the files' digests to the list of generated files, then write the files in order.
+
+    The caller holds the CA's lock, and has checked with `supplied` that none of the files is the operator's.
 
     Raises ConfigError if the operator has a file under one of the temporary names.
     """

@@ -76,7 +76,7 @@ class Api:
 
         Args:
             settings: The gateway's settings.
-            metadata: The data served by the metadata API.
+            gateway_metadata: The data served by the metadata API.
             stop: Starts the gateway's shutdown, or raises StateError if requests may not do that.
             pages: Serves the paths outside the API, such as `/docs`.
             admission: The limits shared with the other servers of the process.
@@ -299,7 +299,10 @@ class Api:
         return NO_CONTENT
 
     def _outbound(self) -> HttpResponse:
-        """Report ready even without a quorum: every new SDK client waits for this, also for eventual requests."""
+        """Handle `healthz/outbound`, which reports ready even without a quorum.
+
+        Every new SDK client waits for this check, including clients that make only eventual requests.
+        """
         if self._quorums is None:
             text = f"dapr outbound is not ready: {_NOT_SERVING}"
             return responses.plain_error_response(500, "ERR_OUTBOUND_HEALTH_NOT_READY", text)
