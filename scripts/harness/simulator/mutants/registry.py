@@ -42,7 +42,7 @@ class Mutant:
 
     apply: Patch
     rule: str
-    """The protocol rules that the mutant breaks, and its tag in docs/development/testing.md."""
+    """The protocol rules that the mutant breaks, and its tag in docs/explanation/correctness.md."""
     breaks: str
     """A short description of the symptom, as seen by a client or on disk."""
     seeds: int = 300
