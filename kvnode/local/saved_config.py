@@ -6,17 +6,16 @@ user did not write that file, and corrects their own instead. The copy still rec
 
 from __future__ import annotations
 
-import tomllib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from kvclient.errors import ConfigError
+from kvclient.net.files import parse_toml, read_text
 from kvnode import config as configuration
 from kvnode.config import Config, NodeConfig, StoreConfig
 from kvnode.local.statefile import CONFIG_FILE, LOCK_FILE
 
-_BYTES_MAX = 1 << 20
 _QUORUM_KEYS = ("replicas", "q1", "q2")
 
 
@@ -35,12 +34,10 @@ def load(path: Path) -> Config:
         return configuration.load(path)
     except ConfigError as error:
         try:
-            with path.open("rb") as file:
-                data = file.read(_BYTES_MAX + 1)
-            tables = tomllib.loads(data.decode()) if len(data) <= _BYTES_MAX else None
-            if tables is not None and "security" not in tables:  # later releases always save this table
+            tables = parse_toml(read_text(path))
+            if "security" not in tables:  # later releases always save this table
                 return _placement(tables, path.parent)
-        except (OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        except (OSError, ValueError, LookupError, TypeError, AttributeError):
             raise error from None
         raise
 
