@@ -11,10 +11,14 @@ import sys
 from collections import Counter
 from itertools import count
 
+import kvnode  # first, so that it selects the client of its own release
+
+# isort: split
 import kvclient
 from kvclient import Kv, Put
 
 OWN = kvclient.__version__
+assert kvnode.__version__ == OWN
 STEPS = 8
 KEYS = 16
 """Enough keys that every node is the primary of some."""
