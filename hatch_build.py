@@ -108,7 +108,7 @@ def _obstacle() -> str:
         return f"there is no C compiler ({compiler}); on Debian: apt install gcc python3-dev"
     if tried.returncode:
         reason = tried.stderr.strip().partition("\n")[0] or f"exit code {tried.returncode}"
-        return f"the C compiler ({compiler}) cannot build for Python ({reason}); on Debian: apt install gcc python3-dev"
+        return f"the compiler ({compiler}) cannot build for Python ({reason}); on Debian: apt install gcc python3-dev"
     return ""
 
 

@@ -338,11 +338,9 @@ async def measure_memory(arguments: argparse.Namespace, state: State) -> dict[st
 
 
 def measure_gateway(arguments: argparse.Namespace) -> tuple[Any, tuple[str, ...], list[tuple[object, ...]]]:
-    """Run the gateway benchmark, which needs the `gateway` extra. Return its JSON report, table headers and rows."""
-    try:
-        from scripts.benchmarks import gateway
-    except ModuleNotFoundError as error:
-        sys.exit(f"--gateway needs {error.name}: pip install '.[gateway]'")
+    """Run the gateway benchmark. Return its JSON report, table headers and rows."""
+    from scripts.benchmarks import gateway
+
     results = uvloop.run(gateway.measure(arguments, progress))
     return gateway.json_report(results), gateway.HEADERS, gateway.rows(results)
 
