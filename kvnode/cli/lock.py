@@ -12,7 +12,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from contextlib import suppress
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final
@@ -73,6 +72,9 @@ def lock(
     COMMAND receives a fencing token in KVNODE_LOCK_TOKEN. The token is greater than that of every earlier holder, so
     other systems can use it to reject writes from a stale holder.
     """
+    from kvnode.cli.lock_watchdog import restore_locale
+
+    restore_locale()
     holder = value or f"{socket.gethostname()}:{os.getpid()}"
     umask = click.get_current_context().obj
 
@@ -144,7 +146,7 @@ async def _run(
     from kvnode.cli import lock_watchdog
 
     def deadline_s() -> float:
-        return lease.lost.remaining_s + time.monotonic() - min(MARGIN_S_MAX, ttl_s / 10)
+        return lease.lost.at_s - min(MARGIN_S_MAX, ttl_s / 10)
 
     tree = lock_watchdog.ProcessTree()
     deadlines_out, deadlines_in = _pipe()
@@ -164,8 +166,8 @@ async def _run(
         while not ended.done() and not lease.lost:
             _send(deadlines_in, b"%f\n" % (sent_s := deadline_s()))
             await asyncio.wait((ended,), timeout=min(POLL_S_MAX, ttl_s / 20))
-        lost_s = deadline_s() if lease.lost.at_s else sent_s  # after a suspend, the lease ends earlier than was sent
-        _send(deadlines_in, b"%f\n" % min(lost_s, time.monotonic() + GRACE_S))
+        lost_s = deadline_s() if lease.lost.at_s else sent_s  # 0 means that the lock's key was changed
+        _send(deadlines_in, b"%f\n" % min(lost_s, lock_watchdog.now_s() + GRACE_S))
     finally:
         os.close(deadlines_in)
     code = await ended

@@ -6,7 +6,7 @@
         relay         in the original process group; passes on signals that were sent only to `kvnode lock`
 
 The watchdog needs no help to meet a deadline, so `kvnode lock` may be killed or stopped at any time. Deadlines are
-`time.monotonic` values. The script uses only the standard library, so that it starts quickly.
+`now_s` values. The script uses only the standard library, so that it starts quickly.
 """
 
 from __future__ import annotations
@@ -37,10 +37,28 @@ GRACE_S: Final = 5.0
 KILL_S: Final = 5.0
 """How long to keep sending SIGKILL. A process of another user, or one that is stuck in the kernel, survives it."""
 POLL_S: Final = 0.01
+WAKE_S: Final = 0.1
+"""Longest wait between two looks at the clock. A timeout does not count the time that the machine is suspended."""
 TRACK_S: Final = 1.0
 """Interval at which the process tree is listed on systems without a subreaper."""
 _IS_LINUX: Final = sys.platform == "linux"
 _PR_SET_CHILD_SUBREAPER: Final = 36
+
+
+def now_s() -> float:
+    """Read the clock of `Lease.lost.at_s`, which keeps running while the machine is suspended."""
+    if sys.platform == "darwin":
+        return time.clock_gettime(time.CLOCK_MONOTONIC_RAW)
+    return time.clock_gettime(time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic()
+
+
+def restore_locale() -> None:
+    """Undo the change to LC_CTYPE that Python makes when it starts in the C locale (PEP 538). Needs /proc."""
+    with suppress(OSError), open("/proc/self/environ", "rb") as file:
+        original = dict(entry.partition(b"=")[::2] for entry in file.read().split(b"\0"))
+        os.environb.pop(b"LC_CTYPE", None)
+        if b"LC_CTYPE" in original:
+            os.environb[b"LC_CTYPE"] = original[b"LC_CTYPE"]
 
 
 class Job(NamedTuple):
@@ -103,8 +121,8 @@ class ProcessTree:
 
     def kill(self) -> int:
         """Send SIGKILL until no member is left, because members may fork meanwhile. Return how many survived."""
-        until_s = time.monotonic() + KILL_S
-        while (count := self.send(signal.SIGKILL)) and time.monotonic() < until_s:
+        until_s = now_s() + KILL_S
+        while (count := self.send(signal.SIGKILL)) and now_s() < until_s:
             time.sleep(POLL_S)
         return count
 
@@ -151,9 +169,11 @@ class _Watchdog:
         tree.exit_codes = {process: None, relay: None}
         with suppress(OSError):
             os.setpgid(0, 0)
+        track_at_s = 0.0
         while tree.exit_codes[process] is None and (left_s := self._lease_left_s()) > 0:
-            self._wait(min(left_s, TRACK_S))
-            if not _IS_LINUX:
+            self._wait(min(left_s, WAKE_S))
+            if not _IS_LINUX and now_s() >= track_at_s:
+                track_at_s = now_s() + TRACK_S
                 tree.members()
         code = tree.exit_codes[process]
         if tree.exit_codes[relay] is None:
@@ -175,11 +195,11 @@ class _Watchdog:
 
     def _lease_left_s(self) -> float:
         """Return the seconds until the command's process tree must get SIGTERM."""
-        return self._deadline_s - self._job.warning_s - time.monotonic() if self._is_renewed else 0
+        return self._deadline_s - self._job.warning_s - now_s() if self._is_renewed else 0
 
     def _wait_until_empty(self, limit_s: float, before_deadline_s: float) -> None:
-        until_s = time.monotonic() + limit_s
-        while time.monotonic() < min(until_s, self._deadline_s - before_deadline_s) and self._tree.members():
+        until_s = now_s() + limit_s
+        while now_s() < min(until_s, self._deadline_s - before_deadline_s) and self._tree.members():
             self._wait(POLL_S)
 
     def _wait(self, timeout_s: float) -> None:
@@ -238,6 +258,7 @@ def _notice(text: str) -> None:
 def main() -> NoReturn:
     """Run the job in `sys.argv`."""
     job = Job(*json.loads(sys.argv[1]))
+    restore_locale()
     os.set_inheritable(job.deadlines_fd, False)
     os.set_inheritable(job.signals_fd, False)
     sys.exit(_Watchdog(job).run(sys.argv[2:]))

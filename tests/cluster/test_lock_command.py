@@ -8,6 +8,7 @@ import shlex
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -16,6 +17,8 @@ from typing import Any
 import pytest
 
 import kvclient.sync
+from kvclient import runtime
+from kvnode.cli import lock_watchdog
 
 Start = Callable[..., subprocess.Popen[str]]
 
@@ -109,6 +112,20 @@ def test_the_command_inherits_what_it_would_without_the_wrapper(shared_cluster: 
     plain, wrapped = subprocess.check_output(["sh", "-c", script], text=True).split("=\n")
     assert plain.startswith("0002\n")
     assert wrapped == plain
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+@pytest.mark.parametrize("locale", [{}, {"LC_CTYPE": "C"}])
+def test_the_command_keeps_the_c_locale_that_python_replaces(shared_cluster: Any, locale: dict[str, str]) -> None:
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(("LC_", "LANG"))} | locale
+    line = [*lock_line(shared_cluster, "locale"), "sh", "-c", "echo ${LC_CTYPE-unset}"]
+    assert subprocess.check_output(line, env=environment, text=True).strip() == locale.get("LC_CTYPE", "unset")
+
+
+@pytest.mark.patches
+def test_the_watchdog_counts_a_suspend_as_the_lease_does(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(time, "clock_gettime", lambda clock: 1000.0 + clock)
+    assert lock_watchdog.now_s() == runtime.now_s() >= 1000
 
 
 def test_a_missing_command_exits_as_in_a_shell(shared_cluster: Any) -> None:

@@ -21,6 +21,7 @@ from processes import RealCluster, run_cluster
 import kvclient
 import kvclient.sync
 from kvclient.net.tls import make_context
+from kvclient.ops.lock_keys import queue_key
 from kvclient.wire import messages as m
 from kvclient.wire.frames import Decoder, encode
 from kvnode import config as configuration
@@ -207,6 +208,29 @@ def test_a_node_with_an_unusable_or_wrong_certificate_fails_to_start(
 
 
 # -- users
+
+
+async def test_a_user_who_may_write_only_the_prefix_of_a_lock_waits_in_its_queue(guarded: RealCluster) -> None:
+    """R81"""
+    tokens: dict[int, int] = {}
+
+    async def take(number: int) -> None:
+        async with (
+            kvclient.connect(guarded.addresses, **credentials_for(guarded.config, "shop")) as kv,
+            kv.store("orders").lock("eu-", ttl=10) as lease,
+        ):
+            tokens[number] = lease.token
+
+    async with kvclient.connect(guarded.addresses, **credentials_for(guarded.config, "shop")) as kv:
+        orders, waiters = kv.store("orders"), []
+        async with asyncio.timeout(60), orders.lock("eu-", ttl=10):
+            for number in range(3):
+                waiters.append(asyncio.ensure_future(take(number)))
+                async for queue in orders.watch(queue_key("eu-")):
+                    if queue is not None and len(queue.value) > number:
+                        break
+        await asyncio.wait_for(asyncio.gather(*waiters), 60)
+    assert tokens[0] < tokens[1] < tokens[2]
 
 
 def test_a_user_can_do_exactly_what_the_access_rules_allow(guarded: RealCluster) -> None:

@@ -6,12 +6,13 @@ import asyncio
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from typing import Any
 
 import pytest
 
 import kvclient
+from kvclient import runtime
 from kvclient.net.connection import NodeConnection
 from kvclient.ops import lock_queue, scan
 from kvclient.ops.lock_keys import is_queue_key
@@ -26,8 +27,11 @@ TTL_S = 10.0
 
 
 @pytest.fixture
-def world() -> Iterator[SimWorld]:
-    made = SimWorld(1, make_config(Cluster(limits={"max_offset_ms": 100})))
+def world(request: pytest.FixtureRequest) -> Iterator[SimWorld]:
+    """A cluster of three nodes, or of as many as the indirect parameter says."""
+    nodes = getattr(request, "param", 3)
+    majority = nodes // 2 + 1
+    made = SimWorld(1, make_config(Cluster(nodes, nodes, majority, majority, limits={"max_offset_ms": 100})))
     yield made
     made.close()
 
@@ -40,7 +44,7 @@ def run(world: SimWorld, main: Callable[..., Awaitable[None]], clients: int = 1)
             await main(*[await stack.enter_async_context(kvclient.connect(world.addresses)) for _ in range(clients)])
 
     async def started() -> None:
-        for index in range(3):
+        for index in range(len(world.hosts)):
             world.start(index)
         await world.serving()
         task = world.spawn("main", connected)
@@ -96,6 +100,7 @@ def test_waiters_are_served_in_order_of_arrival_and_leave_no_keys(world: SimWorl
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("world", [1], indirect=True)  # only client requests are counted, and replication is slow
 @pytest.mark.parametrize(("processes", "arrival"), [(1, "burst"), (1, "steady"), (20, "burst"), (20, "steady")])
 def test_a_hand_over_among_400_waiters_costs_at_most_12_requests(
     world: SimWorld, monkeypatch: Any, processes: int, arrival: str
@@ -149,6 +154,51 @@ def test_dead_waiters_together_delay_the_next_by_at_most_one_ttl(world: SimWorld
     assert served == ["alive", "next"]
 
 
+@pytest.mark.parametrize("has_expired", [False, True])
+def test_a_short_wait_takes_a_free_lock_once_the_dead_waiters_have_expired(world: SimWorld, has_expired: bool) -> None:
+    served: list[str] = []
+
+    async def doomed() -> None:
+        async with kvclient.connect(world.addresses) as kv:
+            await take(kv, served, "dead")
+
+    async def main(kv: kvclient.Kv) -> None:
+        async with kv.lock("lock", ttl=TTL_S):
+            world.spawn("doomed", doomed)
+            await asyncio.sleep(0.3)
+            world.kill_client("doomed")
+        await asyncio.sleep(TTL_S if has_expired else 0)
+        with suppress(kvclient.LockNotAcquired):
+            await take(kv, served, "hasty", wait=0.001)
+
+    run(world, main)
+    assert served == (["hasty"] if has_expired else [])
+
+
+def test_a_holder_that_was_suspended_keeps_others_out_until_it_has_stopped(world: SimWorld, monkeypatch: Any) -> None:
+    async def main(kv: kvclient.Kv, other: kvclient.Kv) -> None:
+        served: list[str] = []
+        async with kv.lock("lock", ttl=TTL_S) as lease:
+            waiting = await arrive(other, served, "next")
+            monkeypatch.setattr(runtime, "slept_s", lambda: 1.0)
+            await lease.lost
+            await asyncio.sleep(1)
+            assert not served
+        await asyncio.wait_for(waiting, 1)
+
+    run(world, main, 2)
+
+
+def test_a_scan_lists_keys_that_only_resemble_those_of_a_queue(world: SimWorld) -> None:
+    keys = ["a\x1flock-queue-size", "a\x1flock-queue/1", "a\x1flock-queue/0123456789abcdef\n", "lock-queue"]
+
+    async def main(kv: kvclient.Kv) -> None:
+        await kv.put_many(dict.fromkeys(keys, 1), w=3)
+        assert [item.key async for item in kv.scan(complete=True)] == sorted(keys)
+
+    run(world, main)
+
+
 @pytest.mark.parametrize("damage", ["deleted", "overwritten", "full"])
 def test_waiters_are_served_one_at_a_time_without_a_usable_queue(
     world: SimWorld, monkeypatch: Any, damage: str
@@ -180,7 +230,8 @@ def test_waiters_are_served_one_at_a_time_without_a_usable_queue(
     run(world, main, 4)
 
 
-def test_waiters_and_the_watch_command_outlast_an_outage_of_all_nodes(world: SimWorld) -> None:
+@pytest.mark.parametrize(("fail", "recover"), [(SimWorld.pause, SimWorld.resume), (SimWorld.crash, SimWorld.start)])
+def test_waiters_and_the_watch_command_outlast_an_outage_of_all_nodes(world: SimWorld, fail: Any, recover: Any) -> None:
     served: list[str] = []
     states: list[Any] = []
 
@@ -194,12 +245,12 @@ def test_waiters_and_the_watch_command_outlast_an_outage_of_all_nodes(world: Sim
             waiting = [await arrive(other, served, "before"), await arrive(other, served, "patient", wait=600)]
             impatient = await arrive(other, served, "impatient", wait=20)
             for index in range(3):
-                world.pause(index)
+                fail(world, index)
             waiting.append(await arrive(kv, served, "during", "other lock"))
             await asyncio.sleep(90)
             assert isinstance(impatient.exception(), kvclient.KvError)
             for index in range(3):
-                world.resume(index)
+                recover(world, index)
             await asyncio.wait_for(asyncio.gather(*waiting), 60)  # the holder has lost the lock, but not left the block
         await kv.put("watched", 1, consistency="strong")
         await asyncio.sleep(5)

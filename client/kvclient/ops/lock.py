@@ -95,7 +95,7 @@ class Lease:
         except KvError as failure:
             error = failure
         finally:
-            is_held = not self.lost
+            is_held = self.lost.remaining_s > 0
             self.lost.notify()
             if is_held:
                 with suppress(KvError):  # the key will expire instead
@@ -135,14 +135,15 @@ class Lease:
         """Renew the lease every third of its TTL, and sooner after a failure, until it is released or lost.
 
         Renewal stops after a system suspend, because the client then no longer knows the cluster time at which the key
-        expires.
+        expires. The holder is told at once, but keeps the key until it has stopped working or the lease expires.
         """
         pause_s = self._ttl_s / 3
         while not self.lost:
-            with suppress(TimeoutError):
-                await asyncio.wait_for(self._released.wait(), min(pause_s, self.lost.at_s - runtime.now_s()))
+            if await self._is_released_within(min(pause_s, self.lost.remaining_s)):
                 return
             if runtime.slept_s() - self._slept_s > SLEEP_S:
+                self.lost.notify()
+                await self._is_released_within(self.lost.remaining_s)
                 return
             try:
                 await self._write(max(0.001, min(self.lost.at_s - runtime.now_s(), self._timeout_s)))
@@ -153,6 +154,11 @@ class Lease:
                     self.lost.at_s = 0.0
             except KvError:  # not applied, or unknown, in which case the next attempt finds out
                 pause_s = self._ttl_s / 30
+
+    async def _is_released_within(self, timeout_s: float) -> bool:
+        with suppress(TimeoutError):
+            return await asyncio.wait_for(self._released.wait(), timeout_s)
+        return False
 
 
 class LockRequest(NamedTuple):
@@ -203,11 +209,7 @@ class _Attempts:
     async def acquire(self) -> Lease:
         """Return the lease. Errors that an outage causes are retried until the deadline."""
         if self._queue is None:
-            try:
-                return await self._attempt()
-            except EtagMismatch as mismatch:
-                _check_is_lock(mismatch)
-                raise self._not_acquired(mismatch.current) from mismatch
+            return await self._last_attempt()
         is_first, may_be_held = True, False
         while True:
             try:
@@ -218,7 +220,7 @@ class _Attempts:
                             await self._until_free()
                 return await self._attempt()
             except TimeoutError:
-                raise self._not_acquired(await self._holder()) from None
+                break
             except EtagMismatch as mismatch:
                 _check_is_lock(mismatch)
                 may_be_held = True
@@ -228,6 +230,31 @@ class _Attempts:
                     raise
                 await asyncio.sleep(RETRY_PAUSE_S * (0.5 + runtime.fraction()))
             is_first = False
+        return await self._after_deadline(self._queue)
+
+    async def _after_deadline(self, queue: LockQueue) -> Lease:
+        """Leave the queue and raise LockNotAcquired, unless the lock is free and nobody else is waiting for it.
+
+        A short `wait` can pass while the call is still finding out that the waiters before it are dead. Raises the
+        error of a read if the cluster is unavailable.
+        """
+        self._leave()
+        holder, is_free = None, False
+        with suppress(DeadlineExceeded, TimeoutError):
+            timeout_s = min(HOLDER_READ_S, self._request.timeout_s)
+            holder = await self._store.get(self._request.key, consistency="strong", max_age=0, timeout=timeout_s)
+            async with asyncio.timeout(timeout_s):
+                is_free = holder is None and await queue.is_abandoned()
+        if not is_free:
+            raise self._not_acquired(holder)
+        return await self._last_attempt()
+
+    async def _last_attempt(self) -> Lease:
+        try:
+            return await self._attempt()
+        except EtagMismatch as mismatch:
+            _check_is_lock(mismatch)
+            raise self._not_acquired(mismatch.current) from mismatch
 
     async def end(self) -> None:
         """Release the lock if it is held, and then leave the queue."""
@@ -260,14 +287,6 @@ class _Attempts:
         async for item in self._store.watch(self._request.key):
             if item is None or item.expires_at is None:
                 return
-
-    async def _holder(self) -> Item | None:
-        """Leave the queue and read the lock's key. Raises the error of the read if the cluster is unavailable."""
-        self._leave()
-        timeout_s = min(HOLDER_READ_S, self._request.timeout_s)
-        with suppress(DeadlineExceeded):
-            return await self._store.get(self._request.key, consistency="strong", max_age=0, timeout=timeout_s)
-        return None
 
     def _not_acquired(self, current: Item | None) -> LockNotAcquired:
         held = "another client" if current is None else str(current.text)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from hashlib import sha256
 from typing import Final
 
@@ -9,6 +10,7 @@ TOKENS: Final = "lock-tokens"
 """The key of the counter that issues fencing tokens for all locks of a store."""
 
 _QUEUE_MARK: Final = "\x1flock-queue"
+_QUEUE_SUFFIX: Final = re.compile(_QUEUE_MARK + r"(/[0-9a-f]{16})?\Z")
 _STEM_BYTES_MAX: Final = 960
 """Maximum bytes of a lock's key that its queue key repeats. Within the key limit of 1,024 bytes, this leaves room for
 a hash (16), `_QUEUE_MARK` (11) and a client's id (17).
@@ -30,4 +32,4 @@ def presence_key(lock: str, client: str) -> str:
 
 def is_queue_key(key: str) -> bool:
     """Return whether `key` is a queue key or a presence key. These are transient, and never user data."""
-    return _QUEUE_MARK in key
+    return _QUEUE_MARK in key and _QUEUE_SUFFIX.search(key) is not None

@@ -24,6 +24,7 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
@@ -171,6 +172,16 @@ class LockQueue:
     async def is_empty(self, waiter: Waiter) -> bool:
         """Return whether no call in any client is waiting before `waiter`, which then needs no ticket."""
         return not self._is_joined and self._waiters[0] is waiter and await self._read() is None
+
+    async def is_abandoned(self) -> bool:
+        """Return whether this client has no waiters, and all other clients in the queue have left or died."""
+        if self._waiters:
+            return False
+        get = partial(self._store.get, consistency="strong", max_age=0, timeout=None)
+        for client in dict.fromkeys(entry.client for entry in _parse_entries(await get(queue_key(self._lock)))):
+            if client != self._client and await get(presence_key(self._lock, client)) is not None:
+                return False
+        return True
 
     async def wait_for_turn(self, waiter: Waiter) -> None:
         """Wait until all earlier waiters have left. After a KvError, the call can be repeated."""
