@@ -12,10 +12,12 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
+from types import FunctionType, ModuleType
 from typing import Any, Final, TypeVar
 
 from kvclient import runtime
@@ -43,6 +45,8 @@ SELF_CONFLICTS_MAX: Final = 4
 
 A function that keeps doing so would never commit.
 """
+REFERENTS_MAX: Final = 1000
+"""Number of objects that are searched for a transaction, starting at an iterator that its function has returned."""
 _enclosing: Final[ContextVar[tuple[TxnRetryLoop, ...]]] = ContextVar("enclosing transactions", default=())
 """The transactions whose functions the current code was called from."""
 
@@ -266,14 +270,15 @@ class TxnRetryLoop:
     def check_result(self, result: object, handle_type: type = Transaction) -> None:
         """Raise InvalidRequest if the transaction function returned its work instead of doing it.
 
-        A coroutine or a lazy iterator counts as such work if it refers to the transaction, or if the function has
-        accessed no key. Other iterators are ordinary results.
+        A coroutine or a generator counts as such work if the transaction is one of its variables. If the function has
+        accessed no key, so does any coroutine, and an iterator that refers to the transaction indirectly. Other
+        iterators are ordinary results.
         """
         if not isinstance(result, Coroutine | Iterator | AsyncIterator):
             return
         frames = (getattr(result, name, None) for name in ("cr_frame", "gi_frame", "ag_frame"))
         uses_handle = any(isinstance(value, handle_type) for f in frames if f for value in f.f_locals.values())
-        if self._run and not uses_handle:
+        if not uses_handle and (self._run or not (isinstance(result, Coroutine) or _refers_to(result, handle_type))):
             return
         if isinstance(result, Coroutine):
             result.close()
@@ -385,6 +390,19 @@ class TxnRetryLoop:
 
     def _left_s(self) -> float:
         return self._began_s + self._timeout_s - self._cluster.loop.time()
+
+
+def _refers_to(root: object, wanted: type) -> bool:
+    """Return whether an instance of `wanted` is among the objects nearest to `root`, not counting global variables."""
+    found = [root]
+    for value in found:  # breadth first: the list grows during the loop
+        if type(value) is wanted:
+            return True
+        if isinstance(value, FunctionType):
+            found += [value.__closure__, value.__defaults__][: max(0, REFERENTS_MAX - len(found))]
+        elif not isinstance(value, type | ModuleType):
+            found += gc.get_referents(value)[: max(0, REFERENTS_MAX - len(found))]
+    return False
 
 
 def _unwrap(replies: dict[Key, Found | KvError]) -> dict[Key, Found]:

@@ -78,6 +78,17 @@ async def test_an_iterator_over_results_is_an_ordinary_return_value(blocking: An
     assert list(await asyncio.to_thread(blocking.atomically, book)) == ["A", "B"]
 
 
+async def test_an_iterator_over_the_results_for_no_keys_is_an_ordinary_return_value(blocking: Any) -> None:
+    for function in (
+        lambda tx: (item.value for item in tx.get_many([]).values()),
+        lambda tx: map(str, tx.get_many([])),
+        lambda tx: iter([]),
+    ):
+        assert list(await asyncio.to_thread(blocking.atomically, function)) == []
+    with pytest.raises(InvalidRequest, match="whose code has not run"):
+        await asyncio.to_thread(blocking.atomically, lambda tx: map(lambda key: tx.put(key, 1), "ab"))  # noqa: C417
+
+
 NESTED_WRITES = {
     "put": lambda kv: kv.put("n", 5),
     "add": lambda kv: kv.add("n", 1),
