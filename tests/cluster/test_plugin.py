@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 import kvclient.sync
+from kvclient.ops.lock_keys import queue_key
 from kvnode.config import MERGING_STORES, local
 from kvnode.local import plan, statefile
 from kvnode.testing.real import Processes, RealFaults
@@ -105,6 +106,17 @@ def test_stores_of_every_type_are_emptied_without_restarting_nodes(processes: Pr
         stores["value"].put("k", 1)
         assert processes.fresh() == cluster
         assert [store.get("k") for store in stores.values()] == [None] * 4
+
+
+def test_locks_and_their_queues_are_removed_without_restarting_nodes(processes: Processes) -> None:
+    cluster = processes.fresh()
+    with kvclient.sync.connect(cluster.address, consistency="strong") as kv:
+        with kv.lock("lock", ttl=30) as lease:
+            kv.put(queue_key("lock"), [[1, "0" * 16]])  # as a killed waiter leaves it
+        assert processes.fresh() == cluster
+        assert kv.get(queue_key("lock")) is None
+        with kv.lock("lock", ttl=30, wait=0) as later:
+            assert later.token > lease.token
 
 
 def test_a_simulation_only_fault_points_to_the_simulated_fixture(processes: Processes) -> None:
