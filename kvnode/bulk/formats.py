@@ -117,11 +117,16 @@ def _detect_object(start: str, suffix: str) -> str:
     ):
         return "etcd"
     names = {name.lower() for name in members}
-    is_entry = "key" in names or (bool(names) and (names <= jsonl.LINE_FIELDS or names <= _MARKERS))
+    is_entry = "key" in names or (bool(names) and (names <= jsonl.LINE_FIELDS or members.keys() <= _MARKERS))
     is_entry = is_entry and len(names) <= _FIELDS_MAX
     is_sequence = is_followed or re.search(r'[\r\n]\{\s*"key"', start) is not None
     if lines > 1 and is_followed:
         return "json-array"
+    if not is_sequence and len(members) == 1 and members.keys() <= {jsonl.BEGIN, jsonl.END}:
+        raise InvalidRequest(  # as JSON Lines, it would be skipped
+            f'line 1: the JSON object is ambiguous; pass --format json-object if "{min(members)}" is a key, and'
+            " otherwise copy the file again, because it has only one line of a backup"
+        )
     if is_sequence or (lines <= 1 and (is_entry or suffix in (".jsonl", ".ndjson"))):
         return "jsonl"
     if is_entry:

@@ -85,7 +85,7 @@ class JsonReader:
             raise InvalidRequest(f"the file counts {count:.20} keys but has none; export again without --count-only")
 
     def _parse_line(self, raw: bytes) -> Line | None:
-        json_stream.check_size(raw, self._value_bytes_max)
+        json_stream.check_line_size(raw, self._value_bytes_max)
         fields, text = jsonl.parse_fields(raw)
         line = jsonl.parse_line(fields, text)
         if "etag" in fields:
@@ -95,7 +95,8 @@ class JsonReader:
     def _parse_member(self, name: str, value: str) -> Line:
         if len(value := _unindent(value)) > self._value_bytes_max:
             raise InvalidRequest(f"the value is too large: {len(value):,} bytes, limit {self._value_bytes_max:,}")
-        return Line(json.loads(streams.decode(name)), raw_json_at(streams.decode(value), 0)[0])
+        key = streams.decode(name)
+        return Line(json.loads(key) if "\\" in key else key[1:-1], raw_json_at(streams.decode(value), 0)[0])
 
     def _parse_consul(self, raw: bytes) -> Line:
         fields = _fields(raw, _CONSUL_FIELDS, "consul kv export")
@@ -127,7 +128,7 @@ class JsonReader:
 
 def _unindent(text: str) -> str:
     """Remove line breaks and the indentation after them. Valid JSON has line breaks only between tokens."""
-    return _INDENTATION.sub("", text)
+    return _INDENTATION.sub("", text) if "\n" in text or "\r" in text else text
 
 
 def _fields(raw: bytes, known: set[str], program: str) -> dict[str, Any]:

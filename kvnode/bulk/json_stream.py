@@ -21,6 +21,12 @@ _SIBLINGS_BYTES_MAX = 4 << 20
 _decoder = json.JSONDecoder(parse_int=len, parse_float=len)
 _NOT_SPACE = re.compile(r"[^ \t\r\n]")
 _SCALAR_END = re.compile(r"[ \t\r\n,\]}]")
+_NEXT_NAME = re.compile(r'[ \t\r\n]*+,[ \t\r\n]*+("[^"\\\x00-\x1f]*+")[ \t\r\n]*+:[ \t\r\n]*+(?=.)')
+_SMALL_FIELD = (
+    rb'\s*+"(?:key|store|expires_at|created_at|etag|create|ttl)"\s*+:\s*+(?:"(?:[^"\\]|\\.)*+"|[\w.+-]++)\s*+'
+)
+_BEFORE_VALUE = re.compile(rb'\s*+\{(?:%b,)*+\s*+"value"\s*+:\s*+' % _SMALL_FIELD)
+_AFTER_VALUE = re.compile(rb"(?:,%b){0,8}+\}\s*+\Z" % _SMALL_FIELD)
 _ONLY_BRACKETS = dict.fromkeys(range(256)) | str.maketrans("[{]}", "[[]]")
 
 
@@ -38,18 +44,38 @@ def check_size(entry: str | bytes, value_bytes_max: int) -> None:
     bytes_max = max(value_bytes_max, _SIBLINGS_BYTES_MAX) + _WRAPPER_BYTES_MAX
     if len(entry) <= bytes_max:
         return
-    outline, escapes = _Outline(), 0
+    outline, saved = _Outline(), 0
     for at in range(0, len(entry), streams.CHUNK_BYTES):
         chunk = entry[at : at + streams.CHUNK_BYTES]
         chunk = chunk if isinstance(chunk, str) else chunk.decode(streams.VIEW)
         outline.feed(chunk)
-        escapes += chunk.count("\\")
+        saved += _bytes_saved_by_unescaping(chunk)
         if outline.unquoted > _WRAPPER_BYTES_MAX:
             break
-    # Base64 stores three bytes in four, and an escape stores at least one byte in six.
-    stored_bytes_min = min(len(entry) * 3 // 4 if entry.isascii() else len(entry), len(entry) - 5 * escapes)
+    # Base64 stores three bytes in four. Where other characters than ASCII are not escaped, escapes at most double JSON.
+    stored_bytes_min = (len(entry) - saved) * 3 // 4 if entry.isascii() else max(len(entry) - saved, len(entry) // 2)
     if outline.unquoted > _WRAPPER_BYTES_MAX or stored_bytes_min > bytes_max:
         raise InvalidRequest(f"the value is too large: about {len(entry):,} bytes, limit {value_bytes_max:,}")
+
+
+def check_line_size(raw: bytes, value_bytes_max: int) -> None:
+    """Apply `check_size` to an entry of JSON Lines, and measure its "value", which is stored with its escapes."""
+    if len(raw) > max(value_bytes_max, _SIBLINGS_BYTES_MAX) and (before := _BEFORE_VALUE.match(raw)):
+        tail = raw[-_WRAPPER_BYTES_MAX:]
+        if after := _AFTER_VALUE.search(tail):
+            size = len(raw) - before.end() - len(tail) + len(tail[: after.start()].rstrip())
+            if size > value_bytes_max:
+                raise InvalidRequest(f"the value is too large: {size:,} bytes, limit {value_bytes_max:,}")
+    check_size(raw, value_bytes_max)
+
+
+def _bytes_saved_by_unescaping(chunk: str) -> int:
+    """Return an upper bound on how much shorter a chunk of a JSON string is in UTF-8 once its escapes are decoded."""
+    if "\\" not in chunk:
+        return 0
+    cut_escapes = 10  # one at each end of the chunk
+    rest = chunk.replace("\\\\", "")
+    return (len(chunk) - len(rest)) // 2 + rest.count("\\") + 3 * rest.count("\\u") + rest.count("\\u00") + cut_escapes
 
 
 class _Outline:
@@ -108,6 +134,8 @@ class JsonStream:
 
     def peek(self) -> str:
         """Skip whitespace and return the next character, or "" at the end of the input."""
+        if (character := self._text[self._at : self._at + 1]) not in " \t\r\n":
+            return character
         line, skipped = self.line, 0
         while (found := _NOT_SPACE.search(self._text, self._at)) is None:
             self._advance(len(self._text))
@@ -137,6 +165,10 @@ class JsonStream:
             self._take(":")
             self.peek()
             yield name
+            # Most names have no escapes, and one match consumes them with their punctuation.
+            while found := _NEXT_NAME.match(self._text, self._at):
+                self._advance(found.end())
+                yield found[1]
 
     def end(self) -> None:
         """Check that only whitespace remains."""

@@ -147,7 +147,8 @@ def _check_fields(fields: dict[str, Any]) -> None:
         raise InvalidRequest(f"the export is incomplete ({fields[INCOMPLETE]!s:.200}); run the export again")
     is_known = LINE_FIELDS.issuperset(fields) and sum(name in fields for name in (*CONTENTS, "siblings")) == 1
     if not is_known or not isinstance(fields.get("store", ""), str) or "key" not in fields:
-        hint = "" if "key" in fields else "; if each member is a key, pass --format json-object"
+        is_entry = "key" in fields and not fields.keys().isdisjoint((*CONTENTS, "siblings"))
+        hint = "" if is_entry else "; if each member is a key, pass --format json-object"
         raise InvalidRequest(
             'a line must have "key" (text) and "value" (or "json", "base64" or "siblings"), may have "store" (text) and'
             f' "expires_at", and nothing else; it has {field_names(fields)}{hint}'

@@ -16,6 +16,7 @@ from typing import IO, Any, NamedTuple
 
 from kvclient import RawJson
 from kvclient.errors import InvalidRequest
+from kvclient.wire.values import KEY_BYTES_MAX
 from kvnode.admin.output import as_json
 from kvnode.bulk import jsonl, streams
 from kvnode.bulk.jsonl import Line
@@ -133,6 +134,7 @@ class TableReader:
         kind = "bytes" if self._kind == "base64" else self._kind
         shape = "a JSON object of " if len(self._values) > 1 else ""
         text = f"key from column {self._names([self._key])}, value from {shape}{self._names(self._values)} as {kind}"
+        text += "".join(f", {name} from {self._names([at])}" for name, at in self._attributes.items())
         return text + (f", ignoring {self._names(self._ignored)}" if self._ignored else "")
 
     def entries(self, stream: IO[str]) -> Iterator[Entry]:
@@ -189,6 +191,8 @@ class TableReader:
             raise InvalidRequest(f"the row has only {len(row)} of {len(names)} columns")
         if (size := sum(len(row[at]) for at in self._values)) > self._value_bytes_max * 4 // 3 + 4:  # allows base64
             raise InvalidRequest(f"the value is too large: {size:,} bytes, limit {self._value_bytes_max:,}")
+        if len(row[self._key]) > KEY_BYTES_MAX:
+            raise InvalidRequest(f"the key is too long: {len(row[self._key]):,} bytes, limit {KEY_BYTES_MAX:,}")
         cells = [streams.decode(cell) for cell in row] + [""] * (len(names) - len(row))
         key = cells[self._key]
         if self._has_header and all(cell.strip("\ufeff ") == name for cell, name in zip(cells, names, strict=False)):

@@ -71,14 +71,14 @@ def read_lines(file: IO[bytes]) -> list[tuple[int, bytes]]:
 
 def parse_operations(lines: list[tuple[int, bytes]], value_bytes_max: int) -> dict[Any, list[Operation]]:
     """Parse numbered lines into the operations of each key. Raises InvalidRequest."""
-    from kvnode.bulk.json_stream import check_size, entry_bytes_max
+    from kvnode.bulk.json_stream import check_line_size, entry_bytes_max
 
     if (size := sum(len(raw) for _, raw in lines)) > entry_bytes_max(value_bytes_max):
         raise InvalidRequest(f"a transaction of {size:,} bytes exceeds the limit of {value_bytes_max:,}; split it up")
     steps: dict[Any, list[Operation]] = {}
     for number, raw in lines:
         try:
-            check_size(raw, value_bytes_max)
+            check_line_size(raw, value_bytes_max)
             key, operation = parse_operation(raw)
         except InvalidRequest as error:
             raise InvalidRequest(f"line {number}: {error}; nothing was applied") from error

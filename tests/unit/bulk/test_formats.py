@@ -6,6 +6,8 @@ import bz2
 import gzip
 import io
 import json
+import tracemalloc
+from base64 import b64encode
 from typing import Any
 
 import pytest
@@ -16,8 +18,9 @@ from kvclient.content import decode, encode
 from kvclient.errors import InvalidRequest
 from kvnode.bulk import formats, jsonl, streams
 from kvnode.bulk.formats import ReadOptions
-from kvnode.bulk.json_stream import JsonStream, check_size
+from kvnode.bulk.json_stream import JsonStream, check_line_size, check_size
 from kvnode.bulk.tables import Columns
+from kvnode.cli.transact import parse_operations
 
 LIMIT = 1 << 16
 ROWS = [{"key": "ada", "value": "é"}, {"key": "bob", "value": "007"}]
@@ -114,6 +117,9 @@ def test_format_settles_an_ambiguous_object() -> None:
 
 REFUSED = {
     "ambiguous; pass --format": '{\n"key": "a",\n"value": 1\n}',
+    'json-object if "backup" is a key': '{"backup": "daily"}',
+    'it has "key", "host"; .* --format json-object': '{"key": "secret", "host": "db"}',
+    "line 2: the key is too long: 2,000 bytes": "key,value\n" + "k" * 2000 + ",1\n",
     "holds an array of entries": json.dumps({"data": ROWS}),
     'line 1: .* it has "key", "vaule"': '{"key": "a", "vaule": 1}',
     'line 1: .* it has "id"': '{"id": 1}\n{"id": 2}\n',
@@ -159,6 +165,47 @@ def test_an_entry_may_exceed_the_value_limit_only_by_its_encoding() -> None:
     check_size(json.dumps({"key": "k", "json": json.dumps(["a"] * (limit // 5))}), limit)
     with pytest.raises(InvalidRequest, match="too large"):
         check_size(json.dumps({"key": "k", "value": "a" * 2 * limit}), limit)
+
+
+@pytest.mark.parametrize(
+    ("start", "filler", "count", "end"),
+    [
+        ('{"key": "k", "value": "😀', r"\u0041", 2_000_000, '"}'),
+        ('{"key": "k", "json": "😀', r"\u0041", 2_000_000, '"}'),
+        ('{"key": "k", "json": "', r"\n", 7_000_000, r'\ud83d\ude00"}'),
+        ('{"value": [', "[],", (4 << 20) // 3, '1], "key": "k"}'),
+    ],
+)
+def test_an_oversized_value_is_refused_before_it_is_parsed(start: str, filler: str, count: int, end: str) -> None:
+    raw = (start + filler * count + end).encode()
+    tracemalloc.start()
+    try:
+        with pytest.raises(InvalidRequest, match="line 1: the value is too large"):
+            parse_operations([(1, raw)], 4 << 20)
+        assert tracemalloc.get_traced_memory()[1] < 1 << 20
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize(
+    ("field", "unit"), [("value", '"é",'), ("json", '"",'), ("json", '"é",\n'), ("json", r'"\\u00",'), ("base64", "é")]
+)
+def test_an_exported_value_of_exactly_the_limit_passes_the_size_check(field: str, unit: str) -> None:
+    limit = 5 << 20
+    body = "[" + unit * ((limit - 3) // len(unit.encode()))
+    body += "1" * (limit - len(body.encode()) - 1) + "]"
+    content = {
+        "value": body,
+        "json": json.dumps(body, ensure_ascii=False),
+        "base64": f'"{b64encode(body.encode()).decode()}"',
+    }
+    key = json.dumps('","value":')
+    check_line_size(f'{{"store":"s","key":{key},"{field}":{content[field]} ,"expires_at":null}}\n'.encode(), limit)
+
+
+def test_the_description_of_a_table_names_the_column_that_selects_the_store() -> None:
+    found = formats.read(io.BytesIO(b"key,value,Store\nk,1,Berlin\n"), "-", ReadOptions(), LIMIT, print)
+    assert found.description.endswith('store from "Store"')
 
 
 class Endless(io.BytesIO):
@@ -216,3 +263,16 @@ _json = st.recursive(
 def test_elements_do_not_depend_on_chunk_boundaries(elements: list[Any], step: int) -> None:
     stream = JsonStream(Dribble(json.dumps(elements), step), LIMIT)
     assert [stream.value() for _ in stream.elements()] == [json.dumps(each) for each in elements]
+
+
+@settings(max_examples=100, deadline=None)
+@given(st.dictionaries(_strings, _json, max_size=5), st.sampled_from([None, 1]), st.integers(1, 200))
+def test_members_and_their_lines_do_not_depend_on_chunk_boundaries(
+    members: dict[str, Any], indent: int | None, step: int
+) -> None:
+    def split(step: int) -> list[tuple[str, int, Any]]:
+        stream = JsonStream(Dribble(json.dumps(members, indent=indent), step), LIMIT)
+        return [(json.loads(name), stream.line, json.loads(stream.value())) for name in stream.members()]
+
+    assert split(step) == split(1)
+    assert {name: value for name, _, value in split(step)} == members
