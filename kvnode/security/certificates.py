@@ -275,10 +275,18 @@ def _issue(cert: Path, key: Path, owner: _Subject, ca_key: Key, ca: x509.Certifi
         _builder(name, ca.subject, own, days)
         .add_extension(owner.names, critical=False)
         .add_extension(x509.ExtendedKeyUsage(_USES[owner.role]), critical=False)
-        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key()), critical=False)
+        .add_extension(_authority_key_id(ca, ca_key), critical=False)
         .sign(ca_key, hashes.SHA256())
     )
     return {key: _pem(own), cert: certificate.public_bytes(serialization.Encoding.PEM)}
+
+
+def _authority_key_id(ca: x509.Certificate, ca_key: Key) -> x509.AuthorityKeyIdentifier:
+    """Return the CA's own key identifier if it has one. Tools derive it in different ways, and OpenSSL compares it."""
+    for extension in ca.extensions:
+        if isinstance(extension.value, x509.SubjectKeyIdentifier):
+            return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(extension.value)
+    return x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key())
 
 
 def _builder(subject: x509.Name, issuer: x509.Name, key: Key, days: int) -> x509.CertificateBuilder:

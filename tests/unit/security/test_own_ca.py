@@ -234,3 +234,14 @@ def test_the_certs_command_reports_supplied_files_and_fails_if_they_are_unusable
     assert result.exit_code != 0
     assert "expired on" in f"{result.output}{result.exception}"
     assert "still valid" not in result.output
+
+
+def test_an_issued_certificate_names_the_key_identifier_of_the_operators_ca(config: Config) -> None:
+    identifier = x509.SubjectKeyIdentifier(b"not the SHA-1 of key")
+    ca = cert_file(x509.BasicConstraints(True, None), identifier, name="Firm CA", key=CA_KEY)
+    install(config, {"ca.pem": ca, "ca.key": key_file(CA_KEY)})
+    assert "n1" in certificates.make(config)
+    issued = x509.load_pem_x509_certificate(config.pair("n1")[0].read_bytes())
+    authority = issued.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value
+    assert authority.key_identifier == identifier.digest
+    Credentials(config, "n1")
