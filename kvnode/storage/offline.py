@@ -1,7 +1,8 @@
 """Read every intact row of a stopped node's database, without changing a byte of its directory.
 
 Even a read-only open through rocksdict rewrites a file, so the database is opened in a temporary directory. That holds
-links to the table files, and copies of the write-ahead logs without their damaged records.
+links to the table files, and copies of the write-ahead logs without their damaged records. A table file that
+cannot be opened would make every iterator fail, so it is removed from a copy of the manifest.
 
 An iterator stops at a corrupt block, and a sparse table's block can span many intact rows of the other tables. The
 reader therefore bisects for the next key at which an iterator works, and reads the range up to it without block
@@ -27,11 +28,12 @@ from rocksdict import AccessType, Options, Rdict, ReadOptions
 from kvnode.core.model.record import KeyState
 from kvnode.storage import data_dir, row_codec
 from kvnode.storage.errors import DamagedRow, StorageError
-from kvnode.storage.wal_salvage import LogCopier
+from kvnode.storage.wal_salvage import LogCopier, copy_manifest
 
 _LINKED = ("CURRENT", "MANIFEST-*", "*.sst", "*.blob")
 _FILES_OPEN_MAX = 64
 """Table files kept open for each directory. A scan needs one for each level and each level-0 file."""
+_AFTER_ALL_KEYS = row_codec.META_PREFIX + b"\xff"
 _BISECT_BYTES = 64
 """Precision of the search for the next readable key after a corrupt block, in bytes beyond a key's length."""
 _STALL_S = 60
@@ -51,6 +53,9 @@ class Damage:
     regions: int = 0
     """Unreadable blocks and files, which held an unknown number of rows."""
 
+    def __bool__(self) -> bool:
+        return bool(self.rows or self.regions)
+
 
 class OfflineRows:
     """The rows of a stopped node. Every scan adds to `damage`."""
@@ -58,6 +63,10 @@ class OfflineRows:
     def __init__(self, database: Rdict, damage: Damage) -> None:
         self._db = database
         self.damage = damage
+
+    def uncounted(self) -> OfflineRows:
+        """Return the same rows with a `damage` of their own, for a scan whose losses are not reported."""
+        return OfflineRows(self._db, Damage())
 
     def scan(self) -> Iterator[tuple[bytes, KeyState]]:
         """Yield the intact rows in strictly increasing key order."""
@@ -148,6 +157,48 @@ def _open(path: str) -> Rdict:
     return Rdict(path, options, {"default": options}, AccessType.read_only(False))
 
 
+def _unusable_table(database: Rdict) -> tuple[int, int] | None:
+    """Return the level and number of a table file that is missing, truncated or cannot be opened, if there is one."""
+    cursor, failure = database.iter(), ""
+    cursor.seek(_AFTER_ALL_KEYS)  # this opens every table file of level 0, but reads no data block
+    try:
+        cursor.status()
+    except Exception as error:
+        failure = str(error)
+    for table in database.live_files():
+        file = Path(database.path(), table["name"].lstrip("/"))
+        if not file.exists() or file.stat().st_size < table["size"] or file.name in failure:
+            return table["level"], int(file.stem)
+    return None
+
+
+def _drop_unusable_tables(scratch: Path) -> tuple[int, int]:
+    """Remove unusable table files from the manifest in `scratch`. Return their number and the last sequence number."""
+    dropped = 0
+    while True:  # each pass removes one of the manifest's files
+        with closing(_open(str(scratch))) as database:
+            table, sequence = _unusable_table(database), database.latest_sequence_number()
+        if table is None:
+            return dropped, sequence
+        manifest = scratch / Path((scratch / "CURRENT").read_text().strip()).name
+        edits = manifest.read_bytes()
+        manifest.unlink()  # it may still be a link to the original
+        with manifest.open("xb") as copy:
+            copy_manifest(edits, copy, *table)
+        dropped += 1
+
+
+@contextmanager
+def _opening(rows: Path, scratch: str) -> Iterator[None]:
+    try:
+        yield
+    except OSError:
+        raise
+    except Exception as error:
+        reason = str(error).replace(scratch, str(rows))
+        raise StorageError(f"cannot open the database in {rows} ({reason}); leave this directory out") from error
+
+
 @contextmanager
 def read_stopped(directory: Path) -> Iterator[OfflineRows]:
     """Open the data directory of a stopped node for reading, and keep the node from starting meanwhile.
@@ -159,17 +210,16 @@ def read_stopped(directory: Path) -> Iterator[OfflineRows]:
         for file in (file for pattern in _LINKED for file in rows.glob(pattern)):
             Path(scratch, file.name).symlink_to(file)
         logs = sorted((log for log in rows.glob("*.log") if log.stem.isdecimal()), key=lambda log: int(log.stem))
-        copier = LogCopier()
+        with _opening(rows, scratch):
+            dropped, flushed = _drop_unusable_tables(Path(scratch))
+        copier = LogCopier(flushed)
         for log in logs:
             with Path(scratch, log.name).open("wb") as copy:
                 copier.copy(log.read_bytes(), copy)
-        try:
+        with _opening(rows, scratch):
             database = _open(scratch)
-        except Exception as error:
-            reason = str(error).replace(scratch, str(rows))
-            raise StorageError(f"cannot open the database in {rows} ({reason}); leave this directory out") from error
         try:
-            yield OfflineRows(database, Damage(rows=copier.lost, regions=0 if logs else 1))
+            yield OfflineRows(database, Damage(rows=copier.lost, regions=dropped + (not logs)))
         finally:
             database.close()
 

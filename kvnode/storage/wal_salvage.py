@@ -2,7 +2,7 @@
 
 RocksDB's own recovery drops the rest of a 32 KiB block after a corrupt record, and does not report how much it dropped.
 This module resumes at the next record with a valid CRC, and counts lost writes by the gaps in the sequence numbers.
-`kvnode.storage.wal_check` describes the format.
+`kvnode.storage.wal_check` describes the format, which the manifest shares.
 """
 
 from __future__ import annotations
@@ -14,11 +14,16 @@ from crc32c import crc32c
 
 from kvnode.storage.wal_check import BATCH, BLOCK_BYTES, FIRST, FULL, HEADER, LAST, MIDDLE, masked
 
+_DELETED_FILE = 6
+"""The tag of a manifest entry that removes a table file (`kDeletedFile` in RocksDB's db/version_edit.h)."""
+
 
 class LogCopier:
     """Copies the logs of one database. Pass them to `copy` oldest first."""
 
-    def __init__(self) -> None:
+    def __init__(self, flushed: int) -> None:
+        """`flushed` is the last sequence number in the manifest. The logs must hold every later write."""
+        self._flushed = flushed
         self._lost = 0
         self._following = 0
         """The sequence number of the next batch, or 0 if it is unknown."""
@@ -38,9 +43,23 @@ class LogCopier:
                 continue
             sequence, count = BATCH.unpack_from(batch)
             if sequence >= self._following:
-                self._lost += sequence - self._following if self._following else self._is_damaged
+                if self._following:
+                    self._lost += sequence - self._following
+                else:
+                    self._lost += max(sequence - self._flushed - 1, self._is_damaged)
                 self._following, self._is_damaged = sequence + count, False
                 _append(copy, batch)
+
+
+def copy_manifest(manifest: bytes, copy: IO[bytes], level: int, number: int) -> None:
+    """Write `manifest` to the empty file `copy`, followed by an entry that removes table file `number` from `level`."""
+    for edit in filter(None, _batches(manifest)):
+        _append(copy, edit)
+    _append(copy, b"".join(map(_varint, (_DELETED_FILE, level, number))))
+
+
+def _varint(number: int) -> bytes:
+    return bytes([number]) if number < 0x80 else bytes([number & 0x7F | 0x80]) + _varint(number >> 7)
 
 
 def _batches(log: bytes) -> Iterator[bytes | None]:

@@ -118,3 +118,55 @@ def test_a_missing_log_is_reported_and_a_missing_manifest_is_an_error(tmp_path: 
     only(directory, "MANIFEST-*").unlink()
     with pytest.raises(StorageError, match=f"cannot open the database in {directory}"):
         read(directory)
+
+
+def three_tables(root: Path) -> Path:
+    """Return the data directory of a killed node with three tables of 100 rows each, and 10 more rows in its log."""
+    options = _options(LIMITS)
+    database = Rdict(str(root / "live"), options, {"default": options})
+    for number in range(310):
+        database[key(number)] = row_codec.encode(key(number), image(number + 1))
+        if number % 100 == 99:
+            database.flush()
+    database.flush_wal(True)
+    shutil.copytree(root / "live", root / "node" / "rows")
+    database.close()
+    return root / "node"
+
+
+@pytest.mark.parametrize("fault", ["missing", "truncated", "footer"])
+def test_tables_that_cannot_be_opened_cost_only_their_own_rows(tmp_path: Path, fault: str) -> None:
+    directory = three_tables(tmp_path)
+    for table in sorted(directory.glob("rows/*.sst"))[1:]:
+        if fault == "missing":
+            table.unlink()
+        elif fault == "truncated":
+            table.write_bytes(table.read_bytes()[:100])
+        else:
+            overwrite(table, table.stat().st_size - 200, 200)
+    before = {file: file.read_bytes() for file in directory.glob("rows/*")}
+    assert read(directory) == (110, Damage(regions=2))
+    assert {file: file.read_bytes() for file in directory.glob("rows/*")} == before
+
+
+def test_the_rows_that_a_truncated_manifest_hides_are_counted(tmp_path: Path) -> None:
+    directory = three_tables(tmp_path)
+    manifest = only(directory, "MANIFEST-*")
+    manifest.write_bytes(manifest.read_bytes()[:-60])
+    assert read(directory) == (210, Damage(rows=100))
+
+
+def test_restarts_and_compactions_leave_no_gap_before_the_log(tmp_path: Path) -> None:
+    directory, options = three_tables(tmp_path), _options(LIMITS)
+    options.set_disable_auto_compactions(True)  # the files must not change while they are copied
+    for restart in range(4):
+        database = Rdict(str(directory / "rows"), options, {"default": options})
+        for number in range(310 + restart * 10, 320 + restart * 10):
+            database[key(number)] = row_codec.encode(key(number), image(number + 1))
+            if restart == 1 and number % 10 == 5:
+                database.compact_range(None, None)
+        database.flush_wal(True)
+        killed = shutil.copytree(directory, tmp_path / str(restart))
+        database.close()
+        assert read(killed) == read(directory) == (320 + restart * 10, Damage())
+        directory = killed if restart % 2 else directory
