@@ -48,7 +48,8 @@ async def run_restore(kv: Kv, target: Target, job: ImportJob, file: IO[bytes], s
         if tally.keys and tally.type != kv.store(name).type:
             raise InvalidRequest(
                 f"store {name!r} has type {tally.type!r} in the backup and {kv.store(name).type!r} in this cluster;"
-                " start the cluster with the [stores] settings of the old cluster file"
+                f' start the cluster with type = "{tally.type}" in [stores.{name}], and the other [stores] settings of'
+                " the old cluster file"
             )
     nodes = await importer.identities(target, job.timeout)
     progress = await _open_checkpoint(

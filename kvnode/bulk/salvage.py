@@ -7,7 +7,6 @@ progress. If there are such transactions, a second pass looks for their outcomes
 from __future__ import annotations
 
 import heapq
-import os
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
@@ -24,15 +23,13 @@ from kvclient.ops.lock_keys import is_queue_key
 from kvclient.wire.crdt import TYPES
 from kvclient.wire.values import body_tag
 from kvnode.admin import output
-from kvnode.bulk import archive
+from kvnode.bulk import archive, salvage_sources
 from kvnode.bulk.archive import Summary, Tally, Writer
 from kvnode.bulk.salvage_merge import Doubt, Survivors, Transactions
 from kvnode.coordinator.hints.store import PREFIX, parse_hint
 from kvnode.core.model.record import Entry, KeyState
-from kvnode.storage import data_dir
 from kvnode.storage.errors import StorageError
 from kvnode.storage.offline import Damage, OfflineRows, read_stopped
-from kvnode.util import destination
 
 TRANSACTIONS_SHOWN_MAX = 20
 KEYS_SHOWN_MAX = 5
@@ -48,6 +45,10 @@ class Salvaged:
     """Number of keys whose value or deletion is not known to be committed."""
     doubts: list[Doubt]
     damage: dict[Path, Damage]
+    expired: int
+    """Number of keys that were left out because they had expired by this machine's clock."""
+    outdated: list[Path]
+    """The directories that may hold keys that were deleted long ago."""
 
     def stats(self) -> dict[str, Any]:
         """Return the result as a dictionary for `--json` output."""
@@ -65,6 +66,8 @@ class Salvaged:
             "incomplete_transactions": transactions,
             "damaged_rows": sum(damage.rows for damage in self.damage.values()),
             "damage": {str(path): asdict(damage) for path, damage in self.damage.items()},
+            "expired": self.expired,
+            "outdated_directories": list(map(str, self.outdated)),
         }
 
     def findings(self) -> list[str]:
@@ -74,9 +77,13 @@ class Salvaged:
             f"{output.counted(sum(damage.rows for damage in self.damage.values()), 'damaged row')} skipped",
         ]
         for path, damage in self.damage.items():
-            if damage != Damage():
-                regions = f", and an unknown number in {output.counted(damage.regions, 'damaged block')} or missing log"
+            if damage:
+                regions = f", and an unknown number in {output.counted(damage.regions, 'damaged block')} or file"
                 lines.append(f"  {path}: {output.counted(damage.rows, 'row')}{regions if damage.regions else ''}")
+        if self.expired:
+            clock = f"this machine's clock read {self.summary.since:%F %T} UTC"
+            lines.append(f"{output.counted(self.expired, 'expired key')} left out; {clock}")
+        lines += [f"{path} is older than another directory, and may bring back deleted keys" for path in self.outdated]
         lines.append(f"{output.counted(len(self.doubts), 'transaction')} may be incomplete")
         lines += map(_describe, self.doubts[:TRANSACTIONS_SHOWN_MAX])
         if len(self.doubts) > TRANSACTIONS_SHOWN_MAX:
@@ -106,33 +113,20 @@ def salvage(directories: Sequence[Path], path: Path) -> Salvaged:
     unique = list({directory.resolve(): directory for directory in directories}.values())
     with ExitStack() as stack:
         try:
-            _check(unique, path)
+            salvage_sources.check_paths(unique, path)
+            salvage_sources.check_settings(unique)
             nodes = {directory: stack.enter_context(read_stopped(directory)) for directory in unique}
+            salvage_sources.check_node_ids(nodes)
+            outdated = salvage_sources.outdated(unique)
         except StorageError as error:
             raise ConfigError(str(error)) from error
         except OSError as error:
             raise ConfigError(f"cannot read the data directories: {error}") from error
         with archive.writing(path, "salvage") as file:
-            return _merge(nodes, file)
+            return _merge(nodes, outdated, file)
 
 
-def _check(directories: list[Path], path: Path) -> None:
-    for directory in directories:
-        if not (directory / "rows" / "CURRENT").exists():
-            inside = " ".join(sorted(str(found.parent.parent) for found in directory.glob("*/rows/CURRENT")))
-            remedy = f"name the nodes' own directories: {inside}" if inside else "leave it out"
-            raise ConfigError(f"{directory} is not the data directory of a node (it has no rows/CURRENT); {remedy}")
-        if Path(os.path.realpath(path)).is_relative_to(directory.resolve()) and path != destination.STANDARD:
-            raise ConfigError(f"{path} is inside {directory}, which must stay unchanged; choose another file")
-    names = {directory: data_dir.cluster_name(directory) for directory in directories}
-    partitions = {directory: (data_dir.read_ring(directory) or {}).get("partitions") for directory in directories}
-    for setting, values in (("name", names), ("partitions", partitions)):
-        if len(distinct := {value: directory for directory, value in values.items() if value}) > 1:
-            found = ", ".join(f"{directory} has {setting} = {value!r}" for value, directory in distinct.items())
-            raise ConfigError(f"the directories belong to different clusters ({found}); salvage one cluster at a time")
-
-
-def _merge(nodes: dict[Path, OfflineRows], file: IO[bytes]) -> Salvaged:
+def _merge(nodes: dict[Path, OfflineRows], outdated: list[Path], file: IO[bytes]) -> Salvaged:
     backup, transactions = _Backup(Writer(file)), Transactions()
     hinted: defaultdict[bytes, list[Entry]] = defaultdict(list)
     for rows in nodes.values():
@@ -155,7 +149,7 @@ def _merge(nodes: dict[Path, OfflineRows], file: IO[bytes]) -> Salvaged:
             transactions.examine(key, survivors)
     for key, survivors, intent in locked:
         backup.add(key, *transactions.resolve(survivors, intent))
-    return Salvaged(backup.end(), backup.unconfirmed, list(transactions.doubts()), damage)
+    return Salvaged(backup.end(), backup.unconfirmed, list(transactions.doubts()), damage, backup.expired, outdated)
 
 
 def _keys(nodes: list[OfflineRows], hinted: dict[bytes, list[Entry]]) -> Iterator[tuple[bytes, Survivors]]:
@@ -175,13 +169,17 @@ class _Backup:
     since: datetime = field(default_factory=lambda: datetime.now(UTC))
     stores: dict[str, Tally] = field(default_factory=dict)
     unconfirmed: int = 0
+    expired: int = 0
 
     def add(self, row_key: bytes, body: bytes, is_confirmed: bool) -> None:
         store, key = _split(row_key)
         self.unconfirmed += not is_confirmed
         item = item_from_body(key, body)
-        if item is not None and (item.expires_at is None or item.expires_at > self.since):
-            tally = self.stores.setdefault(store, Tally("value"))
+        # List a store that has only released locks too, so that the restore raises its fencing tokens (R90).
+        tally = self.stores.setdefault(store, Tally("value"))
+        if item is not None and item.expires_at is not None and item.expires_at <= self.since:
+            self.expired += 1
+        elif item is not None:
             tally.type = _TYPE_NAMES.get(body_tag(body), tally.type)
             self.writer.add([item], tally.add(store, [item]))
 

@@ -79,6 +79,8 @@ class _Transaction:
     """The keys whose salvaged state still holds a write intent of the transaction."""
     done: set[bytes] = field(default_factory=set)
     """The keys whose salvaged state already reflects the transaction's outcome."""
+    rewritten: set[bytes] = field(default_factory=set)
+    """The keys that the client wrote again after it had learned the outcome, which may have been an abort."""
     is_committed: bool = False
     is_confirmed: bool = False
     """True if a committed record, and not only a proposal, shows the commit."""
@@ -126,8 +128,8 @@ class Transactions:
             if has_committed(table, name):
                 transaction.is_committed = True
                 transaction.done.add(key)
-            elif key in transaction.keys and table.is_acknowledged(*name):  # its client wrote the key again later
-                transaction.done.add(key)
+            elif key in transaction.keys and table.is_acknowledged(*name):
+                transaction.rewritten.add(key)
             elif (known := table.find(*name)) is not None and known.result == dedup.REFUSED:
                 transaction.is_aborted = True
         for record in survivors.committed:
@@ -154,6 +156,8 @@ class Transactions:
         for name, transaction in sorted(self._all.items()):
             if transaction.is_committed:
                 lacking = transaction.keys - transaction.done - transaction.locked
+                if transaction.is_confirmed:
+                    lacking -= transaction.rewritten
             else:
                 lacking = transaction.keys if transaction.locked and not transaction.is_aborted else set()
             if lacking:

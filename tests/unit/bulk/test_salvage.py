@@ -7,6 +7,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+import msgpack
 import pytest
 from click.testing import CliRunner
 from rocksdict import Options, Rdict
@@ -23,9 +24,11 @@ from kvclient.wire.values import NO_BALLOT, body_pack
 from kvnode.admin.target import Target
 from kvnode.bulk import archive, importer, jsonl, restore
 from kvnode.bulk.salvage import Salvaged, salvage
-from kvnode.bulk.salvage_merge import Survivors
+from kvnode.bulk.salvage_merge import Survivors, Transactions
 from kvnode.cli.app import cli
 from kvnode.cluster.view import ring_key
+from kvnode.core.model import dedup
+from kvnode.core.model.intents import make_commit_record
 from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, Record, entry_make
 from kvnode.core.model.version import ballot_make, version_eventual, version_strong
 from kvnode.storage import row_codec
@@ -202,6 +205,8 @@ def test_damaged_expired_and_internal_rows_are_left_out(tmp_path: Path) -> None:
         rows[key] = row_codec.encode(key, state)
     values, result = salvaged(world, tmp_path / "alone", 0)
     assert (values, result.stats()["damaged_rows"]) == ({"good": b"1"}, 1)
+    assert result.stats()["expired"] == 1
+    assert any(line.startswith("1 expired key left out; this machine's clock") for line in result.findings())
     assert salvaged(world, tmp_path / "both", 0, 1)[0] == {"good": b"1", "bad": b"1"}
 
 
@@ -229,6 +234,8 @@ def test_unsuitable_directories_are_rejected(tmp_path: Path) -> None:
     out = tmp_path / "out.gz"
     with pytest.raises(ConfigError, match=f"name the nodes' own directories: {one} {other}"):
         salvage([tmp_path], out)
+    with pytest.raises(ConfigError, match="name the directory that contains it"):
+        salvage([one / "rows"], out)
     with pytest.raises(ConfigError, match="must stay unchanged"):
         salvage([one], one / "out.gz")
     running = open_directory(one)
@@ -242,3 +249,68 @@ def test_unsuitable_directories_are_rejected(tmp_path: Path) -> None:
     assert not out.exists()
     (other / "identity.json").write_text("damaged")
     assert salvage([one, other], out).summary.keys == 0
+
+
+def member(path: Path, node_id: int, *others: int, epoch: int = 1) -> Path:
+    """Create the data directory of a node that has served, and that knows the node ids `others`."""
+    directory = DataDirectory.open(path, cluster="test", node="n", random_bits=lambda _: node_id, volatile=False)
+    directory.mark_bound()
+    directory.save_ring({"epoch": epoch, "partitions": 256})
+    directory.close()
+    database = Rdict(str(path / "rows"), Options(raw_mode=True))
+    for other in others:
+        key = row_codec.meta_key(f"binding/n{other}")
+        database[key] = row_codec.encode_meta(key, msgpack.packb([f"n{other}", other, 1, 1]))
+    database.close()
+    return path
+
+
+def test_clusters_with_the_same_name_are_told_apart_by_node_ids(tmp_path: Path) -> None:
+    one, two, three = member(tmp_path / "1", 1, 2), member(tmp_path / "2", 2, 1, 3), member(tmp_path / "3", 3, 4)
+    assert salvage([one, three, two], tmp_path / "out.gz").outdated == []
+    for foreign in (member(tmp_path / "foreign", 7, 8, 9), member(tmp_path / "single", 6)):
+        with pytest.raises(ConfigError, match=r"different clusters .* no node id in common"):
+            salvage([one, foreign, two], tmp_path / "out.gz")
+
+
+def test_a_directory_from_an_older_ring_or_an_earlier_start_is_reported(tmp_path: Path) -> None:
+    left, copy = member(tmp_path / "left", 1, 2), member(tmp_path / "copy", 2, 3, epoch=3)
+    member(tmp_path / "current", 2, epoch=3)
+    current = member(tmp_path / "current", 2, 3, epoch=3)
+    result = salvage([left, copy, current], tmp_path / "out.gz")
+    assert result.stats()["outdated_directories"] == [str(copy), str(left)]
+    assert f"{left} is older than another directory, and may bring back deleted keys" in result.findings()
+
+
+def test_a_store_with_only_released_locks_is_listed_so_that_its_tokens_are_raised(tmp_path: Path) -> None:
+    world = World()
+    world.put("lock", b"held")
+    world.delete("lock")
+    world.run(5.0)
+    values, result = salvaged(world, tmp_path, 0)
+    assert (values, list(result.summary.stores)) == ({}, ["default"])
+
+
+@pytest.mark.parametrize(("is_chosen", "lacking"), [(True, []), (False, [[b"secondary"]])])
+def test_a_later_write_of_the_client_does_not_prove_a_proposed_commit(is_chosen: bool, lacking: list[Any]) -> None:
+    """The proposal may have been fenced on the lost disks, and the client may have continued after that abort."""
+    series, ballot = b"s" * 8, ballot_make(1, 1, 1, 1)
+    body, primary, secondary = (
+        body_pack(version_strong(ballot, 0), 0, 1, b"\0v"),
+        dedup.DedupTable(),
+        dedup.DedupTable(),
+    )
+    primary.commit_records[series, 1] = make_commit_record(series, 1, [b"secondary"])
+    secondary.record(series, 2, 2, dedup.completed(dedup.APPLIED, 1, 2))
+    commit = Record(body, primary.encode())
+    proposed = EMPTY_KEY_STATE._replace(accepted_ballot=ballot, accepted=commit)
+    chosen = EMPTY_KEY_STATE._replace(committed_ballot=ballot, committed=commit)
+    keys = {
+        b"primary": Survivors([chosen if is_chosen else proposed]),
+        b"secondary": Survivors([chosen._replace(committed=Record(body, secondary.encode()))]),
+    }
+    transactions = Transactions()
+    for step in (transactions.discover, transactions.examine):
+        for key, survivors in keys.items():
+            step(key, survivors)
+    assert [doubt.keys for doubt in transactions.doubts()] == lacking
