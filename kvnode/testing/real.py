@@ -15,8 +15,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import kvclient
-from kvclient.ops.lock_keys import TOKENS
-from kvclient.ops.scan import lock_queue_keys
 from kvnode.config import Config
 from kvnode.local import daemon, plan, statefile
 from kvnode.local.partition import Pair
@@ -27,7 +25,6 @@ DELETES_MAX = 500
 """Number of keys per store that are deleted in one pass."""
 PASSES_MAX = 10
 """Maximum passes of deleting all keys between tests. If keys remain after that, a new cluster is cheaper."""
-SCAN_TIMEOUT_S = 5.0
 
 
 @dataclass(frozen=True)
@@ -89,27 +86,18 @@ class Processes:
 
 
 async def _delete_all(address: str) -> bool:
-    """Delete keys until a complete scan finds none. Return False if `PASSES_MAX` passes were not enough.
-
-    A store's fencing token counter cannot be deleted. It remains, but scans hide it.
-    """
+    """Delete keys until a complete scan finds none. Return False if `PASSES_MAX` passes were not enough."""
     async with kvclient.connect(address) as kv:
-        filled = [kv.store(name) for name, stats in (await kv.stores(complete=True)).items() if stats["has_keys"]]
-        for store in filled:
-            if store.type == "value":  # a waiter that a test has killed would delay the locks of the next test
-                await _delete(store, [TOKENS, *await lock_queue_keys(kv._cluster, store.name, SCAN_TIMEOUT_S)])
-            for _ in range(PASSES_MAX):
+        for _ in range(PASSES_MAX):
+            filled = [kv.store(name) for name, stats in (await kv.stores(complete=True)).items() if stats["has_keys"]]
+            if not filled:
+                return True
+            for store in filled:
                 keys = [item.key async for item in store.scan(values=False, complete=True, limit=DELETES_MAX)]
-                if not keys:
-                    break
-                await _delete(store, keys)
-            else:
-                return False
-    return True
-
-
-async def _delete(store: kvclient.Store, keys: list[str]) -> None:
-    await asyncio.gather(*(store.delete(key, consistency="strong", concurrency="last-write") for key in keys))
+                await asyncio.gather(
+                    *(store.delete(key, consistency="strong", concurrency="last-write") for key in keys)
+                )
+    return False
 
 
 class RealFaults(Faults):

@@ -16,7 +16,6 @@ from pathlib import Path
 import pytest
 
 import kvclient.sync
-from kvclient.ops.lock_keys import queue_key
 from kvnode.config import MERGING_STORES, local
 from kvnode.local import plan, statefile
 from kvnode.testing.real import Processes, RealFaults
@@ -108,15 +107,13 @@ def test_stores_of_every_type_are_emptied_without_restarting_nodes(processes: Pr
         assert [store.get("k") for store in stores.values()] == [None] * 4
 
 
-def test_locks_and_their_queues_are_removed_without_restarting_nodes(processes: Processes) -> None:
-    cluster = processes.fresh()
-    with kvclient.sync.connect(cluster.address, consistency="strong") as kv:
-        with kv.lock("lock", ttl=30) as lease:
-            kv.put(queue_key("lock"), [[1, "0" * 16]])  # as a killed waiter leaves it
-        assert processes.fresh() == cluster
-        assert kv.get(queue_key("lock")) is None
-        with kv.lock("lock", ttl=30, wait=0) as later:
-            assert later.token > lease.token
+@pytest.mark.slow
+def test_fencing_tokens_do_not_carry_over_to_the_next_test(processes: Processes) -> None:
+    tokens = []
+    for _ in range(2):
+        with kvclient.sync.connect(processes.fresh().address) as kv, kv.lock("lock", ttl=30) as lease:
+            tokens.append(lease.token)
+    assert tokens == [1, 1]
 
 
 def test_a_simulation_only_fault_points_to_the_simulated_fixture(processes: Processes) -> None:

@@ -116,12 +116,6 @@ async def undecided(cluster: ConnectionPool, store: str, prefix: str, timeout_s:
                 yield key
 
 
-async def lock_queue_keys(cluster: ConnectionPool, store: str, timeout_s: float) -> list[str]:
-    """Return the keys of a store's lock queues, which all other scans hide. Some may have just been deleted."""
-    listing = _Scan(cluster, store, "", SCAN_COMPLETE, None, timeout_s)
-    return [key async for rows in listing.rows("") for key, _ in rows if is_queue_key(key)]
-
-
 def read_quorum(cluster: ConnectionPool, store: str) -> int:
     """Return how many replicas a read needs in order to intersect every strong write quorum and every majority."""
     settings = cluster.table.settings(store)
