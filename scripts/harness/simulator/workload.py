@@ -14,6 +14,7 @@ from typing import Any, Final, Literal
 
 import kvclient
 from kvclient.errors import EtagMismatch, KvError, OperationRefused, OutcomeUnknown
+from kvclient.ops.lock_keys import TOKENS
 from kvclient.wire.values import NO_VERSION, VERSION_BYTES, Version
 from kvnode.coordinator.hints.store import PREFIX
 from kvnode.core.model.version import version_text
@@ -394,6 +395,8 @@ class Worker:
                 until_ms = WALL_EPOCH_MS + (lease.lost.at_s - EPOCH_S) * 1000
                 item = await self._kv.get(key, consistency="strong", timeout=act.ttl_ms / 1000)
                 self._context.locks.check_key(key, self._name, lease, until_ms, item)
+                if queue is not None:  # clearing a store must not reset its fencing tokens
+                    await self._kv.delete(TOKENS, consistency="strong" if lease.token % 2 else "eventual")
                 await asyncio.sleep(act.ttl_ms / 1000 * float(act.option))
         if queue is not None:
             queue.leave(self._name, self._loop.time())

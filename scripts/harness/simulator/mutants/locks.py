@@ -8,6 +8,7 @@ from typing import Any
 from kvclient import runtime
 from kvclient.ops.lock import Lease
 from kvclient.ops.lock_queue import LockQueue, Waiter
+from kvnode.coordinator import validation
 from scripts.harness.simulator.patching import Patcher
 
 
@@ -29,6 +30,10 @@ def lease_is_timed_from_the_reply(patch: Patcher) -> None:
         lease.lost.at_s = runtime.now_s() + lease._ttl_s
 
     patch.setattr(Lease, "_write", mutated)
+
+
+def token_counter_can_be_deleted(patch: Patcher) -> None:
+    patch.setattr(validation, "is_token_counter", lambda name: False)
 
 
 def new_arrival_skips_the_queue(patch: Patcher) -> None:

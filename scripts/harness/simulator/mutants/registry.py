@@ -430,6 +430,7 @@ MUTANTS: Final = (
         bias=LOCKED,
     ),
     Mutant(locks.lease_is_timed_from_the_reply, "R81", "a lease outlasts the lock's key", seeds=100, bias=LOCKED),
+    Mutant(locks.token_counter_can_be_deleted, "R81", "a fencing token does not increase", seeds=20, bias=QUEUED),
     Mutant(locks.new_arrival_skips_the_queue, "R81", "a lock waiter is overtaken", seeds=100, bias=QUEUED),
     Mutant(locks.dead_waiters_expire_in_turn, "R81", "each dead waiter adds a TTL of delay", seeds=100, bias=QUEUED),
     Mutant(transactions.status_check_leaves_no_fence, "R55", TORN, 100, TRANSACTED),
