@@ -139,7 +139,7 @@ def check_operation_id(operation: OperationId) -> OperationId:
     if type(series) is not bytes or len(series) != SERIES_BYTES:
         raise InvalidRequest(f"the series {series!r:.80} of an operation id must be {SERIES_BYTES} bytes")
     if any(type(number) is not int for number in numbers):
-        raise InvalidRequest(f"sequence and times of an operation id must be int, not {numbers!r:.80}")
+        raise InvalidRequest(f"an operation id's sequence, issue time and deadline must be int, not {numbers!r:.80}")
     if not 0 <= operation.part <= _NUMBER_MAX:
         raise InvalidRequest(f"the part {operation.part} of an operation id must be 0 to {_NUMBER_MAX}")
     if not 1 <= operation.sequence <= _NUMBER_MAX:

@@ -131,7 +131,7 @@ def parse_transaction(mutate: m.Mutate) -> tuple[int, list[tuple[bytes, int, byt
     try:
         since_ms, parts = msgpack.unpackb(mutate.content, max_array_len=STEPS_MAX)
         if type(since_ms) is not int or any(tuple(map(type, part)) != (bytes, int, bytes) for part in parts):
-            raise ValueError("a field has the wrong type")
+            raise ValueError("expected an integer start time and a (bytes, int, bytes) entry for each key")
     except (TypeError, ValueError, msgpack.exceptions.UnpackException) as error:
         raise BadField(
             f"malformed transaction, expected [since_ms, [[name, first_incomplete, steps], ...]]: {error}"

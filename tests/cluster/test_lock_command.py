@@ -22,7 +22,7 @@ from kvnode.cli import lock_watchdog
 
 Start = Callable[..., subprocess.Popen[str]]
 
-STUBBORN = """
+IGNORES_SIGTERM = """
 import fcntl, os, signal, sys, time
 if os.fork():
     time.sleep(float(sys.argv[2]))
@@ -73,7 +73,9 @@ def start(shared_cluster: Any) -> Iterator[Start]:
 @pytest.mark.parametrize("event", ["terminated", "killed", "group killed", "stopped", "key deleted", "job exits"])
 def test_no_process_of_the_job_outlives_the_lock(shared_cluster: Any, start: Start, tmp_path: Path, event: str) -> None:
     witness = tmp_path / "witness"
-    holder = start(event, sys.executable, "-c", STUBBORN, str(witness), "1" if event == "job exits" else "60", ttl="3")
+    holder = start(
+        event, sys.executable, "-c", IGNORES_SIGTERM, str(witness), "1" if event == "job exits" else "60", ttl="3"
+    )
     with kvclient.sync.connect(shared_cluster.addresses) as kv:
         if event == "group killed":
             os.killpg(holder.pid, signal.SIGKILL)

@@ -233,7 +233,7 @@ class _Attempts:
         return await self._after_deadline(self._queue)
 
     async def _after_deadline(self, queue: LockQueue) -> Lease:
-        """Leave the queue and raise LockNotAcquired, unless the lock is free and nobody else is waiting for it.
+        """Leave the queue and raise LockNotAcquired, unless the lock is free and no other call is waiting for it.
 
         A short `wait` can pass while the call is still finding out that the waiters before it are dead. Raises the
         error of a read if the cluster is unavailable.

@@ -135,7 +135,7 @@ def test_a_jump_is_followed_once_a_majority_of_clocks_agrees(
     ("offset_ms", "error_ms", "is_followed"),
     [(300_000, 250, True), (300_000, 251, False), (299_900, 150, True), (300_200, 30_000, False), (0, 200, False)],
 )
-def test_a_jump_is_followed_only_if_confirmed_despite_the_measurement_error(
+def test_a_clock_jump_is_adopted_only_if_peer_offsets_confirm_it(
     machine: Machine, steady: ClusterClock, offset_ms: int, error_ms: int, is_followed: bool
 ) -> None:
     steady.wall_ms()

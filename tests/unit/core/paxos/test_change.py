@@ -256,7 +256,7 @@ def test_recording_advances_the_first_incomplete_sequence() -> None:
     ],
 )
 @pytest.mark.parametrize("attempt", [1, 2])
-def test_a_retry_gets_its_recorded_outcome_after_an_accept_and_is_not_run(
+def test_a_retry_returns_its_recorded_outcome_without_running_again(
     known: int, kind: str, expected: Version, attempt: int
 ) -> None:
     """R18, R23: this includes a first attempt that arrives after the second."""
@@ -353,7 +353,7 @@ def test_an_outcome_expires_by_ballot_time_and_not_by_the_clock() -> None:
     assert decode_table(dropped).size == 0
 
 
-def test_a_read_has_no_deadline_in_a_round() -> None:
+def test_a_round_serves_a_read_past_its_deadline() -> None:
     assert run(operation(deadline_ms=0)).results[0].kind == VALUE
 
 

@@ -75,7 +75,7 @@ def test_a_commit_below_the_greatest_ballot_proves_nothing() -> None:
     assert read.on_digest(2, make_digest(C3, NO_BALLOT)) is UNPROVED
 
 
-def test_a_further_reply_can_complete_the_proof() -> None:
+def test_a_later_digest_can_complete_a_fast_read() -> None:
     """R20: the digests are evaluated again after each reply."""
     read, reading = gather(N3, C3, A5, A5)
     assert reading is SETTLED
@@ -140,7 +140,7 @@ def test_a_malformed_digest_raises_value_error_and_is_not_counted() -> None:
         (image(committed=3, value=b"", settled=True), image(overlay=entry(0, 1))),
     ],
 )
-def test_an_applicable_or_newer_based_entry_forces_a_round(
+def test_an_overlay_entry_based_on_the_current_or_a_later_record_forces_a_round(
     states: tuple[KeyState, ...],
 ) -> None:
     """R20, M8d: an overlay value must be accepted before a strong read returns it."""

@@ -28,14 +28,14 @@ async def client(cluster: Any, tmp_path: Path) -> AsyncIterator[Client]:
 
 @pytest.mark.parametrize("size", [28, 29, 30])
 async def test_an_encrypted_value_is_stored_as_bytes_whatever_its_content_type(client: Client, size: int) -> None:
-    sealed = base64.b64encode(bytes(range(size))) + b"||mykey"
-    await client.call("Set", set_request("a", sealed, metadata=JSON))
-    await client.call("BulkSet", BulkSetRequest(items=[set_request("b", sealed, content_type="application/json")]))
+    encrypted = base64.b64encode(bytes(range(size))) + b"||mykey"
+    await client.call("Set", set_request("a", encrypted, metadata=JSON))
+    await client.call("BulkSet", BulkSetRequest(items=[set_request("b", encrypted, content_type="application/json")]))
     transactions = Client(client.channel, component.TRANSACTIONS, client.metadata)
-    await transactions.call("Transact", workflow(set_request("c", sealed, metadata=JSON)))
+    await transactions.call("Transact", workflow(set_request("c", encrypted, metadata=JSON)))
     for key in "abc":
         found = await get(client, key)
-        assert (found.data, found.content_type) == (sealed, "")
+        assert (found.data, found.content_type) == (encrypted, "")
 
 
 async def test_other_invalid_json_is_rejected(client: Client) -> None:
