@@ -127,7 +127,7 @@ def compiled_sources() -> list[str]:
 
 
 def compile_to(scratch: Path) -> None:
-    """Compile the modules of `COMPILED` into `scratch`/library.  Run it in its own process: mypyc keeps global state."""
+    """Compile the modules of `COMPILED` into `scratch`/library.  This needs its own process: mypyc has globals."""
     from mypyc.build import mypycify
     from setuptools import Distribution  # type: ignore[import-untyped]
     from setuptools.command.build_ext import build_ext  # type: ignore[import-untyped]

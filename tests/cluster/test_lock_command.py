@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from processes import PROGRAM
 
 import kvclient.sync
 from kvclient import runtime
@@ -46,7 +47,8 @@ while (number := signal.sigwait((signal.SIGINT, signal.SIGUSR1))) == signal.SIGI
 
 
 def lock_line(cluster: Any, name: str, *options: str) -> list[str]:
-    return [sys.executable, "-m", "kvnode", "lock", name, "--data-dir", str(cluster.directory), *options, "--"]
+    """Return the command line. `PROGRAM` handles SIGINT even if the tests inherited it as ignored."""
+    return [sys.executable, "-c", PROGRAM, "lock", name, "--data-dir", str(cluster.directory), *options, "--"]
 
 
 @pytest.fixture
@@ -109,7 +111,7 @@ def test_the_command_inherits_what_it_would_without_the_wrapper(shared_cluster: 
         "umask; grep -E 'Sig(Blk|Ign)' /proc/self/status; cut -d' ' -f5,6 /proc/self/stat; ls /proc/self/fd; cat <&5"
     )
     job.chmod(0o700)
-    wrapper = shlex.join(lock_line(shared_cluster, "inherits"))
+    wrapper = shlex.join([sys.executable, "-m", "kvnode", *lock_line(shared_cluster, "inherits")[3:]])
     script = f"umask 002; trap '' HUP; env {job} 5<{job}; echo; echo =; {wrapper} {job} 5<{job}; echo"
     plain, wrapped = subprocess.check_output(["sh", "-c", script], text=True).split("=\n")
     assert plain.startswith("0002\n")
