@@ -71,7 +71,7 @@ async def everything(
     return {
         (store, item.key): ([(each.raw, each.is_json) for each in item.apart()], item.expires_at)
         for store in await kv.stores(complete=complete)
-        async for item in kv.store(store).scan(complete=complete)
+        async for item in kv.store(store).scan(complete=complete, internal=True)
     }
 
 
