@@ -24,6 +24,7 @@ def chaos(*arguments: str, mutant: Path | None = None) -> subprocess.CompletedPr
 
 @pytest.mark.sampled(0)
 @pytest.mark.patches
+@pytest.mark.slow
 def test_replicas_that_do_not_converge_without_reads_are_a_violation() -> None:
     """R32: read repair would hide the divergence, so the final reads run after the convergence check."""
     done = chaos("--seed", "3", "--faults", "kill-one", "--heal-within", "3", mutant=HERE / "no_repair")

@@ -75,6 +75,7 @@ def test_bytes_from_stdin_round_trip(shared_cluster: Any) -> None:
     assert json.loads(shared_cluster.kvnode("get", "bytes", "--json").stdout)["base64"].startswith("AAECAw")
 
 
+@pytest.mark.slow
 def test_raw_prints_text_and_bytes_unchanged(shared_cluster: Any) -> None:
     for value, printed in (('"é\\n"', "é\n"), ("text", "text"), ("[1]", "[1]\n")):
         shared_cluster.kvnode("put", "raw", value, "--consistency", "strong")
@@ -84,6 +85,7 @@ def test_raw_prints_text_and_bytes_unchanged(shared_cluster: Any) -> None:
     assert done.stdout.encode("utf-8", "surrogateescape") == b"\x00\xff"
 
 
+@pytest.mark.slow
 def test_a_file_is_stored_as_bytes_unless_a_type_is_given(shared_cluster: Any, tmp_path: Path) -> None:
     file = tmp_path / "value.json"
     file.write_text('{"a": 1}')

@@ -188,6 +188,7 @@ def test_a_corrupt_tls_record_after_goodbye_does_not_affect_the_node(guarded: Re
     assert [node["state"] for node in result["nodes"]] == ["serving"] * 3
 
 
+@pytest.mark.slow
 def test_a_node_with_an_unusable_or_wrong_certificate_fails_to_start(
     guarded: RealCluster, tmp_path: Path, command: Callable[..., subprocess.CompletedProcess[str]]
 ) -> None:

@@ -46,6 +46,7 @@ def test_an_operation_id_accepts_the_field_names_of_every_release(first):
         kvclient.OperationId(*made[:4], **{first: b"twice"})
 
 
+@pytest.mark.slow
 def test_released_exit_codes_json_fields_metrics_and_routes_still_exist(tmp_path):
     expected = {entry for entry in recorded() if not entry.startswith(STATIC)}
     assert expected

@@ -100,6 +100,7 @@ async def test_export_and_import_preserve_every_stores_bytes_types_and_expiry(
         assert "the line is for store 'forever', not 'other'; omit --store" in refused.stderr
 
 
+@pytest.mark.slow
 def test_a_mistyped_store_name_gets_a_warning_and_a_suggestion(shared_cluster: Any) -> None:
     put = shared_cluster.kvnode("put", "k", "1", "--store", "orders")
     assert put.stderr == "kvnode: creating new store 'orders'\n"

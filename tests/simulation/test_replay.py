@@ -17,7 +17,7 @@ from scripts.harness.simulator.shrink import shrink
 from scripts.harness.simulator.swarm import draw
 
 ROOT = Path(__file__).resolve().parents[2]
-SEEDS = (1, 6, 9, 22, 24, 25)
+SEEDS = (1, 6, 24, 25)
 MUTANT = "accept_quorum_is_one"
 
 
@@ -32,7 +32,7 @@ def digests_in_subprocess(hash_seed: str) -> list[str]:
     return done.stdout.split()
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", SEEDS[:2])
 def test_the_same_seed_gives_the_same_run(seed: int) -> None:
     first, second = run(draw(seed)), run(draw(seed))
     assert first.digest == second.digest

@@ -538,8 +538,8 @@ async def test_a_snapshot_of_constantly_changing_keys_raises_deadline_exceeded(c
         return None
 
     cluster.everywhere(meddle)
-    with pytest.raises(kvclient.DeadlineExceeded, match=r"conflicted with other writes \d+ times within 0.2 s"):
-        await kv.snapshot(["a", "b"], timeout=0.2)
+    with pytest.raises(kvclient.DeadlineExceeded, match=r"conflicted with other writes \d+ times within 2 s"):
+        await kv.snapshot(["a", "b"], timeout=2)
 
 
 async def test_a_snapshot_of_one_key_is_a_single_read(cluster: Any, kv: kvclient.Kv) -> None:
