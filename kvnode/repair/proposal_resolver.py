@@ -128,6 +128,8 @@ class Resolver:
         self._querying.discard(key)
         if not self._registers.get(key).latest.accepted_ballot:
             self.resolved += is_known
+        elif not self._view.of_key(key).is_local:
+            return  # the ring changed during the query, so the key's new replicas decide it
         elif key not in self._tries and key not in self._registers.undecided and len(self._tries) < self._keys_max:
             self._add(key)
 

@@ -36,3 +36,8 @@ def test_no_call_fails_without_faults() -> None:
         assert verdict.problem is None, f"seed {seed}"
         failed = [operation for operation in verdict.history if not operation.is_ok and operation.f != "incr"]
         assert not failed, f"seed {seed}: {failed[0]} ({failed[0].error})"
+
+
+def test_a_node_survives_losing_a_key_while_it_queries_the_outcome_of_a_proposal() -> None:
+    """R32, R43: in this seed, the ring changes between the proposal resolver's query and its result."""
+    assert run(draw(700755)).problem is None
