@@ -60,6 +60,7 @@ def fatal_message(done: subprocess.CompletedProcess[str], code: int) -> str:
     ],
 )
 @pytest.mark.parametrize("consistency", ["eventual", "strong"])
+@pytest.mark.slow
 def test_a_value_is_json_if_it_parses_and_text_otherwise(
     shared_cluster: Any, argument: str, printed: str, consistency: str
 ) -> None:
@@ -388,6 +389,7 @@ def test_a_cluster_with_a_different_name_is_rejected(shared_cluster: Any, comman
 # -- killed, paused and restarted nodes
 
 
+@pytest.mark.slow
 def test_status_distinguishes_serving_paused_and_dead_nodes(cluster: Any) -> None:
     assert cluster.kvnode("status").returncode == 0
     cluster.kvnode("kill", "n1")
@@ -420,6 +422,7 @@ def test_a_strong_write_without_a_majority_exits_with_code_4(cluster: Any) -> No
     assert "a complete scan" in done.stderr
 
 
+@pytest.mark.slow
 def test_an_unacknowledged_strong_write_exits_with_code_5(new_cluster: Any) -> None:
     """n1 is the key's primary and has a cached promise, so it sends the Accept while the connections are open."""
     with new_cluster("silent", link_silence_s=60.0) as cluster:
@@ -546,6 +549,7 @@ def test_possible_data_loss_blocks_startup_until_accepted_and_is_then_logged(tmp
     assert running.returncode == 0
 
 
+@pytest.mark.slow
 def test_a_partly_started_cluster_prints_how_to_stop_it(tmp_path: Path, command: Run) -> None:
     config = str(small_config(tmp_path))
     (tmp_path / "data").mkdir()

@@ -169,6 +169,7 @@ async def test_killing_a_majority_at_once_loses_no_write(cluster: Any) -> None:
         await _check(kv, history)
 
 
+@pytest.mark.slow
 async def test_eventual_write_survives_restart_of_all_nodes(cluster: Any) -> None:
     """R29, R45: a write that W replicas acknowledged is on W disks."""
     async with kvclient.connect(cluster.addresses) as kv:

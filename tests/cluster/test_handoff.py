@@ -8,6 +8,8 @@ import json
 import re
 from typing import Any
 
+import pytest
+
 import kvclient
 
 KEYS = 150
@@ -39,6 +41,7 @@ async def check_n3_alone(cluster: Any, expected: dict[str, Any]) -> None:
             assert item.value == value
 
 
+@pytest.mark.slow
 async def test_a_restarted_node_receives_the_writes_it_missed(cluster: Any) -> None:
     control = cluster.control
     await asyncio.to_thread(control, "kill", "n3")

@@ -23,6 +23,7 @@ def lab(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", experiments.find())
+@pytest.mark.slow
 def test_experiment_claims_hold(name: str, tmp_path: Path) -> None:
     done = lab(name, "--no-input", "--report", str(tmp_path / "report.html"))
     assert done.returncode == 0, done.stdout + done.stderr

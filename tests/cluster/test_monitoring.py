@@ -150,6 +150,7 @@ def test_metrics_reject_dns_rebinding(shared_cluster: RealCluster, host: str, st
     assert get(urls(shared_cluster)[0], host=host).status_code == status
 
 
+@pytest.mark.slow
 def test_node_without_quorum_is_live_but_not_ready(cluster: RealCluster) -> None:
     before = urls(cluster)
     ready, live = (before[0].replace("metrics", path) for path in ("readyz", "livez"))

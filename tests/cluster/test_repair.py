@@ -33,6 +33,7 @@ def _repaired(cluster: Any) -> dict[str, Any]:
     return stats
 
 
+@pytest.mark.slow
 def test_repair_updates_a_node_that_was_down(cluster: Any) -> None:
     asyncio.run(_write(cluster, "old"))
     cluster.control("kill", "n3")

@@ -63,6 +63,7 @@ def send_change(cluster: Any, *change: Any) -> Any:
         ("abort", "no membership change is in progress"),
     ],
 )
+@pytest.mark.slow
 def test_an_invalid_membership_change_is_rejected_and_changes_nothing(
     shared_cluster: Any, command: str, message: str
 ) -> None:
@@ -95,6 +96,7 @@ def test_a_node_waiting_to_join_can_be_killed(shared_cluster: Any) -> None:
     assert not any(node.id == "n9" for node in statefile.running(shared_cluster.directory).nodes)
 
 
+@pytest.mark.slow
 def test_a_node_that_lost_its_disk_is_rebuilt_from_the_others(filled: Any) -> None:
     filled.kvnode("kill", "n3")
     shutil.rmtree(filled.directory / "n3")

@@ -7,11 +7,14 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from scripts import compare
 
 SCRIPTS = Path(__file__).parents[2] / "scripts"
 
 
+@pytest.mark.slow
 def test_kill_node_script_loses_no_acknowledged_write() -> None:
     done = subprocess.run([sys.executable, SCRIPTS / "kill_node.py"], capture_output=True, text=True, check=False)
     assert done.stdout.splitlines() == ["n2: kill", "n2: restart", "1000 writes were acknowledged, 0 were lost"]
@@ -24,6 +27,7 @@ def test_demo_rejects_arguments() -> None:
     assert "takes no arguments" in done.stderr
 
 
+@pytest.mark.slow
 def test_compare_reports_every_measurement_of_a_store() -> None:
     small = ["--rounds", "1", "--seconds", "0.5", "--keys", "10", "--concurrency", "4"]
     command = [sys.executable, SCRIPTS / "compare.py", "--only", "floor", *small, "--json"]

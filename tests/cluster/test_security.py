@@ -32,6 +32,8 @@ from kvnode.security import certificates
 from kvnode.security.authentication import hash_token
 from kvnode.util import files
 
+pytestmark = pytest.mark.slow
+
 TOKEN = "marked-token-that-must-be-nowhere"
 USERS = {
     "admin": UserConfig(may=(Rule("admin"),)),
@@ -188,7 +190,6 @@ def test_a_corrupt_tls_record_after_goodbye_does_not_affect_the_node(guarded: Re
     assert [node["state"] for node in result["nodes"]] == ["serving"] * 3
 
 
-@pytest.mark.slow
 def test_a_node_with_an_unusable_or_wrong_certificate_fails_to_start(
     guarded: RealCluster, tmp_path: Path, command: Callable[..., subprocess.CompletedProcess[str]]
 ) -> None:
@@ -405,7 +406,6 @@ def test_a_down_node_does_not_hide_another_nodes_rejection(
         asyncio.run(probe.change(addresses, "", leave))
 
 
-@pytest.mark.slow
 async def test_certificate_and_ca_rotation_under_load_causes_no_errors(tmp_path: Path) -> None:
     with run_cluster(tmp_path / "cluster", users=USERS) as cluster:
         config, done, stop = cluster.config, [0, 0], asyncio.Event()

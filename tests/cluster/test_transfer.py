@@ -18,6 +18,8 @@ import pytest
 
 import kvclient
 
+pytestmark = pytest.mark.slow
+
 
 def write_lines(path: Path, count: int, prefix: str = "k", pad: int = 0) -> Path:
     lines = (json.dumps({"key": f"{prefix}{i:06}", "value": {"n": i, "pad": "x" * pad}}) for i in range(count))
@@ -100,7 +102,6 @@ async def test_export_and_import_preserve_every_stores_bytes_types_and_expiry(
         assert "the line is for store 'forever', not 'other'; omit --store" in refused.stderr
 
 
-@pytest.mark.slow
 def test_a_mistyped_store_name_gets_a_warning_and_a_suggestion(shared_cluster: Any) -> None:
     put = shared_cluster.kvnode("put", "k", "1", "--store", "orders")
     assert put.stderr == "kvnode: creating new store 'orders'\n"
@@ -123,7 +124,6 @@ def test_a_file_may_be_imported_again(shared_cluster: Any, tmp_path: Path) -> No
     assert json.loads(shared_cluster.kvnode("get", "twice/000003").stdout)["n"] == 3
 
 
-@pytest.mark.slow
 def test_a_killed_import_resumes_from_its_checkpoint(cluster: Any, tmp_path: Path) -> None:
     file = write_lines(tmp_path / "in.jsonl", 10_000, pad=200)
     journal = Path(f"{file}.kvnode-import")
@@ -152,7 +152,6 @@ def test_an_interrupted_import_prints_how_to_resume(cluster: Any, tmp_path: Path
     assert "again" in message
 
 
-@pytest.mark.slow
 async def test_an_import_survives_the_death_of_a_node(cluster: Any, tmp_path: Path) -> None:
     file = write_lines(tmp_path / "in.jsonl", 5000)
     importer = cluster.start("import", str(file), "--json")
@@ -168,7 +167,6 @@ async def test_an_import_survives_the_death_of_a_node(cluster: Any, tmp_path: Pa
     assert [item.value["n"] if isinstance(item, kvclient.Item) else item for item in items.values()] == [*range(5000)]
 
 
-@pytest.mark.slow
 def test_an_import_without_a_majority_reports_counts_and_can_resume(cluster: Any, tmp_path: Path) -> None:
     file = write_lines(tmp_path / "in.jsonl", 300)
     cluster.control("kill", "n2")
@@ -265,7 +263,6 @@ def test_a_missing_file_is_rejected(shared_cluster: Any, tmp_path: Path) -> None
     assert "No such file" in missing.stderr
 
 
-@pytest.mark.slow
 async def test_a_backup_is_restored_after_every_disk_is_deleted(
     new_cluster: Callable[..., Any], tmp_path: Path
 ) -> None:

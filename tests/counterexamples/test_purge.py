@@ -5,12 +5,15 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 
 from __future__ import annotations
 
+import pytest
 from reaping import absent_everywhere, delete_and_purge, purge_world, purge_world_at_step, removed_at
 from schedule import Case, Caught, both_ways, catch, claim, finished, isolated, read_local, restart_all, settle, write
 from world import World, name_of
 
 from kvclient.wire import messages as m
 from scripts.harness.simulator.mutants import purge, rounds
+
+pytestmark = pytest.mark.slow
 
 
 def a_purge_keeps_the_promise() -> None:

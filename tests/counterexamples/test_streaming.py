@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import itertools
 
+import pytest
 from membership_changes import (
     STREAMING,
     MembershipWorld,
@@ -25,6 +26,8 @@ from kvnode.config import Limits, StoreConfig
 from kvnode.core import membership
 from kvnode.core.quorum import Quorums
 from scripts.harness.simulator.mutants import membership as mutants
+
+pytestmark = pytest.mark.slow
 
 # -- Data that the new replicas must have
 

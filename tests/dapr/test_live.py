@@ -113,6 +113,7 @@ async def test_faults_need_proxies_and_a_local_gateway(real_cluster: RealCluster
 
 
 @pytest.mark.parametrize("padding", [0, 16 << 20], ids=["read", "more-than-sockets-hold"])
+@pytest.mark.slow
 async def test_streams_are_limited_and_do_not_delay_a_drain(
     real_cluster: RealCluster, settings: GatewaySettings, caplog: pytest.LogCaptureFixture, padding: int
 ) -> None:

@@ -17,6 +17,7 @@ def run(seeds: range) -> None:
 
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("first", range(0, 2000, 200))
+@pytest.mark.slow
 def test_every_visible_value_matches_its_operations(first: int) -> None:
     run(range(first, first + 200))
 

@@ -18,6 +18,7 @@ def run(seeds: range) -> None:
 
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("first", range(0, 4000, 400))
+@pytest.mark.slow
 def test_transactions_are_atomic_and_their_outcomes_are_reported_correctly(first: int) -> None:
     run(range(first, first + 400))
 
@@ -48,6 +49,7 @@ def test_transactions_are_atomic_when_dedup_tables_are_always_full(monkeypatch: 
         transactions.check_only_key_is_not_locked,
     ],
 )
+@pytest.mark.slow
 def test_each_mutant_is_caught(mutant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     mutant(monkeypatch)
     with pytest.raises(Violation):

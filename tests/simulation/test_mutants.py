@@ -14,6 +14,7 @@ pytestmark = pytest.mark.patches
 
 @pytest.mark.sampled(6)
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
+@pytest.mark.slow
 def test_mutant_is_caught(mutant: Mutant) -> None:
     outcomes = campaign(range(mutant.seeds), mutant=mutant.name)
     found = next((outcome for outcome in outcomes if outcome.problem is not None), None)
@@ -23,6 +24,7 @@ def test_mutant_is_caught(mutant: Mutant) -> None:
 
 @pytest.mark.sampled(6)
 @pytest.mark.parametrize("bias", {repr(mutant.bias): mutant.bias for mutant in MUTANTS}.values())
+@pytest.mark.slow
 def test_biased_runs_pass_without_a_mutant(bias: Bias) -> None:
     """A mutant must be caught because of its bug, not because its bias makes runs fail."""
     for seed in range(1000, 1002):

@@ -27,6 +27,7 @@ def test_no_seed_violates_a_guarantee(start: int) -> None:
     assert sum(outcome.answered for outcome in outcomes) > 20 * CHUNK, "too few operations completed to test anything"
 
 
+@pytest.mark.slow
 def test_no_call_fails_without_faults() -> None:
     """No outcome is unknown either. The exception is `update`, which may lose races until it times out."""
     for seed in range(CHUNK):

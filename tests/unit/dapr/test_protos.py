@@ -103,6 +103,7 @@ def _shape(field: FieldDescriptor) -> tuple[object, ...]:
 
 @pytest.mark.parametrize("order", ["import dapr.clients, kvnode.dapr.protos.runtime_pb2", "reversed"])
 @pytest.mark.parametrize("implementation", ["upb", "python"])
+@pytest.mark.slow
 def test_the_sdk_and_these_messages_share_one_process(order: str, implementation: str) -> None:
     imports = "import kvnode.dapr.protos.runtime_pb2, dapr.clients" if order == "reversed" else order
     program = f"""{imports}

@@ -132,6 +132,7 @@ def test_write_between_purge_steps_survives(kind: type[m.PurgeStep], reached: in
 
 
 @pytest.mark.parametrize("is_settled", [False, True])
+@pytest.mark.slow
 def test_primary_detects_a_missed_round_with_the_same_version(is_settled: bool) -> None:
     """A rejected retry is recorded in the tombstone without changing its version (R23), so hash trees miss it.
 
@@ -254,6 +255,7 @@ def fill(world: World, *indexes: int, has_reserve: bool = True) -> None:
 
 @pytest.mark.parametrize("full", [1, 3])
 @pytest.mark.parametrize("how", ["deleted", "eventual", "expired"])
+@pytest.mark.slow
 def test_purge_frees_space_on_a_full_disk(full: int, how: str) -> None:
     """R35, R68: below the disk reserve, writes are rejected but the rounds and steps of a purge continue."""
     world, a, b, c = purge_world(deleted=how == "deleted", put_first=how == "deleted")
@@ -296,6 +298,7 @@ def test_nothing_is_purged_without_repair_budget() -> None:
 
 
 @pytest.mark.parametrize("operations_per_s", [1 << 20, 300])
+@pytest.mark.slow
 def test_purge_rate_follows_the_repair_budget(operations_per_s: int) -> None:
     store = StoreConfig("default", replicas=3, gc_grace_s=GRACE_S)
     world = World(3, store=store, limits=Limits(repair_operations_per_s=operations_per_s, repair_bytes_per_s=1 << 30))

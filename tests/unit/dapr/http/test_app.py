@@ -75,6 +75,7 @@ UNAVAILABLE = ("quorum-unreachable", "overloaded", "deadline-exceeded", "clock-s
 
 
 @pytest.mark.parametrize("reason", UNAVAILABLE)
+@pytest.mark.slow
 async def test_a_request_that_the_cluster_rejects_is_503_and_not_applied(
     cluster: Any, http: httpx.AsyncClient, reason: str
 ) -> None:

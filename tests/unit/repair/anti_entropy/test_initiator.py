@@ -149,6 +149,7 @@ def test_small_budget_slows_repair_on_both_sides() -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
+@pytest.mark.slow
 def test_replicas_converge_after_random_message_loss(seed: int) -> None:
     """Runs strong and eventual writes and deletes while entries, commit notifications and records are dropped."""
     world = repairing_world(seed=seed)
