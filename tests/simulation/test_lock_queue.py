@@ -175,12 +175,12 @@ def test_a_short_wait_takes_a_free_lock_once_the_dead_waiters_have_expired(world
     assert served == (["hasty"] if has_expired else [])
 
 
-def test_a_holder_that_was_suspended_keeps_others_out_until_it_has_stopped(world: SimWorld, monkeypatch: Any) -> None:
+def test_a_holder_that_was_suspended_keeps_others_out_until_it_has_stopped(world: SimWorld) -> None:
     async def main(kv: kvclient.Kv, other: kvclient.Kv) -> None:
         served: list[str] = []
         async with kv.lock("lock", ttl=TTL_S) as lease:
             waiting = await arrive(other, served, "next")
-            monkeypatch.setattr(runtime, "slept_s", lambda: 1.0)
+            runtime.slept_s = lambda: 1.0  # the world restores the real function when its run ends
             await lease.lost
             await asyncio.sleep(1)
             assert not served

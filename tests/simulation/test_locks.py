@@ -209,14 +209,14 @@ def test_lost_lease_stays_lost(world: SimWorld) -> None:
     run(world, lambda: world.run_client("holder", hold))
 
 
-def test_lease_ends_within_its_ttl_after_the_machine_was_suspended(world: SimWorld, monkeypatch: Any) -> None:
+def test_lease_ends_within_its_ttl_after_the_machine_was_suspended(world: SimWorld) -> None:
     """The client's estimate of cluster time stops during a suspend, so a renewal may not extend the expiry."""
 
     async def hold() -> None:
         async with kvclient.connect(world.addresses) as kv, kv.lock("leader", ttl=TTL_S) as lease:
             await asyncio.sleep(2 * TTL_S)
             assert not lease.lost
-            monkeypatch.setattr(runtime, "slept_s", lambda: 1.0)
+            runtime.slept_s = lambda: 1.0  # the world restores the real function when its run ends
             began_s = world.loop.now_s
             assert await lease.lost
             assert world.loop.now_s - began_s <= TTL_S
