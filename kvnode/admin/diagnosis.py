@@ -22,7 +22,10 @@ _NAMED_MAX = 8
 CONNECTIONS_WARN_FRACTION = 0.95
 """Fraction of the connection limit above which a node is reported."""
 DISK_WARN_RESERVES = 4
-"""A disk is reported as nearly full when its free space is below this multiple of the reserve."""
+"""A disk is reported as nearly full when its free space is below this multiple of its reserve.
+
+The reserve is the free space below which a node rejects writes.
+"""
 
 
 def healthy_summary(table: Table, nodes: Sequence[NodeStatus]) -> str:

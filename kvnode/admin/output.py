@@ -230,7 +230,8 @@ Advance = Callable[[int, str], None]
 def progress(title: str, total: int | None, done: int = 0) -> Iterator[Advance]:
     """Show a progress bar on stderr while the block runs. Shows nothing if stderr is not a terminal.
 
-    Without a total, the status text directly follows the count: `768` `of 768 ranges`.
+    The block gets a callback that takes the completed count and a status text. If `total` is None, the text directly
+    follows the count, so 768 and "of 768 ranges" are shown as "768 of 768 ranges".
     """
     if not is_terminal(sys.stderr):
         yield lambda done, words: None

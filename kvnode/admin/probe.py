@@ -85,9 +85,10 @@ async def change(addresses: Iterable[tuple[str, int]], cluster: str, change_requ
 
 
 def _most_informative(errors: list[ProbeError]) -> ProbeError:
-    """Return the last error whose state is not "down", so that a dead node does not hide a rejection.
+    """Choose which error to report after a request has failed on every node.
 
-    If all nodes are down, return the last error.
+    This is the last error whose state is not "down", so that a dead node does not hide another node's rejection. If all
+    nodes are down, it is the last error.
     """
     return min(
         reversed(errors), key=lambda error: error.state == "down", default=ProbeError("no node address to query")

@@ -101,7 +101,10 @@ def _check_one_cluster(config: Path | None, data_dir: Path | None) -> None:
 
 
 def _effective(path: Path) -> Path:
-    """Return the configuration of the cluster running in this file's data directory, or `path` if none is running."""
+    """Return the path of the configuration in use by the cluster that the cluster file `path` describes.
+
+    This is the supervisor's copy in the data directory if the cluster is running locally, and otherwise `path`.
+    """
     directory = _load(path).data_dir
     effective = directory / statefile.CONFIG_FILE
     return effective if statefile.is_supervised(directory) and effective.exists() else path

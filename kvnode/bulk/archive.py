@@ -168,7 +168,8 @@ def decompressed(file: IO[bytes]) -> IO[bytes]:
 def verified(name: str, *, rereads: bool) -> Iterator[tuple[IO[bytes], Summary]]:
     """Open and `check` the backup `name`, or stdin for "-", and yield the file and its summary.
 
-    If the caller `rereads` the file, a pipe is copied to an anonymous temporary file. Raises InvalidRequest.
+    Pass `rereads=True` to read the file again after the check; input that cannot be rewound, such as a pipe, is then
+    copied to an anonymous temporary file. Raises InvalidRequest.
     """
     copy = None
     with ExitStack() as stack:
@@ -193,7 +194,9 @@ def verified(name: str, *, rereads: bool) -> Iterator[tuple[IO[bytes], Summary]]
 
 
 def check(file: IO[bytes], name: str, copy: IO[bytes] | None = None) -> Summary:
-    """Read a backup once, verify its checksum and limits, and return its summary. It is also written to `copy`.
+    """Read a backup once, verify its checksum and size limits, and return its summary.
+
+    If `copy` is given, the compressed bytes are written to it as they are read.
 
     Raises InvalidRequest if the file is not a complete backup, and OSError if it cannot be read.
     """

@@ -19,11 +19,17 @@ MIB = 1 << 20
 LINE_BYTES_MAX = 65 * MIB
 """A 64 MiB value (the largest that a cluster can allow), and 1 MiB for the other fields."""
 _ENCODED_BYTES_MAX = {b'"base64":': 87 * MIB, b'"json":': 129 * MIB}
-"""The limit for a line with a field that enlarges the value: by a third, or by escaping every byte."""
+"""Maximum length of a backup line whose value is encoded, by the field that holds the value.
+
+Base64 enlarges a value by a third, and a JSON string doubles it if every byte is escaped.
+"""
 LINE_NESTING_MAX = NESTING_MAX + 3
 """Maximum JSON nesting of a backup line: that of a value, plus the three levels that enclose a sibling's value."""
 _NESTING_CHECKED_BYTES = MIB
-"""Nesting is checked at about 10 MB/s, so only this far into a line. The parser checks the rest during the restore."""
+"""Number of bytes at the start of each backup line whose JSON nesting depth is checked.
+
+The check runs at only about 10 MB/s. The parser checks the rest of the line during the restore.
+"""
 RATIO_MAX = 400
 """Maximum compression ratio of a backup.
 
@@ -38,9 +44,15 @@ _INPUT_BYTES_MAX = 8 * _PIECE_BYTES
 This stops a stream of endless gzip headers or padding, which yields no output at all.
 """
 _SINGLE_BYTE_COST = 16
-"""`gzip` reads names and padding byte by byte, which is slow, so such a read uses up this much of the limit."""
+"""Number of bytes that a one-byte read counts as against `_INPUT_BYTES_MAX`.
+
+`gzip` reads file names and padding byte by byte, which is slow.
+"""
 _RECENT_LINES_MAX = 65_536
-"""Lines remembered to detect repetition. Lines that are further apart do not help compression."""
+"""Number of backup lines whose hashes are kept to detect a duplicate line, a sign of a decompression bomb.
+
+Duplicates that are further apart do not improve compression.
+"""
 _NOT_STRUCTURE = bytes(set(range(256)) - set(b'"[]{}'))
 _STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 
@@ -93,7 +105,9 @@ def _line_bytes_max(first_piece: bytes) -> int:
 
 
 def pieces(head: bytes, file: IO[bytes], copy: IO[bytes] | None = None) -> Iterator[bytes]:
-    """Yield the decompressed lines of `head` followed by `file`. A long line comes in several pieces.
+    """Decompress a backup and yield its lines, a long line in several pieces.
+
+    `head` holds the bytes that the caller has already read from `file`.
 
     The compressed bytes are also written to `copy`. Raises ValueError at a limit, and the errors of `gzip`.
     """

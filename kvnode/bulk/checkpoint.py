@@ -25,7 +25,7 @@ STEP = 64
 
 @dataclass(slots=True)
 class Source:
-    """Identifies an import by its input and its destination. A checkpoint is valid for only one source."""
+    """The identity of an import: its input file and its destination. Only the same import may resume a checkpoint."""
 
     digest: str
     lines: int

@@ -77,7 +77,7 @@ class Exported:
         return text
 
     def warnings(self) -> list[str]:
-        """Return what the export may lack."""
+        """Return warnings for the user if the export is empty or may be missing recent writes."""
         found = [] if self.lines else ["the export is empty, because no key was found"]
         if self.undecided:
             found.append(

@@ -233,7 +233,10 @@ class Importer:
     """One run of an import. Call `run` only once."""
 
     def __init__(self, job: ImportJob, kv: Kv, progress: Checkpoint, source: Input | IO[bytes]) -> None:
-        """`source` is an opened input, or the decompressed lines of a backup."""
+        """Prepare to write the entries of `source` through `kv`, skipping those that `progress` records as done.
+
+        `source` is an input from `formats.read`, or the decompressed lines of a backup.
+        """
         source = source if isinstance(source, Input) else formats.backup_lines(source, LINE_BYTES_MAX)
         self._job = job
         self._kv = kv
@@ -243,7 +246,10 @@ class Importer:
         self._entries = source.entries
         self._last_read = progress.done
         self._finished: dict[int, int] = {}
-        """Finished lines beyond the checkpoint, as a map from the preceding line's number to their own."""
+        """Lines that finished while an earlier line was still in flight, so the checkpoint does not cover them yet.
+
+        Maps the number of the preceding line to the number of the finished line.
+        """
         self._remedy = ""
         """What to do about the invalid entry at `_bad_at`."""
         self._failed_at = 0

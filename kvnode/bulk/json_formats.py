@@ -22,10 +22,17 @@ _ETCD_FIELDS = {"key", "create_revision", "mod_revision", "version", "value", "l
 
 
 class JsonReader:
-    """Reads one input. Call one method, which yields the entries and raises InvalidRequest if it cannot continue."""
+    """Reads the entries of an import file in one of the JSON formats.
+
+    Call only the method for the file's format. It yields the entries, and raises InvalidRequest if it cannot continue.
+    """
 
     def __init__(self, stream: IO[str], value_bytes_max: int, kind: str | None, note: Callable[[str], None]) -> None:
-        """`kind` is the type for Consul's and etcd's values, and `note` reports what is not imported."""
+        """Prepare to read import entries from `stream`.
+
+        `kind` ("json", "text" or "bytes") says how to store the untyped values of a Consul or etcd export. `note` is
+        called with a message about data that is not imported, such as etcd leases.
+        """
         self._stream = stream
         self._json = JsonStream(stream, value_bytes_max)
         self._value_bytes_max = value_bytes_max

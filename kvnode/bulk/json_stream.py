@@ -59,7 +59,10 @@ def check_size(entry: str | bytes, value_bytes_max: int) -> None:
 
 
 def check_line_size(raw: bytes, value_bytes_max: int) -> None:
-    """Apply `check_size` to an entry of JSON Lines, and measure its "value", which is stored with its escapes."""
+    """Raise InvalidRequest if the value in one line of JSON Lines is certainly too large, without parsing the line.
+
+    In addition to `check_size`, this measures the raw text of the "value" field, which is stored with its escapes.
+    """
     if len(raw) > max(value_bytes_max, _SIBLINGS_BYTES_MAX) and (before := _BEFORE_VALUE.match(raw)):
         tail = raw[-_WRAPPER_BYTES_MAX:]
         if after := _AFTER_VALUE.search(tail):
@@ -153,7 +156,9 @@ class JsonStream:
         return self._text[self._at : self._at + count]
 
     def elements(self) -> Iterator[None]:
-        """Stop at each element of the array at the cursor. The caller consumes the element."""
+        """Iterate over the array at the cursor, yielding with the cursor at each element, which the caller must
+        read.
+        """
         return self._items("[", "]")
 
     def members(self) -> Iterator[str]:

@@ -124,7 +124,9 @@ class ClusterClock:
         self._evaluate()
 
     def _use_earliest(self, earliest_ms: int) -> None:
-        """Switch to the earliest clock, whose offset from this node's time is `earliest_ms`, if it is clearly behind.
+        """Follow the clock that is furthest behind, if it lags by more than half the maximum allowed clock offset.
+
+        `earliest_ms` is that clock's offset from this node's time.
 
         This requires a lower bound: a time that a majority of clocks is known to have reached. Without one, a machine
         whose clock has no battery would set the time back to 1970.
@@ -140,7 +142,8 @@ class ClusterClock:
             self._evaluate()
 
     def _evaluate(self) -> int:
-        """Return the cluster time, which is the wall clock unless that has jumped.
+        """Return the cluster time: the wall clock, or a time extrapolated with the monotonic clock while the wall clock
+        has jumped forward or disagrees with the other nodes.
 
         It is never less than the latest time that a majority of clocks has reached.
         """

@@ -91,12 +91,12 @@ class Epochs:
         return self._own.node_id in epoch.former or self._view.membership.member(self._own.name) is not None
 
     def on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
-        """Adopt the next ring if the changed key is the one on which Paxos chose it, and is committed (R39)."""
+        """Handle a change to a local key: if it commits the Paxos decision on the next ring, adopt that ring (R39)."""
         if key.startswith(RING_PREFIX) and after.committed_ballot and not after.committed.is_tombstone:
             self.take(parse_decision(after.committed.body))
 
     def take(self, epoch: Epoch) -> None:
-        """Send a chosen epoch to the other nodes, store it, and adopt it once it is durable.
+        """Send an epoch that Paxos has chosen to the other nodes, store it, and switch to it once it is on disk.
 
         An old epoch is ignored.
         """

@@ -49,7 +49,7 @@ class ErrorOwner(Protocol):
     """An object that works on a client's request and can report its failure to the client."""
 
     def on_internal_error(self) -> None:
-        """Fail the request with the correct outcome (not applied, or unknown) and abandon the work.
+        """Abandon the work, and tell the client either that the request had no effect or that its effect is unknown.
 
         An exception raised here stops the node.
         """
@@ -62,18 +62,28 @@ class ErrorBoundary:
         self.count = 0
         """Number of requests that have failed with an internal error."""
         self.on_internal_error: Callable[[Exception], None] | None = None
-        """An optional observer of each confined exception. Tests re-raise here, so that no error goes unnoticed."""
+        """An optional callback for each exception that fails a request without stopping the node.
+
+        Tests re-raise here, so that no error goes unnoticed.
+        """
         self._kinds: set[tuple[type, str, int]] = set()
 
     def run(self, owner: ErrorOwner, work: Callable[[], object]) -> None:
-        """Call `work`. If it raises, only `owner` fails, unless the exception is fatal."""
+        """Call `work`, and if it raises, fail only the request that `owner` is handling.
+
+        An exception that may mean corrupt node state, or a malformed message, is re-raised instead.
+        """
         try:
             work()
         except Exception as error:
             self.take(error, owner)
 
     def take(self, error: Exception, owner: object) -> None:
-        """Fail `owner` because its work raised `error`, or re-raise an error that is fatal to the node or link."""
+        """Fail the request that `owner` was handling when `error` was raised, and log each kind of error once.
+
+        Re-raises `error` if node state may be corrupt, if a message was malformed, or if `owner` cannot report
+        failures.
+        """
         path = [(str(frame.f_globals.get("__name__")), line) for frame, line in walk_tb(error.__traceback__)]
         is_fatal = isinstance(error, _FATAL) or any(module.startswith(_COPIES) for module, _ in path)
         fail_owner = getattr(owner, "on_internal_error", None)

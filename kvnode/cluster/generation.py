@@ -40,24 +40,27 @@ _META: Final = "age"
 
 
 class DirectoryGeneration:
-    """A durable counter of the periods in which this node's data directory was modified."""
+    """The generation of this node's data directory: a counter on disk that grows while the node writes data.
+
+    It grows at most once per `PERIOD_S`. Other nodes remember it, so a lower value reveals a restored backup.
+    """
 
     def __init__(
         self, engine: Engine, clock: Clock, *, on_put: Callable[[], None], on_raised: Callable[[int], None]
     ) -> None:
-        """Load the stored generation.
+        """Load the generation, the counter on disk by which other nodes detect a restored backup of this node.
 
         `on_put` is called when a new generation is written, so that related values can join the same group commit.
         `on_raised` is called with each new generation once it is durable.
         """
         stored = engine.load_meta(_META)
         self.found = int.from_bytes(stored, "big") if stored else 0
-        """The generation that was on disk when this process started."""
+        """The value of the data directory's change counter (its generation) when this process started."""
         self.durable = self.found
         self.is_noted = False
-        """True if something was written since the last increment and the next increment is not due yet."""
+        """True if data was written since the directory's change counter last grew, so `tick` must increment it."""
         self.commit_s = 0.0
-        """Time in seconds that the last generation took to become durable."""
+        """Seconds that the latest write of the directory's change counter took to reach the disk."""
         self._engine = engine
         self._clock = clock
         self._on_put = on_put
@@ -66,7 +69,7 @@ class DirectoryGeneration:
         self._next_s = clock.monotonic_s()
 
     def note(self) -> None:
-        """Record that a write which must not be lost is about to be made.
+        """Increment the directory's change counter, now or when next due, because a durable write is about to be made.
 
         The call may be skipped while `is_noted` is true.
         """
@@ -77,7 +80,7 @@ class DirectoryGeneration:
             self.is_noted = True
 
     def tick(self, now_s: float) -> None:
-        """Increment the generation if there were writes and the period has elapsed."""
+        """Increment the directory's change counter if data was written and `PERIOD_S` has passed since it last grew."""
         if self.is_noted and now_s >= self._next_s:
             self._increment(now_s)
 

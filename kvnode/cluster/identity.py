@@ -42,7 +42,7 @@ _GONE_S: Final = 15.0
 Such a node retries every few seconds.
 """
 _SAVE_S: Final = 0.25
-"""Minimum interval between batched writes of the directory generations that other nodes report.
+"""Minimum interval between disk writes of the change counters (generations) of other nodes' data directories.
 
 With one sync per report, the number of syncs would grow with the square of the number of nodes.
 """
@@ -81,14 +81,14 @@ class Identities:
         self.is_new = is_new
         self._bindings: dict[str, ProcessIdentity] = {}
         self._durable: dict[str, ProcessIdentity] = {}
-        """The bindings of node names to identities that are on disk. A binding has no effect before that (R1)."""
+        """The identity stored on disk for each node name. A new identity takes effect only once it is stored (R1)."""
         self._generations: dict[str, int] = {}
-        """The highest directory generation that each node has reported."""
+        """The highest value that each node has reported for its data directory's change counter (generation)."""
         self._candidates: dict[str, tuple[Candidate, float]] = {}
         """Non-members that have tried to connect, by name, each with the time of its last attempt."""
         self._now_s = 0.0
         self._unsaved: set[str] = set()
-        """Nodes whose latest generation has not been written to disk yet."""
+        """Nodes whose latest reported change counter (generation) has not been written to the local disk yet."""
         self._save_s = 0.0
         self.on_epoch()
 
@@ -97,7 +97,10 @@ class Identities:
         return {self._view.names[index] for index in self._view.others}
 
     def on_epoch(self) -> None:
-        """Bind each name to the node id in the current ring, and reset its generation if the id has changed."""
+        """Store the node id that the current ring gives for each other node's name.
+
+        A changed id means a new data directory, so the change counter (generation) stored for that name is reset.
+        """
         for name in sorted(self._others):
             if name not in self._generations:
                 self._generations[name] = int.from_bytes(self._engine.load_meta(_generation_meta(name)) or b"", "big")
@@ -134,12 +137,12 @@ class Identities:
         return not self._untried
 
     def reset(self) -> None:
-        """Treat the directory as new, so that the node waits to be admitted and accepted again."""
+        """Treat this node's data directory as new, so that it serves only after most other nodes accept it again."""
         self.is_new = True
         self._bound_by.clear()
 
     def on_bound_by(self, name: str) -> None:
-        """Record that node `name` has sent WELCOME, and so has durably bound this node's identity."""
+        """Record that node `name` has sent WELCOME, which means that it has stored this node's identity on disk."""
         self._bound_by.add(name)
         self._untried.discard(name)
 
@@ -284,14 +287,19 @@ class Identities:
         )
 
     def on_generation(self, name: str, process: int, generation: int) -> None:
-        """Record the directory generation that node `name` reports, if the report comes from its current process."""
+        """Record the change counter (generation) of node `name`'s data directory, to detect a later restore.
+
+        The report is ignored unless it comes from that node's current process and raises the counter.
+        """
         known = self._bindings.get(name)
         if known is not None and known.process == process and generation > self._generations.get(name, 0):
             self._generations[name] = generation
             self._unsaved.add(name)
 
     def tick(self, now_s: float) -> None:
-        """Write the reported generations to disk if that is due, without waiting for the sync.
+        """Write the other nodes' directory change counters (generations) to disk, at most once per `_SAVE_S`.
+
+        Does not wait for the sync.
 
         Also called at shutdown.
         """
@@ -305,7 +313,7 @@ class Identities:
             self._unsaved.clear()
 
     def bind(self, fields: dict[str, Any], callback: Callable[[], None]) -> None:
-        """Bind a peer's name to the id and incarnation in its handshake, and call `callback` once that is durable."""
+        """Store the id and start count (incarnation) from a peer's handshake, and call `callback` once on disk."""
         other = ProcessIdentity(fields["name"], fields["node_id"], fields["incarnation"], fields["process"])
         is_ahead = fields["epoch"] > self._view.membership.number
         if self._durable.get(other.name) == other or other.name not in self._others or is_ahead:

@@ -30,7 +30,10 @@ class Ceiling:
         self.durable = int.from_bytes(stored, "big") if stored else 0
         """The HLC timestamp, stored on disk, up to which ballots can be promised without a disk sync."""
         self.restart_promise = ballot_greatest_at(self.durable) if stored else Ballot(b"")
-        """The ballot that stands in for all promises made before the last restart (R11)."""
+        """The ballot that every key is assumed to have promised at startup, or empty on a new node (R11).
+
+        It is at least as high as any promise that was not written to disk before the restart.
+        """
         self._engine = engine
         self._clock = clock
         self._issuer = issuer
@@ -46,11 +49,11 @@ class Ceiling:
         return ballot, self._issuer.follow(ballot)
 
     def covers(self, ballot: Ballot) -> bool:
-        """Return whether `ballot` is within the durable ceiling, so that promising it needs no disk sync (R11)."""
+        """Return whether `ballot` can be promised without a disk sync, because the bound on disk covers it (R11)."""
         return ballot_timestamp(ballot) <= self.durable
 
     def renew(self, now_ms: int) -> None:
-        """Raise the ceiling in the open group commit, so that the next promises need no sync.
+        """Raise the stored bound on promised ballots in the current group commit, so that new promises need no sync.
 
         Does nothing if a raise is already in progress. `now_ms` is the time of a ballot that was just issued or
         promised. The local clock alone is not used: if it were years ahead, every key would count as promised that far

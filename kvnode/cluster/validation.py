@@ -178,7 +178,7 @@ def to_key_state(state: ReplicaState) -> KeyState:
 
 
 def spread_version(state: ReplicaState, visible: bytes) -> Version:
-    """Return the version by which read repair compares this replica with the others.
+    """Return the version that read repair uses to determine whether this replica is behind the others.
 
     This is the version of `visible`, the body that the replica exposes. A settled (ready to purge) tombstone counts as
     having no version, so that it is never copied to other replicas (R38).

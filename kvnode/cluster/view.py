@@ -135,7 +135,7 @@ class View:
         ]
         """For each partition, the placement for each replication factor in use."""
         self.voters = list(alike.values())
-        """The distinct voter sets of all placements."""
+        """The distinct combinations of replicas and quorum sizes, over all stores and partitions."""
         self._rings = self._place_rings(epoch)
 
     @property
@@ -250,11 +250,14 @@ class View:
             return False
 
     def grace_ms(self, key: bytes) -> int:
-        """Return the gc_grace of the key's store. An older eventual write may predate a purged tombstone (R37)."""
+        """Return the tombstone retention time (gc_grace) of the key's store, in milliseconds.
+
+        An eventual write older than this may predate a delete whose tombstone was already purged (R37).
+        """
         return 1000 * self.of_key(key).store.gc_grace_s
 
     def settle_after_ms(self, key: bytes) -> int:
-        """Return the minimum time between steps 1 (anchor) and 2 (settle) of a tombstone's purge (R35).
+        """Return how long all replicas must hold a key's tombstone before it may be marked ready to purge (R35).
 
         This is `grace_ms` plus the maximum difference between two clocks.
         """

@@ -256,7 +256,10 @@ class Admission:
         self._strong.submit(key, placement, operation)
 
     def _get_for_session(self, request: Request, placement: Placement, get: m.SessionGet) -> None:
-        """Serve a session read from the local replica if it is recent enough, or else as a strong read (R49)."""
+        """Serve a session read locally if this replica is as recent as what the session has seen (R49).
+
+        Otherwise, run it as a strong read.
+        """
         self._check_timeout(get.timeout_ms)
         request.is_explained = get.explain != 0
         key = placement.prefix + get.name
@@ -314,7 +317,7 @@ class Admission:
             raise BadField(f"timestamp must be {STAMP_BYTES} bytes long, got {len(timestamp)}")
 
     def _write_token_counter(self, request: Request, placement: Placement, message: m.Write) -> None:
-        """Run an eventual write to a fencing token counter as a strong one, which can keep the maximum (R81).
+        """Run an eventual write to a fencing token counter as a strong write that keeps the larger value (R81).
 
         Taking a maximum is idempotent, so a retry does not need the operation id of the first attempt.
         """
@@ -354,7 +357,7 @@ class Admission:
         return EventualWrite(request, placement.prefix + message.name, placement, deadline_s, w, token)
 
     def _check_eventual(self, request: Request, placement: Placement, timeout_ms: int, w: int) -> tuple[float, int]:
-        """Validate an eventual write against its store's policy, and return its monotonic deadline and W.
+        """Validate an eventual write, and return its monotonic deadline and `w`, the acknowledgements that it needs.
 
         Raises BadField.
         """
@@ -456,7 +459,7 @@ def _timeout_s(message: Any, now_ms: int) -> float:
 
 
 def _max_wait_s(message: Any, now_ms: int) -> float:
-    """Return the maximum time that a request may be queued.
+    """Return how many seconds a request may wait in the queue: its timeout, or the time left until its deadline.
 
     A retry may arrive after its deadline to learn the operation's outcome, so it gets at least `_RETRY_S` (R24).
     """
@@ -465,7 +468,7 @@ def _max_wait_s(message: Any, now_ms: int) -> float:
 
 
 def _is_only_attempt(message: Any) -> bool:
-    """Return whether rejecting this request proves that no attempt of the operation was applied.
+    """Return whether this must be the operation's first attempt, so that rejecting it proves that it had no effect.
 
     It does not for a retry, or for an eventual write, which may have been sent before with the same timestamp. Limits
     can differ between nodes and over time, so the earlier attempt may have been applied (R21).

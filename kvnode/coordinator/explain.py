@@ -110,7 +110,11 @@ class Explanations:
 
 
 def _transactions(request: Request, states: dict[int, ReplicaState], now_ms: int) -> dict[str, Any]:
-    """Return the report fields for the key's transaction intent and its unresolved secondaries (R54, R55)."""
+    """Return the EXPLAIN fields for multi-key transactions that involve the key (R54, R55).
+
+    They name the transaction that locks the key, and the other keys on which a transaction that committed at this key
+    still has to be completed.
+    """
     _, record = max((state.greatest for state in states.values()), key=itemgetter(0), default=(NO_BALLOT, NO_RECORD))
     window, report = DedupTable.decode(record.window), dict[str, Any]()
     if (intent := window.intent) is not None:
@@ -171,7 +175,10 @@ def _part(ballot: bytes, body: bytes) -> dict[str, Any] | None:
 
 
 def _operations(body: bytes) -> dict[str, int]:
-    """Count a CRDT's operations by origin: a fragment of the node id (R85), or "rounds" for strong operations."""
+    """Count a CRDT's operations by the node that issued them, identified by part of its id (R85).
+
+    Strong operations are counted under "rounds".
+    """
     counts = Counter[str]()
     for actor, number in decode(body_content(body)).seen.items():
         counts[actor[8:13].hex() if any(actor[8:]) else "rounds"] += number
@@ -179,7 +186,7 @@ def _operations(body: bytes) -> dict[str, int]:
 
 
 def _describe_join(states: Iterable[ReplicaState]) -> dict[str, Any] | None:
-    """Describe the join of the replicas' CRDT states (R87), or return None for a plain value."""
+    """Describe the value that merging the replicas' CRDT states gives (R87), or return None if it is no CRDT."""
     bodies = [visible_body(to_key_state(state)) for state in states]
     return _part(NO_BALLOT, reduce(join, bodies)) if any(map(is_crdt, bodies)) else None
 

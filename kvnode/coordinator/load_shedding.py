@@ -83,19 +83,26 @@ class Backlog:
         self._each_s = 0.0
         """Average time between the starts of two queued requests."""
         self._began_s = self._begun = 0.0
-        """Start of the measurement for `_each_s`, and the number of requests started since. Both are halved
-        periodically.
+        """The time and request count from which the average interval between request starts (`_each_s`) is computed.
+
+        The elapsed time and the count are halved periodically, so that old samples lose weight.
         """
         self._is_persistent = False
         """Becomes true once requests have been queueing for a second, and false once they have not for a second."""
         self._since_s = 0.0
-        """The last monotonic time at which the observed queueing delay was consistent with `_is_persistent`."""
+        """The last monotonic time at which the queueing delay agreed with `_is_persistent`: long if that is true, and
+        short if it is false.
+        """
 
     def __len__(self) -> int:
         return len(self._waiting)
 
     def take(self, request: Request, message: Message, timeout_s: float) -> None:
-        """Start, queue or reject a request that arrived too late to bypass the queue (after `until_s`)."""
+        """Start, queue or reject a request that arrived after `until_s`, the end of the current time slice.
+
+        If the queue is idle, the request starts at once and opens a new slice. It is rejected if its expected wait
+        exceeds half of `timeout_s`, or exceeds `WAIT_S_MAX` under sustained overload.
+        """
         now_s = request.started_s
         if not self._is_armed:
             self._arm()
@@ -161,7 +168,10 @@ class Backlog:
             self._begun /= 2
 
     def _update_persistence(self, now_s: float, waited_s: float) -> None:
-        """Update whether the queue is persistent, given how long its oldest request has waited."""
+        """Update whether the node is under sustained load, given how long the oldest queued request has waited.
+
+        The state changes once that wait has stayed above, or below, `WAIT_S / 5` for `PERSISTENT_S` seconds.
+        """
         if (waited_s > WAIT_S / 5) is self._is_persistent:
             self._since_s = now_s
         elif now_s - self._since_s > PERSISTENT_S:

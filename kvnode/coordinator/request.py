@@ -1,4 +1,4 @@
-"""The state of a client request in flight, and the encoding of its outcome on the wire (R21).
+"""The state of a client request in flight, and the conversion of its result to a reply message (R21).
 
 Every admitted request gets exactly one reply.
 """
@@ -74,12 +74,15 @@ class Request:
         """Sampling weight: the number of requests that this one's latency represents, or 0 if it is not sampled."""
         self.is_explained = False
         self.may_have_effect = False
-        """True once something that may take effect has been sent or written."""
+        """True once a message was sent or a write was made that may change data, so "not applied" may be false."""
         self._value_bytes = 0
         self.is_open = True
 
     def weigh(self, content: bytes) -> None:
-        """Add a large value to the bytes in flight. Small values are bounded by the limit on the number of requests."""
+        """Count `content` towards the node's limit on value bytes in flight, if it exceeds `_LARGE_BYTES`.
+
+        Smaller values are bounded by the limit on the number of requests.
+        """
         if len(content) > _LARGE_BYTES:
             self._value_bytes = len(content)
             self.statistics.value_bytes_in_flight += len(content)
@@ -116,7 +119,10 @@ class Request:
         return m.Failed(self.number, codes.OUTCOME_UNKNOWN, "unknown", 0, _UNREAD)
 
     def _count_failure(self, message: Message) -> str:
-        """Return the outcome label of an unsuccessful reply, and count the error code of a rejection."""
+        """Return the statistics label of a failure reply: "conflict", "unknown" or "not applied".
+
+        For "not applied", also count the error code.
+        """
         if not isinstance(message, m.Failed):
             return "conflict"
         if message.outcome != "not applied":
@@ -125,7 +131,10 @@ class Request:
         return "not applied"
 
     def fail(self, code: str, text: str = "", *, is_final: bool = False) -> None:
-        """Reply that this attempt was not applied, or with `is_final`, that no attempt of the operation was."""
+        """Reply with the error `code`, stating that this attempt had no effect.
+
+        With `is_final`, the reply states that no other attempt of the same operation had any effect either.
+        """
         self.reply(m.Failed(self.number, code, "not applied", int(is_final), text or TEXTS[code]))
 
     def fail_no_quorum(self, peers: Peers, placement: Placement, needed: int, *, is_write: bool) -> None:
@@ -134,14 +143,17 @@ class Request:
         self.fail(codes.QUORUM_UNREACHABLE, error_text(result, is_write=is_write))
 
     def reply_unknown(self, why: str = codes.IN_DOUBT) -> None:
-        """Reply that the outcome is unknown.
+        """Reply that the operation may or may not have taken effect.
 
         With the default `why`, a retry may determine the outcome. With any other, it cannot.
         """
         self.reply(make_reply(self.number, Result(op.UNKNOWN, code=why)))
 
     def on_internal_error(self) -> None:
-        """Reply after an internal error: unknown if the request may have taken effect, and otherwise not applied."""
+        """Reply to the client after an internal error.
+
+        The reply says "unknown" if the request may have taken effect, and otherwise "not applied".
+        """
         if self.may_have_effect:
             self.reply_unknown()
         else:

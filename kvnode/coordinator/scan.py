@@ -48,14 +48,15 @@ _NOT_CONFIRMED: Final = (
     " nodes that are down (see `kvnode status`) and retry"
 )
 _ELSEWHERE: Final = "some of these partitions have moved to other nodes; retry the scan"
-"""Error text for partitions that this node no longer replicates. An empty page would wrongly say that they have no
-keys.
+"""Error text for a scan of partitions that this node no longer replicates.
+
+An empty page would wrongly say that they have no keys.
 """
 _NO_KEYS: Final[list[bytes]] = []
 SEEKS: Final = 16
 """Seeks per event-loop iteration when listing stores."""
 ROWS: Final = 64
-"""Maximum number of deleted or expired rows skipped after one seek."""
+"""Maximum number of deleted or expired rows that a listing of stores skips in one step before it saves its position."""
 
 
 class Scans:
@@ -109,7 +110,7 @@ class Scans:
             self._dispatch(request, scan)
 
     def _confirm_ring(self, rpc: Rpc, request: Request, scan: m.Scan) -> Steps:
-        """Continue the scan once enough replicas confirm that this node's ring is current [J18].
+        """Continue the scan once enough replicas confirm that they use the same ring as this node [J18].
 
         Their replies rule out that writes have completed in a newer ring.
         """
@@ -247,7 +248,7 @@ class _Names:
         self.todo = [(number.to_bytes(2, "big"), start) for number in sorted(set(scan.partitions))]
         """The partitions that need a seek, each with its start key."""
         self.heads: list[tuple[bytes, bytes]] = []
-        """Heap of (next store name, partition) for the other partitions."""
+        """Heap of (next store name, partition) for the partitions whose next store has already been found."""
 
     def reply(self) -> None:
         """Reply with the names found."""

@@ -106,12 +106,15 @@ class Edits:
 
 
 def is_token_counter(name: bytes) -> bool:
-    """Return whether a wire name is that of a store's fencing token counter (R81)."""
+    """Return whether `name` (store, zero byte, key) is the counter that issues a store's fencing tokens (R81)."""
     return name.endswith(LOCK_TOKENS) and name.count(b"\0") == 1
 
 
 def protect_tokens(name: bytes, steps: tuple[Edit, ...]) -> tuple[Edit, ...]:
-    """Return `steps`, marked as `never_lowers` if they change a fencing token counter. CRDT steps ignore the mark."""
+    """Return `steps`, with `never_lowers` set on each if the key `name` is a fencing token counter.
+
+    The flag keeps a write from lowering the counter, which would make tokens repeat (R81). CRDT steps ignore it.
+    """
     if not is_token_counter(name):
         return steps
     return tuple([

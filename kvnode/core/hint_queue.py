@@ -60,7 +60,7 @@ class HintQueue:
         self.size_bytes = 0
         self.delivered = self.dropped = self.expired = self.stale = 0
         self.compared = 0
-        """Number of dropped and expired hints that anti-entropy has since covered."""
+        """Number of dropped and expired hints whose keys anti-entropy has since repaired."""
 
     def __len__(self) -> int:
         return len(self.waiting) + len(self.sent)
@@ -71,7 +71,7 @@ class HintQueue:
         return len(self) + self.dropped + self.expired - self.compared
 
     def mark_repaired(self) -> None:
-        """Record that anti-entropy has covered all hints that were dropped or expired so far."""
+        """Record that anti-entropy has repaired the keys of all hints that were dropped or expired so far."""
         self.compared = self.dropped + self.expired
 
     def contains(self, key: bytes) -> bool:

@@ -31,7 +31,8 @@ class HotKeys:
     def add(self, name: bytes, weight: int, now_s: float) -> None:
         """Count one sampled request that represents `weight` requests.
 
-        The first sample of a key counts as 1. Otherwise, with very many keys, every sampled key would appear hot.
+        The first sample of a key counts as 1 instead of `weight`. Otherwise, with very many keys, every sampled key
+        would appear hot.
         """
         self._rotate(now_s)
         self._total += weight

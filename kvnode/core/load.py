@@ -26,7 +26,7 @@ class Load(NamedTuple):
     loop_us: int
     """Event-loop lag, smoothed over about a second."""
     commit_us: int
-    """Duration of a recent disk sync: the latest write of the data directory's generation counter."""
+    """Disk sync latency, measured on the latest periodic write of a counter (`DirectoryGeneration`)."""
 
 
 def busy_nodes(loads: Sequence[Load | None]) -> int:

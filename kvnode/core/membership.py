@@ -53,7 +53,7 @@ class Epoch(NamedTuple):
     former: tuple[int, ...] = ()
     """Ids of the most recently removed members."""
     base: Ballot = NO_BALLOT
-    """A lower bound on promises in this epoch: replicas treat it as promised for every key (R42)."""
+    """A ballot that every replica treats as already promised, for every key, in this epoch (R42)."""
 
     @property
     def is_joint(self) -> bool:
@@ -195,7 +195,7 @@ def _next_stable_epoch(epoch: Epoch, ring: RingRecord) -> Epoch:
 def _check_enough_nodes(epoch: Epoch, ring: RingRecord, dead: tuple[int, ...]) -> None:
     """Raise ChangeRejected if `ring` has fewer nodes than a store has replicas.
 
-    Dead nodes do not count, unless the change keeps or increases the number of live nodes.
+    If the change reduces the number of live nodes, only the live nodes are counted.
     """
     before, left = (
         sum(not node.node_id or node.node_id not in dead for node in each.nodes) for each in (epoch.ring, ring)
@@ -235,9 +235,10 @@ def begin_join(epoch: Epoch, candidate: Candidate) -> Epoch:
 
 
 def _with_unique_place(epoch: Epoch, node: RingNode) -> RingNode:
-    """Return the joining `node` with a unique placement key (the string that rendezvous hashing uses).
+    """Return the joining `node` with a placement key (its input to rendezvous hashing) that no member uses.
 
-    The default key is the node's name, but a replacement for an earlier node of that name may have inherited it.
+    The key is normally the node's name. If a member inherited that key by replacing an earlier node of the same name,
+    the node id is used instead.
     """
     taken = {other.place or other.id for other in epoch.ring.nodes}
     return node._replace(place=f"{node.node_id:016x}" if node.id in taken else "")

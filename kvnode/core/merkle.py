@@ -103,7 +103,10 @@ class MerkleTree:
         return found
 
     def differing(self, level: int, numbers: list[int], shortened: list[int], salt: int) -> list[int]:
-        """Return the nodes among `numbers` whose shortened hash differs from the other tree's hash in `shortened`."""
+        """Return the tree nodes among `numbers` whose hashes differ from those of another replica's tree.
+
+        `shortened` holds the other tree's hashes in the same order, each reduced to 32 bits with `salt`.
+        """
         here = self.nodes(level, numbers)
         pairs = zip(numbers, here, shortened, strict=True)
         return [number for number, node, other in pairs if shorten(node, salt) != other]

@@ -30,12 +30,16 @@ class Quorums(NamedTuple):
 
     @property
     def evidence(self) -> int:
-        """Number of promises needed to skip the accept phase, if one reports the latest record as committed (R17)."""
+        """Number of promises that lets a round that changes nothing skip its accept phase (R17).
+
+        This number suffices only if one of the promises reports the latest record as committed.
+        """
         return max(self.q1, self.read)
 
     def without(self, dead: int) -> Quorums:
-        """Return the quorum sizes when `dead` replicas never vote again, each capped at the number that
-        remain (R41).
+        """Return the quorum sizes after `dead` replicas are permanently lost (R41).
+
+        No quorum is larger than the number of remaining replicas.
         """
         left = self.n - dead
         read, q2 = min(self.read, left), min(self.q2, left)
@@ -46,7 +50,10 @@ NO_QUORUMS: Final = Quorums(0, 0, 0)
 
 
 class Tally:
-    """The vote count of one request. It needs `need` votes from `members` and `joining_need` from `joining` (bitmasks).
+    """Counts the votes on one request.
+
+    A quorum is `need` votes from the current replicas (the bitmask `members`) and, during a membership change, also
+    `joining_need` votes from the new replicas (the bitmask `joining`).
 
     The vote is pending while neither `won` nor `lost` is true.
     """
@@ -119,14 +126,16 @@ class Voters:
         return self.joining & ~self.members
 
     def to_prepare(self, min_replies: int) -> Tally:
-        """Return a tally for promises. It needs Q1 votes, or `min_replies` if greater, capped at the
-        set's size (R27).
+        """Return a vote counter for the prepare phase.
+
+        It requires Q1 promises, or `min_replies` if that is greater, but never more than there are replicas (R27).
         """
         return self._tally(max(self.quorums.q1, min_replies), max(self.joining_quorums.q1, min_replies))
 
     def to_accept(self, min_replies: int) -> Tally:
-        """Return a tally for accepts. It needs Q2 votes, or `min_replies` if greater, capped at the
-        set's size (R27).
+        """Return a vote counter for the accept phase.
+
+        It requires Q2 votes, or `min_replies` if that is greater, but never more than there are replicas (R27).
         """
         return self._tally(max(self.quorums.q2, min_replies), max(self.joining_quorums.q2, min_replies))
 
@@ -152,8 +161,10 @@ class Voters:
         return bool(self.joining) and self.old.can_complete_round(nodes, min_replies)
 
     def includes_at_least(self, nodes: int, count: int) -> bool:
-        """Return whether the bitmask `nodes` includes `count` replicas of each set, or all of a smaller set (for R and
-        W).
+        """Return whether the bitmask `nodes` includes at least `count` replicas, as an R or W quorum requires.
+
+        During a membership change, this must hold for both the old and the new replica set. If a set has fewer than
+        `count` replicas, all of them are required.
         """
         return self._tally(count, count).is_won_by(nodes)
 
@@ -169,9 +180,11 @@ class Voters:
         return is_committed and self._tally(self.quorums.evidence, self.joining_quorums.evidence).is_won_by(responders)
 
     def has_enough_sources(self, sources: int) -> bool:
-        """Return whether a new replica has all data once the nodes in `sources`, including itself, have streamed to it.
+        """Return whether a new replica has copied data from enough old replicas to have every chosen value.
 
-        That is so when the old replicas outside `sources` cannot form any quorum, not even a read quorum (R42).
+        `sources` is a bitmask of the nodes whose data it has, including itself.
+
+        The sources suffice if the other old replicas cannot form any quorum, not even a read quorum (R42).
         """
         quorums = self.quorums
         needed = min(quorums.n + 1 - min(quorums.q1, quorums.q2, quorums.read), self.members.bit_count())

@@ -29,7 +29,10 @@ class Child:
     """A named, restartable child process ("n1", "gateway") and its log file."""
 
     def __init__(self, name: str, title: str, address: str, directory: Path) -> None:
-        """`title` is the process's name in messages, such as "node n1"."""
+        """Describe a process without starting it. Its log file goes under the data directory `directory`.
+
+        `name` identifies it in commands ("n1"), and `title` in messages ("node n1").
+        """
         self.name = name
         self.title = title
         self.address = address
@@ -51,7 +54,10 @@ class Child:
 
     @property
     def has_started(self) -> bool:
-        """False while the process is starting, waiting or down. Its log tail then explains why."""
+        """Whether the process is running and past startup.
+
+        False while it is starting, awaiting admission to the cluster, or down; the end of its log then explains why.
+        """
         return self.phase not in ("starting", "waiting", "down")
 
     def stats(self) -> NodeState:

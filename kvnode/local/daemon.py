@@ -83,9 +83,10 @@ def _startup_error(supervisor: subprocess.Popen[bytes], log: Path, log_from: int
 
 
 def stop(directory: Path) -> list[str]:
-    """Stop the cluster in `directory` and wait for it to exit. Return a message for each orphan that had to be killed.
+    """Stop the cluster in `directory` and wait for it to exit.
 
-    Node processes whose supervisor was killed are stopped too. Raises LocalError if nothing is running there.
+    If the supervisor has died, its remaining processes are stopped directly, and the result has a message for each one
+    that had to be killed. Raises LocalError if nothing is running there.
     """
     state = statefile.load_trusted(directory)
     grace_s = _drain_timeout_s(directory) + STOP_MARGIN_S

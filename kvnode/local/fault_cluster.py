@@ -66,17 +66,17 @@ class FaultCluster:
     # -- network
 
     async def cut(self, pairs: Iterable[Pair]) -> None:
-        """Cut exactly these links, replacing any previous cuts."""
+        """Block traffic for each (sender, receiver) pair of nodes in `pairs`, and unblock all other pairs."""
         await self._request(do="cut", links=sorted(pairs))
 
     async def slow(self, pairs: Iterable[Pair], delay_ms: int, jitter_ms: int = 0, bytes_per_s: int = 0) -> None:
-        """Delay or throttle exactly these links, replacing any previous slow links."""
+        """Delay or throttle traffic for each (sender, receiver) pair of nodes, and restore full speed for the rest."""
         await self._request(
             do="slow", links=sorted(pairs), delay_ms=delay_ms, jitter_ms=jitter_ms, bytes_per_s=bytes_per_s
         )
 
     async def reset(self, pairs: Iterable[Pair]) -> None:
-        """Reset the connections that were opened over these links."""
+        """For each (source, target) pair of nodes, reset the TCP connections that the source opened to the target."""
         await self._request(do="reset", links=sorted(pairs))
 
     async def heal(self) -> None:

@@ -33,7 +33,7 @@ DEFAULT_CONFIG = Path("cluster.toml")
 DEFAULT_DATA_DIR = Path(".kvnode")
 NODES_DEFAULT = 3
 AUTO = 0
-"""Special node count that means one node per core, because each node is one process that can use one core."""
+"""The value of `nodes` that requests one node per CPU core. A node is one process and can use only one core."""
 CPU_QUOTA = Path("/sys/fs/cgroup/cpu.max")
 """The cgroup CPU limit: the quota and the period, both in microseconds."""
 METRICS_PORT = 9401
@@ -97,7 +97,8 @@ def _from_saved_ring(config: Config, before: Config | None, requested: int) -> C
 def _with_stored_types(config: Config, before: Config | None) -> Config:
     """Return `config` with type "value" for each predefined CRDT store in which any node holds plain values.
 
-    A node makes the same check only for its own rows, and nodes that disagree about a type refuse to connect (R89).
+    Release 0.1 kept plain values in stores with these names. Each node detects such values only in its own rows, so the
+    nodes could choose different types, and would then refuse to connect to each other (R89).
     """
     from kvnode.server import bootstrap
 
@@ -112,7 +113,8 @@ def _with_stored_types(config: Config, before: Config | None) -> Config:
 def with_ring(config: Config, note: Mapping[str, Any], before: tuple[NodeConfig, ...] = ()) -> Config:
     """Return `config` with the nodes, partitions and replica counts of a ring that a node has saved.
 
-    `before` supplies the settings of nodes that are in the ring but not in `config`.
+    `note` is the saved ring snapshot. `before` lists the nodes of the previous configuration, which supply the settings
+    of nodes that are in the ring but not in `config`.
     """
     known = {node.id: node for node in (*before, *config.nodes)}
     nodes = []
@@ -169,7 +171,10 @@ def cores() -> int:
 
 
 def check_file_owner(path: Path) -> None:
-    """Raise LocalError if an implicitly found cluster file belongs to another user, as one in /tmp might."""
+    """Raise LocalError if a cluster file belongs to another user, as one in /tmp might.
+
+    Call this for a file that was found by searching, not named with `--config`.
+    """
     if owner := files.foreign_owner(path):
         raise LocalError(f"{path} belongs to another user ({owner}): pass --config {path} to use it anyway")
 
@@ -245,8 +250,8 @@ def free_ports(count: int) -> list[int]:
 def claim_metrics_port(config: Config, host: str) -> socket.socket:
     """Reserve the first free metrics port, and return the socket that holds the reservation until it is closed.
 
-    The socket is bound to the UDP port with the same number. It acts as a lock among the supervisors on this machine,
-    leaves the TCP port to the node, and persists while the node is down. Raises LocalError.
+    The socket is bound to the UDP port with the same number, which stops other supervisors on this machine from
+    choosing that number, even while the node is down. The TCP port stays free for the node. Raises LocalError.
     """
     first = config.metrics.port if config.metrics.port > 0 else METRICS_PORT
     planned = {config.gateway.http_port, config.gateway.grpc_port, *(node.port for node in config.nodes)}

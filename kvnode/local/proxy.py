@@ -8,7 +8,7 @@ ends immediately.
 
 Invariants:
 - Within one direction of a connection, bytes are never reordered, duplicated or lost, except by a reset.
-- Each direction buffers at most HELD_BYTES_MAX plus one read; beyond that, the proxy stops reading from the sender.
+- Each direction buffers at most BUFFER_BYTES_MAX plus one read; beyond that, the proxy stops reading from the sender.
 - No sockets or timers remain after `close`.
 """
 
@@ -124,7 +124,7 @@ class Stream:
 
     @property
     def is_ending(self) -> bool:
-        """True while the source's end of stream is buffered."""
+        """True if the source has closed its side and that EOF is still waiting in the buffer."""
         return bool(self._buffer) and not self._buffer[-1][1]
 
     def throttle(self) -> None:
@@ -241,7 +241,10 @@ class Connection:
         self._task: asyncio.Task[None] | None = None
 
     def on_made(self, end: End) -> None:
-        """Handle a newly connected socket: connect to the target for `near`, or deliver buffered data for `far`."""
+        """Handle a newly connected socket of the proxy.
+
+        For the initiator's socket, start connecting to the target. For the target's socket, deliver the buffered data.
+        """
         if end is self.near:
             self._proxy.connections.add(self)
             self._task = self._proxy.tasks.create_task(self._connect_target())

@@ -25,7 +25,9 @@ def is_saved_copy(path: Path) -> bool:
 
 
 def load(path: Path) -> Config:
-    """Load a saved copy, in order to find or identify its cluster. Raises ConfigError.
+    """Load the configuration that `kvnode up` saved in a data directory, only to find or identify its cluster.
+
+    Raises ConfigError.
 
     If release 0.1 saved it and it is no longer valid, the result has only the cluster's name, nodes, partitions and
     quorums. Never start nodes with the result.

@@ -175,8 +175,9 @@ def check_not_running(directory: Path) -> None:
 
 
 def load_trusted(directory: Path) -> State | None:
-    """Like `load`, for callers that will signal the listed processes. Raises LocalError if another user
-    owns the file.
+    """Return the state file in `directory`, or None, for a caller that will signal the processes it lists.
+
+    Raises LocalError if another user owns the file, because its process ids cannot be trusted.
     """
     path = directory / STATE_FILE
     if path.exists() and (owner := files.foreign_owner(path)):

@@ -38,7 +38,10 @@ START_TIMEOUT_S = 60.0
 log or reaching missing peers.
 """
 START_AFTER_EXIT_S = 5.0
-"""The shorter start timeout that applies once another process has exited, because the rest may be waiting for it."""
+"""How much longer the supervisor waits for starting processes after one of them has exited.
+
+It is shorter than `START_TIMEOUT_S`, because the others may be waiting for the process that exited.
+"""
 STOP_GRACE_S = 5.0
 """Time allowed beyond a node's drain timeout before it is killed."""
 OWNER_POLL_S = 0.5
@@ -382,7 +385,10 @@ class Supervisor:
         self._report(f"{what} {child.title} (pid {pid}) on request")
 
     def _reload(self, file: str, name: str) -> None:
-        """Make node `name` ("" for all) reload its certificates, and the users of `file` ("" for the current file)."""
+        """Make node `name` reload its certificates and take its users from the cluster file `file`.
+
+        An empty `name` means all nodes. An empty `file` means the configuration that the nodes already use.
+        """
         nodes = [self._child(name)] if name else list(self.nodes.values())
         loaded = configuration.load(file or self.config_path)
         self.config.check_reload(loaded)

@@ -274,7 +274,7 @@ class Link(asyncio.Protocol):
         return is_queued
 
     def _outbox_grew(self) -> bool:
-        """Handle a large outbox, and return whether the last message was kept.
+        """Flush an outbox that has reached `BATCH_BYTES`, and return whether its last message was kept.
 
         That message is dropped if it alone exceeds the frame limit. Otherwise the outbox is flushed immediately, which
         reveals whether the peer is reading.
@@ -434,7 +434,7 @@ class Link(asyncio.Protocol):
         return length < len(data) // 8 and not self._decoder.is_mid_frame
 
     def guard(self, work: Callable[[], None]) -> None:
-        """Run deferred work with the same error handling as for newly received data."""
+        """Call `work`. Close the link on a protocol error; on any other exception, abort it and report the error."""
         try:
             work()
         except Exception as error:

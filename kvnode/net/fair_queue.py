@@ -81,7 +81,7 @@ class FairQueue:
         return True
 
     def take(self, link: Link, batch: Batch) -> None:
-        """Serve as much of a frame's requests as the budget allows, and queue the rest."""
+        """Serve a frame's requests up to the limit for this event-loop iteration, and queue the rest."""
         count = len(batch)
         left = self._left - count
         if left < 0 or link.is_waiting:
@@ -151,7 +151,7 @@ class FairQueue:
             self._call_soon(self._next)
 
     def _next(self) -> None:
-        """Reset the budget, and serve an equal share to each waiting client."""
+        """Reset the request limit for this event-loop iteration, and divide it equally among the waiting clients."""
         self._left = REQUESTS_PER_ITERATION
         self._is_armed = False
         share = max(SHARE_MIN, REQUESTS_PER_ITERATION // max(1, len(self._waiting)))

@@ -312,7 +312,7 @@ class Reconfiguration:
     # -- driving a change
 
     def tick(self, now_s: float) -> None:
-        """Advance the change in progress, if this node is its driver."""
+        """Complete or abort the current membership change when that is due, if this node coordinates the change."""
         if not self._view.membership.is_joint or not self._is_driver():
             self._served_s = now_s
             return

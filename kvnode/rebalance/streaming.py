@@ -83,7 +83,7 @@ class Streaming:
         self._expected = 0
         """Number of partitions that this node must receive in the current ring."""
         self._lacking: dict[int, set[Voters]] = {}
-        """The partitions that were incomplete at the last check, each with the voter sets of its keys."""
+        """The partitions not yet fully received at the last check, each with the replicas and quorums of its keys."""
         self._durable: dict[int, dict[str, Ballot]] = {}
         """For each partition, the nodes that finished streaming it and their highest promised ballots, as stored on
         disk.
@@ -158,7 +158,10 @@ class Streaming:
         callback()
 
     def on_epoch(self) -> None:
-        """Reset the progress for a new ring, then start streaming if it is joint, or cleanup if it is not."""
+        """Start streaming if the new ring begins a membership change, or else drop rows no longer replicated here.
+
+        The streaming progress of the previous ring is discarded first.
+        """
         for partition in self._received:
             self._engine.remove_meta(f"{_HANDED}{partition}", sync=False, callback=None)
         self._durable.clear()

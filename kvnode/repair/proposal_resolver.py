@@ -30,10 +30,14 @@ from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
 
 _QUERY_AFTER_S = 0.2
-"""Age at which a proposal is queried: ten times the usual delay of a commit notification."""
+"""Age at which a node asks the other replicas whether a proposal that it accepted was chosen.
+
+This is ten times the usual delay of a commit notification.
+"""
 _SLACK = 4.0
-"""A proposal is not queried until it is this many round durations old, because notifications are also
-late under load.
+"""Minimum age of a proposal, in Paxos round durations, before a node asks other replicas whether it was chosen.
+
+The wait scales with the round duration because commit notifications are also late under load.
 """
 _STAGGER_S = 2.0
 """Additional delay for each position in the key's preference list, so that its replicas do not act at once."""
@@ -45,9 +49,12 @@ _ROUNDS_MAX = 32
 _ROUND_BYTES = 1024
 """Estimated cost of a round, excluding its record, charged to the repair budget."""
 _BELOW_MAX = 1024
-"""Maximum number of keys that wait for the repair budget after a replica's purge floor blocked their commit."""
+"""Maximum number of keys queued to be proposed again because a replica rejected their commit.
+
+The replica does so if the ballot is below its purge floor, the promise that purged keys leave behind.
+"""
 _BELOW_TOGETHER = 32
-"""Maximum number of keys proposed again per loop iteration after a replica's purge floor blocked their commit."""
+"""Maximum number of keys proposed again per loop iteration because a replica rejected their commit as too old."""
 _BELOW_S_MIN = 0.01
 
 
@@ -76,15 +83,18 @@ class Resolver:
         self._tries: dict[bytes, int] = {}
         """Keys that are scheduled for a round or have one running, each with its number of attempts."""
         self._querying: set[bytes] = set()
-        """Keys whose outcome is being queried from the other replicas."""
+        """Keys for which this node is asking the other replicas whether its accepted proposal was chosen."""
         self._running = 0
         self.resolved = 0
         self._below: dict[bytes, None] = {}
-        """Keys whose commit a replica's purge floor blocked, waiting for the repair budget, oldest first."""
+        """Keys to propose again once the repair budget allows, oldest first.
+
+        A replica rejected their commit because its ballot was below the promise that purged keys leave behind.
+        """
         self._is_armed = False
 
     def on_row(self, key: bytes, image: KeyState) -> None:
-        """Query the outcome of a scanned row's proposal, if it has one."""
+        """If a scanned row holds an accepted proposal, ask the other replicas whether it was chosen."""
         if image.accepted_ballot:
             self.query(key)
 
@@ -94,7 +104,7 @@ class Resolver:
         return len(self._tries) < self._keys_max and self._recovery.has_room
 
     def tick(self, now_s: float) -> None:
-        """Query the proposals that are old enough, and start the rounds that are due."""
+        """Ask the other replicas whether old proposals were chosen, and start the Paxos rounds that are due."""
         undecided = self._registers.undecided
         undecided.now_s = now_s
         if self._recovery.has_room:
@@ -116,8 +126,9 @@ class Resolver:
                 del self._tries[key]
 
     def query(self, key: bytes) -> None:
-        """Query the other replicas for the outcome of a key's proposal, unless it is recent or already
-        being resolved.
+        """Ask the other replicas whether the proposal that this node accepted for `key` was chosen.
+
+        Does nothing if the proposal is recent or is already being resolved.
         """
         is_known = key in self._tries or key in self._registers.undecided
         if not is_known and self._recovery.has_room and self._view.of_key(key).is_local:
@@ -168,7 +179,9 @@ class Resolver:
     # -- records below a floor
 
     def on_below_floor(self, link: Link, below: m.BelowFloor) -> None:
-        """Propose a record again at a higher ballot, after a replica's purge floor blocked its commit (R12).
+        """Propose a key's record again at a higher ballot, because a replica rejected its commit (R12).
+
+        The ballot was below that replica's purge floor, the promise that purged keys leave behind.
 
         Nothing is done if the key was purged meanwhile. If the repair budget is exhausted, the key is queued rather
         than dropped: sending the rejected record often exhausts the budget, so the next attempt would fail in the same

@@ -81,7 +81,7 @@ class Purge:
         """Keys that are scheduled or being processed."""
         self._due: list[tuple[float, bytes]] = []
         self._running = 0
-        """Number of rounds and step sequences in progress."""
+        """Number of keys for which a Paxos round or an exchange of purge messages is in progress."""
         self._is_armed = False
         self._diverged: set[bytes] = set()
         """Keys for which some replica has a different record. The version may be equal, so hash trees miss this."""
@@ -262,7 +262,11 @@ class Purge:
         self._on_free()
 
     def _steps(self, rpc: Rpc, key: bytes, placement: Placement, ballot: Ballot, is_settled: bool) -> Steps:
-        """Run those steps of R35 that are due for a tombstone that all N replicas accepted at `ballot`."""
+        """Run the remaining purge steps for a tombstone that all replicas accepted at `ballot` (R35).
+
+        All replicas commit it, mark it as ready to purge once the grace period has passed, and then remove it. If a
+        step fails or is not due yet, the key is left for a later attempt.
+        """
         if not is_settled:
             age_ms = yield from self._run_step(rpc, placement.owners, m.Anchor, key, ballot)
             missing_ms = self._view.settle_after_ms(key) - age_ms
@@ -307,7 +311,7 @@ class Purge:
         return age_ms
 
     def _has_settled(self, key: bytes, ballot: Ballot) -> bool:
-        """Return whether this node has completed purge step 2 (settle) for the tombstone at `ballot`.
+        """Return whether this node has marked the tombstone at `ballot` as ready to purge (step 2, settle).
 
         If so, a replica that lacks the tombstone must have removed it in step 3 of an earlier attempt. Step 3 starts
         only after all N replicas have completed step 2.

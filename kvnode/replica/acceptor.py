@@ -46,12 +46,15 @@ from kvnode.runtime import Clock
 from kvnode.storage.engine import Engine
 
 _LEARN_S: Final = 1.0
-"""How long a read waits for the recovery of its key after a restart (R65)."""
+"""How long a read after a restart waits for this node to fetch the key's state from other replicas (R65)."""
 _LATE_MS: Final = 1000
-"""An eventual write younger than this skips the check for whether it may predate a purged delete."""
+"""Minimum age at which an eventual write is checked for being older than a delete that was since purged."""
 
 Learn = Callable[[bytes, float, Callable[[], None]], None]
-"""Recovers a key, and calls back when that is done or at a monotonic deadline (R65)."""
+"""A function that fetches a key's state from other replicas after a restart (R65).
+
+It takes the row key, a monotonic deadline and a callback, which it calls when it finishes or at the deadline.
+"""
 Reply = m.Promise | m.Accepted | m.Written | m.HintsReply | m.PurgeReply | m.CheckCommitsReply | m.RecordsReply
 """The replies that are sent only after a write is durable."""
 
@@ -62,7 +65,7 @@ _UNSEEN: Final = Verdict.UNSEEN
 
 
 class _DurableReply:
-    """The callback for a row write: marks the state durable and sends the reply, unless its request number is 0."""
+    """A row write's callback: marks the state durable, then sends the reply unless its request number is 0."""
 
     __slots__ = ("image", "link", "register", "reply")
 
@@ -101,7 +104,10 @@ class Acceptor:
         self._ceiling = ceiling
         self._hlc = hlc
         self._generation = generation
-        """The data directory's generation counter. Notify it before each write that a reply depends on."""
+        """A durable counter that lets other nodes detect a data directory that was restored from a backup.
+
+        Call its `note` method before each write that a reply depends on, so that the counter advances.
+        """
         self._budget = budget
         self._clock = clock
         self._learn = learn
@@ -132,7 +138,7 @@ class Acceptor:
     def on_prepare(self, link: Link, prepare: m.Prepare) -> None:
         """Handle Prepare: promise the ballot and reply with the durable state (R9).
 
-        A promise below the promise ceiling needs no sync (R11).
+        A promise needs no sync if it is below the promise ceiling, an upper bound on promises that is on disk (R11).
         """
         number, epoch, key, ballot = prepare.number, prepare.epoch, prepare.key, prepare.ballot
         check_ballot(key, ballot)
@@ -307,9 +313,9 @@ class Acceptor:
             link.send(reply)
 
     def take(self, link: Link, records: list[list[bytes]], *, is_hint: bool) -> tuple[bytes, int]:
-        """Apply repair records from another replica (see `make_repair_record`) by R12 and R29.
+        """Store another replica's committed records (R12) and eventual writes (R29); see `make_repair_record`.
 
-        Returns a HINT_* outcome for each record, and the number of records that changed the local state.
+        Returns one HINT_* status byte for each record, and the number of records that changed the local state.
 
         With `is_hint`, the sender discards each record once it is acknowledged. Records are then made durable, which a
         commit otherwise need not be. An eventual write older than the store's gc_grace is rejected, because the delete
@@ -369,7 +375,8 @@ class Acceptor:
     def takes(self, link: Link, number: int, epoch: int, *, frees_space: bool = False) -> bool:
         """Return whether a write request can be served now. If it cannot, send the rejection.
 
-        A request that `frees_space` may also use the reserve of a full disk.
+        A write is rejected if its epoch differs from this node's, or if the disk is full or too slow. With
+        `frees_space`, the write may use the disk space that is otherwise kept in reserve.
         """
         has_room = self.disk.may_free if frees_space else not self.disk.is_write_stalled
         is_taken = has_room and epoch == self._view.epoch
@@ -398,7 +405,7 @@ class Acceptor:
     def refuse(self, link: Link, number: int, epoch: int) -> None:
         """Reject a request because of its epoch or a stalled disk.
 
-        The request has had no effect, and will have none.
+        The rejection guarantees to the sender that the request had no effect and will have none later.
         """
         if epoch != self._view.epoch:
             reason = (codes.STALE_EPOCH, f"epoch mismatch: this node is at {self._view.epoch}, the request at {epoch}")

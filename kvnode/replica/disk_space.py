@@ -44,16 +44,19 @@ class DiskSpace:
         return self._groups.backlog_bytes <= BACKLOG_BYTES_MAX and (engine.writable or engine.has_reserve)
 
     def may_purge(self, key_state: KeyState, now_ms: int) -> bool:
-        """Return whether a Paxos round may use the disk reserve because its key is locally deleted or expired."""
+        """Return whether a Paxos round may write to a nearly full disk in order to purge a key.
+
+        The key must be deleted or expired on this replica, and the disk must still accept writes that free space.
+        """
         body = visible_body(key_state)
         if not body or not self.may_free:
             return False
         return body_is_absent(body) or 0 < body_expires_ms(body) <= now_ms
 
     def may_end(self, key_state: KeyState, record: Record = NO_RECORD) -> bool:
-        """Return whether a Paxos round may use the disk reserve because it may end a transaction on its key (R54).
+        """Return whether a Paxos round may write to a nearly full disk in order to finish a transaction (R54).
 
-        `record` must be no larger than the stored record that holds the transaction's state.
+        The key must have a stored record with transaction state, and the new `record` must be no larger than that one.
         """
         size = len(record.body) + len(record.window)
         return self.may_free and any(

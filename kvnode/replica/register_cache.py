@@ -41,7 +41,7 @@ from kvnode.storage.engine import Engine
 MISSED: Final = Ballot(b"\xff" * BALLOT_BYTES)
 """A sentinel ballot above all others, for a key that may have had a value chosen while this node was down."""
 _NOTHING: Final = "nothing"
-"""The name of a meta value that never exists. Removing it serves as a write barrier."""
+"""A metadata name that is never stored. Removing it is a no-op write that completes after all earlier writes."""
 _FLOORS: Final = "floor/"
 """Name prefix of the metadata values that store each partition's purge floor; the partition number follows.
 
@@ -56,8 +56,10 @@ _UNWRITTEN_MAX: Final = 16_384
 _UNWRITTEN_S: Final = 2.0
 """How long a commit may stay only in memory."""
 _WRITES_PER_TICK: Final = 16
-"""Maximum number of old commits written per tick, if they are small. That is about 300 a second at 20 us of CPU time
-each, which a busy node hardly notices. Commits that are still unwritten at a crash cost one recovery query.
+"""Maximum number of in-memory commits that one tick writes to disk; fewer if they exceed `_BYTES_PER_TICK`.
+
+That is about 300 a second at 20 us of CPU time each, which a busy node hardly notices. Each commit that is lost in a
+crash costs one query to the other replicas.
 """
 _BYTES_PER_TICK: Final = 256 * 1024
 _WRITTEN_TOGETHER: Final = 64
@@ -92,7 +94,7 @@ class Undecided:
         return len(self._since_s)
 
     def __contains__(self, key: bytes) -> bool:
-        """Return whether the key's proposal was accepted recently: it is tracked, and was not added by `hurry`."""
+        """Return whether the key has a recently accepted proposal. Keys that `hurry` added do not count."""
         return self._since_s.get(key, -inf) > -inf
 
     def note(self, key: bytes) -> None:
@@ -103,9 +105,9 @@ class Undecided:
             self.overflowed += 1
 
     def hurry(self, key: bytes) -> None:
-        """Make an untracked proposal due for resolution now, because it blocks other work.
+        """Add `key` as already overdue, so that its undecided proposal, which blocks other work, is resolved now.
 
-        A proposal that is already tracked is left as it is.
+        Does nothing if the key is already tracked or the table is full.
         """
         if key not in self._since_s and len(self._since_s) < self._keys_max:
             self._since_s[key] = -inf
@@ -115,7 +117,7 @@ class Undecided:
         self._since_s.pop(key, None)
 
     def oldest(self, before_s: float, count: int) -> list[bytes]:
-        """Remove and return those of the first `count` keys whose proposal was accepted before `before_s`."""
+        """Examine the first `count` keys; remove and return those with a proposal accepted before `before_s`."""
         first = list(islice(self._since_s.items(), count))
         old = [key for key, since_s in first if since_s < before_s]
         for key in old:
@@ -137,7 +139,7 @@ class CachedRegister(Register):
         self.dirty_s = 0.0
         """Monotonic time at which the register became dirty."""
         self.needs_recovery = key_state.accepted_ballot
-        """Non-empty if the key needs recovery (R65).
+        """Non-empty if this node may have missed a chosen value, and must ask other replicas for the key (R65).
 
         It is either MISSED, or the ballot of the proposal that the row held when it was loaded. That proposal may have
         been chosen and served before this node was killed.
@@ -189,7 +191,7 @@ class Registers:
         self.behind = 0
         """Bitmask of the nodes that may still hold hints for writes that this node missed before it started."""
         self.has_missed = False
-        """True if this node has rejected or dropped an update that no other node will resend unprompted."""
+        """True if this node has rejected or dropped an update that the other nodes will not resend on their own."""
         self.undecided = Undecided(limits.undecided_max)
 
     def get(self, key: bytes) -> CachedRegister:
@@ -218,7 +220,9 @@ class Registers:
         return register.durable if register is not None else self._engine.load(key) or EMPTY_KEY_STATE
 
     def needs_recovery(self, key: bytes, stored: KeyState) -> bool:
-        """Return whether a key needs recovery, because this node may have served a newer value before a crash (R65).
+        """Return whether this node must ask other replicas for a key's current value after a restart (R65).
+
+        That is necessary if the node may have served a newer value before a crash, or missed one while it was down.
 
         `stored` is the key's row on disk.
         """
@@ -337,7 +341,7 @@ class Registers:
         return register.digest
 
     def on_put(self, register: CachedRegister) -> None:
-        """Record that the register's full state is being written: pin it, mark it clean, and update the cache size."""
+        """Record the start of a row write: prevent the register's eviction, mark it clean and update the cache size."""
         register.pins += 1
         if register.is_dirty:
             register.is_dirty = False

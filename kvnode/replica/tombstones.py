@@ -61,9 +61,9 @@ class Tombstones:
         return {m.Anchor: self.on_anchor, m.Settle: self.on_settle, m.Remove: self.on_remove}
 
     def on_anchor(self, link: Link, step: m.Anchor) -> None:
-        """Purge step 1: commit the tombstone that all replicas accepted, and record the time.
+        """Purge step 1: commit the tombstone that all replicas accepted, and start its grace period.
 
-        The commit drops whatever the tombstone supersedes.
+        The commit discards any older proposal or eventual write that the tombstone supersedes.
         """
         if not self._takes(link, step):
             return
@@ -85,7 +85,10 @@ class Tombstones:
         self._reply(link, step.number, register, verdict)
 
     def on_remove(self, link: Link, step: m.Remove) -> None:
-        """Purge step 3: raise the partition's floor (the promise of all its absent keys) and remove the row."""
+        """Purge step 3: remove the tombstone's row, and keep its Paxos promise in the partition's purge floor.
+
+        The purge floor is the ballot that acts as the promise of all absent keys in the partition.
+        """
         if not self._takes(link, step):
             return
         key, ballot = step.key, step.ballot

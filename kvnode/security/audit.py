@@ -20,7 +20,7 @@ _log = logging.getLogger("kvnode.audit")
 
 
 class Anonymous(NamedTuple):
-    """An unauthenticated caller that has no link, identified only by its address."""
+    """An unauthenticated caller outside the client protocol, such as a metrics scraper, known only by its address."""
 
     address: str
     user: None = None

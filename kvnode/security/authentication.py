@@ -29,13 +29,13 @@ class DeniedError(Exception):
 
 
 class Authenticator:
-    """Authenticates every HELLO before any other component handles it."""
+    """Authenticates the first message (HELLO) of each connection before any other component handles it."""
 
     def __init__(self, config: Config, audit: Audit, trusts: Callable[[Mapping[str, Any]], bool]) -> None:
-        """Load the users of `config`.
+        """Create an authenticator that accepts the users listed in `config`.
 
-        `trusts` returns whether a certificate's CA is still trusted; TLS checked only the CAs at the time of the
-        connection.
+        `trusts` returns whether the CA that signed a certificate is still in the node's CA file. TLS checks this only
+        during the handshake, and the operator may remove a CA while a connection is open.
         """
         self._cluster, self._audit, self._trusts = config.cluster_name, audit, trusts
         self._requires_user = config.security.clients == "users"
@@ -112,8 +112,9 @@ class Authenticator:
         link.user = self._user(uri, digest, link.is_tls) if self._requires_user else None
 
     def _user(self, uri: str, digest: str, is_tls: bool) -> User:
-        """Return the user identified by a certificate URI, a token hash or both; "" means not given. Raises
-        DeniedError.
+        """Return the user that a certificate URI, a token hash or both identify. Pass "" for one that is absent.
+
+        Raises DeniedError without TLS, or unless they identify exactly one user.
         """
         if not is_tls:
             raise DeniedError(f"this cluster requires TLS; {_REMEDY}")

@@ -61,7 +61,7 @@ class _Subject(NamedTuple):
 
 
 def make(config: Config, days: int = DAYS, users: Iterable[str] = ()) -> list[str]:
-    """Create the CA if it is missing, and issue every certificate that is due.
+    """Create the CA if it is missing, and issue every certificate that is missing or needs renewal.
 
     This covers the nodes, users and gateway of the cluster file, plus the extra `users`. A certificate is due if it is
     missing, close to expiry, signed by another CA or issued for other hosts. Names whose certificate or
@@ -159,7 +159,8 @@ def _host_name(host: str) -> x509.GeneralName:
 def _load_ca(config: Config, missing: Iterable[str] = ()) -> tuple[Key, x509.Certificate]:
     """Return the CA's private key and its certificate, which is the first in the CA file.
 
-    `missing` has the names without a certificate, for the error message.
+    The CA is created if neither exists. `missing` lists the nodes and users that have no certificate yet; it is used
+    only in an error message.
     """
     path = config.ca.with_suffix(".key")
     if not path.exists() and _has_supplied_ca(config):
@@ -217,7 +218,8 @@ def _create_ca(config: Config) -> None:
 def remove_old_cas(config: Config) -> None:
     """Remove all of kvnode's CAs except the newest from the CA file. CAs that the operator added stay.
 
-    Raises ConfigError if that would lock a node out, or if the operator supplied the current CA.
+    Raises ConfigError if none of the remaining CAs signed some node's certificate, or if the operator supplied the
+    current CA.
     """
     with _locked(config):
         _check_own_ca(config)
@@ -256,8 +258,9 @@ def _signed_by(ca: x509.Certificate, path: Path) -> x509.Certificate | None:
 def _is_due(cert: Path, key: Path, owner: _Subject, ca: x509.Certificate) -> bool:
     """Return whether a certificate must be issued or reissued.
 
-    A missing private key does not require it, because the key may have been moved to its host. A key that does not
-    match the certificate does, because a crash in `make` can leave one behind.
+    That is the case if it is missing, is not signed by `ca`, has other names than `owner`, or is close to expiry. It is
+    also the case if the key file does not match it, which a crash in `make` can cause. A missing key file is accepted,
+    because the key may have been moved to its host.
     """
     found = _signed_by(ca, cert)
     if found is None or (key.exists() and not provenance.is_key_of(found, read_bytes(key))):
@@ -282,7 +285,11 @@ def _issue(cert: Path, key: Path, owner: _Subject, ca_key: Key, ca: x509.Certifi
 
 
 def _authority_key_id(ca: x509.Certificate, ca_key: Key) -> x509.AuthorityKeyIdentifier:
-    """Return the CA's own key identifier if it has one. Tools derive it in different ways, and OpenSSL compares it."""
+    """Return the Authority Key Identifier extension for a certificate that `ca` signs.
+
+    It copies the CA's Subject Key Identifier if there is one, because OpenSSL requires the two to match and tools
+    derive the identifier from the key in different ways.
+    """
     for extension in ca.extensions:
         if isinstance(extension.value, x509.SubjectKeyIdentifier):
             return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(extension.value)

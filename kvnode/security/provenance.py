@@ -56,7 +56,7 @@ def is_key_of(certificate: x509.Certificate, pem: bytes) -> bool:
 def supplied(ca: Path, cert: Path, key: Path) -> list[Path]:
     """Return those of `cert` and `key` that exist and that kvnode did not generate.
 
-    The list of generated files is found through `ca`, the path of the CA file.
+    `ca` is the path of the CA file. The digests of the generated files are listed beside it, in `ca.issued`.
     """
     contents = {cert: _read(cert), key: _read(key)}
     recorded = _read_record(ca)  # last, because another process may be replacing the files
@@ -69,9 +69,11 @@ def supplied(ca: Path, cert: Path, key: Path) -> list[Path]:
 
 
 def write(ca: Path, contents: Mapping[Path, bytes]) -> None:
-    """Add the files' digests to the list of generated files, then write the files in order.
+    """Write generated keys and certificates (`contents`, by path), after recording their digests in `ca.issued`.
 
-    The caller holds the CA's lock, and has checked with `supplied` that none of the files is the operator's.
+    `ca` is the path of the CA file. The caller holds the CA's lock, and has checked with `supplied` that the operator
+    supplied none of the files. The files are written in order, each to `<name>.new` and then renamed. Raises
+    ConfigError if that would overwrite a `<name>.new` file that kvnode did not generate.
 
     Raises ConfigError if the operator has a file under one of the temporary names.
     """
@@ -100,7 +102,10 @@ def _record_path(ca: Path) -> Path:
 
 
 def _read_record(ca: Path) -> set[tuple[str, str]]:
-    """Return the recorded pairs of digest and file name. A damaged line matches no file."""
+    """Return the (SHA-256, file name) pairs that `ca.issued` lists for generated files.
+
+    A damaged line matches no file.
+    """
     lines = _read(_record_path(ca)).decode(errors="replace").splitlines()
     return {(digest, name) for digest, _, name in (line.partition(" ") for line in lines)}
 

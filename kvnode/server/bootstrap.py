@@ -58,7 +58,8 @@ def make_snapshot(epoch: Epoch) -> Snapshot:
 def latest_snapshot(data_dir: Path, cluster: str, started_with: Config | None = None) -> Snapshot | None:
     """Return the newest ring snapshot that any node of `cluster` saved under `data_dir`, or None if none has served.
 
-    Older versions saved no snapshot. If `started_with` is given, their directories are assumed to use its ring.
+    Older versions saved no snapshot. For their directories, the ring is taken from `started_with`, the configuration
+    that the cluster was last started with, if it is given.
     """
     paths = sorted(path.parent for path in data_dir.glob(f"*/{directory.IDENTITY_FILE}"))
     snapshots = [snapshot for path in paths if (snapshot := _read_snapshot(path, cluster, started_with)) is not None]
@@ -66,7 +67,10 @@ def latest_snapshot(data_dir: Path, cluster: str, started_with: Config | None = 
 
 
 def first_epoch(config: Config, name: str) -> Epoch:
-    """Return the epoch that node `name` uses if it has learned of no membership change."""
+    """Return the ring and node addresses (the epoch) that node `name` uses until it learns of a membership change.
+
+    They come from the node's saved ring snapshot, else from that of another node in `data_dir`, else from `config`.
+    """
     snapshot = _read_snapshot(config.data_dir / name, config.cluster_name) or latest_snapshot(
         config.data_dir, config.cluster_name
     )
@@ -133,7 +137,10 @@ def keep_value_stores(config: Config, engine: Engine, partitions: int) -> Config
 
 
 async def keep_value_stores_of(config: Config, node_id: str) -> Config:
-    """Apply `keep_value_stores` to the data directory of a stopped node, if it has served this cluster."""
+    """Return `config` with type "value" for each predefined CRDT store in which a stopped node holds plain values.
+
+    This opens the data directory of `node_id`, if it has served this cluster, and calls `keep_value_stores`.
+    """
     path = config.data_dir / node_id
     with suppress(StorageError):  # the node reports the error when it starts
         if directory.cluster_served(path) == config.cluster_name:

@@ -37,9 +37,12 @@ class Faults:
     sync_delay_s: float = 0.0
     """Delay added to every sync."""
     sync_failure: SyncFailure = ""
-    """If not empty, the next sync fails. The data being synced is "lost", or is "kept" without the node knowing."""
+    """Makes syncs of the write-ahead log fail with an I/O error, unless it is "".
+
+    With "lost", the rows being synced are discarded. With "kept", they are written although the sync reports failure.
+    """
     is_full: bool = False
-    """Whether the disk reports less free space than the reserve."""
+    """Whether the disk appears full: its free space is below the minimum that a node needs to accept writes."""
 
 
 HEALTHY = Faults()

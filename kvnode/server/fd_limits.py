@@ -63,7 +63,7 @@ def fit_limits(limits: Limits, nodes: int) -> Limits:
 def gateway_connections(connections_max: int, nodes: int) -> int:
     """Return how many HTTP connections a gateway can accept: `connections_max`, or fewer if descriptors are short.
 
-    The same number of descriptors is left for gRPC, whose library does not limit its connections.
+    As many descriptors as HTTP connections are set aside for gRPC, whose library does not limit its connections.
     """
     reserved = _RESERVED + 2 * nodes
     needed = reserved + 2 * connections_max + connections_max // 4

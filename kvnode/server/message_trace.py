@@ -58,7 +58,10 @@ class TracingCredentials(Credentials):
 
 
 class _Tracer:
-    """A proxy between a link and its transport that records all frames. A compiled link cannot be patched instead."""
+    """A proxy between a link and its transport that records all frames.
+
+    A proxy is needed because the methods of a link cannot be monkey-patched in the compiled build.
+    """
 
     def __init__(self, link: Link, name: str, path: Path, frame_bytes_max: int) -> None:
         self._link, self._name, self._trace_path = link, name, path

@@ -159,7 +159,10 @@ def _metrics_address(config: Config, node_id: str) -> tuple[str, int]:
 
 @asynccontextmanager
 async def _monitored(node: Node, credentials: Credentials, host: str, port: int) -> AsyncIterator[None]:
-    """Serve metrics and probes during the block, which spans the node's startup and drain."""
+    """Serve /metrics, /livez and /readyz during the `async with` block, unless `port` is 0.
+
+    The block includes the node's startup and shutdown.
+    """
     if not port:
         yield
         return
@@ -330,7 +333,10 @@ def process_stats() -> NodeStatus:
 
 
 def _security_stats(config: Config, credentials: Credentials) -> NodeStatus:
-    """Return the STATUS fields for the access mode and certificate expiry, with the days left if expiry is near."""
+    """Return the STATUS fields that report the `[security] clients` setting and when the node's certificate expires.
+
+    The number of days left is included only if expiry is near.
+    """
     days = round((credentials.ends_s - time.time()) / 86_400, 1)
     stats: NodeStatus = {"clients": config.security.clients, "certificate_ends_s": credentials.ends_s}
     if credentials.is_expiring:

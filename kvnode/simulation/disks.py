@@ -50,7 +50,7 @@ class SimDisk(MemoryDisk):
         self.is_unreadable = False
         """If true, reading a row fails with EIO."""
         self.is_damaged = False
-        """True once a fault was injected that the node may detect when it reads."""
+        """True once a row was corrupted or a read has failed, so that a storage error on this node is expected."""
         self._is_stalled = self._is_full = False
         self.on_change: Callable[[], None] | None = None
         self.on_written: OnRow | None = None
@@ -74,7 +74,7 @@ class SimDisk(MemoryDisk):
 
     @property
     def is_full(self) -> bool:
-        """Whether free space is below the reserve."""
+        """Whether the disk is full: its free space is below the minimum that a node needs to accept writes."""
         return self._is_full
 
     @is_full.setter

@@ -53,7 +53,7 @@ class DirectoryIdentity:
     node_id: int
     """A random id that never changes for this directory (R1)."""
     incarnation: int
-    """The number of the latest start, counting from 1 (R1)."""
+    """How many times a node process has started on this directory, including the latest start (R1)."""
     since: int
     """The first incarnation after the latest unclean shutdown. Earlier incarnations may have lost operations that they
     had sent to other nodes (R85).
@@ -133,7 +133,7 @@ class DataDirectory:
             self._replace(has_rows=True)
 
     def mark_bound(self) -> None:
-        """Durably record that the other nodes have bound this node's name to its id."""
+        """Durably record that more than half of the other nodes have stored this node's name and id."""
         if not self.identity.is_bound:
             self._replace(is_bound=True)
 
@@ -171,7 +171,10 @@ def read_ring(path: Path) -> dict[str, Any] | None:
 
 
 def cluster_served(path: Path) -> str | None:
-    """Return the name of the cluster that the data directory `path` has served, or None. Raises StorageError."""
+    """Return the cluster name in the data directory `path`, or None if its node was never admitted to a cluster.
+
+    Raises StorageError if the directory's identity cannot be read.
+    """
     identity = _read_identity(path)
     return identity.cluster if identity is not None and identity.is_bound else None
 

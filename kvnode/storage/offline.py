@@ -46,7 +46,7 @@ Rows = Generator[tuple[bytes, bytes], None, bytes | None]
 
 @dataclass(slots=True)
 class Damage:
-    """What the scans of one directory have skipped."""
+    """Counts of the corrupt or missing data that the scans of one data directory have skipped."""
 
     rows: int = 0
     """Rows that fail their checksum, and writes that are missing from the write-ahead log."""
@@ -65,7 +65,7 @@ class OfflineRows:
         self.damage = damage
 
     def uncounted(self) -> OfflineRows:
-        """Return the same rows with a `damage` of their own, for a scan whose losses are not reported."""
+        """Return a reader of the same rows with separate damage counters, for a scan that must not add to `damage`."""
         return OfflineRows(self._db, Damage())
 
     def scan(self) -> Iterator[tuple[bytes, KeyState]]:

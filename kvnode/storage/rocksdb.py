@@ -54,10 +54,10 @@ _SPACE_CHECK_S = 0.05
 the sync thread releases the GIL, and reacquiring it costs both threads about 20 us.
 """
 _SPACE_CHECK_BYTES = 16 * 1024
-"""An unsynced group of this size also triggers a free-space check.
+"""Minimum size at which a group commit without a sync also triggers a free-space check.
 
-Smaller groups cannot fill the disk before the next synced group, because the data directory's generation counter is
-synced periodically.
+Smaller groups cannot fill the disk before the next synced group triggers a check, because a node that is being written
+to syncs a counter (`DirectoryGeneration`) periodically.
 """
 _WRITE_BUFFERS = 3
 """Number of RocksDB write buffers (memtables).

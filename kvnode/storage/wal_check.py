@@ -42,8 +42,9 @@ def check_logs(folder: Path) -> None:
 
 
 def _check_log(log: Path, data: bytes, following: int) -> int:
-    """Check one log, and return the sequence number expected after it. `following` is the one expected first; 0 is
-    unknown.
+    """Check one write-ahead log, and return the sequence number at which the next log must start.
+
+    `following` is the sequence number at which this log must start, or 0 if that is unknown.
     """
     at, head = 0, b""
     while at + HEADER.size <= len(data):

@@ -22,7 +22,7 @@ from kvclient.errors import ConfigError
 from kvnode.util import files
 
 STANDARD = Path("-")
-"""The name of stdout, or of stdin for a file that is read."""
+"""The path "-", which means stdout as an output file and stdin as an input file."""
 _LINKS_MAX = 40
 """The limit of Linux on the symbolic links in one path."""
 _DESCRIPTOR = re.compile(r"/(?:dev|proc/\d+(?:/task/\d+)?)/fd/(\d+)")
@@ -32,8 +32,9 @@ _STDOUT = 1
 def follow_links(path: Path) -> Path:
     """Return the path at the end of any symbolic links, which need not exist. Raises OSError.
 
-    The name of a descriptor is not followed. Like `fs.protected_symlinks` and `fs.protected_fifos` on Linux, this
-    rejects a link or pipe that another user has put in a shared directory such as /tmp.
+    A path that names a file descriptor, such as /dev/fd/3, is not followed further. Like `fs.protected_symlinks` and
+    `fs.protected_fifos` on Linux, this rejects a link or pipe that another user has put in a shared directory such as
+    /tmp.
     """
     for _ in range(_LINKS_MAX):
         path = Path(os.path.realpath(path.parent), path.name)
@@ -50,7 +51,10 @@ def follow_links(path: Path) -> Path:
 
 
 def regular_file(path: Path) -> Path | None:
-    """Return the regular file that `path` leads to or would create, or None for a stream. Raises OSError."""
+    """Return the regular file that `path` leads to or would create. Raises OSError.
+
+    Returns None for "-", a pipe, a device or a descriptor path such as /dev/fd/3.
+    """
     if path == STANDARD:
         return None
     end = follow_links(path)
@@ -70,9 +74,10 @@ def is_stdout(path: Path) -> bool:
 def writing(path: Path, command: str, *, resumable_as: str = "") -> Iterator[IO[bytes]]:
     """Open the destination `path`. An OSError, even within the block, becomes ConfigError.
 
-    A regular file appears only if the block succeeds. Until then the output is in a locked `.partial` file next to it,
-    which is removed after a failure. With a `resumable_as` tag it is kept instead, and the next block with that tag
-    gets its content.
+    A regular file appears only if the `with` block succeeds. Until then the output is in a locked `.partial` file next
+    to it, which is removed after a failure. If `resumable_as` is given, it becomes part of that file's name and the
+    file is kept after a failure, so a later call with the same value reopens it. `command` is the name of the calling
+    command, for error messages.
     """
     try:
         file = regular_file(path)
@@ -84,7 +89,7 @@ def writing(path: Path, command: str, *, resumable_as: str = "") -> Iterator[IO[
 
 
 def write_new(path: Path, data: bytes, command: str, mode: int = 0o600) -> None:
-    """Write `data` to a stream, or to a file that does not exist yet. Raises ConfigError."""
+    """Write `data` to stdout ("-"), a pipe, a device or a new file. Raises ConfigError, also if the file exists."""
     try:
         file = regular_file(path)
         if file is not None:

@@ -41,7 +41,10 @@ def open_own(path: Path, *, append: bool = False) -> IO[bytes]:
 
 
 def open_found(path: Path, *, append: bool = False) -> IO[bytes]:
-    """Open an existing file with the checks of `open_own`. Raises OSError if it is missing."""
+    """Open an existing file for reading and writing, or for appending, without following symbolic links.
+
+    Raises OSError if it is missing, is a link, is not a regular file or belongs to an untrusted user.
+    """
     flags = os.O_RDWR | os.O_CLOEXEC | (os.O_APPEND if append else 0)
     try:
         descriptor = os.open(path, flags | os.O_NOFOLLOW)
@@ -95,7 +98,9 @@ def make_private(path: Path) -> None:
 
 
 def narrow(path: Path, ours: Container[str]) -> None:
-    """Remove group and other permissions from a directory, but only if all its entries are in `ours`.
+    """Remove group and other permissions from a directory, but only if it holds nothing except kvnode's files.
+
+    `ours` lists the names of those files.
 
     The condition protects directories that have other uses, such as /tmp or a home directory.
     """

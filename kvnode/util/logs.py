@@ -21,7 +21,10 @@ LEVELS = ("debug", "info", "warning", "error")
 LEVEL_VARIABLE = "KVNODE_LOG_LEVEL"
 JSON_VARIABLE = "KVNODE_LOG_JSON"
 SERVES, WAITS = "serves", "waits"
-"""The states in a readiness line. They must not change: a supervisor of an earlier release may start this process."""
+"""The states that a process prints to stdout for its supervisor: serving requests, or waiting to join.
+
+The words must not change, because a supervisor of an earlier release may start this process.
+"""
 _LIBRARIES = ("asyncio", "grpc", "uvicorn")
 """Libraries whose info messages duplicate those of kvnode."""
 _HEAD = re.compile(r"\S+Z [A-Z]+ +\S+ ")
@@ -70,7 +73,8 @@ def _trace(formatter: logging.Formatter, record: logging.LogRecord) -> str:
 def configure(name: str, level: str, *, as_json: bool, is_kept: bool) -> None:
     """Configure logging for this process, labelling each line with `name`, such as the node's name.
 
-    `is_kept` is true if the log is saved for later reading, so that a fatal error must be logged too.
+    `is_kept` is true if stderr is saved as a log for later reading. An error that ends the process must then be written
+    as a log record too.
     """
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter((_Json if as_json else _Text)(name, is_kept=is_kept))

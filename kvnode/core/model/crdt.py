@@ -74,7 +74,10 @@ class Origin(NamedTuple):
 
     writer: int
     since: int
-    """This node's first writer id since its last unclean shutdown (`hlc.writer_id`). No later operation was lost."""
+    """This node's first writer id since its last unclean shutdown (`hlc.writer_id`).
+
+    The node has lost no operation that it applied under this id or a later one.
+    """
     timestamp: int
     """HLC timestamp of the operation. It must be greater than that of the value being changed."""
 
@@ -144,7 +147,10 @@ def apply_op(body: bytes, op: CrdtOp, origin: Origin) -> bytes:
 
 
 def _actor(seen: dict[Actor, int], origin: Origin) -> Actor:
-    """Return the actor for a new operation: this node's existing one if no crash has intervened, else a new one."""
+    """Return the actor id (the CRDT's replica id) under which this node applies a new operation.
+
+    The node reuses its id from the version vector `seen`, unless it has crashed since it used that id.
+    """
     first, last = _PAIR.pack(0, origin.since)[8:], _PAIR.pack(0, origin.writer)[8:]
     own = [actor for actor in seen if actor[8:] == last or first <= actor[8:] < last]
     return max(own, default=Actor(_PAIR.pack(origin.timestamp, origin.writer)))

@@ -39,7 +39,7 @@ ENTRIES_MAX: Final = 1024
 """Maximum entries per key (R24). 1,024 entries of 77 bytes keep the table under 80 KiB."""
 
 KEPT_LATE_MAX: Final = 64
-"""Maximum table size at which outcomes are kept past their deadline, for late retries.
+"""Maximum size at which a deduplication table keeps results past their deadline, to answer late retries.
 
 A larger table drops them at the deadline, because every write of the key carries the whole table.
 """
@@ -47,7 +47,9 @@ A larger table drops them at the deadline, because every write of the key carrie
 KEEP_AFTER_DEADLINE_MS: Final = 60_000
 
 EVICT_AFTER_MS: Final = 500
-"""Minimum age of an outcome before it can be evicted, measured from its issue time to the ballot's time.
+"""Minimum age at which an operation's result can be evicted from a full deduplication table.
+
+The age is measured from the operation's issue time to the time of the current ballot.
 
 An eviction also rejects queued operations that were issued earlier. This limits a key to about 2,000 client series
 (sequences of operation ids) per second, regardless of their timeouts.
@@ -60,7 +62,7 @@ The outcomes of such operations cannot be evicted before their issue time, so th
 """
 
 FORGOTTEN: Final = 0
-"""Marks a table's bookkeeping entry, which holds no outcome but the times up to which outcomes were dropped."""
+"""Marks the deduplication table entry that records up to which times operation results have been dropped."""
 APPLIED: Final = 1
 UNCHANGED: Final = 2
 REFUSED: Final = 3
@@ -159,9 +161,9 @@ class DedupTable:
         """
         self.size = 0
         self.forgot_until_ms = 0
-        """The latest deadline of any outcome that was dropped."""
+        """The latest deadline of any operation whose result was dropped from the table."""
         self.forgot_issued_ms = 0
-        """The latest issue time of any outcome that was evicted."""
+        """The latest issue time of any operation whose result was evicted because the table was full."""
         self.intent: Intent | None = None
         """The intent of the transaction that has locked the key, if any (R54)."""
         self.commit_records: dict[TxnId, CommitRecord] = {}
@@ -201,7 +203,7 @@ class DedupTable:
     # -- Lookup
 
     def find(self, series: bytes, sequence: int) -> Completed | None:
-        """Return the recorded outcome of an operation, or None."""
+        """Return the stored result of the operation with the id (`series`, `sequence`), or None."""
         entries = self._series.get(series)
         return entries.get(sequence) if entries else None
 
@@ -210,7 +212,7 @@ class DedupTable:
         return sequence < self._first_incomplete.get(series, 0)
 
     def may_have_forgotten(self, issued_ms: int, deadline_ms: int, ballot_ms: int) -> bool:
-        """Return whether the table may have dropped the outcome of an operation that it does not list.
+        """Return whether an operation that is not in the table may have run and had its result dropped.
 
         `ballot_ms` is the current round's time. Until the operation's deadline, its outcome can be evicted from a full
         table but cannot expire.
@@ -248,9 +250,7 @@ class DedupTable:
         return sum(entry.issued_ms > after_ms for entry in outcomes) >= ENTRIES_MAX // 2
 
     def _evict(self, before_ms: int) -> None:
-        """Evict the earliest-issued outcomes, up to an eighth of the capacity, among those issued before
-        `before_ms`.
-        """
+        """Evict the results of the oldest operations issued before `before_ms`, up to an eighth of the capacity."""
         known = [
             (entry.issued_ms, series, sequence)
             for series, entries in self._series.items()

@@ -150,7 +150,10 @@ def mutate(key: WorkingState, operation: Operation) -> Result:
 
 
 def _repeat(key: WorkingState, known: Completed) -> Result:
-    """Return the recorded outcome of a retried operation, and require an accept to make that outcome final (R18)."""
+    """Return a retried operation's result from the deduplication table.
+
+    The round must then run its accept phase, because the record that holds the result may not be chosen yet (R18).
+    """
     key.must_accept = True
     if known.result == dedup.REFUSED:
         return Result(CONFLICT, body=key.body)
@@ -178,7 +181,10 @@ def _reject_late(key: WorkingState, operation: Operation) -> Result:
 
 
 def _reject_evicted(operation: Operation) -> Result:
-    """Reject an operation that is within its deadline, but whose earlier outcome may have been evicted (R24)."""
+    """Reject an operation because the result of an earlier attempt may have been evicted (R24).
+
+    The operation is within its deadline, but the deduplication table can no longer show whether it already ran.
+    """
     if operation.is_first_try:
         return Result(NOT_APPLIED, code=codes.OVERLOADED, is_final=True)
     return Result(UNKNOWN, code=codes.OUTCOME_EVICTED)

@@ -61,10 +61,12 @@ def latest_chosen(digests: Mapping[int, Digest], voters: Voters) -> Ballot | Non
 
 
 def local_read_obstacle(state: KeyState, seen: Version, now_ms: int) -> str:
-    """Return the reason why a replica cannot serve a session read by itself, or "" if it can (R49).
+    """Return why a replica cannot answer a session-consistent read from its own `state`, or "" if it can (R49).
 
-    `seen` is the latest version of the key that the session has seen. A settled (ready to purge) tombstone does not
-    count as a record, because the key may have been recreated with smaller versions (R38).
+    The replica needs an unexpired committed record whose version is at least `seen`, the latest version that the
+    client's session has seen. The key must have no newer eventual write and no transaction that may have changed it. A
+    tombstone that is ready to be purged does not count as a record, because the key may have been recreated with
+    smaller versions (R38).
     """
     committed = state.committed
     if not state.committed_ballot or state.settled:

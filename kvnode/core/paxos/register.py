@@ -210,8 +210,9 @@ class Register:
     # -- Tombstone purge (R35). Each step applies only to the tombstone committed at exactly `ballot`.
 
     def anchor(self, ballot: Ballot, now_ms: int) -> Verdict:
-        """Purge step 1: record the time at which all N replicas had accepted the tombstone. It must be committed
-        already.
+        """Purge step 1: record `now_ms` as the start of the tombstone's grace period.
+
+        All N replicas must have accepted the tombstone at `ballot`, and this replica must have committed it.
         """
         verdict = self._purgeable(ballot)
         if verdict is not Verdict.DONE:
@@ -222,7 +223,7 @@ class Register:
         return Verdict.DONE
 
     def settle(self, ballot: Ballot, now_ms: int, grace_ms: int) -> Verdict:
-        """Purge step 2: mark the tombstone as settled (ready to be removed), at least `grace_ms` after step 1 here.
+        """Purge step 2: mark the tombstone as ready to remove, if this replica ran step 1 at least `grace_ms` ago.
 
         The caller must wait until the state is durable before it acknowledges.
         """
@@ -273,10 +274,11 @@ class Register:
         return Verdict.DONE
 
     def _purgeable(self, ballot: Ballot) -> Verdict:
-        """Return DONE if the key holds only the tombstone committed at `ballot`.
+        """Return DONE if the tombstone committed at `ballot` can be purged.
 
-        There must be no later proposal, no eventual write that applies to the tombstone, and no outcome that a retry
-        may still need (R23).
+        Return GONE if it is already purged. Return MISMATCH if the key's committed record is not that tombstone, or if
+        the key also has a later proposal, an eventual write made on top of the tombstone or of a later change, or a
+        non-empty deduplication table, whose results a client's retry may still need (R23).
         """
         state = self.latest
         if self.is_absent and self.floor >= ballot:
@@ -303,7 +305,7 @@ class Register:
         self.digest = b""
 
     def on_durable(self, state: KeyState) -> None:
-        """Make a state visible after its row became durable, keeping any commit applied since the write (R6).
+        """Make `state` visible to readers once its row is durable, without undoing a later in-memory commit (R6).
 
         Increment `pins` for every row write, and call this once per write, in order. When no write is pending,
         everything in `latest` is either durable or a commit.
@@ -439,7 +441,7 @@ _PLAIN: Final = frozenset({_ACCEPTED, _COMMITTED, _ACCEPTED | _COMMITTED})
 
 
 def digests_agree(local: bytes, other: bytes) -> bool:
-    """Return whether two encoded digests prove the current record for a read quorum of two (R20).
+    """Return whether two replicas' digests show that the local record is current, for a read quorum of two (R20).
 
     This is the case if `local` has a committed record and nothing else, and `other` has the same greatest ballot with
     no eventual write (overlay entry) and no purge floor. The check needs no parsing, because the greatest ballot comes
