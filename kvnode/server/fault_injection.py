@@ -94,13 +94,15 @@ class FaultyEngine(RocksEngine):
     def __init__(self, database: Rdict, *arguments: Any) -> None:
         super().__init__(FaultyDatabase(database, self), *arguments)  # type: ignore[arg-type]
 
+    def apply(self, faults: Faults) -> None:
+        """Replace the injected faults."""
+        self.faults = faults
+        self.space.appears_full = faults.is_full
+
     def _write(self, group: Group) -> None:
         if group.sync and self.faults.sync_failure == "lost":
             group.rows.clear()
         super()._write(group)
-
-    def _has_space(self) -> bool:
-        return not self.faults.is_full and super()._has_space()
 
 
 class FaultyDatabase:
@@ -137,7 +139,7 @@ class FaultInjector:
     def open_engine(self, *where: Any, create: bool) -> FaultyEngine:
         """Open a storage engine that this injector controls. Takes the arguments of `RocksEngine.open`."""
         self.engine = FaultyEngine.open(*where, create=create)
-        self.engine.faults = load(self._path)
+        self.engine.apply(load(self._path))
         return self.engine
 
     def poll(self) -> None:
@@ -145,5 +147,5 @@ class FaultInjector:
         faults = load(self._path)
         self._clock.offset_ms = self._clock_offset_ms + faults.clock_offset_ms
         if self.engine is not None:
-            self.engine.faults = faults
+            self.engine.apply(faults)
         self._loop.call_later(POLL_S, self.poll)

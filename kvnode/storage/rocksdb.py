@@ -21,7 +21,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import re
 import threading
 from collections.abc import Callable, Generator
@@ -31,12 +30,6 @@ from typing import Any, NoReturn, Self, TypeVar
 from weakref import WeakSet
 
 from rocksdict import (
-    BlockBasedOptions,
-    Cache,
-    DBCompressionType,
-    DBRecoveryMode,
-    Env,
-    Options,
     Rdict,
     ReadOptions,
     WriteBatch,
@@ -47,30 +40,16 @@ from kvnode.core.model.record import KeyState
 from kvnode.storage import row_codec
 from kvnode.storage.errors import REPLACE_NODE_ADVICE, DamagedRow, StorageError
 from kvnode.storage.group_commit import Group, GroupCommitter
+from kvnode.storage.options import database_options
+from kvnode.storage.space import SpaceMonitor
 from kvnode.storage.wal_check import check_logs
 
-_SPACE_CHECK_S = 0.05
-"""Minimum interval between free-space checks. Only part of the reserve can be written in this time. Each system call in
-the sync thread releases the GIL, and reacquiring it costs both threads about 20 us.
-"""
 _SPACE_CHECK_BYTES = 16 * 1024
 """Minimum size at which a group commit without a sync also triggers a free-space check.
 
 Smaller groups cannot fill the disk before the next synced group triggers a check, because a node that is being written
 to syncs a counter (`DirectoryGeneration`) periodically.
 """
-_WRITE_BUFFERS = 3
-"""Number of RocksDB write buffers (memtables).
-
-One is being filled, one is being flushed, and a spare keeps a slow disk from stalling writes immediately.
-"""
-_BLOB_BYTES_MIN = 32 * 1024
-"""Rows of at least this size are stored in blob files. Otherwise every seek reads the next row of each table file,
-however large: 256 seeks among eight 8 MiB keys, each written twelve times, take minutes instead of 0.3 s.
-"""
-_BLOOM_BITS = 10
-"""Bloom filter bits per key: about 1% false positives for 1.25 bytes per key."""
-_MEMTABLE_BLOOM_RATIO = 0.02
 _FILE_NAME = re.compile(r"[^\s:'\"]*(?:\d{6,}\.(?:sst|log|blob)|MANIFEST-\d+|CURRENT|OPTIONS-\d+)")
 _DROPPED = re.compile(r"(\S+\.log): dropping \d+ bytes")
 
@@ -95,10 +74,10 @@ class RocksEngine:
         self.syncs = 0
         self._db = database
         self._get = database.get
-        self._reserve_bytes = limits.disk_reserve_bytes
         self._fatal = fatal
         self._loop = loop
         self.groups = groups = GroupCommitter(loop.call_soon, self._write, self._on_failure)
+        self.space = SpaceMonitor(path, limits, groups, database)
         self.put, self.remove = groups.put, groups.remove
         self.put_meta, self.remove_meta = groups.put_meta, groups.remove_meta
         self._scans: WeakSet[Generator[Any, None, None]] = WeakSet()
@@ -134,7 +113,7 @@ class RocksEngine:
             raise DamagedRow(f"the write-ahead log (*.log) is missing from {path}")
         check_logs(path)
         try:
-            options = _options(limits)
+            options = database_options(limits)
             database = Rdict(str(path), options, {"default": options})
         except Exception as error:  # rocksdict raises the base class `Exception`.
             _raise_storage_error(error, f"the database in {path} cannot be opened", path)
@@ -142,19 +121,21 @@ class RocksEngine:
 
     @property
     def writable(self) -> bool:
-        """False while free disk space is below the reserve.
-
-        Space is checked periodically during writes, and on every access while the value is False.
-        """
-        groups = self.groups
-        if not groups.has_space:
-            groups.has_space = self._has_space()
-        return groups.has_space
+        """False while free disk space is below the reserve."""
+        return self.space.writable
 
     @property
     def has_reserve(self) -> bool:
         """False while less than half of the disk reserve is free."""
-        return self.groups.has_space or self.free_bytes() * 2 >= self._reserve_bytes
+        return self.space.has_reserve
+
+    def free_bytes(self) -> int:
+        """Return the free disk space in bytes, or -1 if it is unknown."""
+        return self.space.free_bytes()
+
+    def stored_bytes(self) -> int:
+        """Return the total size of the engine's files in bytes."""
+        return self.space.stored_bytes()
 
     def load(self, key: bytes) -> KeyState | None:
         """Return the state stored under `key`, or None. Raises DamagedRow if the row is corrupt."""
@@ -191,15 +172,6 @@ class RocksEngine:
 
     def _meta(self, key: bytes, row: bytes) -> tuple[str, bytes]:
         return row_codec.meta_name(key), row_codec.decode_meta(key, row)
-
-    def stored_bytes(self) -> int:
-        """Return the total size of the database's files in bytes, by listing its directory."""
-        total = 0
-        with os.scandir(self.path) as entries:
-            for entry in entries:
-                with contextlib.suppress(FileNotFoundError):  # A compaction may delete the file concurrently.
-                    total += entry.stat().st_size
-        return total
 
     async def close(self) -> None:
         """Complete and sync pending writes, close all scans, and close the database. After a failure, only close it."""
@@ -255,17 +227,6 @@ class RocksEngine:
         if not group.sync:
             self._loop.call_soon(self.groups.completed)
 
-    def _has_space(self) -> bool:
-        return self.free_bytes() >= self._reserve_bytes
-
-    def free_bytes(self) -> int:
-        """Return the free disk space in bytes, or -1 if it is unknown."""
-        try:
-            stats = os.statvfs(self.path)
-        except OSError:
-            return -1
-        return stats.f_bavail * stats.f_frsize
-
     def _on_failure(self, error: BaseException) -> None:
         failure = StorageError(f"writing to {self.path} failed, so this node stops: {error}")
         failure.__cause__ = error
@@ -274,12 +235,9 @@ class RocksEngine:
     # -- Sync thread
 
     def _run(self) -> None:
-        next_check_s = 0.0
         while (is_synced := self._written.get()) is not None:
             # Check in this thread, because the event loop must not block on the disk.
-            if self.groups.has_space and self._loop.time() >= next_check_s:
-                self.groups.has_space = self._has_space()
-                next_check_s = self._loop.time() + _SPACE_CHECK_S
+            self.space.check()
             if is_synced and self._sync():
                 self._report(self._on_synced)
         if self.groups.failure is None:
@@ -302,50 +260,6 @@ class RocksEngine:
     def _report(self, function: Callable[..., None], *arguments: object) -> None:
         with contextlib.suppress(RuntimeError):  # The loop is already closed.
             self._loop.call_soon_threadsafe(function, *arguments)
-
-
-def _options(limits: Limits) -> Options:
-    options = Options(raw_mode=True)
-    options.create_if_missing(True)
-    options.set_paranoid_checks(True)
-    options.set_wal_recovery_mode(DBRecoveryMode.tolerate_corrupted_tail_records())
-    options.set_write_buffer_size(limits.write_buffer_bytes)
-    options.set_max_write_buffer_number(_WRITE_BUFFERS)
-    options.set_memtable_prefix_bloom_ratio(_MEMTABLE_BLOOM_RATIO)
-    options.set_memtable_whole_key_filtering(True)  # Most reads are for rows that are not in the memtable.
-    options.set_max_total_wal_size(_WRITE_BUFFERS * limits.write_buffer_bytes)
-    options.set_max_background_jobs(2)
-    env = Env()  # Every `Env` refers to the same process-wide thread pools.
-    env.lower_thread_pool_cpu_priority()  # Compactions yield the CPU to requests; flushes do not.
-    options.set_env(env)
-    options.set_bytes_per_sync(1 << 20)  # Write large files incrementally, so that no sync waits for a whole file.
-    options.set_max_open_files(limits.files_open_max)
-    options.set_enable_blob_files(True)
-    options.set_min_blob_size(_BLOB_BYTES_MIN)
-    options.set_enable_blob_gc(True)
-    options.set_compression_type(DBCompressionType.lz4())
-    options.set_keep_log_file_num(4)
-    options.set_max_log_file_size(1 << 20)
-    options.set_stats_dump_period_sec(0)
-    options.set_block_based_table_factory(_table_options(limits))
-    return options
-
-
-def _table_options(limits: Limits) -> BlockBasedOptions:
-    """Return table options that keep all indexes and filters in memory (4 bytes per key) and data in the page cache.
-
-    With a million rows of 320 bytes, a random read then takes 3.5 us of CPU time. A 32 MiB block cache adds about 2 us,
-    because it only copies blocks that are read once, and keeping indexes and filters in it adds 2 us more. The register
-    cache already holds hot rows in decoded form.
-    """
-    table = BlockBasedOptions()
-    if limits.block_cache_bytes:
-        table.set_block_cache(Cache(limits.block_cache_bytes))
-    else:
-        table.disable_cache()
-    table.set_bloom_filter(_BLOOM_BITS, False)
-    table.set_block_size(4096)
-    return table
 
 
 def _row(key: bytes, row: bytes) -> tuple[bytes, KeyState]:

@@ -14,7 +14,7 @@ from unit.storage.builders import LIMITS, image, key
 from kvnode.storage import row_codec
 from kvnode.storage.errors import StorageError
 from kvnode.storage.offline import Damage, read_stopped
-from kvnode.storage.rocksdb import _options
+from kvnode.storage.options import database_options
 
 ROWS = 1000
 LARGE = 500
@@ -23,7 +23,7 @@ LARGE = 500
 
 def crashed(root: Path, *, flushed: bool) -> Path:
     """Return the data directory of a killed node, with its rows in a table or only in the write-ahead log."""
-    options, rng = _options(LIMITS), random.Random(0)
+    options, rng = database_options(LIMITS), random.Random(0)
     database = Rdict(str(root / "live"), options, {"default": options})
     for number in range(ROWS):
         state = image(number + 1, 100_000 if number == LARGE else rng.randrange(61, 300))
@@ -90,7 +90,7 @@ def test_reading_continues_after_a_damaged_block(tmp_path: Path, pattern: str, a
 
 
 def test_a_damaged_sparse_table_does_not_hide_the_rows_of_other_tables(tmp_path: Path) -> None:
-    directory, options = crashed(tmp_path, flushed=True), _options(LIMITS)
+    directory, options = crashed(tmp_path, flushed=True), database_options(LIMITS)
     database = Rdict(str(directory / "rows"), options, {"default": options})
     for number in (0, ROWS - 1):
         database[key(number)] = row_codec.encode(key(number), image(number + 1))
@@ -122,7 +122,7 @@ def test_a_missing_log_is_reported_and_a_missing_manifest_is_an_error(tmp_path: 
 
 def three_tables(root: Path) -> Path:
     """Return the data directory of a killed node with three tables of 100 rows each, and 10 more rows in its log."""
-    options = _options(LIMITS)
+    options = database_options(LIMITS)
     database = Rdict(str(root / "live"), options, {"default": options})
     for number in range(310):
         database[key(number)] = row_codec.encode(key(number), image(number + 1))
@@ -157,7 +157,7 @@ def test_the_rows_that_a_truncated_manifest_hides_are_counted(tmp_path: Path) ->
 
 
 def test_restarts_and_compactions_leave_no_gap_before_the_log(tmp_path: Path) -> None:
-    directory, options = three_tables(tmp_path), _options(LIMITS)
+    directory, options = three_tables(tmp_path), database_options(LIMITS)
     options.set_disable_auto_compactions(True)  # the files must not change while they are copied
     for restart in range(4):
         database = Rdict(str(directory / "rows"), options, {"default": options})

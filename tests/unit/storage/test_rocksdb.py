@@ -320,7 +320,7 @@ async def test_unsynced_writes_also_trigger_the_free_space_check(
 ) -> None:
     """R68, R48."""
     engine = reopened(tmp_path)
-    engine._reserve_bytes = 1000
+    engine.space.reserve_bytes = 1000
     monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(f_bavail=0, f_frsize=1))
     for number in range(3):
         engine.put(key(number), image(number, 20_000), sync=False, callback=None)
@@ -334,7 +334,7 @@ async def test_below_the_reserve_the_disk_counts_as_full_until_there_is_space_ag
 ) -> None:
     """R68: free space is checked while groups are written, and writes are rejected below the reserve."""
     engine = reopened(tmp_path)
-    engine._reserve_bytes = 1000
+    engine.space.reserve_bytes = 1000
     free = SimpleNamespace(f_bavail=0, f_frsize=1)
     monkeypatch.setattr(os, "statvfs", lambda path: free)
     assert engine.writable

@@ -14,7 +14,7 @@ from rocksdict import Rdict, WriteBatch
 
 from kvnode.config import Limits
 from kvnode.storage.errors import DamagedRow
-from kvnode.storage.rocksdb import _options
+from kvnode.storage.options import database_options
 from kvnode.storage.wal_check import check_logs
 
 BLOCK_BYTES = 32 * 1024
@@ -31,7 +31,7 @@ class Written:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.rows = 0
-        self._database = Rdict(str(folder), _options(LIMITS))
+        self._database = Rdict(str(folder), database_options(LIMITS))
 
     def write(self, *value_bytes: int) -> None:
         batch = WriteBatch(raw_mode=True)
@@ -60,7 +60,7 @@ class Written:
 
 def recovered(folder: Path) -> int:
     """Open the database with RocksDB's own recovery, check that its rows have no gaps, and return their number."""
-    database = Rdict(str(folder), _options(LIMITS))
+    database = Rdict(str(folder), database_options(LIMITS))
     keys = list(database.keys())
     database.close()
     assert keys == [b"%08d" % number for number in range(len(keys))]
