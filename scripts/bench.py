@@ -13,6 +13,8 @@ Nodes always connect to each other over TLS. With --tls, a second cluster is pat
 
 Workloads (default: all; select with --workloads):
   strong-put     strong put
+  new-key-put    strong put of a key that has never been written
+  ttl-put        strong put with a TTL
   strong-get     strong get
   eventual-put   eventual put
   eventual-get   eventual get
@@ -28,6 +30,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import itertools
 import os
 import random
 import re
@@ -83,6 +86,8 @@ WITHOUT_TLS = " without TLS"
 FLOOR_LINE = re.compile(r"floor (put|get): +(\d+) ops/s +p50 +([\d.]+) ms +p99 +([\d.]+) ms")
 NEAREST_FLOOR = {
     "strong-put": "put",
+    "new-key-put": "put",
+    "ttl-put": "put",
     "first-write": "put",
     "eventual-put": "put",
     "one-trip-put": "put",
@@ -121,6 +126,7 @@ class Bench:
         self.processes["client"] = psutil.Process()
         self._etags: dict[str, str] = {}
         self._filled: dict[str, int] = {}
+        self._new_keys = itertools.count()
 
     async def workload(self, name: str) -> Result:
         """Measure one workload."""
@@ -132,6 +138,8 @@ class Bench:
         kv, value = self.kv, self.value
         operations: dict[str, Operation] = {
             "strong-put": lambda rng, key: kv.put(key, value, consistency="strong"),
+            "new-key-put": lambda rng, key: kv.put(f"new{key}-{next(self._new_keys)}", value, consistency="strong"),
+            "ttl-put": lambda rng, key: kv.put(f"ttl{key[3:]}", value, consistency="strong", ttl=3600),
             "latency": lambda rng, key: kv.put(key, value, consistency="strong"),
             "hot-key": lambda rng, key: kv.put("hot", value, consistency="strong"),
             "hot-add": lambda rng, key: kv.add("count", 1),
