@@ -111,6 +111,8 @@ class NodeConnection(asyncio.Protocol):
         self.is_open = False
         self.is_serving = False
         self.is_suspect = False
+        self.degraded = ""
+        """The cause for which the node reports itself as degraded, or "" (R101)."""
         self.is_refused = False
         """True after a protocol or authentication failure, which reconnecting would not fix."""
         self.offset_ms = 0.0
@@ -333,6 +335,9 @@ class NodeConnection(asyncio.Protocol):
             self._on_timestamp(message)
         elif isinstance(message, m.Pong):
             self._learn_time(message.sent_ns / 1e9, message.time_ms)
+        elif isinstance(message, m.HealthUpdate):
+            self.degraded = message.degraded
+            self._on_change()
         elif isinstance(message, m.Ping):
             self._write(m.Pong(message.sent_ns, self.server_ms(self.loop.time())))
         elif isinstance(message, m.Welcome) and self.is_open:
@@ -383,6 +388,7 @@ class NodeConnection(asyncio.Protocol):
         self._learn_time(self._hello_at, stats["time_ms"])
         self.is_open = True
         self.is_serving = stats["serving"]
+        self.degraded = str(stats.get("degraded", ""))
         self.welcomed.set_result(stats)
         return None
 

@@ -38,6 +38,8 @@ MIN_VERSION_ATOMIC: Final = 4
 """First version in which nodes support multi-key transactions. All nodes must support them (R58)."""
 MIN_VERSION_UNDECIDED: Final = 5
 """First version in which nodes accept SCAN_UNDECIDED."""
+MIN_VERSION_HEALTH: Final = 6
+"""First version in which nodes answer `HealthProbe`, and clients accept `HealthUpdate`."""
 
 BATCH_MESSAGES_MAX: Final = 8192
 """Maximum number of messages in one frame."""
@@ -107,6 +109,26 @@ class HeartbeatReply(Message, tag=5):
     """The latest time that the clocks of a majority of the nodes are known to have reached (R4)."""
 
 
+class HealthUpdate(Message, tag=120):
+    """Tells a client that the node has become degraded or has recovered (R101). No reply."""
+
+    degraded: str
+    """The cause, a key of `status.DEGRADED_CAUSES`; "" if the node is healthy. Newer nodes may have other causes."""
+
+
+class HealthProbe(Message, tag=121):
+    """Measures how quickly another node responds, and requests its health (R101). Reply: `HealthReply`."""
+
+
+class HealthReply(Message, tag=122):
+    """The reply to `HealthProbe`. A link has at most one probe outstanding."""
+
+    degraded: str
+    """As in `HealthUpdate`."""
+    delay_us: int
+    """The responder's recent delay from any cause, with which the other nodes compare their own."""
+
+
 IDLE: Final = codes.IDLE
 DRAINED: Final = codes.DRAINED
 DENIED: Final = codes.DENIED
@@ -129,7 +151,7 @@ WELCOME_FIELDS: Final = {"protocol": int, "cluster": str, "time_ms": int, **_IDE
 
 A client also gets `nodes` ([[name, host, port]]), `preference` (for each partition the node indices of its replicas,
 best first, and some fallbacks), `stores` ({name: {field: value}}), `limits` ({field: value}), `serving` (bool) and
-optionally `version` (see VERSION).
+optionally `version` (see VERSION) and `degraded` (see `HealthUpdate`).
 """
 
 # -- client requests, which a node may also forward
@@ -900,7 +922,7 @@ class ProgressReply(Message, tag=93):
 Kinds = tuple[type[Message], ...]
 
 HANDSHAKES: Final[Kinds] = (Hello, Welcome, Goodbye)
-HEARTBEATS: Final[Kinds] = (Ping, Pong, HeartbeatReply)
+HEARTBEATS: Final[Kinds] = (Ping, Pong, HeartbeatReply, HealthUpdate, HealthProbe, HealthReply)
 CLIENT_REQUESTS: Final[Kinds] = (
     Get, Mutate, Write, GetTimestamp, Scan, Status, Explain, AntiEntropyRequest, SessionGet, Watch, Merge,
     ChangeMembership,

@@ -3,7 +3,19 @@
 Every field is optional, because a node of an older version may lack it. Counters count from the start of the process.
 """
 
-from typing import TypedDict
+from typing import Final, TypedDict
+
+NO_QUORUM: Final = "no-quorum"
+SLOW_DISK: Final = "slow-disk"
+SLOW_LOOP: Final = "slow-loop"
+SLOW_NETWORK: Final = "slow-network"
+DEGRADED_CAUSES: Final = {
+    NO_QUORUM: "it cannot reach a majority of the nodes",
+    SLOW_DISK: "its disk syncs are overdue",
+    SLOW_LOOP: "its event loop is lagging",
+    SLOW_NETWORK: "its network is much slower than usual",
+}
+"""The causes for which a node reports itself as degraded (R101), each with a description."""
 
 
 class ChangeStatus(TypedDict, total=False):
@@ -58,6 +70,10 @@ class LinkStatus(TypedDict, total=False):
     epoch: int | None
     load: LoadStatus | None
     busy: bool
+    degraded: str
+    """The cause that the peer last reported, or ""."""
+    is_slow: bool
+    """Whether the peer responds much more slowly than the other peers do."""
 
 
 class RepairBudgetStatus(TypedDict, total=False):
@@ -129,6 +145,10 @@ class NodeStatus(TypedDict, total=False):
     state: str
     address: str
     is_ready: bool
+    degraded: str
+    """Why the node is degraded, as a key of `DEGRADED_CAUSES`, or "" if it is healthy."""
+    delays_ms: dict[str, float]
+    """The node's recent delay for each cause of slowness."""
     without_quorum: int
     epoch: int
     change: ChangeStatus
