@@ -3,9 +3,9 @@
 
 In every round, each store is started on this machine (free ports, a temporary directory), filled, measured and stopped.
 The order rotates between rounds. One process on uvloop drives all stores in the same way: workers with one request in
-flight each, on random keys, after a one-second warm-up. The floor (`floor.py`) is a minimal three-node store in Python
-that serves as a baseline. The script installs nothing: it skips a missing store and prints the command that installs
-it.
+flight each, on random keys, after a one-second warm-up. A store's blocking client, if it has one, is measured with one
+get at a time. The floor (`floor.py`) is a minimal three-node store in Python that serves as a baseline. The script
+installs nothing: it skips a missing store and prints the command that installs it.
 
     scripts/compare.py --json > figures.json
     scripts/compare.py --figures figures.json --svg docs/pictures/comparison.svg --page docs/explanation/performance.md
@@ -15,6 +15,8 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import itertools
+import random
 import signal
 import statistics
 import sys
@@ -42,18 +44,20 @@ from scripts.benchmarks.common import (
     quantile_ms,
     write_into,
 )
-from scripts.benchmarks.other_stores import PEERS, Peer
+from scripts.benchmarks.other_stores import PEERS, Calls, Peer
 
 MEASURES = {
     "put_per_s": "put/s",
+    "new_per_s": "put/s, new keys",
     "get_per_s": "get/s",
     "put_ms": "one put at a time, p50 ms",
+    "blocking_get_ms": "blocking client, one get, p50 ms",
     "client_us": "client CPU, µs/put",
 }
 
 
 async def measure(peer: Peer, arguments: argparse.Namespace) -> dict[str, float]:
-    """Start a store and take each measurement in `MEASURES` once."""
+    """Start a store and take each measurement in `MEASURES` that it supports once."""
     value, keys, seconds = b"v" * arguments.value_bytes, arguments.keys, arguments.seconds
     with tempfile.TemporaryDirectory(prefix="kvnode-compare-") as directory:
         async with peer.run(Path(directory)) as calls:
@@ -64,10 +68,31 @@ async def measure(peer: Peer, arguments: argparse.Namespace) -> dict[str, float]
             cpu_s = (time.process_time() - before_s) / (WARM_UP_S + seconds)
             gets, _ = await loop(lambda rng, key: calls.get(key), arguments.concurrency)
             alone, _ = await loop(lambda rng, key: calls.put(key, value), 1)
-    put_per_s, get_per_s = len(puts) / seconds, len(gets) / seconds
-    return dict(
-        zip(MEASURES, (put_per_s, get_per_s, quantile_ms(alone, 0.5), cpu_s / max(put_per_s, 1) * 1e6), strict=True)
-    )
+            blocking = await asyncio.to_thread(blocking_gets, calls, keys, seconds)
+            numbers = itertools.count()
+            new, _ = await loop(lambda rng, key: calls.put(f"new{key}-{next(numbers)}", value), arguments.concurrency)
+    return {
+        "put_per_s": len(puts) / seconds,
+        "new_per_s": len(new) / seconds,
+        "get_per_s": len(gets) / seconds,
+        "put_ms": quantile_ms(alone, 0.5),
+        **({"blocking_get_ms": quantile_ms(blocking, 0.5)} if blocking else {}),
+        "client_us": cpu_s / max(len(puts) / seconds, 1) * 1e6,
+    }
+
+
+def blocking_gets(calls: Calls, keys: int, seconds: float) -> list[float]:
+    """Return the latencies in seconds of one get at a time through the store's blocking client, if it has one."""
+    if calls.blocking is None:
+        return []
+    rng, latencies_s = random.Random(0), []
+    with calls.blocking() as client:
+        start = time.perf_counter() + WARM_UP_S
+        while (begin := time.perf_counter()) < start + seconds:
+            client.get(f"key{rng.randrange(keys):08}")
+            if begin >= start:
+                latencies_s.append(time.perf_counter() - begin)
+    return latencies_s
 
 
 async def compare(names: Sequence[str], arguments: argparse.Namespace) -> dict[str, Any]:
@@ -107,7 +132,7 @@ def rows(stores: Mapping[str, Mapping[str, Any]]) -> list[tuple[str, ...]]:
     return [
         (
             f"{store['title']} ({store['versions']})",
-            *(spread(store["rounds"][measure]) for measure in MEASURES),
+            *(spread(store["rounds"].get(measure, ())) for measure in MEASURES),
             store["put"],
             store["get"],
         )
@@ -119,7 +144,9 @@ HEADERS = ("store (server, client)", *MEASURES.values(), "an acknowledged put is
 
 
 def spread(figures: Sequence[float]) -> str:
-    """Format figures as "median (minimum-maximum)", or as a single number if there is only one."""
+    """Format figures as "median (minimum-maximum)", as a single number if there is only one, or as "-" if none."""
+    if not figures:
+        return "-"
     digits = 0 if statistics.median(figures) >= 20 else 2
     middle, low, high = (f"{figure:,.{digits}f}" for figure in (statistics.median(figures), min(figures), max(figures)))
     return f"{middle} ({low}-{high})" if len(figures) > 1 else middle

@@ -2,7 +2,7 @@
 
 All stores run on this machine, on free ports, with their data under one directory. Each is configured for speed without
 weakening its guarantees; if it has a leader, the client connects to the leader. The clients are maintained asyncio
-libraries: aetcd, nats-py, and redis-py with hiredis.
+libraries: aetcd, nats-py, and redis-py with hiredis. Of these, only redis-py also has a blocking client.
 """
 
 from __future__ import annotations
@@ -18,13 +18,21 @@ import sys
 import time
 import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+    suppress,
+)
 from functools import partial
 from importlib import metadata
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 import kvclient
+import kvclient.sync
 from kvnode import config as configuration
 from kvnode.local import daemon, plan
 
@@ -42,6 +50,8 @@ class Calls(NamedTuple):
     get: Callable[[str], Awaitable[object]]
     client: Any = None
     """The underlying client, for benchmarks that need other calls (`transactions`)."""
+    blocking: Callable[[], AbstractContextManager[Any]] | None = None
+    """Connects the store's blocking client, which has `get(key)`; None if there is no such client."""
 
 
 class Peer(NamedTuple):
@@ -128,9 +138,11 @@ def _log_tails(directory: Path) -> str:
 async def kvnode(directory: Path) -> AsyncIterator[Calls]:
     """Run three kvnode nodes with default settings."""
     with daemon.cluster(plan.on_free_ports(configuration.local(COPIES, directory))) as state:
-        async with kvclient.connect([node.address for node in state.nodes], timeout=10) as kv:
+        addresses = [node.address for node in state.nodes]
+        async with kvclient.connect(addresses, timeout=10) as kv:
             store = kv.store("default", consistency="strong")
-            yield Calls(store.put, store.get)
+            blocking = partial(kvclient.sync.connect, addresses, consistency="strong", timeout=10)
+            yield Calls(store.put, store.get, blocking=blocking)
 
 
 def _consecutive_free_ports() -> int:
@@ -226,7 +238,7 @@ async def nats(directory: Path, *, sync_interval: str) -> AsyncIterator[Calls]:
         async with await nats.connect(server, allow_reconnect=False, error_cb=not_yet) as client:
             stream = client.jetstream()
             await stream.create_key_value(bucket="b", replicas=COPIES)
-            information = await stream.stream_info("KV_b")
+            information: Any = await stream.stream_info("KV_b")
             return ports[int(information.cluster.leader.removeprefix("n"))]
 
     with servers(directory, commands):
@@ -238,6 +250,7 @@ async def nats(directory: Path, *, sync_interval: str) -> AsyncIterator[Calls]:
 @asynccontextmanager
 async def redis(directory: Path) -> AsyncIterator[Calls]:
     """Run a Redis primary and two replicas, all with an append-only file."""
+    from redis import Redis as BlockingRedis
     from redis.asyncio import Redis
 
     ports = plan.free_ports(COPIES)
@@ -252,12 +265,13 @@ async def redis(directory: Path) -> AsyncIterator[Calls]:
         async with Redis(host=HOST, port=ports[0], max_connections=1000) as client:
 
             async def put(key: str, value: bytes, replicas: int = 1) -> None:
-                _, taken = await client.pipeline(transaction=False).set(key, value).wait(replicas, 5000).execute()
+                pipeline: Any = client.pipeline(transaction=False)
+                _, taken = await pipeline.set(key, value).wait(replicas, 5000).execute()
                 if taken < replicas:
                     raise TimeoutError(f"{taken} of {replicas} Redis replicas acknowledged a write within 5 s")
 
             await when_ready(directory, partial(put, "first", b"", COPIES - 1))
-            yield Calls(put, client.get)
+            yield Calls(put, client.get, blocking=partial(BlockingRedis, host=HOST, port=ports[0]))
 
 
 _NATS = {

@@ -28,8 +28,13 @@ FIGURES = {"machine": MACHINE, "settings": SETTINGS, "stores": STORES}
 
 
 def test_table_shows_median_minimum_and_maximum() -> None:
-    (title, put, get, *_), (_, single, *_) = compare.rows(STORES)
+    (title, put, _, get, *_), (_, single, *_) = compare.rows(STORES)
     assert (title, put, get, single) == ("kvnode (1.0)", "3,000 (2,000-4,000)", "20,000", "1,500")
+
+
+def test_measurement_that_a_store_lacks_is_shown_as_a_dash() -> None:
+    row = dict(zip(compare.HEADERS, compare.rows(STORES)[0], strict=True))
+    assert row[compare.MEASURES["blocking_get_ms"]] == "-"
 
 
 def test_bars_are_proportional_to_medians_and_titles_are_escaped() -> None:
