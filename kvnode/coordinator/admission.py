@@ -222,7 +222,7 @@ class Admission:
 
     def _get(self, request: Request, placement: Placement, get: m.Get) -> None:
         key, r, timeout_ms = placement.prefix + get.name, get.r, get.timeout_ms
-        request.is_explained = get.explain != 0
+        request.set_read_flags(get.explain)
         self._check_timeout(timeout_ms)
         if not 0 <= r <= placement.store.replicas:
             raise BadField(f"invalid r={r}: this store has {placement.store.replicas} replicas")
@@ -261,7 +261,7 @@ class Admission:
         Otherwise, run it as a strong read.
         """
         self._check_timeout(get.timeout_ms)
-        request.is_explained = get.explain != 0
+        request.set_read_flags(get.explain)
         key = placement.prefix + get.name
         if reason := self._eventual.try_local_read(request, key, get.seen):
             request.kind = "session get, sent on"
@@ -271,7 +271,7 @@ class Admission:
     def _mutate(self, request: Request, placement: Placement, mutate: m.Mutate) -> None:
         self._check_operation(mutate)
         action, content, issued_at_ms, w = mutate.action, mutate.content, mutate.issued_at_ms, mutate.w
-        is_plain = action == m.PUT and mutate.check == CHECK_NONE
+        is_plain = action in (m.PUT, m.PUT_KEEP_TTL, m.TOUCH) and mutate.check == CHECK_NONE
         request.kind = "strong put" if is_plain else _ACTIONS.get(action, "first-write")
         if action == m.ATOMIC:
             request.weigh(content)

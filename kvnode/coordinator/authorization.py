@@ -28,7 +28,7 @@ _PERMISSIONS: Final[dict[type[m.Message], str]] = {
     m.Merge: WRITE,
 }
 """The permission needed for each request type. Other types need ADMIN."""
-_OF_ONE_KEY: Final = (m.PUT, m.DELETE, m.TRANSACT, m.ADD, m.REMOVE)
+_OF_ONE_KEY: Final = (m.PUT, m.DELETE, m.TRANSACT, m.ADD, m.REMOVE, m.TOUCH, m.PUT_KEEP_TTL)
 _NAME_BYTES_MAX: Final = STORE_BYTES_MAX + 1 + KEY_BYTES_MAX
 """Names in the audit log are truncated to this. A longer name is rejected, but only after it has been logged."""
 _NEXT_TOKEN: Final = operand_pack(1, INTEGER_MIN)

@@ -11,6 +11,7 @@ from kvclient.wire import codes
 from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
 from kvclient.wire.messages import Message
+from kvclient.wire.values import body_without_payload
 from kvnode.cluster.peers import Link, Peers
 from kvnode.cluster.view import Placement
 from kvnode.core.model import operation as op
@@ -54,6 +55,7 @@ class Request:
         "link",
         "may_have_effect",
         "number",
+        "omits_value",
         "sample_weight",
         "started_s",
         "statistics",
@@ -73,10 +75,16 @@ class Request:
         self.sample_weight = 0
         """Sampling weight: the number of requests that this one's latency represents, or 0 if it is not sampled."""
         self.is_explained = False
+        self.omits_value = False
         self.may_have_effect = False
         """True once a message was sent or a write was made that may change data, so "not applied" may be false."""
         self._value_bytes = 0
         self.is_open = True
+
+    def set_read_flags(self, flags: int) -> None:
+        """Apply the GET_* flags of a read."""
+        self.is_explained = flags & m.GET_EXPLAIN != 0
+        self.omits_value = flags & m.GET_HEADER != 0
 
     def weigh(self, content: bytes) -> None:
         """Count `content` towards the node's limit on value bytes in flight, if it exceeds `_LARGE_BYTES`.
@@ -94,6 +102,8 @@ class Request:
         """
         if not self.is_open:
             return
+        if self.omits_value and isinstance(message, m.ItemReply):
+            message = m.ItemReply(message.number, body_without_payload(message.body), message.explanation)
         if not self.link.send(message):  # send first: if encoding raises, the request must stay open
             message = self._shortened(message)
             self.link.send_short(message)
@@ -201,7 +211,7 @@ def make_reply(
     """Convert an operation's result to the reply message for request `number`."""
     kind, code = result.kind, result.code
     if kind is op.APPLIED:
-        return m.Applied(number, result.version, 0)
+        return m.Applied(number, result.version, result.expires_at_ms)
     if kind is op.VALUE:
         return m.ItemReply(number, result.body, result.explanation or {})
     if kind is op.CONFLICT:

@@ -11,17 +11,17 @@ import msgpack  # type: ignore[import-untyped]
 
 from kvclient.wire import messages as m
 from kvclient.wire.crdt import TYPES
-from kvclient.wire.integers import OPERAND_BYTES, operand_unpack
+from kvclient.wire.integers import BOUNDED_OPERAND_BYTES, OPERAND_BYTES, operand_most, operand_unpack
 from kvclient.wire.values import NO_VERSION, TAG_JSON, TTL_MS_MAX, Version, content_tag, parse_etag
 from kvnode.cluster.view import Placement
 from kvnode.config import Limits
 from kvnode.core.acl import LOCK_TOKENS
 from kvnode.core.model.crdt import CrdtOp, parse_op
-from kvnode.core.model.operation import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, Edit
+from kvnode.core.model.operation import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, CHECK_PRESENT, Edit
 
 STEPS_MAX: Final = 4096
 """Maximum number of steps in one operation, over all its keys. Dapr workflows purge a whole history at once."""
-_CHECKS: Final = (CHECK_NONE, CHECK_ETAG, CHECK_ABSENT)
+_CHECKS: Final = (CHECK_NONE, CHECK_ETAG, CHECK_ABSENT, CHECK_PRESENT)
 _FIELDS: Final = (int, int, str, bytes, int)
 
 
@@ -61,23 +61,29 @@ class Edits:
             raise BadField(f"unknown check {check}")
         version = _checked_version(check, etag)
         expires_at_ms = issued_at_ms + ttl_ms if ttl_ms else 0
+        if placement.store.type in TYPES and (check == CHECK_PRESENT or action in (m.TOUCH, m.PUT_KEEP_TTL)):
+            raise BadField(f"store {placement.store.name!r} holds CRDTs, which do not support this operation")
         if action == m.KEEP:
             return Edit(check, version, b"", 0, only_checks=True)
         if placement.store.type in TYPES:
             crdt_op = self.parse_crdt_op(placement, action, content, ttl_ms, expires_at_ms)
             return Edit(check, version, b"", 0, crdt_op=crdt_op)
-        if action not in (m.PUT, m.DELETE, m.ADD):
+        if action not in (m.PUT, m.DELETE, m.ADD, m.TOUCH, m.PUT_KEEP_TTL):
             raise BadField(f"unknown action {action}")
-        if action == m.PUT and not content:
+        if not content and action in (m.PUT, m.PUT_KEEP_TTL):
             raise BadField("a put requires a value; use delete to remove a key")
         self.check_content(b"" if action == m.ADD else content, ttl_ms)
         if action == m.DELETE:
             return Edit(check, version, b"", 0)
         if action == m.ADD:
-            if len(content) != OPERAND_BYTES:
-                raise BadField(f"add operand must be {OPERAND_BYTES} bytes long, got {len(content)}")
-            return Edit(check, version, b"", expires_at_ms, *operand_unpack(content))
-        return Edit(check, version, content, expires_at_ms)
+            if len(content) not in (OPERAND_BYTES, BOUNDED_OPERAND_BYTES):
+                sizes = f"{BOUNDED_OPERAND_BYTES} or {OPERAND_BYTES} bytes"
+                raise BadField(f"add operand must be {sizes} long, got {len(content)}")
+            amount, least = operand_unpack(content)
+            return Edit(check, version, b"", expires_at_ms, amount, least, most=operand_most(content))
+        if action == m.TOUCH:
+            return Edit(check, version, b"", expires_at_ms, keeps_content=True)
+        return Edit(check, version, content, expires_at_ms, keeps_expiry=action == m.PUT_KEEP_TTL)
 
     def parse_crdt_op(
         self, placement: Placement, action: int, content: bytes, ttl_ms: int, expires_at_ms: int, read: bytes = b""
@@ -119,7 +125,7 @@ def protect_tokens(name: bytes, steps: tuple[Edit, ...]) -> tuple[Edit, ...]:
         return steps
     return tuple([
         Edit(step.check, step.version, step.content, step.expires_at_ms, step.amount, step.least, step.crdt_op,
-             step.only_checks, never_lowers=True)
+             step.only_checks, True, step.most, step.keeps_content, step.keeps_expiry)
         for step in steps
     ])  # fmt: skip
 

@@ -1,7 +1,7 @@
 """Encodings for atomic integer addition (R72). Sizes are in bytes.
 
 stored     JSON text of a signed 64-bit integer; a missing key counts as 0
-operand    amount 8 | least 8; the add is rejected if the sum would be below `least`
+operand    amount 8 | least 8 | optionally most 8; the add is rejected if the sum would be outside these bounds
 reply      the new version, with the sum in its timestamp field, which is otherwise 0 in a strong version
 """
 
@@ -17,7 +17,9 @@ INTEGER_MIN: Final = -(1 << 63)
 INTEGER_MAX: Final = (1 << 63) - 1
 
 _OPERAND: Final = struct.Struct(">qq")
+_BOUNDED_OPERAND: Final = struct.Struct(">qqq")
 OPERAND_BYTES: Final = _OPERAND.size
+BOUNDED_OPERAND_BYTES: Final = _BOUNDED_OPERAND.size
 _SUM: Final = struct.Struct(">q")
 _SUM_END: Final = BALLOT_BYTES + _SUM.size
 _integer = re.compile(rb"%c[ \t\n\r]*(-?(?:0|[1-9][0-9]{0,18}))[ \t\n\r]*" % TAG_JSON).fullmatch
@@ -37,14 +39,19 @@ def integer_content(number: int) -> bytes:
     return b"%c%d" % (TAG_JSON, number)
 
 
-def operand_pack(amount: int, least: int) -> bytes:
+def operand_pack(amount: int, least: int, most: int = INTEGER_MAX) -> bytes:
     """Encode the operand of an ADD. Pass INTEGER_MIN as `least` for no minimum."""
-    return _OPERAND.pack(amount, least)
+    return _OPERAND.pack(amount, least) if most == INTEGER_MAX else _BOUNDED_OPERAND.pack(amount, least, most)
 
 
 def operand_unpack(operand: bytes) -> tuple[int, int]:
-    """Decode an operand of OPERAND_BYTES bytes into the amount and the minimum sum."""
-    return _OPERAND.unpack(operand)
+    """Decode an operand into the amount and the minimum sum."""
+    return _OPERAND.unpack_from(operand)
+
+
+def operand_most(operand: bytes) -> int:
+    """Return the maximum sum that an operand allows."""
+    return INTEGER_MAX if len(operand) == OPERAND_BYTES else int(_BOUNDED_OPERAND.unpack(operand)[2])
 
 
 def with_sum(version: Version, total: int) -> Version:

@@ -38,6 +38,10 @@ MIN_VERSION_ATOMIC: Final = 4
 """First version in which nodes support multi-key transactions. All nodes must support them (R58)."""
 MIN_VERSION_UNDECIDED: Final = 5
 """First version in which nodes accept SCAN_UNDECIDED."""
+MIN_VERSION_EXPIRY: Final = 6
+"""First version in which nodes accept TOUCH, PUT_KEEP_TTL, CHECK_PRESENT and an ADD with a maximum (R106)."""
+MIN_VERSION_NO_VALUES: Final = 6
+"""First version in which nodes support GET_HEADER, SCAN_HEADERS and SCAN_COUNT (R107)."""
 MIN_VERSION_HEALTH: Final = 6
 """First version in which nodes answer `HealthProbe`, and clients accept `HealthUpdate`."""
 
@@ -157,7 +161,13 @@ optionally `version` (see VERSION) and `degraded` (see `HealthUpdate`).
 # -- client requests, which a node may also forward
 
 PUT, DELETE, TRANSACT, ADD, REMOVE, ATOMIC, KEEP = 0, 1, 2, 3, 4, 5, 6
-CHECK_NONE, CHECK_ETAG, CHECK_ABSENT = 0, 1, 2
+TOUCH, PUT_KEEP_TTL = 7, 8
+"""TOUCH changes only the expiry of an existing value. PUT_KEEP_TTL changes only the value of an existing key, and uses
+its TTL only if it creates the key (R106).
+"""
+CHECK_NONE, CHECK_ETAG, CHECK_ABSENT, CHECK_PRESENT = 0, 1, 2, 3
+GET_EXPLAIN, GET_HEADER = 1, 2
+"""Flags in the `explain` field of a read. GET_HEADER cuts the reply's body off after the content tag (R107)."""
 SCAN_VALUES, SCAN_COMPLETE, SCAN_STEPS = 1, 2, 4
 """Scan options.
 
@@ -168,6 +178,13 @@ SCAN_UNDECIDED: Final = 8
 """Scan option: if a key may have a newer value that is still undecided, return the key with an empty body (R71).
 
 A listing of stores then also includes the stores of such keys.
+"""
+SCAN_HEADERS: Final = 64
+"""Scan option: with SCAN_VALUES, cut each body off after its content tag (R107)."""
+SCAN_COUNT: Final = 128
+"""Scan option: count the keys of one partition after the other, and reply with `Counted` (R107).
+
+`after` then applies only to the first partition.
 """
 
 
@@ -201,7 +218,7 @@ class Mutate(Message, tag=11):
     issued_at_ms: int
     deadline_ms: int
     action: int
-    """PUT, DELETE, TRANSACT, ADD, REMOVE or ATOMIC. KEEP, which only checks a condition, occurs only in steps."""
+    """One of the actions from PUT to PUT_KEEP_TTL. KEEP, which only checks a condition, occurs only in steps."""
     check: int
     """One of the CHECK_* conditions."""
     etag: str
@@ -380,6 +397,11 @@ class Applied(Message, tag=21):
     `version_and_sum`. For an operation on a CRDT, it is the whole body: use `crdt_body`.
     """
     superseded: int
+    """For an eventual write, 1 if a newer write has already replaced it. For a strong one, see `kept_expiry_ms`."""
+
+    def kept_expiry_ms(self) -> int:
+        """Return the key's expiry from the reply to an ADD or a PUT_KEEP_TTL; 0 if never, or if the node is too old."""
+        return self.superseded
 
     def version_and_sum(self) -> tuple[Version, int]:
         """Return the new version and the sum from the reply to an ADD on an integer."""
@@ -453,6 +475,17 @@ class Page(Message, tag=26):
     """Pairs of key and body (version, times and value). The body is empty unless values were requested."""
     more: int
     """NO_MORE, MORE or MORE_AFTER_CURSOR."""
+
+
+class Counted(Message, tag=130):
+    """The reply to a `Scan` with SCAN_COUNT: the number of keys up to the point at which the node stopped."""
+
+    number: int
+    keys: int
+    finished: int
+    """How many of the requested partitions, from the first on, have been counted to their end."""
+    after: str
+    """The last key that was examined in the next partition, or "" if there is none."""
 
 
 # -- between replicas; every request carries the membership epoch (R40)
@@ -928,7 +961,7 @@ CLIENT_REQUESTS: Final[Kinds] = (
     ChangeMembership,
 )  # fmt: skip
 CLIENT_REPLIES: Final[Kinds] = (
-    ItemReply, Applied, Conflict, Failed, Result, TimestampReply, Page, Committed, ConflictAt,
+    ItemReply, Applied, Conflict, Failed, Result, TimestampReply, Page, Committed, ConflictAt, Counted,
 )  # fmt: skip
 BETWEEN_NODES: Final[Kinds] = (
     Prepare, Promise, Accept, Accepted, Nack, UnseenOverlay, Commit, UnknownBallot, BelowFloor, Refused, Read, Digest,

@@ -92,6 +92,11 @@ def body_header(body: bytes) -> bytes:
     return body[:BODY_HEADER_BYTES]
 
 
+def body_without_payload(body: bytes) -> bytes:
+    """Return `body` up to its content tag, which is enough to tell whether the key exists."""
+    return body[: BODY_HEADER_BYTES + 1]
+
+
 def body_tag(body: bytes, at: int = 0) -> int:
     """Return the content tag of the body at offset `at`, or NO_TAG if it has no content."""
     return body[at + BODY_HEADER_BYTES] if len(body) > at + BODY_HEADER_BYTES else NO_TAG

@@ -9,22 +9,25 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, ClassVar, Final, Protocol
 
-from kvclient.wire.messages import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE
+from kvclient.wire.integers import INTEGER_MAX
+from kvclient.wire.messages import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, CHECK_PRESENT
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, Version
 from kvnode.core.model.crdt import CrdtOp
 from kvnode.core.model.value_object import ValueObject
 
-__all__ = ["CHECK_ABSENT", "CHECK_ETAG", "CHECK_NONE", "Edit", "Operation", "Result"]
+__all__ = ["CHECK_ABSENT", "CHECK_ETAG", "CHECK_NONE", "CHECK_PRESENT", "Edit", "Operation", "Result"]
 
 
 class Edit(ValueObject):
     """One step of a mutation: a precondition and a change. An operation's steps are applied all or nothing."""
 
     __slots__ = (
-        "amount", "check", "content", "crdt_op", "expires_at_ms", "least", "never_lowers", "only_checks", "version",
+        "amount", "check", "content", "crdt_op", "expires_at_ms", "keeps_content", "keeps_expiry", "least", "most",
+        "never_lowers", "only_checks", "version",
     )  # fmt: skip
     __match_args__: ClassVar[tuple[str, ...]] = (
         "check", "version", "content", "expires_at_ms", "amount", "least", "crdt_op", "only_checks", "never_lowers",
+        "most", "keeps_content", "keeps_expiry",
     )  # fmt: skip
 
     def __init__(
@@ -38,9 +41,12 @@ class Edit(ValueObject):
         crdt_op: CrdtOp | None = None,
         only_checks: bool = False,
         never_lowers: bool = False,
+        most: int = INTEGER_MAX,
+        keeps_content: bool = False,
+        keeps_expiry: bool = False,
     ) -> None:
         self.check = check
-        """CHECK_NONE, CHECK_ETAG (the current version must be `version`), or CHECK_ABSENT (the key must not exist)."""
+        """CHECK_NONE, CHECK_ETAG (the current version must be `version`), CHECK_ABSENT or CHECK_PRESENT."""
         self.version = version
         """The expected version for CHECK_ETAG. It is empty, and matches nothing, if the ETag could not be parsed."""
         self.content = content
@@ -56,6 +62,12 @@ class Edit(ValueObject):
         self.only_checks = only_checks
         self.never_lowers = never_lowers
         """Whether the key is a fencing token counter, which is never lowered or deleted and never expires (R81)."""
+        self.most = most
+        """For an add, the greatest allowed sum."""
+        self.keeps_content = keeps_content
+        """Whether the step changes only the expiry, and fails if the key does not exist (R106)."""
+        self.keeps_expiry = keeps_expiry or amount is not None
+        """Whether `expires_at_ms` applies only if the step creates the key (R72, R106)."""
 
 
 class TxnStep(Protocol):
@@ -198,9 +210,9 @@ class Result(ValueObject):
     - FENCED: no run (try) of the transaction up to number `run` can take effect.
     """
 
-    __slots__ = ("anchor", "body", "code", "explanation", "is_final", "kind", "run", "text", "version")
+    __slots__ = ("anchor", "body", "code", "expires_at_ms", "explanation", "is_final", "kind", "run", "text", "version")
     __match_args__: ClassVar[tuple[str, ...]] = (
-        "kind", "version", "body", "code", "is_final", "explanation", "anchor", "run", "text",
+        "kind", "version", "body", "code", "is_final", "explanation", "anchor", "run", "text", "expires_at_ms",
     )  # fmt: skip
 
     def __init__(
@@ -214,6 +226,7 @@ class Result(ValueObject):
         anchor: Ballot = NO_BALLOT,
         run: int = 0,
         text: str = "",
+        expires_at_ms: int = 0,
     ) -> None:
         self.kind = kind
         self.version = version
@@ -226,6 +239,8 @@ class Result(ValueObject):
         self.run = run
         self.text = text
         """For NOT_APPLIED, an error message that replaces the default one for `code`, or ""."""
+        self.expires_at_ms = expires_at_ms
+        """For APPLIED, the key's expiry if the last step keeps it, because the client cannot know it then (R106)."""
 
 
 LOCKED: Final = Result("held")

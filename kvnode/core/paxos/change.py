@@ -132,7 +132,7 @@ def mutate(key: WorkingState, operation: Operation) -> Result:
         result, op = _repeat(key, known), operation.steps[0].crdt_op
         if op is not None and result.kind == APPLIED and (op.action != PUT or _is_current(key, result.version)):
             return Result(APPLIED, version=merged_version(key, op))
-        return result
+        return _with_expiry(key, result.version) if result.kind == APPLIED and _keeps_expiry(operation) else result
     if key.window.is_acknowledged(operation.series, operation.sequence):
         return Result(UNKNOWN, code=codes.ALREADY_COMPLETED)
     if key.is_locked:
@@ -208,8 +208,20 @@ def _execute(key: WorkingState, operation: Operation) -> Result:
         return Result(CONFLICT, body=key.body)
     if steps[0].crdt_op is not None:
         return Result(APPLIED, version=merged_version(key, steps[0].crdt_op))
+    if outcome != dedup.UNCHANGED and _keeps_expiry(operation):
+        return _with_expiry(key, version)
     # If nothing changed, return the tombstone's version, so that the session cannot read an older value (R49).
     return Result(APPLIED, version=key.version if outcome == dedup.UNCHANGED else version)
+
+
+def _keeps_expiry(operation: Operation) -> bool:
+    """Return whether the client cannot compute the expiry that `operation` leaves."""
+    return operation.steps[-1].keeps_expiry
+
+
+def _with_expiry(key: WorkingState, version: Version) -> Result:
+    """Return APPLIED with the key's current expiry. The deduplication table has no space for an earlier one (R106)."""
+    return Result(APPLIED, version=version, expires_at_ms=body_expires_ms(key.body) if key.content else 0)
 
 
 def _remember(key: WorkingState, operation: Operation, result: int, version: Version) -> None:

@@ -1,17 +1,17 @@
 """The mutable state of one key during a Paxos round, and how an operation's steps change it.
 
-This module evaluates preconditions and computes new versions and contents (R7, R72, R87). An operation's steps are
+This module evaluates preconditions and computes new versions and contents (R7, R72, R87, R106). An operation's steps are
 applied all or nothing. Deduplication, deadlines and locks are checked by `change` and `kvnode.core.txn.participant`.
 """
 
 from __future__ import annotations
 
-from kvclient.wire.integers import INTEGER_MAX, integer_content, parse_integer, with_sum
+from kvclient.wire.integers import integer_content, parse_integer, with_sum
 from kvclient.wire.messages import PUT
 from kvclient.wire.values import Ballot, Version, body_content, body_expires_ms, body_is_absent, body_pack, body_version
 from kvnode.core.model import crdt, dedup
 from kvnode.core.model.dedup import NO_VERSION_PADDED, DedupTable
-from kvnode.core.model.operation import CHECK_ABSENT, CHECK_ETAG, Edit
+from kvnode.core.model.operation import CHECK_ABSENT, CHECK_ETAG, CHECK_PRESENT, Edit
 from kvnode.core.model.record import Record
 from kvnode.core.model.version import ballot_make, ballot_ms, ballot_timestamp, version_strong, version_timestamp
 
@@ -74,18 +74,21 @@ class WorkingState:
         content, changed, total = self.content, False, None
         expires_at_ms = body_expires_ms(self.body) if content else 0
         for step in steps:
-            total = None if step.amount is None else _sum(content, step.amount, step.least)
+            total = None if step.amount is None else _sum(content, step.amount, step.least, step.most)
             if (
                 (step.check == CHECK_ABSENT and content)
                 or (step.check == CHECK_ETAG and not (content and self.content and step.version == self.version))
                 or (step.amount is not None and total is None)
+                or (not content and _needs_value(step))
             ):
                 return dedup.REFUSED, NO_VERSION_PADDED
             if step.only_checks:
                 continue
-            if total is None or not content:
+            if not (content and step.keeps_expiry):
                 expires_at_ms = step.expires_at_ms
             new_content = step.content if total is None else integer_content(total)
+            if step.keeps_content:
+                new_content = content
             if step.never_lowers:
                 expires_at_ms = 0
                 if _lowers(content, new_content):
@@ -113,10 +116,15 @@ class WorkingState:
         return (dedup.APPLIED, self.version) if is_changed else (dedup.UNCHANGED, NO_VERSION_PADDED)
 
 
-def _sum(content: bytes, amount: int, least: int) -> int | None:
+def _needs_value(step: Edit) -> bool:
+    """Return whether `step` fails on a key that does not exist (R106)."""
+    return step.check == CHECK_PRESENT or step.keeps_content
+
+
+def _sum(content: bytes, amount: int, least: int, most: int) -> int | None:
     """Return the integer in `content` plus `amount`, or None if it is not an integer or out of range (R72)."""
     number = parse_integer(content)
-    return None if number is None or not least <= number + amount <= INTEGER_MAX else number + amount
+    return None if number is None or not least <= number + amount <= most else number + amount
 
 
 def _lowers(content: bytes, new_content: bytes) -> bool:
