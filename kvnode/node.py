@@ -45,6 +45,7 @@ from kvnode.coordinator.eventual.crdt import CrdtWrites
 from kvnode.coordinator.eventual.lww import Eventual
 from kvnode.coordinator.explain import Explanations
 from kvnode.coordinator.hints.handoff import Hints
+from kvnode.coordinator.prefix_watches import PrefixWatches
 from kvnode.coordinator.scan import Scans
 from kvnode.coordinator.slow_requests import SlowRequestQueue
 from kvnode.coordinator.strong.commits import Commits
@@ -261,9 +262,10 @@ class Node:
         errors = rpcs.errors
         slow_requests = SlowRequestQueue(runtime, errors)
         scans = Scans(rpcs, registers, recovery, slow_requests, runtime, limits, self._send_ring)
+        self.prefix_watches = PrefixWatches(rpcs, registers, runtime, limits, self._send_ring)
         self.admission = Admission(
             rpcs, strong, eventual, crdts, self.transactions, scans, Explanations(rpcs, clock),
-            slow_requests, self.repair, statistics, runtime, limits, self.stats, self._authorizer,
+            slow_requests, self.repair, statistics, runtime, limits, self.stats, self._authorizer, self.prefix_watches,
         )  # fmt: skip
 
     def _on_blocked(self, key: bytes, intent: Intent, is_older: bool) -> None:
@@ -327,6 +329,7 @@ class Node:
         if not self.view.membership.is_joint:
             self._announce_ring()
             self.eventual.watches.leave(lambda key: self.view.of_key(key).is_local)
+        self.prefix_watches.on_epoch()
         self.repair.on_epoch()
         self._hooks.on_ring()
         self._serve_if_allowed()  # peers may have recorded its identity before it learned that it is a member
@@ -418,6 +421,7 @@ class Node:
         self.registers.tick(now_s)
         self.repair.tick(now_s, is_serving=self.admission.is_serving)
         self.hints.tick(now_s)
+        self.prefix_watches.tick(now_s)
         if self.state == "leaving" and not (self.repair.streaming.leaving or self.hints.has_pending):
             self.state = "left"
             number = self.view.membership.number
@@ -646,7 +650,7 @@ class Node:
             "connections_max": config.limits.connections_max,
             "turned_away": self.listener.turned_away,
             "in_flight": statistics.in_flight,
-            "watchers": self.eventual.watches.count,
+            "watchers": self.eventual.watches.count + self.prefix_watches.count,
             "ops": statistics.done,
             "refusals": dict(statistics.refusals),
             "rounds": self.strong.stats(),

@@ -85,6 +85,8 @@ class Limits:
     requests_in_flight_max: int = integer(16384, 16, 1 << 20)
     link_requests_max: int = integer(4096, 1, 1 << 20)
     watchers_max: int = integer(16384, 0, 1 << 20)
+    prefix_watches_max: int = integer(1024, 0, 65536)
+    prefix_watch_keys_max: int = integer(4096, 1, 65536)
     key_queue_max: int = integer(1024, 1, 65536)
     outbox_bytes_max: int = integer(64 * MIB, MIB, 4 * GIB, "bytes")
     clients_bytes_max: int = integer(128 * MIB, MIB, TIB, "bytes")
@@ -391,7 +393,8 @@ class Config:
             key: value for key, value in vars(self.metrics).items() if value != getattr(MetricsConfig, key)
         }:
             tables += [("[metrics]", overrides)]  # omitted by default: older versions reject this table
-        tables += [("[limits]", _file_keys(self.limits))]
+        unset = {key for key in _NEWER_LIMITS if getattr(self.limits, key) == getattr(Limits(), key)}
+        tables += [("[limits]", {key: value for key, value in _file_keys(self.limits).items() if key not in unset})]
         tables += [(f"[users.{_toml(name)}]", vars(user)) for name, user in self.users.items()]
         lines = [line for head, keys in tables for line in ("", head, *(f"{k} = {_toml(v)}" for k, v in keys.items()))]
         return "\n".join(lines[1:]) + "\n"
@@ -645,6 +648,10 @@ def _check_metrics(config: Config) -> None:
             raise ConfigError(
                 f"[metrics] port = {metrics.port} gives {node.id} port {port}, which is {conflict}; choose another"
             )
+
+
+_NEWER_LIMITS = ("prefix_watches_max", "prefix_watch_keys_max")
+"""The limits that `Config.to_toml` omits at their defaults, because release 0.2 rejects them."""
 
 
 def _file_keys(table: object) -> dict[str, Any]:

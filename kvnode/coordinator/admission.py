@@ -28,6 +28,7 @@ from kvnode.coordinator.eventual.crdt import CrdtWrites
 from kvnode.coordinator.eventual.lww import Eventual, EventualWrite
 from kvnode.coordinator.explain import Explanations
 from kvnode.coordinator.load_shedding import TEXT, Backlog
+from kvnode.coordinator.prefix_watches import PrefixWatches
 from kvnode.coordinator.request import ForwardLink, Request
 from kvnode.coordinator.scan import Scans
 from kvnode.coordinator.slow_requests import SlowRequestQueue
@@ -82,6 +83,7 @@ class Admission:
         limits: Limits,
         stats: Callable[[], NodeStatus],
         authorizer: Authorizer,
+        prefix_watches: PrefixWatches,
     ) -> None:
         """Connect the request paths. `stats` returns the fields of a STATUS reply."""
         self._rpcs = rpcs
@@ -102,6 +104,7 @@ class Admission:
         self._edits = Edits(limits)
         self._stats = stats
         self._authorizer = authorizer
+        self._prefix_watches = prefix_watches
         self._backlog = Backlog(runtime, self._begin, strong)
         self.is_serving = False
 
@@ -165,7 +168,10 @@ class Admission:
         path = _PATHS.get(type(message))
         try:
             if path is None:
-                self._queue_slow_request(request, message)
+                if isinstance(message, m.WatchPrefix):
+                    self._prefix_watches.on_request(request, message)
+                else:
+                    self._queue_slow_request(request, message)
                 return
             view = self._peers.view
             placement = view.of(message.name)
@@ -494,6 +500,7 @@ _KINDS: dict[type[Message], str] = {
     m.AntiEntropyRequest: STATUS,
     m.ChangeMembership: STATUS,
     m.Watch: STATUS,
+    m.WatchPrefix: STATUS,
 }
 _ACTIONS: Final = {m.DELETE: "strong delete", m.TRANSACT: "transact", m.ADD: "add", m.ATOMIC: "transact"}
 _PATHS: dict[type[Message], Callable[[Admission, Request, Placement, Any], None]] = {

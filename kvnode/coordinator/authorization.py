@@ -21,6 +21,7 @@ _PERMISSIONS: Final[dict[type[m.Message], str]] = {
     m.Get: READ,
     m.SessionGet: READ,
     m.Watch: READ,
+    m.WatchPrefix: READ,
     m.Explain: READ,
     m.Mutate: WRITE,
     m.Write: WRITE,

@@ -44,6 +44,8 @@ MIN_VERSION_NO_VALUES: Final = 6
 """First version in which nodes support GET_HEADER, SCAN_HEADERS and SCAN_COUNT (R107)."""
 MIN_VERSION_HEALTH: Final = 6
 """First version in which nodes answer `HealthProbe`, and clients accept `HealthUpdate`."""
+MIN_VERSION_WATCH_PREFIX: Final = 6
+"""First version in which nodes accept `WatchPrefix` (R108)."""
 
 BATCH_MESSAGES_MAX: Final = 8192
 """Maximum number of messages in one frame."""
@@ -368,6 +370,20 @@ class Watch(Message, tag=29):
     timeout_ms: int
 
 
+class WatchPrefix(Message, tag=135):
+    """Subscribe to this node's changes under a prefix, or long-poll a subscription (R108). Reply: `ChangedKeys`."""
+
+    number: int
+    name: bytes
+    """The store, a zero byte, and the prefix of the keys."""
+    epoch: int
+    """The client's ring. A node with another ring refuses a new subscription."""
+    subscription: int
+    """The id from an earlier reply on this connection, or 0 to subscribe."""
+    timeout_ms: int
+    """How long a poll may wait for a change; 0 cancels the subscription."""
+
+
 # -- replies to client requests
 
 NO_MORE, MORE, MORE_AFTER_CURSOR = 0, 1, 2
@@ -486,6 +502,17 @@ class Counted(Message, tag=130):
     """How many of the requested partitions, from the first on, have been counted to their end."""
     after: str
     """The last key that was examined in the next partition, or "" if there is none."""
+
+
+class ChangedKeys(Message, tag=136):
+    """The reply to `WatchPrefix`: keys that have changed since the subscription's previous reply."""
+
+    number: int
+    subscription: int
+    overflowed: int
+    """1 if the node has dropped changes because the subscription was full."""
+    changes: list[tuple[str, bytes]]
+    """Pairs of a key and the version that the node exposes, which is empty if the key does not exist."""
 
 
 # -- between replicas; every request carries the membership epoch (R40)
@@ -958,10 +985,10 @@ HANDSHAKES: Final[Kinds] = (Hello, Welcome, Goodbye)
 HEARTBEATS: Final[Kinds] = (Ping, Pong, HeartbeatReply, HealthUpdate, HealthProbe, HealthReply)
 CLIENT_REQUESTS: Final[Kinds] = (
     Get, Mutate, Write, GetTimestamp, Scan, Status, Explain, AntiEntropyRequest, SessionGet, Watch, Merge,
-    ChangeMembership,
+    ChangeMembership, WatchPrefix,
 )  # fmt: skip
 CLIENT_REPLIES: Final[Kinds] = (
-    ItemReply, Applied, Conflict, Failed, Result, TimestampReply, Page, Committed, ConflictAt, Counted,
+    ItemReply, Applied, Conflict, Failed, Result, TimestampReply, Page, Committed, ConflictAt, Counted, ChangedKeys,
 )  # fmt: skip
 BETWEEN_NODES: Final[Kinds] = (
     Prepare, Promise, Accept, Accepted, Nack, UnseenOverlay, Commit, UnknownBallot, BelowFloor, Refused, Read, Digest,

@@ -1,0 +1,180 @@
+"""The subscriptions of one prefix watch: a long poll at every node, whose replies name the keys that changed (R108).
+
+A subscription *counts* if it was confirmed before the latest scan began and has lost no notification since. While the
+subscriptions that count include a quorum of every partition, no change can go unnoticed, and no scan is needed. One
+failed or slow node therefore neither delays the watch nor causes a scan.
+
+Polls run on callbacks, so they continue while the program handles a change. At most `HINTS_MAX` keys are kept.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from kvclient.errors import Overloaded
+from kvclient.net.connection import NodeConnection, Reply
+from kvclient.net.pool import ConnectionPool
+from kvclient.ops.scan import read_quorum
+from kvclient.wire.messages import MIN_VERSION_WATCH_PREFIX, ChangedKeys, WatchPrefix
+
+WAIT_S: Final = 10.0
+"""Duration of one poll."""
+GRACE_S: Final = 2.0
+"""How late the reply to a poll may be before the subscription is abandoned."""
+RETRY_S: Final = 0.5
+"""Interval between attempts to subscribe at the nodes that have no subscription."""
+HINTS_MAX: Final = 65_536
+"""Maximum number of changed keys that wait to be read. Beyond that they are dropped, and a scan finds the changes."""
+UNKNOWN: Final = b"?"
+"""A hint that equals no version, so that its key is always read."""
+
+
+@dataclass(eq=False)
+class _Subscription:
+    link: NodeConnection
+    number: int = 0
+    """The node's id for the subscription; 0 until the node has confirmed it."""
+    counts: bool = False
+
+
+class Subscriptions:
+    """Keeps a subscription to one prefix at every node, and collects their notifications in `hints`."""
+
+    def __init__(self, cluster: ConnectionPool, store: str, prefix: str) -> None:
+        self.hints: dict[str, bytes] = {}
+        """For each changed key, the version that the nodes reported (empty if absent), or UNKNOWN if they differ."""
+        self.changed = asyncio.Event()
+        """Set when there is a new hint, or when a subscription has begun, overflowed or ended."""
+        self.is_closed = False
+        self._cluster = cluster
+        self._store = store
+        self._name = f"{store}\0{prefix}".encode()
+        self._by_node: dict[str, _Subscription] = {}
+        self._epoch = -1
+        self._replica_sets: set[frozenset[str]] = set()
+        self._quorum = 0
+        self._timer: asyncio.TimerHandle | None = None
+
+    @property
+    def are_complete(self) -> bool:
+        """True if every change since the start of the latest scan will be reported."""
+        return self._covers({name for name, each in self._by_node.items() if each.counts})
+
+    @property
+    def are_enough(self) -> bool:
+        """True if a scan that begins now would make the subscriptions complete."""
+        return self._covers({name for name, each in self._by_node.items() if each.number})
+
+    @property
+    def are_pending(self) -> bool:
+        """True while a node has neither confirmed nor refused its subscription."""
+        return any(not each.number for each in self._by_node.values())
+
+    def _covers(self, nodes: set[str]) -> bool:
+        if self._epoch != self._cluster.table.epoch:
+            return False
+        return all(len(replicas & nodes) >= min(self._quorum, len(replicas)) for replicas in self._replica_sets)
+
+    def on_scan(self) -> None:
+        """Count the confirmed subscriptions, because a scan begins that finds everything that they have missed."""
+        for subscription in self._by_node.values():
+            subscription.counts = subscription.number != 0
+
+    def maintain(self) -> None:
+        """Subscribe at each usable node that has no subscription, now and every `RETRY_S` until `close`."""
+        cluster = self._cluster
+        if self._timer is not None:
+            self._timer.cancel()
+        if self.is_closed or cluster.is_closed:
+            self.changed.set()
+            return
+        self._timer = cluster.loop.call_later(RETRY_S, self.maintain)
+        if self._epoch != cluster.table.epoch:
+            self._take_ring()
+        if cluster.idle_closed:
+            cluster.wake()
+        for name in cluster.table.names:
+            link = cluster.links.get(name)
+            if name not in self._by_node and link is not None and _can_subscribe(link):
+                self._by_node[name] = subscription = _Subscription(link)
+                self._poll(subscription)
+
+    def close(self) -> None:
+        """Cancel all subscriptions."""
+        self.is_closed = True
+        self._drop_all()
+        self.maintain()
+
+    def _take_ring(self) -> None:
+        self._drop_all()
+        table = self._cluster.table
+        settings = table.settings(self._store)
+        self._epoch = table.epoch
+        orders = {tuple(order[: settings.replicas]) for order in table.preference}
+        self._replica_sets = {frozenset(table.names[index] for index in order) for order in orders}
+        # A read quorum has a replica that accepted each chosen write. A majority also intersects the watch's own reads,
+        # which therefore see an eventual write once the last of these replicas has reported it.
+        self._quorum = max(read_quorum(self._cluster, self._store), settings.majority)
+
+    def _poll(self, subscription: _Subscription) -> None:
+        link, wait_s = subscription.link, min(WAIT_S, self._cluster.table.timeout_s_max)
+        request = WatchPrefix(0, self._name, self._epoch, subscription.number, int(wait_s * 1000))
+        try:
+            reply = link.send_request(request, self._cluster.loop.time() + wait_s + GRACE_S)
+        except Overloaded:  # one of the client's own limits
+            self._drop(subscription)
+            return
+        link.watchers += 1
+        reply.add_done_callback(partial(self._on_reply, subscription))
+
+    def _on_reply(self, subscription: _Subscription, future: asyncio.Future[Reply]) -> None:
+        subscription.link.watchers -= 1
+        reply = None if future.cancelled() else future.result()
+        if self._by_node.get(subscription.link.name) is not subscription:
+            if isinstance(reply, ChangedKeys) and not subscription.number:  # confirmed after it was dropped
+                self._cancel(subscription.link, reply.subscription)
+        elif isinstance(reply, ChangedKeys):
+            if reply.changes or reply.overflowed or not subscription.number:
+                self.changed.set()
+            subscription.number = reply.subscription
+            self._take(subscription, reply)
+            self._poll(subscription)
+        else:  # even if the node still has the subscription, a reply with its keys may have been lost
+            self._drop(subscription)
+            if self._epoch != self._cluster.table.epoch:
+                self.maintain()
+
+    def _take(self, subscription: _Subscription, reply: ChangedKeys) -> None:
+        if reply.overflowed:
+            subscription.counts = False
+        for key, version in reply.changes:
+            if self.hints.setdefault(key, version) != version:
+                self.hints[key] = UNKNOWN
+        if len(self.hints) > HINTS_MAX:
+            self.hints.clear()
+            for each in self._by_node.values():
+                each.counts = False
+
+    def _drop_all(self) -> None:
+        for subscription in list(self._by_node.values()):
+            self._drop(subscription)
+
+    def _drop(self, subscription: _Subscription) -> None:
+        del self._by_node[subscription.link.name]
+        self.changed.set()
+        if subscription.number:
+            self._cancel(subscription.link, subscription.number)
+
+    def _cancel(self, link: NodeConnection, number: int) -> None:
+        """Free the node's slot. If the request does not arrive, the subscription expires because it is not polled."""
+        with suppress(Overloaded):
+            link.send_request(WatchPrefix(0, self._name, self._epoch, number, 0), self._cluster.loop.time() + GRACE_S)
+
+
+def _can_subscribe(link: NodeConnection) -> bool:
+    """Return whether a node supports subscriptions and less than half of its connection's request limit is in use."""
+    return link.is_usable and link.version >= MIN_VERSION_WATCH_PREFIX and 2 * link.in_flight < link.in_flight_max

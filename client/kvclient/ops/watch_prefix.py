@@ -1,0 +1,305 @@
+"""Watches a prefix by list and watch: subscribe, scan, and then read each key that a node reports as changed (R108).
+
+The watch keeps the version of every existing key under its prefix, and yields what differs from that table. A node's
+notification is only a hint; every item comes from a complete scan or a strong read. Scans and reads never overlap, so
+a key's states are yielded in order.
+
+All progress is kept in attributes, so a step that fails or is cancelled loses nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime
+from itertools import islice
+from math import inf
+from typing import Final, NamedTuple, Self
+
+from kvclient.errors import KvError, NotConnected
+from kvclient.item import Item
+from kvclient.net.pool import ConnectionPool
+from kvclient.ops.lock_keys import TOKENS, is_queue_key
+from kvclient.ops.subscriptions import Subscriptions
+from kvclient.wire.values import NO_VERSION, Version
+
+BATCH_KEYS: Final = 256
+"""Keys that one step scans or reads. This bounds the changes that wait for the program."""
+SUBSCRIBE_S: Final = 1.0
+"""How long a scan waits for enough subscriptions."""
+STRAGGLERS_S: Final = 0.05
+"""How long a scan waits for the remaining subscriptions once there are enough."""
+POLL_S: Final = 1.0
+"""Additional pause between scans while too few nodes accept a subscription."""
+SCAN_PAUSE_S_MAX: Final = 10.0
+"""A scan is followed by a pause as long as it took, up to this limit, so that scans leave time for other work."""
+RETRY_S: Final = 0.2
+"""Pause before a failed step is repeated, and before a key that is due to expire is read again."""
+_CLOCK_S: Final = 1.0
+"""Longest wait while a key has an expiry time, because the cluster's time may jump."""
+
+
+class KeyChange(NamedTuple):
+    """A key and its new state, as yielded by `watch_prefix`."""
+
+    key: str
+    """The key, or "" in the marker that follows the initial state."""
+    item: Item | None
+    """The key's item, or None if it was deleted or has expired."""
+
+
+@dataclass
+class _Scan:
+    """A scan in progress. After an error it continues behind the last key received."""
+
+    unseen: set[str]
+    """The keys of the table that the scan has not returned yet."""
+    started_s: float
+    after: str = ""
+    items: AsyncIterator[Item] | None = None
+
+
+class PrefixWatch:
+    """An endless asynchronous iterator of `KeyChange`, returned by `Store.watch_prefix`.
+
+    It stays usable after an error, a timeout or a cancellation: the next iteration continues where it stopped. One task
+    at a time may iterate. The watch ends with `aclose`, when its client closes, or when it is no longer referenced.
+    """
+
+    def __init__(
+        self,
+        cluster: ConnectionPool,
+        store: str,
+        prefix: str,
+        scan: Callable[[str], AsyncIterator[Item]],
+        read: Callable[[list[str]], Awaitable[Mapping[str, Item | KvError | None]]],
+        timeout_s: float,
+    ) -> None:
+        """Create the watch. `scan` starts a complete scan after a key, and `read` reads keys strongly."""
+        self._cluster, self._loop = cluster, cluster.loop
+        self._subscriptions = Subscriptions(cluster, store, prefix)
+        self._start_scan, self._read, self._timeout_s = scan, read, timeout_s
+        self._hidden = TOKENS if cluster.table.settings(store).type == "value" else ""
+        self._versions: dict[str, Version] = {}
+        self._expiries = _Expiries()
+        self._ready: deque[KeyChange] = deque()
+        self._unread: dict[str, None] = {}
+        """The keys that need a strong read, oldest first."""
+        self._postponed: dict[str, None] = {}
+        """The keys to read again at `_retry_s`."""
+        self._scan: _Scan | None = None
+        self._scanned_s = self._retry_s = -inf
+        self._failing_since_s = inf
+        self._is_synced = self._is_running = False
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> KeyChange:
+        if not await self._fill():
+            raise StopAsyncIteration
+        return self._ready.popleft()
+
+    async def aclose(self) -> None:
+        """End the watch and free its subscriptions on the nodes."""
+        self._subscriptions.close()
+
+    def __del__(self) -> None:
+        with suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(self._subscriptions.close)
+
+    async def _fill(self) -> bool:
+        """Wait until a change is ready. Return False if the watch is closed."""
+        if self._is_running:
+            raise RuntimeError("another task is already iterating over this watch")
+        self._cluster.check_loop()
+        self._is_running = True
+        try:
+            while not (self._ready or self._subscriptions.is_closed):
+                if self._cluster.is_closed:
+                    raise NotConnected("the client is closed: connect again")
+                await self._step_or_pause()
+        finally:
+            self._is_running = False
+        return not self._subscriptions.is_closed
+
+    async def _step_or_pause(self) -> None:
+        """Run one step. Raise its error if that is permanent, or if steps have been failing for the whole timeout."""
+        started_s = self._loop.time()
+        try:
+            await self._step()
+        except KvError as error:
+            self._failing_since_s = min(self._failing_since_s, started_s)
+            if not error.retryable or self._loop.time() - self._failing_since_s >= self._timeout_s:
+                self._failing_since_s = inf
+                raise
+            if not self._ready:
+                await asyncio.sleep(RETRY_S)
+
+    async def _step(self) -> None:
+        subscriptions = self._subscriptions
+        subscriptions.changed.clear()
+        scan_s = self._next_scan_s()
+        if self._scan is not None:
+            await self._continue_scan(self._scan)
+        elif scan_s <= self._loop.time():
+            await self._begin_scan()
+        elif keys := self._keys_to_read():
+            await self._read_keys(keys)
+        elif not subscriptions.hints:
+            expiry_s = min(_CLOCK_S, (self._expiries.first_ms - self._now_ms()) / 1000) if self._expiries else inf
+            await self._wait(min(scan_s, self._retry_s if self._postponed else inf, self._loop.time() + expiry_s))
+
+    async def _wait(self, until_s: float) -> None:
+        """Wait for news from the subscriptions, or until the loop time `until_s`."""
+        changed = self._subscriptions.changed
+        timer = None if until_s == inf else self._loop.call_at(until_s + 0.001, changed.set)
+        try:
+            await changed.wait()
+        finally:
+            changed.clear()
+            if timer is not None:
+                timer.cancel()
+
+    def _now_ms(self) -> float:
+        """Return the latest of the connected nodes' times."""
+        now_s = self._loop.time()
+        return max((link.server_ms(now_s) for link in self._cluster.links.values()), default=0)
+
+    # -- scans
+
+    def _next_scan_s(self) -> float:
+        if self._subscriptions.are_complete:
+            return inf
+        return self._scanned_s + (0.0 if self._subscriptions.are_enough else POLL_S)
+
+    async def _begin_scan(self) -> None:
+        subscriptions, until_s = self._subscriptions, self._loop.time() + min(SUBSCRIBE_S, self._timeout_s)
+        subscriptions.maintain()
+        while subscriptions.are_pending and self._loop.time() < until_s:
+            if subscriptions.are_enough:
+                until_s = min(until_s, self._loop.time() + STRAGGLERS_S)
+            await self._wait(until_s)
+        subscriptions.on_scan()
+        self._scan = _Scan(set(self._versions), self._loop.time())
+
+    async def _continue_scan(self, scan: _Scan) -> None:
+        items, scan.items = scan.items or self._start_scan(scan.after), None  # an exception ends the iterator
+        for _ in range(BATCH_KEYS):
+            item = await anext(items, None)
+            self._failing_since_s = inf
+            if item is None:
+                self._end_scan(scan)
+                return
+            scan.after = item.key
+            scan.unseen.discard(item.key)
+            if item.version >= self._versions.get(item.key, NO_VERSION):
+                self._update(item.key, item)
+            else:  # only a strong read may return a smaller version (R80)
+                self._unread[item.key] = None
+        scan.items = items
+
+    def _end_scan(self, scan: _Scan) -> None:
+        # A scan omits a key that has expired by the replicas' clocks, but only a strong read makes that final (R63).
+        self._unread.update(dict.fromkeys(sorted(scan.unseen)))
+        now_s = self._loop.time()
+        self._scan, self._scanned_s = None, now_s + min(max(now_s - scan.started_s, RETRY_S), SCAN_PAUSE_S_MAX)
+        if not self._is_synced:
+            self._is_synced = True
+            self._ready.append(KeyChange("", None))
+
+    # -- reads
+
+    def _keys_to_read(self) -> list[str]:
+        """Return the next batch of keys that may differ from the table."""
+        unread, hints = self._unread, self._subscriptions.hints
+        if self._postponed and self._retry_s <= self._loop.time():
+            unread.update(self._postponed)
+            self._postponed.clear()
+        if self._expiries:
+            unread.update(dict.fromkeys(self._expiries.pop_due(self._now_ms())))
+        # Hints are compared only now, because a read that was in flight when they arrived may have changed the table.
+        for key in list(islice(hints, BATCH_KEYS if len(unread) < BATCH_KEYS else 0)):
+            hint = hints.pop(key)
+            is_news = hint != self._versions.get(key, NO_VERSION)
+            if is_news and key != self._hidden and not is_queue_key(key):
+                unread[key] = None
+        return list(islice(unread, BATCH_KEYS))
+
+    async def _read_keys(self, keys: list[str]) -> None:
+        """Read keys strongly, and queue their changes. Raises the error of a key that could not be read."""
+        failure = None
+        for key, found in (await self._read(keys)).items():
+            del self._unread[key]
+            if isinstance(found, KvError):
+                failure = found
+                self._unread[key] = None
+            else:
+                self._update(key, found)
+        if failure is not None:
+            raise failure
+        self._failing_since_s = inf
+
+    def _update(self, key: str, item: Item | None) -> None:
+        """Record a key's current state, and queue it for the program if it differs from the table."""
+        if (NO_VERSION if item is None else item.version) != self._versions.get(key, NO_VERSION):
+            self._ready.append(KeyChange(key, item))
+            self._expiries.set(key, None if item is None else item.expires_at)
+            if item is None:
+                del self._versions[key]
+            else:
+                self._versions[key] = item.version
+        elif item is not None and item.expires_at is not None and key not in self._expiries:
+            if not self._postponed:  # it is due by this client's estimate of the time, but not by the cluster's
+                self._retry_s = self._loop.time() + RETRY_S
+            self._postponed[key] = None
+
+
+class _Expiries:
+    """The expiry times of keys, as a heap with lazy deletion. Nodes send no notification when a key expires (R63)."""
+
+    def __init__(self) -> None:
+        self._at_ms: dict[str, int] = {}
+        self._heap: list[tuple[int, str]] = []
+
+    def __bool__(self) -> bool:
+        return bool(self._heap)
+
+    def __contains__(self, key: str) -> bool:
+        return key in self._at_ms
+
+    @property
+    def first_ms(self) -> int:
+        """A lower bound on the earliest expiry time."""
+        return self._heap[0][0]
+
+    def set(self, key: str, expires_at: datetime | None) -> None:
+        """Replace the key's expiry time; None removes it."""
+        if expires_at is None:
+            self._at_ms.pop(key, None)
+            return
+        self._at_ms[key] = at_ms = round(expires_at.timestamp() * 1000)
+        heapq.heappush(self._heap, (at_ms, key))
+        if len(self._heap) > 2 * len(self._at_ms) + BATCH_KEYS:
+            self._heap = sorted((at_ms, key) for key, at_ms in self._at_ms.items())
+
+    def pop_due(self, now_ms: float) -> Iterable[str]:
+        """Remove and yield the keys that have expired at `now_ms`."""
+        while self._heap and self._heap[0][0] <= now_ms:
+            at_ms, key = heapq.heappop(self._heap)
+            if self._at_ms.get(key) == at_ms:
+                del self._at_ms[key]
+                yield key
+
+
+async def next_changes(watch: PrefixWatch) -> list[KeyChange]:
+    """Wait for a change, and return all that are ready, for the sync client. The list is empty after `aclose`."""
+    if not await watch._fill():
+        return []
+    changes = list(watch._ready)
+    watch._ready.clear()
+    return changes
