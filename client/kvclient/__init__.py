@@ -63,6 +63,7 @@ from kvclient.item import Item
 from kvclient.operation_ids import OperationId
 from kvclient.ops.atomically import Transaction
 from kvclient.ops.lock import Lease, Loss
+from kvclient.ops.watch_prefix import KeyChange, PrefixWatch
 from kvclient.options import Concurrency, Consistency, Copies, Ttl
 from kvclient.store import Store
 from kvclient.transaction import Add, Check, Delete, Put
@@ -89,6 +90,7 @@ __all__ = [
     "InternalError",
     "InvalidRequest",
     "Item",
+    "KeyChange",
     "Kv",
     "KvError",
     "Lease",
@@ -100,6 +102,7 @@ __all__ = [
     "OperationRefused",
     "OutcomeUnknown",
     "Overloaded",
+    "PrefixWatch",
     "Put",
     "QuorumUnreachable",
     "RawJson",

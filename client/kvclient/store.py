@@ -28,6 +28,7 @@ from kvclient.ops.read import cached_or_session
 from kvclient.ops.transact import KeySteps
 from kvclient.ops.update import Update
 from kvclient.ops.update_queue import UpdateQueue
+from kvclient.ops.watch_prefix import PrefixWatch
 from kvclient.ops.write import Mutation
 from kvclient.options import (
     SESSION_READ,
@@ -38,6 +39,7 @@ from kvclient.options import (
     Plans,
     StoreSettings,
     Ttl,
+    check_prefix,
     etag_on_wire,
     invalid_argument,
     key_bytes,
@@ -303,6 +305,41 @@ class Store:
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
         name = self._row_name(key)
         return watch.watch(self._cluster, self._seen.note, key, name, timeout_s)
+
+    def watch_prefix(self, prefix: str = "", *, timeout: float | None = None) -> PrefixWatch:
+        """Iterate over the keys that start with `prefix`: first every existing key, and then each change.
+
+        The iterator yields pairs of a key and its item, or None for a key that was deleted or has expired. The pair
+        `("", None)` follows the existing keys once, and marks the initial state as complete.
+
+        For each key, the promise is that of `watch`: intermediate states may be skipped, the latest is always
+        delivered, and states never go back in time. There is no order between keys, and the keys of one transaction may
+        arrive separately. The watch survives node failures and membership changes, and keeps the version of every
+        existing key under the prefix in memory.
+
+        Args:
+            prefix: Watch the keys that start with this prefix. "" watches the whole store.
+            timeout: Seconds for which the watch retries a scan or read that fails. None uses the store's default.
+
+        Returns:
+            An endless asynchronous iterator of `KeyChange` pairs.
+
+        Raises:
+            InvalidRequest: An argument is invalid.
+            AccessDenied: The user may not read every key with this prefix; raised during iteration.
+            KvError: No quorum replied within `timeout`; raised during iteration. Iterate over the same object again to
+                continue without missing a change.
+        """
+        timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
+        check_prefix("a prefix", prefix)
+        return PrefixWatch(
+            self._cluster,
+            self._name,
+            prefix,
+            lambda after: self.scan(prefix, after=after, complete=True, timeout=timeout_s),
+            lambda keys: self._strong_reader(timeout_s)(keys),
+            timeout_s,
+        )
 
     async def explain(self, key: str, *, timeout: float | None = None) -> dict[str, Any]:  # noqa: ASYNC109
         """Report where `key` is stored, the state of each replica, and how a read would be served now.

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import os
 import threading
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from functools import cache, wraps
@@ -30,6 +31,7 @@ from kvclient.ops.atomically import Transaction as AsyncTransaction
 from kvclient.ops.batch import unique_keys
 from kvclient.ops.lock import Lease
 from kvclient.ops.scan import CHUNK, next_chunk
+from kvclient.ops.watch_prefix import KeyChange, next_changes
 from kvclient.options import Concurrency, Consistency, Copies, Ttl
 from kvclient.state.read_cache import BYTES_MAX
 from kvclient.store import NOT_PICKLED
@@ -275,6 +277,41 @@ class Store:
         """
         thread, store = self._here()
         return self._chunks(thread, thread.call(lambda: store.watch(key, timeout=timeout)), 1)
+
+    def watch_prefix(self, prefix: str = "", *, timeout: float | None = None) -> Iterator[KeyChange]:
+        """Iterate over the keys that start with `prefix`: first every existing key, and then each change.
+
+        The iterator yields pairs of a key and its item, or None for a key that was deleted or has expired. The pair
+        `("", None)` follows the existing keys once, and marks the initial state as complete.
+
+        For each key, the promise is that of `watch`: intermediate states may be skipped, the latest is always
+        delivered, and states never go back in time. There is no order between keys, and the keys of one transaction may
+        arrive separately. The watch survives node failures and membership changes, and keeps the version of every
+        existing key under the prefix in memory.
+
+        Args:
+            prefix: Watch the keys that start with this prefix. "" watches the whole store.
+            timeout: Seconds for which the watch retries a scan or read that fails. None uses the store's default.
+
+        Returns:
+            An endless iterator of `KeyChange` pairs.
+
+        Raises:
+            InvalidRequest: An argument is invalid.
+            AccessDenied: The user may not read every key with this prefix; raised during iteration.
+            KvError: No quorum replied within `timeout`; raised during iteration. Iterate over the same object again to
+                continue without missing a change.
+        """
+        thread, store = self._here()
+        watch = thread.call(lambda: store.watch_prefix(prefix, timeout=timeout))
+        ready: deque[KeyChange] = deque()
+
+        def next_change() -> KeyChange:
+            if not ready:  # the reference to `self` also keeps the client open
+                ready.extend(self._here()[0].run(next_changes(watch)))
+            return ready.popleft()
+
+        return iter(next_change, None)  # unlike a generator, this iterator can continue after an exception
 
     def _chunks(self, thread: Thread, items: AsyncIterator[T], count: int = CHUNK) -> Iterator[T]:
         # This generator keeps `self` alive; an unreferenced client would close itself.

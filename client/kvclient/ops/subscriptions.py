@@ -90,6 +90,7 @@ class Subscriptions:
         if self._timer is not None:
             self._timer.cancel()
         if self.is_closed or cluster.is_closed:
+            self._drop_all()
             self.changed.set()
             return
         self._timer = cluster.loop.call_later(RETRY_S, self.maintain)
@@ -106,7 +107,6 @@ class Subscriptions:
     def close(self) -> None:
         """Cancel all subscriptions."""
         self.is_closed = True
-        self._drop_all()
         self.maintain()
 
     def _take_ring(self) -> None:

@@ -13,7 +13,6 @@ import asyncio
 import heapq
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import islice
@@ -109,8 +108,7 @@ class PrefixWatch:
         self._subscriptions.close()
 
     def __del__(self) -> None:
-        with suppress(RuntimeError):  # the loop is closed
-            self._loop.call_soon_threadsafe(self._subscriptions.close)
+        self._subscriptions.is_closed = True  # this may run on any thread, so their own timer cancels them
 
     async def _fill(self) -> bool:
         """Wait until a change is ready. Return False if the watch is closed."""
@@ -297,9 +295,8 @@ class _Expiries:
 
 
 async def next_changes(watch: PrefixWatch) -> list[KeyChange]:
-    """Wait for a change, and return all that are ready, for the sync client. The list is empty after `aclose`."""
-    if not await watch._fill():
-        return []
+    """Wait for a change, and return all that are ready, for the sync client."""
+    await watch._fill()
     changes = list(watch._ready)
     watch._ready.clear()
     return changes

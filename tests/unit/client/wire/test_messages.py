@@ -28,6 +28,7 @@ SAMPLES: dict[Any, Any] = {
 }
 SPECIAL: dict[tuple[type[m.Message], str], Any] = {
     (m.Page, "rows"): [["k", b"body"]],
+    (m.ChangedKeys, "changes"): [["k", b"version"]],
     (m.Forward, "request"): [16, 3, b"default\0k"],
     (m.ForwardReply, "answer"): [22, 3, b""],
     (m.Failed, "outcome"): "unknown",
