@@ -77,6 +77,8 @@ class QuiescenceCheck:
         is_kept = len(whole) == len(self._world.members) and self._scenario.cluster.durability == "fsync"
         is_kept = is_kept and not any(change.what == "replace" for change in self._scenario.changes)
         await self._context.crdts.check(CONVERGENCE_S, whole, is_kept=is_kept)
+        if self._context.prefix_watchers:  # before the reads, whose folds would notify the watchers again
+            await self._world.run_client("scanner", self._check_prefix_watchers)
         await self._world.run_client("reader", self._read_all)
         if differing := await self._wait_for_convergence(AGREEMENT_S):
             fail_check("replicas differ after read repair", differing)
@@ -180,6 +182,12 @@ class QuiescenceCheck:
             fail_check("transactions are not serializable", wrong)
         await self._check_scan(kv, final_values)
         await self._check_watchers(final_values)
+        await self._check_prefix_watchers(kv)
+
+    async def _check_prefix_watchers(self, kv: kvclient.Kv) -> None:
+        for watcher in self._context.prefix_watchers:
+            if watcher.name not in self._nemesis.dead_clients:
+                await watcher.check_final_state(kv)
 
     async def _read(
         self, kv: kvclient.Kv, key: str, consistency: Any, r: Callable[[], int], *, is_final: bool = False

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from scripts.harness.simulator import faults
+from scripts.harness.simulator.crdt_check import TYPES
 from scripts.harness.simulator.faults import CLOCK_FAULTS, PERMANENT
 from scripts.harness.simulator.lock_check import QUEUE_TTL_MS
 from scripts.harness.simulator.scenario import Action, Change, Cluster, Fault, Scenario
@@ -91,6 +92,8 @@ class Bias:
     """Whether most calls are CRDT operations."""
     watchers: int = 0
     """Number of clients that watch a key."""
+    prefix_watchers: int = 0
+    """Number of clients that watch a prefix."""
     locks: int = 0
     """Number of times that each client acquires a lock."""
     queued_locks: int = 0
@@ -162,6 +165,7 @@ def draw(seed: int, bias: Bias = NO_BIAS) -> Scenario:
     clients = tuple(_with_a_watch(watching, acts) if at < watchers else acts for at, acts in enumerate(clients))
     clients = tuple(_with_locks(watching, acts, locks) for acts in clients)
     clients = tuple((*acts, *_queued_locks(watching, bias.queued_locks)) for acts in clients)
+    cluster, clients = _with_prefix_watches(seed, cluster, clients, None if is_free else bias.prefix_watchers)
     wrong = _draw_faults(rng, bias, cluster, len(clients), horizon_ms)
     if not compares and chance.random() < 0.5:
         wrong = (_long_partition(chance, cluster, horizon_ms), *wrong)
@@ -297,6 +301,29 @@ def _with_a_watch(rng: random.Random, acts: tuple[Action, ...]) -> tuple[Action,
     """Insert, at a random position, a call that starts watching one of the client's keys."""
     at = rng.randrange(len(acts))
     return (*acts[:at], Action("watch", rng.choice(_individually_checked_keys([acts]))), *acts[at:])
+
+
+PREFIX_WATCHERS: Final = (0, 0, 0, 0, 0, 0, 1, 2)
+"""Choices for the number of clients that watch a prefix."""
+
+
+def _with_prefix_watches(
+    seed: int, cluster: Cluster, clients: tuple[tuple[Action, ...], ...], count: int | None
+) -> tuple[Cluster, tuple[tuple[Action, ...], ...]]:
+    """Let `count` clients start a prefix watch at a random position. If `count` is None, it is drawn.
+
+    The nodes' limits for subscriptions are then drawn as well, so that some overflow and some are refused.
+    """
+    rng, watching = random.Random(f"prefix watches {seed}"), list(clients)
+    if count is None and (count := rng.choice(PREFIX_WATCHERS)):
+        limits = {"prefix_watch_keys_max": rng.choice((1, 4096)), "prefix_watches_max": rng.choice((1, 1024, 1024))}
+        cluster = replace(cluster, limits=cluster.limits | limits)
+    for number, acts in enumerate(clients[:count]):
+        store = rng.choice(("default", *TYPES)) if cluster.merges else "default"
+        prefix = rng.choice(("", "", rng.choice(acts).keys[0][0])) if store == "default" else ""
+        at = rng.randrange(len(acts) + 1)
+        watching[number] = (*acts[:at], Action("watch prefix", (prefix,), option=store), *acts[at:])
+    return cluster, tuple(watching)
 
 
 def _individually_checked_keys(clients: Iterable[tuple[Action, ...]]) -> list[tuple[str, ...]]:

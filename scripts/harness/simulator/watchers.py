@@ -48,13 +48,14 @@ class Watcher:
         while True:
             try:
                 states = self._kv.watch(self.key, timeout=1.0)
-                self._take(await anext(states), is_first=True)
+                self.take(await anext(states), is_first=True)
                 async for item in states:
-                    self._take(item)
+                    self.take(item)
             except KvError:
                 await asyncio.sleep(0.1)
 
-    def _take(self, item: kvclient.Item | None, *, is_first: bool = False) -> None:
+    def take(self, item: kvclient.Item | None, *, is_first: bool = False) -> None:
+        """Check the key's next state."""
         self.last = item
         if item is None:
             return

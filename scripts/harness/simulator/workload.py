@@ -27,6 +27,7 @@ from scripts.harness.checkers.operation import Function, Value
 from scripts.harness.simulator.crdt_check import CrdtWorkload
 from scripts.harness.simulator.lock_check import LockChecker
 from scripts.harness.simulator.oracle import Oracle
+from scripts.harness.simulator.prefix_watchers import PrefixWatcher
 from scripts.harness.simulator.scenario import Action
 from scripts.harness.simulator.violation import fail_check
 from scripts.harness.simulator.watchers import Watcher
@@ -56,6 +57,7 @@ class RunContext:
         self.crdts = CrdtWorkload(world)
         self.transactions = TxnWorkload(world.loop.time)
         self.watchers: list[Watcher] = []
+        self.prefix_watchers: list[PrefixWatcher] = []
         self.locks = LockChecker()
         self.adds: Counter[str] = Counter()
         """Number of adds made to each key so far."""
@@ -382,6 +384,12 @@ class Worker:
         self._context.watchers.append(watcher)
         self._watching.append(asyncio.create_task(watcher.main()))
 
+    async def watch_prefix(self, act: Action, prefix: str) -> None:
+        """Start watching a prefix of the store `act.option` for the rest of the run."""
+        watcher = PrefixWatcher(self._context, self._name, self._kv, act.option, prefix)
+        self._context.prefix_watchers.append(watcher)
+        self._watching.append(asyncio.create_task(watcher.main()))
+
     async def lock(self, act: Action, key: str) -> None:
         """Acquire the lock if it becomes free in time, check it, and hold it for a while."""
         queue = self._context.locks.queue
@@ -495,6 +503,7 @@ _CALLS: Final[dict[str, Callable[[Worker, Action, str], Awaitable[None]]]] = {
     "both": Worker.both,
     "add": Worker.add,
     "watch": Worker.watch,
+    "watch prefix": Worker.watch_prefix,
     "lock": Worker.lock,
     "sum": Worker.sum,
     "join": Worker.join,

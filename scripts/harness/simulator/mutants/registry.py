@@ -21,6 +21,7 @@ from scripts.harness.simulator.mutants import (
     locks,
     outcomes,
     overlay,
+    prefix_watches,
     purge,
     recovery,
     repair,
@@ -165,6 +166,20 @@ QUEUED: Final = replace(
 )
 """Clients that queue for one lock on a healthy cluster, some of which crash while they wait."""
 WATCHED: Final = replace(PARTITIONS, is_steered=False, fs=("put", "delete"), watchers=3)
+PREFIX_WATCHED: Final = Bias(
+    key_kinds=("strong",),
+    keys=12,
+    operations=24,
+    fs=("put",),
+    shapes=((3, 3, 2, 2),),
+    is_steered=False,
+    faults=(),
+    horizon_ms=30.0,
+    prefix_watchers=3,
+)
+"""Prefix watches that start among the writes. Keys are written rarely, so that a missed change stays missed."""
+PREFIX_WATCHES_LOST: Final = replace(PREFIX_WATCHED, faults=("reset", "crash"), fault_count=8, horizon_ms=1000.0)
+MISSED: Final = "a prefix watch misses a change"
 
 TRANSACTED: Final = Bias(transactions=1.0)
 """Almost every call is a multi-key transaction."""
@@ -437,6 +452,23 @@ MUTANTS: Final = (
     Mutant(transactions.commit_after_first_prewrite, "R55", TORN, 100, TRANSACTED),
     Mutant(transactions.abort_rolls_back_every_run, "R55", TORN, 300, TRANSACTED),
     Mutant(watches.watch_polls_random_replica, "R80", "a watch goes backwards", seeds=100, bias=WATCHED),
+    Mutant(prefix_watches.prefix_watch_scans_before_subscribing, "R108", MISSED, 100, PREFIX_WATCHED),
+    Mutant(prefix_watches.prefix_watch_trusts_new_subscription, "R108", MISSED, 100, PREFIX_WATCHES_LOST),
+    Mutant(prefix_watches.prefix_watch_hears_primaries_only, "R108", MISSED, 100, PREFIX_WATCHES_LOST),
+    Mutant(
+        prefix_watches.prefix_watch_ignores_overflow,
+        "R108",
+        MISSED,
+        100,
+        replace(PREFIX_WATCHED, limits={"prefix_watch_keys_max": 1}),
+    ),
+    Mutant(
+        prefix_watches.prefix_watch_is_notified_before_sync,
+        "R108",
+        MISSED,
+        100,
+        replace(PREFIX_WATCHED, key_kinds=("eventual",), fs=("weak put",), sync_ms=8.0),
+    ),
     Mutant(sessions.stale_replica_serves_session_read, "R49", SESSION_REGRESSED, 100, SESSIONS),
     Mutant(sessions.session_token_is_single_timestamp, "R51", SESSION_REGRESSED, 100, replace(SESSIONS, keys=3)),
     Mutant(
