@@ -21,7 +21,7 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-from kvclient.wire.values import body_is_absent, body_version
+from kvclient.wire.values import BODY_HEADER_BYTES, body_is_absent, body_version
 from kvnode.core.model.record import ENTRY_BODY_AT, KeyState, entry_version
 from kvnode.core.paxos.register import visible_body
 
@@ -29,6 +29,8 @@ LEVELS: Final = (6, 9, 12)
 """Depths, in bits, of the tree levels that a comparison visits."""
 BITS_MAX: Final = 12
 _MASK: Final = (1 << 64) - 1
+_FRAMING_BYTES: Final = 2 + BODY_HEADER_BYTES + 1
+"""The bytes of a row key and a body that are not the user's: the partition number, the header and the content tag."""
 
 
 def key_position(key: bytes) -> int:
@@ -60,6 +62,12 @@ def item_hash(key: bytes, state: KeyState) -> int:
     return item | 1 if has_value else item & ~1
 
 
+def live_size(key: bytes, state: KeyState) -> int:
+    """Return the size of a key and its visible value in bytes, or 0 if it has no value."""
+    body = visible_body(state) if state.overlay else state.committed.body
+    return 0 if body_is_absent(body) else len(key) + len(body) - _FRAMING_BYTES
+
+
 def shorten(node: int, salt: int) -> int:
     """Reduce a 64-bit node hash to 32 bits. `salt` must be odd."""
     return (node * salt & _MASK) >> 32
@@ -68,7 +76,7 @@ def shorten(node: int, salt: int) -> int:
 class MerkleTree:
     """The XOR-based Merkle tree of one key range, with 2 ** `bits` leaves."""
 
-    __slots__ = ("bits", "count", "leaves", "root", "values")
+    __slots__ = ("bits", "count", "leaves", "live_bytes", "root", "values")
 
     def __init__(self, bits: int) -> None:
         self.bits = bits
@@ -78,9 +86,15 @@ class MerkleTree:
         """Number of keys in the tree, including tombstones."""
         self.values = 0
         """Number of keys in the tree that have a value."""
+        self.live_bytes = 0
+        """Total `live_size` of the keys in the tree."""
 
-    def replace(self, position: int, old: int, new: int) -> None:
-        """Replace the item hash `old` with `new` for the key at `position`. A hash of 0 means no item."""
+    def replace(self, position: int, old: int, new: int, grown_bytes: int = 0) -> None:
+        """Replace the item hash `old` with `new` for the key at `position`. A hash of 0 means no item.
+
+        `grown_bytes` is the change of the key's `live_size`.
+        """
+        self.live_bytes += grown_bytes
         change = old ^ new
         self.root ^= change
         self.leaves[position >> (64 - self.bits)] ^= change

@@ -36,7 +36,10 @@ from kvnode.config import Limits
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.record import EMPTY_KEY_STATE, ENTRY_BODY_AT, KeyState, Record
 from kvnode.core.paxos.register import Register, Verdict, make_digest, visible_body
+from kvnode.replica.deltas import Deltas
+from kvnode.replica.gaps import Gaps
 from kvnode.storage.engine import Engine
+from kvnode.storage.row_delta import SHARED_BYTES_MIN
 
 MISSED: Final = Ballot(b"\xff" * BALLOT_BYTES)
 """A sentinel ballot above all others, for a key that may have had a value chosen while this node was down."""
@@ -64,6 +67,8 @@ crash costs one query to the other replicas.
 _BYTES_PER_TICK: Final = 256 * 1024
 _WRITTEN_TOGETHER: Final = 64
 """Rows written at once when there are too many unwritten commits; about half a millisecond of work."""
+_LISTED_BYTES_MAX: Final = 1 << 20
+"""Largest write backlog whose keys `unwritten` lists: at most about 5,000."""
 _ROW_OVERHEAD_BYTES: Final = 600
 """Memory overhead of one decoded row, measured with `sys.getsizeof` for an accepted and a committed record."""
 
@@ -193,6 +198,8 @@ class Registers:
         self.has_missed = False
         """True if this node has rejected or dropped an update that the other nodes will not resend on their own."""
         self.undecided = Undecided(limits.undecided_max)
+        self.deltas = Deltas(engine)
+        self.gaps = Gaps()
 
     def get(self, key: bytes) -> CachedRegister:
         """Return the register of a row key, loading it if necessary.
@@ -212,12 +219,25 @@ class Registers:
     def known(self, key: bytes) -> KeyState:
         """Return the key's latest state, which may not be durable yet, without caching it. Raises DamagedRow."""
         register = self._cache.get(key)
-        return register.latest if register is not None else self._engine.load(key) or EMPTY_KEY_STATE
+        return register.latest if register is not None else self._stored(key)
 
     def durable(self, key: bytes) -> KeyState:
         """Return the key's durable state, which this node may expose (R6), without caching it. Raises DamagedRow."""
         register = self._cache.get(key)
-        return register.durable if register is not None else self._engine.load(key) or EMPTY_KEY_STATE
+        return register.durable if register is not None else self._stored(key)
+
+    def _stored(self, key: bytes) -> KeyState:
+        row = self._engine.load(key) or EMPTY_KEY_STATE
+        return self.deltas.apply(key, row) if self.deltas.held else row
+
+    def _scan(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState], None, None]:
+        scan = self._engine.scan(start, end)
+        return self.deltas.apply_all(scan) if self.deltas.held else scan
+
+    def unwritten(self) -> list[bytes] | None:
+        """Return the keys whose latest rows a scan may not see yet, or None if there are too many to list."""
+        groups = self._engine.groups
+        return None if groups.backlog_bytes else []
 
     def needs_recovery(self, key: bytes, stored: KeyState) -> bool:
         """Return whether this node must ask other replicas for a key's current value after a restart (R65).
@@ -258,7 +278,7 @@ class Registers:
         A key that other replicas have committed before its first row reached the local disk is included with an empty
         state. A client's scan, like its reads, therefore sees the keys that it has just written.
         """
-        scan = self._engine.scan(start, end)
+        scan = self._scan(start, end)
         rowless = self._rowless.get(start[:2])
         return scan if rowless is None else _with(scan, [key for key in sorted(rowless) if start <= key < end])
 
@@ -273,7 +293,7 @@ class Registers:
         """
         rows: list[tuple[bytes, KeyState]] = []
         size_bytes = 0
-        with closing(self._engine.scan(start, end)) as scan:
+        with closing(self._scan(start, end)) as scan:
             for key, key_state in scan:
                 size_bytes += held_bytes(key_state)  # after a crash, values may be only accepted and not committed
                 register = self._cache.get(key)
@@ -291,7 +311,7 @@ class Registers:
         if self.promise_base:
             promised = max(promised, self.promise_base.get(key[:2], NO_BALLOT))
         floor = self.floors.get(key[:2], NO_BALLOT)
-        register = CachedRegister(key, self._engine.load(key) or EMPTY_KEY_STATE, promised, floor)
+        register = CachedRegister(key, self._stored(key), promised, floor)
         if self.behind:
             register.needs_recovery = MISSED
         self._total_bytes += register.size_bytes
@@ -321,7 +341,7 @@ class Registers:
                 register.is_dirty = True
                 register.dirty_s = self.undecided.now_s
                 self._dirty[key] = register
-            if not was_held:
+            if not was_held or key in self.deltas.held:  # until the row is replaced, the old value takes space
                 self._write(register)
             elif len(self._dirty) > _UNWRITTEN_MAX:
                 self._write_oldest(_WRITTEN_TOGETHER)
@@ -343,12 +363,35 @@ class Registers:
     def on_put(self, register: CachedRegister) -> None:
         """Record the start of a row write: prevent the register's eviction, mark it clean and update the cache size."""
         register.pins += 1
+        if self.deltas.held:
+            self.deltas.supersede(register.key)
+        if self.gaps.count:
+            self.gaps.on_put(register.key, register.latest)
         if register.is_dirty:
             register.is_dirty = False
             del self._dirty[register.key]
         size_bytes = _size_bytes(register.latest)
         self._total_bytes += size_bytes - register.size_bytes
         register.size_bytes = size_bytes
+
+    def put_delta(self, register: CachedRegister, sync: bool, callback: Callable[[], None]) -> bool:
+        """Write a register's state without the values that its row already holds (R95), in place of `on_put` and a put.
+
+        Return False, and write nothing, if the whole row must be written.
+        """
+        key, row_bytes = register.key, held_bytes(register.latest)
+        if row_bytes < SHARED_BYTES_MIN or (register.pins and key not in self.deltas.held):
+            return False
+        encoded = self.deltas.encode(key, register.latest, row_bytes)
+        if encoded:
+            self.on_put(register)
+            self.deltas.put(key, encoded, row_bytes, sync, callback)
+        return bool(encoded)
+
+    def _merge_delta(self, key: bytes) -> None:
+        if self.deltas.is_current(key):
+            self._write(self.get(key))
+        self.deltas.supersede(key)
 
     def promise_all(self, base: Ballot) -> None:
         """Treat every key as having promised at least the ballot `base` (R42)."""
@@ -369,6 +412,8 @@ class Registers:
             if register.is_dirty:
                 del self._dirty[key]
         self.undecided.forget(key)
+        self.deltas.supersede(key)
+        self.gaps.exclude(key)  # the caller may write the row again without the cache
         self._engine.remove(key, sync=False, callback=None)
 
     def remove(self, register: CachedRegister, callback: Callable[[], None]) -> None:
@@ -392,6 +437,8 @@ class Registers:
         """Write some commits that have been unwritten for over `_UNWRITTEN_S`, so that they survive a crash."""
         if self._rowless:
             self._forget_rowless()
+        for key in self.deltas.tick(now_s):
+            self._merge_delta(key)
         before_s, left_bytes = now_s - _UNWRITTEN_S, _BYTES_PER_TICK
         for register in list(islice(self._dirty.values(), _WRITES_PER_TICK)):
             if register.dirty_s > before_s or left_bytes < 0:
@@ -411,8 +458,12 @@ class Registers:
         self._engine.remove_meta(_NOTHING, sync=False, callback=callback)
 
     def flush(self) -> None:
-        """Write all commits that are only in memory."""
+        """Write all commits that are only in memory, and replace all deltas with whole rows."""
         self._write_oldest(len(self._dirty))
+        self.deltas.is_closed = True
+        for key in list(self.deltas.held):
+            self._merge_delta(key)
+        self.deltas.remove_superseded()
 
     def _write_oldest(self, count: int) -> None:
         for register in list(islice(self._dirty.values(), count)):

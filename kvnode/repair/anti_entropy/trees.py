@@ -17,13 +17,13 @@ detects bit rot (R46), and detects trees that have drifted from their rows.
 from __future__ import annotations
 
 import logging
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvnode.cluster.repair_budget import RepairBudget
 from kvnode.cluster.rpc import Steps, Waiting, sleep
 from kvnode.cluster.view import View
 from kvnode.config import Config
-from kvnode.core.merkle import BITS_MAX, LEVELS, MerkleTree, item_hash, key_position
+from kvnode.core.merkle import BITS_MAX, LEVELS, MerkleTree, item_hash, key_position, live_size
 from kvnode.core.model.record import KeyState
 from kvnode.replica.register_cache import Registers
 from kvnode.storage.engine import Engine
@@ -45,6 +45,15 @@ _BARRIER_META: Final = "trees/barrier"
 _log: Final = logging.getLogger(__name__)
 
 
+class Usage(NamedTuple):
+    """What a node stores. An expired value counts as live until its tombstone is committed (R63)."""
+
+    values: int
+    live_bytes: int
+    """Total size of the live keys and their values."""
+    tombstones: int
+
+
 class _Building:
     """The trees of one partition while they are being built."""
 
@@ -54,18 +63,18 @@ class _Building:
         self.partition = partition
         self.trees = trees
         self.cursor = b""
-        self.changes: dict[bytes, tuple[int, int, int]] = {}
-        """Maps each changed row key that the build has not read yet to (replication factor, position, item hash)."""
+        self.changes: dict[bytes, tuple[int, int, int, int]] = {}
+        """Maps each changed row key that the build has not read yet to (replication factor, position, hash, size)."""
 
-    def on_change(self, key: bytes, copies: int, position: int, old: int, new: int) -> None:
+    def on_change(self, key: bytes, copies: int, position: int, old: int, new: int, size: int, grown: int) -> None:
         if key <= self.cursor and key not in self.changes:
-            self.trees[copies].replace(position, old, new)
+            self.trees[copies].replace(position, old, new, grown)
         else:
-            self.changes[key] = (copies, position, new)
+            self.changes[key] = (copies, position, new, size)
 
     def finish(self) -> None:
-        for copies, position, item in self.changes.values():
-            self.trees[copies].replace(position, 0, item)
+        for copies, position, item, size in self.changes.values():
+            self.trees[copies].replace(position, 0, item, size)
 
 
 class Trees:
@@ -134,6 +143,14 @@ class Trees:
             return None
         return sum(tree.values for trees in self._trees for tree in (trees or {}).values())
 
+    def usage(self) -> Usage | None:
+        """Return the totals of all trees, or None until they are built."""
+        if not self.is_ready:
+            return None
+        built = [tree for trees in self._trees for tree in (trees or {}).values()]
+        values = sum([tree.values for tree in built])
+        return Usage(values, sum([tree.live_bytes for tree in built]), sum([tree.count for tree in built]) - values)
+
     def roots(self) -> dict[str, str]:
         """Return a combined root hash per replication factor. Nodes with the same ranges and data have equal hashes."""
         roots = dict.fromkeys(self.all_copies, 0)
@@ -163,11 +180,12 @@ class Trees:
         copies = self.replication_factor(key)
         if old == new or copies not in self._owned[partition]:
             return
-        position = key_position(key)
+        position, size = key_position(key), live_size(key, after)
+        grown = size - live_size(key, before)
         if trees is not None:
-            trees[copies].replace(position, old, new)
+            trees[copies].replace(position, old, new, grown)
         if building is not None and is_building:
-            building.on_change(key, copies, position, old, new)
+            building.on_change(key, copies, position, old, new, size, grown)
 
     # -- building from the rows
 
@@ -193,7 +211,7 @@ class Trees:
                 copies = self.replication_factor(key)
                 building.changes.pop(key, None)
                 if copies in building.trees:
-                    building.trees[copies].replace(key_position(key), 0, item_hash(key, image))
+                    building.trees[copies].replace(key_position(key), 0, item_hash(key, image), live_size(key, image))
             if is_last:
                 break
             building.cursor = after = rows[-1][0]

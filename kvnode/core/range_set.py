@@ -1,0 +1,42 @@
+"""A set of byte strings, stored as sorted, disjoint, half-open ranges."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+
+
+class RangeSet:
+    """Ranges [start, end) of byte strings. Ranges that overlap or touch are merged."""
+
+    __slots__ = ("_bounds",)
+
+    def __init__(self) -> None:
+        self._bounds: list[bytes] = []
+        """Strictly increasing; starts are at even positions and ends at odd ones."""
+
+    def __len__(self) -> int:
+        """Return the number of ranges."""
+        return len(self._bounds) // 2
+
+    def end_of(self, key: bytes) -> bytes:
+        """Return the end of the range that contains `key`, or empty bytes if there is none."""
+        at = bisect_right(self._bounds, key)
+        return self._bounds[at] if at & 1 else b""
+
+    def touches(self, start: bytes, end: bytes) -> bool:
+        """Return whether [start, end) overlaps or adjoins a range."""
+        low = bisect_left(self._bounds, start)
+        return bool(low & 1) or low != bisect_right(self._bounds, end)
+
+    def add(self, start: bytes, end: bytes) -> None:
+        """Add the range [start, end)."""
+        self._set(start, end, 0)
+
+    def discard(self, key: bytes) -> None:
+        """Remove one key, which may split a range."""
+        self._set(key, key + b"\0", 1)
+
+    def _set(self, start: bytes, end: bytes, parity: int) -> None:
+        if start < end:
+            low, high = bisect_left(self._bounds, start), bisect_right(self._bounds, end)
+            self._bounds[low:high] = ([start] if low & 1 == parity else []) + ([end] if high & 1 == parity else [])
