@@ -43,6 +43,8 @@ from kvnode.coordinator.admission import Admission
 from kvnode.coordinator.authorization import Authorizer
 from kvnode.coordinator.eventual.crdt import CrdtWrites
 from kvnode.coordinator.eventual.lww import Eventual
+from kvnode.coordinator.eventual.replication import Replication
+from kvnode.coordinator.eventual.unsynced import UnsyncedWrites
 from kvnode.coordinator.explain import Explanations
 from kvnode.coordinator.hints.handoff import Hints
 from kvnode.coordinator.prefix_watches import PrefixWatches
@@ -243,12 +245,14 @@ class Node:
         self.intent_resolver = intent_resolver = IntentResolver(rpcs, registers, strong, runtime, limits)
         self.transactions = Transactions(rpcs, registers, strong, intent_resolver, runtime, limits)
         self.recovery = recovery = Recovery(rpcs, registers, strong, runtime)
-        self.eventual = eventual = Eventual(
-            rpcs, registers, disk, hlc, commits, strong, recovery, hints, statistics, runtime
-        )
 
         self.acceptor = acceptor = Acceptor(
             view, engine, disk, registers, ceiling, hlc, self.generation, budget, clock, recovery.learn
+        )
+        unsynced = UnsyncedWrites(rpcs, registers, clock)
+        self.replication = replication = Replication(rpcs, acceptor, hints, unsynced, runtime)
+        self.eventual = eventual = Eventual(
+            rpcs, registers, replication, unsynced, hlc, commits, strong, recovery, hints, statistics, runtime
         )
         self.tombstones = Tombstones(acceptor, registers, view, self.generation, budget, clock)
         self.repair = BackgroundTasks(
@@ -258,7 +262,7 @@ class Node:
         registers.listeners.append(self.epochs.on_change)
 
         since = writer_id(identity.node_id, since or identity.incarnation)
-        self.crdts = crdts = CrdtWrites(rpcs, registers, hlc, since, strong, recovery, hints, runtime)
+        self.crdts = crdts = CrdtWrites(rpcs, registers, hlc, since, strong, recovery, replication, runtime)
         errors = rpcs.errors
         slow_requests = SlowRequestQueue(runtime, errors)
         scans = Scans(rpcs, registers, recovery, slow_requests, runtime, limits, self._send_ring)
@@ -279,6 +283,7 @@ class Node:
             **self.intent_resolver.handlers(),
             **self.repair.handlers(),
             **dict.fromkeys(get_args(ReplyMessage), self.rpcs.on_reply),
+            m.Entries: self.replication.on_entries,
             m.UnknownBallot: self.commits.on_unknown_ballot,
             m.Refused: self.hints.on_refused,
             m.PendingHints: lambda link, message: self.recovery.on_pending_hints(link.index, message.hints),
@@ -503,6 +508,8 @@ class Node:
         finally:
             if strong.ready:
                 strong.start_ready()
+            if self.replication.forming:
+                self.replication.flush()
 
     def on_requests(self, link: Link, batch: list[Any]) -> int:
         """Dispatch a client's requests until their replies fill its link, and return how many were handled."""
@@ -515,6 +522,8 @@ class Node:
         finally:
             if strong.ready:
                 strong.start_ready()
+            if self.replication.forming:
+                self.replication.flush()
         if self.admission.is_refusing:
             link.flush()  # send rejections without waiting for the rest of this iteration
         return len(batch) - length_hint(rest)

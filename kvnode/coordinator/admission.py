@@ -90,6 +90,7 @@ class Admission:
         self._peers = rpcs.peers
         self._strong = strong
         self._eventual = eventual
+        self._unsynced = eventual.unsynced
         self._crdts = crdts
         self._transactions = transactions
         self._scans = scans
@@ -232,6 +233,9 @@ class Admission:
         self._check_timeout(timeout_ms)
         if not 0 <= r <= placement.store.replicas:
             raise BadField(f"invalid r={r}: this store has {placement.store.replicas} replicas")
+        if key in self._unsynced.keys:
+            self._unsynced.read(request, key, get, partial(self._begin, request, get))
+            return
         if get.strong:
             request.kind = "strong get"
             min_replies = r if r > placement.quorums.read else 0
@@ -269,7 +273,9 @@ class Admission:
         self._check_timeout(get.timeout_ms)
         request.set_read_flags(get.explain)
         key = placement.prefix + get.name
-        if reason := self._eventual.try_local_read(request, key, get.seen):
+        if key in self._unsynced.keys:
+            self._unsynced.read(request, key, _as_strong_read(get), partial(self._begin, request, get))
+        elif reason := self._eventual.try_local_read(request, key, get.seen):
             request.kind = "session get, sent on"
             why = f"{self._peers.view.names[self._peers.view.local]} could not serve the read locally: {reason}"
             self._read_strongly(request, key, placement, get.timeout_ms, partial(_reply_after_fallback, request, why))
@@ -394,7 +400,7 @@ class Admission:
             return
         # a session read is served only by a replica's own copy, so forward it as a strong read
         if isinstance(message, m.SessionGet):
-            message = m.Get(0, message.name, 1, 0, message.timeout_ms, message.explain)
+            message = _as_strong_read(message)
         peers = self._peers
         # not joining nodes
         serving = tuple(index for index in placement.owners if placement.voters.members >> index & 1)
@@ -443,6 +449,10 @@ def _replicas_needed(placement: Placement, message: Message) -> int:
     if isinstance(message, m.Get):
         return max(quorums.read if message.strong else 1, message.r)
     return max(1, message.w) if isinstance(message, m.Write | m.Merge) else 1
+
+
+def _as_strong_read(get: m.SessionGet) -> m.Get:
+    return m.Get(0, get.name, 1, 0, get.timeout_ms, get.explain)
 
 
 def _reply_after_fallback(request: Request, why: str, result: Result) -> None:

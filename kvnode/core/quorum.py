@@ -166,7 +166,10 @@ class Voters:
         During a membership change, this must hold for both the old and the new replica set. If a set has fewer than
         `count` replicas, all of them are required.
         """
-        return self._tally(count, count).is_won_by(nodes)
+        if (nodes & self.members).bit_count() < min(count, self._size):
+            return False
+        joining = self.joining
+        return not joining or (nodes & joining).bit_count() >= min(count, joining.bit_count())
 
     def proves_chosen(self, holders: int, responders: int, is_committed: bool) -> bool:
         """Return whether the greatest ballot among a set of replies is provably chosen (R17).

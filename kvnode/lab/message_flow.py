@@ -22,6 +22,7 @@ DEFAULT_KINDS: m.Kinds = (
     m.Forward,
     m.Read,
     m.Entry,
+    m.Entries,
     m.Prepare,
     m.Accept,
     m.Prewrite,
@@ -32,7 +33,7 @@ DEFAULT_KINDS: m.Kinds = (
 _REPLIES: m.Kinds = (
     *m.CLIENT_REPLIES, m.Promise, m.Accepted, m.Nack, m.UnseenOverlay, m.Refused, m.Digest, m.Digests, m.Written,
     m.ForwardReply, m.PurgeReply, m.HintsReply, m.TreeDiff, m.TreeKeysReply, m.RecordsReply, m.CheckCommitsReply,
-    m.ProgressReply,
+    m.ProgressReply, m.EntriesReply,
 )  # fmt: skip
 _ERRORS: m.Kinds = (m.Failed, m.Refused, m.Conflict, m.ConflictAt, m.Nack)
 _CHECKS = {m.CHECK_NONE: "(strong)", m.CHECK_ETAG: "if unchanged", m.CHECK_ABSENT: "if absent"}
@@ -113,8 +114,9 @@ def format_label(message: m.Message) -> str:
             return f"conflict: value is {_value(message.body)}"
         case m.Failed() | m.Refused():
             return f"error: {message.code}"
-        case m.Entry():
-            return f"replicate {_value(message.entry[1:])}"
+        case m.Entry() | m.Entries():
+            entries = message.entries if isinstance(message, m.Entries) else [message.entry]
+            return f"replicate {', '.join(_value(entry[1:]) for entry in entries)}"
         case m.Accept():
             return f"accept {_value(message.body)}"
     return _LABELS.get(type(message)) or re.sub(r"\B(?=[A-Z])", " ", type(message).__name__).lower()

@@ -62,6 +62,7 @@ _DONE: Final = Verdict.DONE
 _REPEAT: Final = Verdict.REPEAT
 _NACK: Final = Verdict.NACK
 _UNSEEN: Final = Verdict.UNSEEN
+_NO_REPLY: Final = m.Written(0, 0)
 
 
 class _DurableReply:
@@ -277,26 +278,55 @@ class Acceptor:
         number, epoch, key, entry = message.number, message.epoch, message.key, Entry(message.entry)
         if not self.takes(link, number, epoch):
             return
-        if len(key) < KEY_BYTES_MIN:
-            raise m.MessageError(f"key is too short: {len(key)} bytes")
-        check_entry(entry)
-        version, now_ms = entry_version(entry), self._clock.wall_ms()
-        timestamp = version_timestamp(version)
-        self._hlc.observe(timestamp, now_ms)
         register = self._registers.get(key)
-        is_late = now_ms - timestamp_to_ms(timestamp) > _LATE_MS and type(message) is m.Entry
-        if is_late and self._is_stale(key, register, version, now_ms):
-            self.stale += 1
+        verdict = self._take_entry(register, entry, self._clock.wall_ms(), type(message) is m.Entry)
+        if verdict is Verdict.STALE:
             text = "the write is older than gc_grace, and the key may have been purged"
             link.send(m.Refused(number, "stale", text))
-            return
-        verdict = self._store(key, register, entry)
-        if verdict is _DONE:
-            self._put(register, link, m.Written(number, 0))
-            return
-        is_superseded = verdict is not _REPEAT
-        self.superseded += is_superseded
-        self.reply_when_durable(register, link, m.Written(number, int(is_superseded)))
+        else:
+            reply = m.Written(number, int(verdict is Verdict.SUPERSEDED))
+            self.reply_when_durable(register, link, reply, is_changed=verdict is _DONE)
+
+    def store_entries(self, link: Link, message: m.Entries, is_standing_in: bool) -> None:
+        """Handle a batch of eventual writes that `takes` has admitted, and acknowledge them together (R99).
+
+        With `is_standing_in`, unchanged rows are written too, so that their sync covers the hints written before them.
+        """
+        if len(message.keys) != len(message.entries):
+            raise m.MessageError(f"Entries has {len(message.keys)} keys and {len(message.entries)} entries")
+        now_ms, outcomes, is_writing = self._clock.wall_ms(), bytearray(len(message.keys)), False
+        for at, key in enumerate(message.keys):
+            register = self._registers.get(key)
+            verdict = self._take_entry(register, Entry(message.entries[at]), now_ms, True)
+            if verdict is Verdict.STALE:
+                outcomes[at] = m.ENTRY_STALE
+                continue
+            if verdict is Verdict.SUPERSEDED:
+                outcomes[at] = m.ENTRY_SUPERSEDED
+            if verdict is _DONE or register.pins or is_standing_in:
+                self._put(register, link, _NO_REPLY)
+                is_writing = True
+        if message.number:
+            reply = m.EntriesReply(message.number, bytes(outcomes), int(is_standing_in))
+            if is_writing:
+                self._registers.when_written(partial(_send, link, reply))
+            else:
+                link.send(reply)
+
+    def _take_entry(self, register: CachedRegister, entry: Entry, now_ms: int, has_age_limit: bool) -> Verdict:
+        """Validate an eventual write and apply it to the register, unless it is too old (R29, R37)."""
+        check_entry(entry)
+        version = entry_version(entry)
+        timestamp = version_timestamp(version)
+        self._hlc.observe(timestamp, now_ms)
+        is_late = has_age_limit and now_ms - timestamp_to_ms(timestamp) > _LATE_MS
+        if is_late and self._is_stale(register.key, register, version, now_ms):
+            self.stale += 1
+            return Verdict.STALE
+        verdict = self._store(register.key, register, entry)
+        if verdict is Verdict.SUPERSEDED:
+            self.superseded += 1
+        return verdict
 
     def on_hints(self, link: Link, hints: m.Hints) -> None:
         """Handle a batch of hints: apply the records, and send one acknowledgement once all of them are durable."""
@@ -335,7 +365,7 @@ class Acceptor:
                 self._hlc.observe(version_timestamp(entry_version(entry)), now_ms)
                 is_stored = self._store(key, register, entry) is _DONE
             if is_stored or (is_hint and register.pins):
-                self._put(register, link, m.Written(0, 0))
+                self._put(register, link, _NO_REPLY)
             outcomes.append(outcome)
             changed += is_stored or verdict is _DONE
         return bytes(outcomes), changed
@@ -422,6 +452,10 @@ class Acceptor:
         unsynced = self._view.unsynced
         is_synced = not unsynced or key[2 : key.index(0, 2)] not in unsynced
         self._engine.put(key, key_state, sync=is_synced, callback=_DurableReply(register, key_state, link, reply))
+
+
+def _send(link: Link, reply: Message) -> None:
+    link.send(reply)
 
 
 def make_repair_record(key: bytes, key_state: KeyState) -> list[bytes]:

@@ -38,6 +38,8 @@ MIN_VERSION_ATOMIC: Final = 4
 """First version in which nodes support multi-key transactions. All nodes must support them (R58)."""
 MIN_VERSION_UNDECIDED: Final = 5
 """First version in which nodes accept SCAN_UNDECIDED."""
+MIN_VERSION_ENTRIES: Final = 6
+"""First version in which nodes accept `Entries`."""
 MIN_VERSION_EXPIRY: Final = 6
 """First version in which nodes accept TOUCH, PUT_KEEP_TTL, CHECK_PRESENT and an ADD with a maximum (R106)."""
 MIN_VERSION_NO_VALUES: Final = 6
@@ -50,6 +52,7 @@ MIN_VERSION_WATCH_PREFIX: Final = 6
 BATCH_MESSAGES_MAX: Final = 8192
 """Maximum number of messages in one frame."""
 HINTS_MAX: Final = 256
+ENTRIES_MAX: Final = 256
 READ_MANY_MAX: Final = 256
 COMMITS_MAX: Final = 32_768
 RECORDS_MAX: Final = 64
@@ -672,6 +675,36 @@ class Written(Message, tag=43):
     superseded: int
 
 
+ENTRY_STORED, ENTRY_SUPERSEDED, ENTRY_STALE = 0, 1, 2
+"""Outcomes of a write in `Entries`.
+
+ENTRY_STORED: the replica has it. ENTRY_SUPERSEDED: the replica has a greater version. ENTRY_STALE: it is rejected as
+too old (R37).
+"""
+
+
+class Entries(Message, tag=114):
+    """Replicate a batch of eventual writes, each as by an `Entry` (R99). Reply: `EntriesReply`."""
+
+    number: int
+    """The request id, or 0 if the sender wants no reply."""
+    epoch: int
+    keys: Annotated[list[bytes], Meta(max_length=ENTRIES_MAX)]
+    entries: Annotated[list[bytes], Meta(max_length=ENTRIES_MAX)]
+    stand_in: int
+    """1 if the sender's sync is overdue, and the receiver is asked to store hints for the other replicas (R29)."""
+
+
+class EntriesReply(Message, tag=115):
+    """The reply to `Entries`, once all of its writes are stored with the durability that their stores require."""
+
+    number: int
+    outcomes: bytes
+    """One ENTRY_* byte per write."""
+    is_standing_in: int
+    """1 if the hints that `stand_in` asks for are stored too."""
+
+
 class Forward(Message, tag=44):
     """Forward a client request to another node. Reply: `ForwardReply`."""
 
@@ -995,7 +1028,7 @@ BETWEEN_NODES: Final[Kinds] = (
     Entry, Repair, Written, Forward, ForwardReply, Commits, GenerationUpdate, ReadMany, Digests, PendingHints, Anchor,
     Settle, Remove, PurgeReply, Hints, HintsReply, TreeRoots, TreeDiff, TreeNodes, TreeKeys, TreeKeysReply, Records,
     RecordsReply, CheckCommits, CheckCommitsReply, Ring, PartitionStreamed, Progress, ProgressReply, Prewrite,
-    CheckTxnStatus, ResolveIntent,
+    CheckTxnStatus, ResolveIntent, Entries, EntriesReply,
 )  # fmt: skip
 """Message types that nodes exchange. Client requests and replies travel only inside `Forward` and `ForwardReply`."""
 

@@ -13,20 +13,32 @@ from kvclient.wire import codes
 from kvclient.wire import messages as m
 from kvclient.wire.crdt import TAG_SIBLINGS, decode
 from kvclient.wire.values import body_content, body_expires_ms, body_is_absent, body_version
-from kvnode.cluster.rpc import EXPIRED, MOVED_S, NEXT_REPLY, Rpc, RpcTable, Steps, sleep
+from kvnode.cluster.rpc import NEXT_REPLY, Rpc, RpcTable, Steps
 from kvnode.cluster.view import Placement
-from kvnode.coordinator.hints.handoff import Hints
+from kvnode.coordinator.eventual.replication import Batch, PendingWrite, Replication
 from kvnode.coordinator.request import Request, error_text
 from kvnode.coordinator.strong.recovery import Recovery
 from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.model.crdt import CrdtOp, LimitExceeded, Origin, apply_op, make_overlay_entry
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.hlc import HybridClock
-from kvnode.core.model.record import Entry, entry_version
+from kvnode.core.model.record import entry_body, entry_version
 from kvnode.core.model.version import version_timestamp
 from kvnode.core.paxos.register import visible_body
 from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
+
+
+class _CrdtWrite(PendingWrite):
+    """The state of a CRDT after an operation. Its client gets the new value, and cannot retry."""
+
+    __slots__ = ()
+
+    def reply_applied(self) -> None:
+        self.request.reply(m.ItemReply(self.request.number, entry_body(self.entry), {}))
+
+    def reply_unknown(self) -> None:
+        self.request.reply_unknown(codes.NOT_RETRYABLE)
 
 
 class CrdtWrites:
@@ -40,7 +52,7 @@ class CrdtWrites:
         since: int,
         strong: Strong,
         recovery: Recovery,
-        hints: Hints,
+        replication: Replication,
         runtime: Runtime,
     ) -> None:
         """Connect the collaborators.
@@ -50,13 +62,12 @@ class CrdtWrites:
         """
         self._rpcs = rpcs
         self._peers = rpcs.peers
-        self._local = self._peers.view.local
         self._registers = registers
         self._hlc = hlc
         self._since = since
         self._strong = strong
         self._recovery = recovery
-        self._hints = hints
+        self._replication = replication
         self._clock = runtime.clock
         self.bytes_max = 0
         """Size of the largest CRDT state produced here, including its causal metadata."""
@@ -65,7 +76,7 @@ class CrdtWrites:
     def merge(
         self, request: Request, key: bytes, placement: Placement, w: int, deadline_s: float, crdt_op: CrdtOp
     ) -> None:
-        """Apply `crdt_op` locally, and reply with the new item once `w` replicas, including this one, have it."""
+        """Apply `crdt_op` locally, and reply with the new item once `w` replicas have it (R29)."""
         rpc = self._rpcs.begin(request)
         rpc.run(self._merge(rpc, request, key, placement, w, deadline_s, crdt_op))
 
@@ -118,9 +129,10 @@ class CrdtWrites:
             request.reply(m.ItemReply(request.number, visible_body(register.durable), {}))
             return
         self._measure(body_content(body), crdt_op)
-        entry = make_overlay_entry(body)
-        self._hints.on_send(key, placement.members)
-        rpc.send((self._local,), deadline_s, m.Entry, key, entry)
+        write = _CrdtWrite(request, key, placement, deadline_s, w)
+        write.entry = make_overlay_entry(body)
+        batch = Batch(write, self._peers.view.local_bit, may_be_kept=True)
+        self._replication.store_locally(rpc, batch)
         # rejected locally; other replicas must not get an operation that this node lacks
         if entry_version(register.latest.overlay) != body_version(body):
             _, refusal = yield NEXT_REPLY
@@ -129,39 +141,7 @@ class CrdtWrites:
             request.fail(codes.QUORUM_UNREACHABLE if is_elsewhere else code)
             return
         request.may_have_effect = True
-        if w > 1:
-            rpc.send_some(placement.others, len(placement.others), m.Entry, key, entry)
-        else:
-            self._peers.send(placement.others, m.Entry(0, placement.epoch, key, entry))
-
-        yield from self._until_kept(rpc, request, key, placement, w, entry, body)
-
-    def _until_kept(
-        self,
-        rpc: Rpc,
-        request: Request,
-        key: bytes,
-        placement: Placement,
-        w: int,
-        entry: Entry,
-        body: bytes,
-    ) -> Steps:
-        """Wait until `w` replicas, including this one, have acknowledged the CRDT state `entry`, then reply."""
-        kept, deadline_s, has_moved = 0, rpc.until_s, False
-        while not placement.voters.includes_at_least(kept, w) or not kept >> self._local & 1:
-            index, reply = yield NEXT_REPLY
-            kept |= isinstance(reply, m.Written) << index
-            has_moved = has_moved or rpc.has_moved(reply)
-            possible = kept | rpc.pending
-            if reply is not EXPIRED and placement.voters.includes_at_least(possible, w) and possible >> self._local & 1:
-                continue
-            if reply is EXPIRED or not has_moved or self._clock.monotonic_s() >= deadline_s:
-                request.reply_unknown(codes.NOT_RETRYABLE)
-                return
-            yield from sleep(MOVED_S)  # resending is safe, because joining the same state twice changes nothing
-            placement, kept, has_moved = rpc.place(key), 0, False
-            rpc.send(placement.owners, deadline_s, m.Entry, key, entry)
-        request.reply(m.ItemReply(request.number, body, {}))
+        yield from self._replication.complete(rpc, batch)  # joining the same state twice changes nothing
 
     def _measure(self, content: bytes, crdt_op: CrdtOp) -> None:
         self.bytes_max = max(self.bytes_max, len(content))

@@ -7,10 +7,13 @@ strong write that it has not seen (R7).
 A write gets its timestamp once, at a replica (R25); sent twice with two timestamps, it would be two writes (C2). The
 base must be a *chosen* change. An undecided proposal for the key is given a moment to commit first, and a timestamp or
 token supplied by a client is used only once its base is known to be chosen (R7).
+
+`replication` sends a write once it has its version.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial, reduce
 from typing import Final
 
@@ -29,9 +32,11 @@ from kvclient.wire.values import (
     stamp_pack,
     stamp_unpack,
 )
-from kvnode.cluster.rpc import EXPIRED, LOST, MOVED_S, NEXT_REPLY, UNSENT, Inbox, Rpc, RpcTable, Steps, Waiting, sleep
+from kvnode.cluster.rpc import EXPIRED, MOVED_S, NEXT_REPLY, Inbox, Rpc, RpcTable, Steps, Waiting, sleep
 from kvnode.cluster.validation import parse_promise, spread_version, to_key_state
 from kvnode.cluster.view import Placement
+from kvnode.coordinator.eventual.replication import PendingWrite, Replication
+from kvnode.coordinator.eventual.unsynced import UnsyncedWrites
 from kvnode.coordinator.eventual.watches import Watches
 from kvnode.coordinator.hints.handoff import Hints
 from kvnode.coordinator.request import Request, error_text
@@ -41,13 +46,18 @@ from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.model.crdt import is_crdt, join, make_overlay_entry
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.hlc import HybridClock, is_plausible, timestamp_to_ms
-from kvnode.core.model.record import NO_RECORD, Entry, KeyState, entry_is_absent_based, entry_make, entry_version
-from kvnode.core.model.version import version_base_ballot, version_eventual, version_is_absent, version_timestamp
+from kvnode.core.model.record import NO_RECORD, KeyState, entry_is_absent_based, entry_make, entry_version
+from kvnode.core.model.version import (
+    greatest_timestamp,
+    version_base_ballot,
+    version_eventual,
+    version_is_absent,
+    version_timestamp,
+)
 from kvnode.core.paxos.proposer import ReplicaState
 from kvnode.core.paxos.quorum_read import local_read_obstacle
 from kvnode.core.paxos.register import visible_body
 from kvnode.metrics import Statistics
-from kvnode.replica.disk_space import DiskSpace
 from kvnode.replica.register_cache import Registers, held_bytes
 from kvnode.runtime import Runtime
 
@@ -58,36 +68,28 @@ replicas (R7).
 _UNDECIDED_STEP_S: Final = 0.005
 _RECOVERY_S: Final = 1.0
 """How long a watch waits for the recovery of its key after a restart (R65)."""
-_REFUSALS: Final = (codes.CLOCK_SKEW, codes.OVERLOADED)
 _STATES_BYTES_MAX: Final = 64 << 20
 """Limit on the total size of the replies that quorum reads hold in memory while they wait for more replies."""
 
 
-class EventualWrite:
-    """The parameters of an eventual write that has not been assigned a version yet."""
+class EventualWrite(PendingWrite):
+    """A last-write-wins put or delete."""
 
-    __slots__ = ("content", "deadline_s", "key", "placement", "request", "token", "ttl_ms", "w")
+    __slots__ = ("content", "token", "ttl_ms")
 
     def __init__(
         self, request: Request, key: bytes, placement: Placement, deadline_s: float, w: int, token: Version
     ) -> None:
-        self.request = request
-        self.key = key
-        self.placement = placement
-        self.deadline_s = deadline_s
-        self.w = w
+        PendingWrite.__init__(self, request, key, placement, deadline_s, w)
         self.token = token
         self.content = b""
         self.ttl_ms = 0
 
-    def entry(self, version: Version, *, is_absent: bool) -> Entry:
-        """Build the overlay entry, the form in which replicas store this write beside the key's Paxos register.
-
-        `is_absent` is whether the write is made on top of an absent key.
-        """
+    def assign(self, version: Version, is_absent: bool) -> None:
+        """Give the write its version, and build its entry. `is_absent` is whether it builds on an absent key."""
         created_ms = timestamp_to_ms(version_timestamp(version))
         expires_ms = created_ms + self.ttl_ms if self.ttl_ms and self.content else 0
-        return entry_make(body_pack(version, expires_ms, created_ms, self.content), absent=is_absent)
+        self.entry = entry_make(body_pack(version, expires_ms, created_ms, self.content), absent=is_absent)
 
 
 class Eventual:
@@ -97,7 +99,8 @@ class Eventual:
         self,
         rpcs: RpcTable,
         registers: Registers,
-        disk: DiskSpace,
+        replication: Replication,
+        unsynced: UnsyncedWrites,
         hlc: HybridClock,
         commits: Commits,
         strong: Strong,
@@ -110,7 +113,8 @@ class Eventual:
         self._peers = rpcs.peers
         self._local_only = (self._peers.view.local,)
         self._registers = registers
-        self._disk = disk
+        self._replication = replication
+        self.unsynced = unsynced
         self._hlc = hlc
         self._commits = commits
         self._strong = strong
@@ -128,120 +132,42 @@ class Eventual:
 
         `timestamp` is the version that `get_timestamp` assigned to the write earlier, or empty to assign one now.
         """
-        rpc = self._rpcs.begin(write.request)
-        rpc.run(self._write(rpc, write, timestamp))
+        if not self._can_reach(write):
+            return
+        if timestamp:
+            version, is_absent = stamp_unpack(timestamp)
+            if not self._is_in_range(write, version):
+                return
+            write.assign(version, is_absent)
+            if _is_unconfirmed(version, self._registers.get(write.key).latest):
+                rpc = self._rpcs.begin(write.request)
+                rpc.run(self._write_when_confirmed(rpc, write, version))
+            else:
+                self._replication.submit(write)
+        elif self._is_clear(write.key, write.token):
+            self._stamp_and_submit(write)
+        else:
+            rpc = self._rpcs.begin(write.request)
+            rpc.run(self._when_clear(rpc, write, self._stamp_and_submit))
 
     def get_timestamp(self, write: EventualWrite) -> None:
         """Reply with the version that the write would get, without writing anything (R25)."""
-        if write.placement.voters.includes_at_least(self._peers.up, 1) and self._is_clear(write.key, write.token):
-            self._reply_timestamp(write)
+        if not self._can_reach(write):
             return
-        rpc = self._rpcs.begin(write.request)
-        rpc.run(self._timestamp_later(rpc, write))
-
-    def _timestamp_later(self, rpc: Rpc, write: EventualWrite) -> Steps:
-        if (yield from self._wait_until_clear(rpc, write)):
+        if self._is_clear(write.key, write.token):
             self._reply_timestamp(write)
+        else:
+            rpc = self._rpcs.begin(write.request)
+            rpc.run(self._when_clear(rpc, write, self._reply_timestamp))
+
+    def _stamp_and_submit(self, write: EventualWrite) -> None:
+        version, is_absent = self._stamp(write, self._registers.get(write.key).latest)
+        write.assign(version, is_absent)
+        self._replication.submit(write)
 
     def _reply_timestamp(self, write: EventualWrite) -> None:
         version, is_absent = self._stamp(write, self._registers.get(write.key).latest)
         write.request.reply(m.TimestampReply(write.request.number, stamp_pack(version, is_absent)))
-
-    def _write(self, rpc: Rpc, write: EventualWrite, timestamp: bytes) -> Steps:
-        """Run an eventual write: assign or validate its version, send it to the replicas, and reply."""
-        request, placement, peers = write.request, write.placement, self._peers
-        if not self._can_reach(rpc, write):
-            return
-        if timestamp:
-            version, is_absent = stamp_unpack(timestamp)
-            if not (yield from self._is_acceptable(rpc, write, version)):
-                return
-        else:
-            if not self._is_clear(write.key, write.token) and not (yield from self._wait_until_clear(rpc, write)):
-                return
-            version, is_absent = self._stamp(write, self._registers.get(write.key).latest)
-        if placement.epoch != peers.view.epoch and not self._can_reach(rpc, write):
-            return
-        key, placement, entry = write.key, write.placement, write.entry(version, is_absent=is_absent)
-        request.may_have_effect = True
-        self._hints.on_send(key, placement.members)
-        # if the local disk will reject the write, other replicas must acknowledge it
-        if write.w > 1 or self._disk.is_write_stalled:
-            yield from self._gather_acks(rpc, write, version, entry, "")
-            return
-        # The local acknowledgement is enough, and the next read here sees the write. The other replicas do not reply.
-        may_be_kept = peers.send(placement.others, m.Entry(0, placement.epoch, key, entry)) != 0
-        rpc.send(self._local_only, write.deadline_s, m.Entry, key, entry)
-        _, reply = yield NEXT_REPLY
-        if isinstance(reply, m.Written):
-            request.reply(m.Applied(request.number, version, reply.superseded))
-        elif isinstance(reply, m.Refused):
-            yield from self._gather_acks(rpc, write, version, entry, reply.code, may_be_kept)
-        else:
-            request.reply_unknown()
-
-    def _gather_acks(
-        self,
-        rpc: Rpc,
-        write: EventualWrite,
-        version: Version,
-        entry: Entry,
-        refusal: str,
-        may_be_kept: bool = False,
-    ) -> Steps:
-        """Send `entry` to the replicas, and reply once W have stored it, including the local one if it can.
-
-        If the ring changes and too few replicas remain in the write's epoch, the same entry is sent to the new replicas
-        (R40).
-
-        `refusal` is the code with which the local replica has already rejected the entry, or "". `may_be_kept` is true
-        if the entry was already sent to other replicas without requesting an acknowledgement.
-        """
-        request, local, w = write.request, self._peers.view.local_bit, max(1, write.w)
-        left = write.placement.members & ~(local if refusal else 0)
-        kept = superseded = 0
-        has_moved = False
-        rpc.send(
-            write.placement.others if refusal else write.placement.owners, write.deadline_s, m.Entry, write.key, entry
-        )
-        while left:
-            index, reply = yield NEXT_REPLY
-            left &= ~(1 << index)
-            if isinstance(reply, m.Written):
-                kept |= 1 << index
-                superseded |= reply.superseded
-            elif rpc.has_moved(reply) or (
-                reply is UNSENT and write.placement.voters.lacks_only_joining(self._peers.up)
-            ):
-                has_moved, may_be_kept = True, may_be_kept or reply is LOST
-                self._hints.note(write.key, 1 << index)
-            elif reply is LOST or reply is EXPIRED:
-                may_be_kept = True
-            elif reply is not UNSENT:
-                refusal = reply.code if isinstance(reply, m.Refused) else codes.OVERLOADED
-            voters = write.placement.voters
-            if voters.includes_at_least(kept, w) and (not left & local or reply is EXPIRED):
-                request.reply(m.Applied(request.number, version, superseded))
-                return
-            if (
-                has_moved
-                and not voters.includes_at_least(kept | left, w)
-                and self._clock.monotonic_s() < write.deadline_s
-            ):
-                yield from sleep(MOVED_S)
-                placement = write.placement = rpc.place(write.key)
-                may_be_kept = may_be_kept or kept > 0
-                left, kept, has_moved = placement.members, 0, False
-                rpc.send(placement.owners, write.deadline_s, m.Entry, write.key, entry)
-                continue
-            if reply is EXPIRED or (not voters.includes_at_least(kept | left, w) and (kept or may_be_kept)):
-                request.reply_unknown()
-                return
-        # No replica has stored the write.
-        if refusal in _REFUSALS:
-            request.fail(refusal)
-        else:
-            request.fail_no_quorum(self._peers, write.placement, w, is_write=True)
 
     # -- timestamps
 
@@ -260,14 +186,9 @@ class Eventual:
             or has_write_intent(latest)
         )
 
-    def _wait_until_clear(self, rpc: Rpc, write: EventualWrite) -> Waiting[bool]:
-        """Wait for any undecided proposal or write intent on the key, so that the write can be assigned its version.
-
-        Return False if the request has failed meanwhile.
-        """
+    def _when_clear(self, rpc: Rpc, write: EventualWrite, proceed: Callable[[EventualWrite], None]) -> Steps:
+        """Wait for any undecided proposal or write intent on the key, then call `proceed` unless the request failed."""
         key, request = write.key, write.request
-        if not self._can_reach(rpc, write):
-            return False
         yield from self._until_decided(rpc, write)
         if request.is_open and has_write_intent(self._registers.get(key).latest):
             yield from self._strong.until_free(rpc, key, write.deadline_s)
@@ -275,21 +196,21 @@ class Eventual:
             yield from self._read_strongly(rpc, write)
             if _is_unconfirmed(write.token, self._registers.get(key).latest):
                 write.token = NO_VERSION  # not a chosen change of this cluster, so it must not be a base
-        return request.is_open and self._can_reach(rpc, write)
+        if request.is_open and self._can_reach(write):
+            proceed(write)
 
-    def _can_reach(self, rpc: Rpc, write: EventualWrite) -> bool:
+    def _can_reach(self, write: EventualWrite) -> bool:
         """Return whether W replicas in the current ring are connected.
 
         If not, fail the request as not applied (R67).
         """
-        if write.placement.epoch != self._peers.view.epoch:
-            write.placement = rpc.place(write.key)
-        is_possible = write.placement.is_local and write.placement.voters.includes_at_least(
-            self._peers.up, max(1, write.w)
-        )
-        if not is_possible:
-            write.request.fail_no_quorum(self._peers, write.placement, max(1, write.w), is_write=True)
-        return is_possible
+        placement = write.placement
+        if placement.epoch != self._peers.view.epoch:
+            placement = write.placement = self._peers.view.of_key(write.key)
+        if placement.is_local and placement.voters.includes_at_least(self._peers.up, write.w):
+            return True
+        write.request.fail_no_quorum(self._peers, placement, write.w, is_write=True)
+        return False
 
     def _stamp(self, write: EventualWrite, key_state: KeyState) -> tuple[Version, bool]:
         """Return a new version for a write on top of `key_state`, and whether it builds on an absent key."""
@@ -298,7 +219,7 @@ class Eventual:
         held = entry_version(overlay)
         if version_base_ballot(held) > (version_base_ballot(committed) or NO_BASE_BALLOT):
             base, is_absent = held, entry_is_absent_based(overlay)  # the overlay is based on a later chosen change
-        above = max(map(version_timestamp, (held, write.token, committed, key_state.accepted.version)))
+        above = greatest_timestamp((held, write.token, committed, key_state.accepted.version))
         timestamp = self._hlc.issue(self._clock.wall_ms(), above)
         return version_eventual(version_base_ballot(base), timestamp, self._hlc.writer), is_absent
 
@@ -319,7 +240,7 @@ class Eventual:
             register, now_s = self._registers.get(write.key), self._clock.monotonic_s()
             if now_s > write.deadline_s:
                 write.request.fail(codes.DEADLINE_EXCEEDED)
-            if not (write.request.is_open and self._can_reach(rpc, write)):
+            if not (write.request.is_open and self._can_reach(write)):
                 return
 
     def _read_strongly(self, rpc: Rpc, write: EventualWrite) -> Waiting[bytes | None]:
@@ -334,12 +255,8 @@ class Eventual:
             return None
         return result.body
 
-    def _is_acceptable(self, rpc: Rpc, write: EventualWrite, version: Version) -> Waiting[bool]:
-        """Return whether the client-supplied `version` is valid; if it is not, fail the request.
-
-        A client may resend a write with the same version any number of times (R25). A version that no coordinator
-        issued is rejected, because the ballot in it could outrank every future ballot (R7).
-        """
+    def _is_in_range(self, write: EventualWrite, version: Version) -> bool:
+        """Return whether a node could have issued the client-supplied `version` recently; if not, fail the request."""
         request, timestamp, now_ms = write.request, version_timestamp(version), self._clock.wall_ms()
         if now_ms - timestamp_to_ms(timestamp) > 1000 * write.placement.store.gc_grace_s:
             request.fail(codes.INVALID_REQUEST, "timestamp is older than gc_grace; the key may have been purged since")
@@ -347,14 +264,24 @@ class Eventual:
             request.fail(
                 codes.INVALID_REQUEST, "invalid timestamp: too far in the future to have been issued by a node"
             )
-        elif _is_unconfirmed(version, self._registers.get(write.key).latest):
-            body = yield from self._read_strongly(rpc, write)
-            is_newer = body is not None and version_base_ballot(body_version(body)) < version_base_ballot(version)
-            if is_newer and _is_unconfirmed(version, self._registers.get(write.key).latest):
-                request.fail(
-                    codes.INVALID_REQUEST, "invalid timestamp: it refers to a strong write that no replica has"
-                )
         return request.is_open
+
+    def _write_when_confirmed(self, rpc: Rpc, write: EventualWrite, version: Version) -> Steps:
+        """Submit a write once a strong read has confirmed the base of its client-supplied `version`.
+
+        A client may resend a write with the same version any number of times (R25). A version that no coordinator
+        issued is rejected, because the ballot in it could outrank every future ballot (R7).
+        """
+        body = yield from self._read_strongly(rpc, write)
+        if body is None:
+            return
+        is_newer = version_base_ballot(body_version(body)) < version_base_ballot(version)
+        if is_newer and _is_unconfirmed(version, self._registers.get(write.key).latest):
+            write.request.fail(
+                codes.INVALID_REQUEST, "invalid timestamp: it refers to a strong write that no replica has"
+            )
+        elif self._can_reach(write):
+            self._replication.submit(write)
 
     # -- writes at a node that is not a replica
 
@@ -376,7 +303,8 @@ class Eventual:
             return
         timestamp = self._hlc.issue(self._clock.wall_ms(), version_timestamp(write.token))
         version = version_eventual(NO_BASE_BALLOT, timestamp, self._hlc.writer)
-        entry, is_synced = write.entry(version, is_absent=True), placement.store.durability == "fsync"
+        write.assign(version, True)
+        entry, is_synced = write.entry, placement.store.durability == "fsync"
         rpc.renew(write.deadline_s)
         request.may_have_effect = True
         stored: Inbox[bool] = Inbox(rpc)

@@ -145,6 +145,15 @@ def version_timestamp(version: Version) -> int:
     return int.from_bytes(version[BALLOT_BYTES : BALLOT_BYTES + 8], "big")
 
 
+def greatest_timestamp(versions: tuple[Version, ...]) -> int:
+    """Return the greatest HLC timestamp among `versions`, which may be empty strings."""
+    greatest = 0
+    for version in versions:
+        if version:
+            greatest = max(greatest, version_timestamp(version))
+    return greatest
+
+
 def version_origin(version: Version) -> bytes:
     """Return the last field of a version: the writer of an eventual write, or the index of a strong one."""
     return version[-8:]

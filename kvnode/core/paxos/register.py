@@ -76,6 +76,8 @@ class Verdict(IntEnum):
     """A purge step arrived too early."""
     GONE = 10
     """The key was already purged: it is absent, and the purge floor is at or above the purge step's ballot."""
+    STALE = 11
+    """The eventual write is older than gc_grace, and may predate a purged delete (R37)."""
 
 
 class Register:

@@ -215,6 +215,8 @@ _FORMATTERS: Final[dict[type[m.Message], Callable[[_Timeline, Any], str]]] = {
     m.Read: lambda timeline, message: "full state" if message.what else "digest",
     m.Digest: _Timeline._digest,
     m.Entry: lambda timeline, message: timeline._body(message.entry[1:]),
+    m.Entries: lambda timeline, message: ", ".join(timeline._body(entry[1:]) for entry in message.entries),
+    m.EntriesReply: lambda timeline, message: "as a stand-in" if message.is_standing_in else "",
     m.Written: lambda timeline, message: "superseded" if message.superseded else "",
     m.Refused: lambda timeline, message: str(message.code),
     m.Failed: lambda timeline, message: f"{message.code}, {message.outcome}",

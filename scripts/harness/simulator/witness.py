@@ -44,7 +44,7 @@ def witness(host: SimHost, oracle: Oracle) -> None:
         return
     table, replica = host.node._table, host.replica
     oracle.on_start(replica, host.node.registers._restart_promise, host.node.registers.floors)
-    prepare, accept, store, remove = table[m.Prepare], table[m.Accept], table[m.Entry], table[m.Remove]
+    prepare, accept, remove = table[m.Prepare], table[m.Accept], table[m.Remove]
 
     def on_prepare(link: Any, message: m.Prepare) -> None:
         key, ballot = message.key, message.ballot
@@ -56,10 +56,6 @@ def witness(host: SimHost, oracle: Oracle) -> None:
             oracle.on_promised(replica, message.key, message.next_ballot)
 
         accept(_WitnessedLink(link, m.Accepted, on_yes), message)
-
-    def on_entry(link: Any, message: m.Entry) -> None:
-        oracle.on_entry(message.key, Entry(message.entry))
-        store(link, message)
 
     def on_remove(link: Any, message: m.Remove) -> None:
         key = message.key
@@ -90,8 +86,24 @@ def witness(host: SimHost, oracle: Oracle) -> None:
     eventual._reply_from_local = on_local_read  # type: ignore[method-assign]
     _observe_proposals(host, oracle)
     _observe_rings(host, oracle)
-    table[m.Prepare], table[m.Accept], table[m.Entry] = on_prepare, on_accept, on_entry
-    table[m.Remove] = on_remove
+    _observe_entries(host, oracle)
+    table[m.Prepare], table[m.Accept], table[m.Remove] = on_prepare, on_accept, on_remove
+
+
+def _observe_entries(host: SimHost, oracle: Oracle) -> None:
+    table = host.node._table
+    store, store_batch = table[m.Entry], table[m.Entries]
+
+    def on_entry(link: Any, message: m.Entry) -> None:
+        oracle.on_entry(message.key, Entry(message.entry))
+        store(link, message)
+
+    def on_entries(link: Any, message: m.Entries) -> None:
+        for key, entry in zip(message.keys, message.entries, strict=True):
+            oracle.on_entry(key, Entry(entry))
+        store_batch(link, message)
+
+    table[m.Entry], table[m.Entries] = on_entry, on_entries
 
 
 def _observe_rings(host: SimHost, oracle: Oracle) -> None:

@@ -11,7 +11,7 @@ from world import Call, World, name_of
 
 from kvclient.wire import messages as m
 from kvnode.coordinator import explain
-from kvnode.coordinator.eventual.lww import Eventual
+from kvnode.coordinator.eventual.replication import Replication
 from kvnode.core.model.operation import Operation
 from kvnode.core.paxos import change
 from kvnode.core.paxos.register import InvariantViolation, Register
@@ -86,7 +86,7 @@ def test_an_error_after_sending_gives_an_unknown_outcome(world: World, monkeypat
     def raising(*arguments: Any) -> None:
         raise InjectedError("after the entry was sent to the others")
 
-    monkeypatch.setattr(Eventual, "_gather_acks", raising)
+    monkeypatch.setattr(Replication, "complete", raising)
     failed_alone(world, world.write("k", b"v", w=2), "unknown")
 
 

@@ -43,6 +43,8 @@ def messages_for(key: bytes) -> list[m.Message]:
         m.Read(1, EPOCH, key, 1),
         m.ReadMany(1, EPOCH, [key]),
         m.Entry(1, EPOCH, key, ENTRY),
+        m.Entries(1, EPOCH, [key], [ENTRY], 0),
+        m.Entries(1, EPOCH, [key], [ENTRY], 1),
         m.Repair(0, EPOCH, key, ENTRY),
         m.Hints(1, EPOCH, [key, BALLOT, BODY, b"", ENTRY]),
         m.Records(1, EPOCH, [key, BALLOT, BODY, b"", ENTRY]),
@@ -92,6 +94,8 @@ def test_a_field_of_the_wrong_size_is_never_stored(short: bytes) -> None:
         m.Hints(1, EPOCH, [key, *v, short, b""]),
         m.Records(1, EPOCH, [key, *v, short, b""]),
         m.Entry(1, EPOCH, key, b"\1"),
+        m.Entries(1, EPOCH, [key], [b"\1"], 0),
+        m.Entries(1, EPOCH, [key, key], [ENTRY], 0),
         m.Entry(1, EPOCH, key, b"\3" + ENTRY[1:]),  # the CRDT flag on a plain value
     ]:
         assert not send(world, message), message

@@ -63,7 +63,7 @@ def wall_clock_replaces_ballot_time(patch: Patcher) -> None:
 
 def quorum_reachability_is_not_checked(patch: Patcher) -> None:
     patch.setattr(Voters, "can_complete_round", lambda voters, nodes, targets=0: True)
-    patch.setattr(Eventual, "_can_reach", lambda eventual, rpc, write: True)
+    patch.setattr(Eventual, "_can_reach", lambda eventual, write: True)
 
 
 def expiry_uses_reader_clock(patch: Patcher) -> None:

@@ -1,0 +1,105 @@
+"""Read-your-writes at a coordinator that has acknowledged an eventual write before its own copy was durable (R29).
+
+A replica exposes only durable state (R6), so until its disk catches up it would answer a read of such a key with the
+previous value. The read is therefore forwarded to a replica that acknowledged the write. If none replies, or if the
+read was itself forwarded, it waits for the local disk until its deadline.
+
+At most `KEYS_MAX` keys are tracked. Beyond that, the key that was written longest ago is read locally again.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from functools import partial
+from typing import Final, NamedTuple
+
+from kvclient.wire import codes
+from kvclient.wire import messages as m
+from kvclient.wire.values import Version
+from kvnode.cluster.rpc import NEXT_REPLY, Rpc, RpcTable, Steps, sleep
+from kvnode.coordinator.request import Request
+from kvnode.replica.register_cache import Registers
+from kvnode.runtime import Clock
+
+KEYS_MAX: Final = 65_536
+_REPLY_S: Final = 1.0
+"""How long a forwarded read waits for one replica before it tries the next, or the local copy if that has caught up."""
+_POLL_S: Final = 0.02
+
+
+class _Unsynced(NamedTuple):
+    version: Version
+    holders: int
+    """Bitmask of the replicas that have acknowledged the write."""
+    barrier: int
+    """The number of the first write barrier that follows the write."""
+
+
+class UnsyncedWrites:
+    """The keys with an acknowledged write that is not on the local disk yet."""
+
+    def __init__(self, rpcs: RpcTable, registers: Registers, clock: Clock) -> None:
+        self._rpcs = rpcs
+        self._peers = rpcs.peers
+        self._registers = registers
+        self._clock = clock
+        self.keys: OrderedDict[bytes, _Unsynced] = OrderedDict()
+        self._barriers = 0
+        """Number of write barriers begun. Exactly one is outstanding while `keys` is not empty."""
+
+    def add(self, key: bytes, version: Version, holders: int) -> None:
+        """Record that the replicas in the bitmask `holders` have `version` of `key` on disk, and this one may not."""
+        keys = self.keys
+        earlier = keys.get(key)
+        if earlier is not None and earlier.version > version:
+            return
+        is_first = not keys
+        keys[key] = _Unsynced(version, holders, self._barriers + 1)
+        keys.move_to_end(key)
+        if len(keys) > KEYS_MAX:
+            keys.popitem(last=False)
+        if is_first:
+            self._begin_barrier()
+
+    def _begin_barrier(self) -> None:
+        self._barriers += 1
+        self._registers.when_written(partial(self._on_barrier, self._barriers))
+
+    def _on_barrier(self, number: int) -> None:
+        keys = self.keys
+        while keys and next(iter(keys.values())).barrier <= number:
+            keys.popitem(last=False)
+        if keys:
+            self._begin_barrier()
+
+    def read(self, request: Request, key: bytes, get: m.Get, read_locally: Callable[[], None]) -> None:
+        """Answer `get` from a replica that has the key's write, or call `read_locally` once this one has it."""
+        rpc = self._rpcs.begin(request)
+        rpc.run(self._read(rpc, request, key, get, read_locally))
+
+    def _read(self, rpc: Rpc, request: Request, key: bytes, get: m.Get, read_locally: Callable[[], None]) -> Steps:
+        deadline_s, tried = request.started_s + get.timeout_ms / 1000, 0
+        while (unsynced := self.keys.get(key)) is not None:
+            now_s = self._clock.monotonic_s()
+            if now_s >= deadline_s:
+                request.fail(codes.DEADLINE_EXCEEDED)
+                return
+            untried = 0 if request.is_forwarded else unsynced.holders & self._peers.up & ~tried
+            if not untried:
+                tried = 0
+                yield from sleep(_POLL_S)
+                continue
+            target = (untried & ~self._peers.suspected or untried).bit_length() - 1
+            tried |= 1 << target
+            rpc.send((target,), min(deadline_s, now_s + _REPLY_S), _forward, get)
+            _, reply = yield NEXT_REPLY
+            if isinstance(reply, m.ForwardReply) and isinstance(reply.answer, m.ItemReply | m.Failed):
+                reply.answer.number = request.number
+                request.reply(reply.answer)
+                return
+        read_locally()
+
+
+def _forward(number: int, epoch: int, get: m.Get) -> m.Forward:
+    return m.Forward(number, get)

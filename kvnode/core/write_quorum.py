@@ -1,0 +1,74 @@
+"""The acknowledgements of an eventual write: Dynamo's W quorum, with stand-ins for a slow coordinator (R21, R29).
+
+The same count serves one write and a batch of writes to the same replicas. Sets of nodes are bitmasks.
+
+A write needs W durable copies. The coordinator's own copy must be among them, so that its next read shows the write,
+unless it rejected the write or a *stand-in* has acknowledged it. A stand-in is a replica that has also stored a hint
+for every other replica, so that it can do the coordinator's repair work if that node crashes before its sync.
+"""
+
+from __future__ import annotations
+
+from kvnode.core.quorum import Voters
+
+
+class WriteAcks:
+    """Counts the replies to an eventual write in one epoch."""
+
+    __slots__ = ("_local", "_voters", "_w", "awaited", "holders", "may_be_kept", "stand_ins")
+
+    def __init__(self, voters: Voters, w: int, local: int, may_be_kept: bool) -> None:
+        """`local` is the coordinator's bit. `may_be_kept` is true if the write was already sent in another count."""
+        self._voters = voters
+        self._w = w
+        self._local = local
+        self.awaited = 0
+        """The replicas whose replies are outstanding."""
+        self.holders = 0
+        """The replicas that have the write, or a greater version, on disk."""
+        self.stand_ins = 0
+        self.may_be_kept = may_be_kept
+        """False only while no replica has stored the write, apart from those in `awaited`."""
+
+    def on_stored(self, replica: int, is_stand_in: bool) -> None:
+        """Count the acknowledgement of the node with index `replica`."""
+        bit = 1 << replica
+        self.awaited &= ~bit
+        self.holders |= bit
+        self.may_be_kept = True
+        if is_stand_in:
+            self.stand_ins |= bit
+
+    def on_rejected(self, replica: int) -> None:
+        """Count a replica that has not stored the write and never will."""
+        self.awaited &= ~(1 << replica)
+
+    def on_unknown(self, replica: int) -> None:
+        """Count a replica that will not acknowledge the write, but may have stored it."""
+        self.awaited &= ~(1 << replica)
+        self.may_be_kept = True
+
+    def abandon(self) -> None:
+        """Stop waiting for the outstanding replies."""
+        self.may_be_kept = self.may_be_kept or self.awaited != 0
+        self.awaited = 0
+
+    @property
+    def awaits_local(self) -> bool:
+        """True while the coordinator's own copy is on its way to the disk."""
+        return self.awaited & self._local != 0
+
+    @property
+    def won(self) -> bool:
+        """True once the client may be told that the write is applied."""
+        return (self.stand_ins != 0 or not self.awaits_local) and self._suffice(self.holders)
+
+    @property
+    def lost(self) -> bool:
+        """True once W acknowledgements have become impossible."""
+        return not self._suffice(self.holders | self.awaited)
+
+    def _suffice(self, replicas: int) -> bool:
+        if self._w == 1 and replicas & self._local & self._voters.members:
+            return True  # even in a joint ring, because a replica that leaves passes on its writes (R41, R43)
+        return self._voters.includes_at_least(replicas, self._w)
