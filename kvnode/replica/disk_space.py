@@ -33,15 +33,19 @@ class DiskSpace:
 
     @property
     def is_write_stalled(self) -> bool:
-        """Whether normal writes must be rejected: free space is down to the reserve, or the backlog is too long."""
+        """Whether normal writes must be rejected: free space is down to the reserve, or the disk is too slow."""
+        return self._is_too_slow or not (self._groups.has_space or self._engine.writable)
+
+    @property
+    def _is_too_slow(self) -> bool:
         groups = self._groups
-        return groups.backlog_bytes > BACKLOG_BYTES_MAX or not (groups.has_space or self._engine.writable)
+        return groups.is_behind or groups.backlog_bytes > BACKLOG_BYTES_MAX
 
     @property
     def may_free(self) -> bool:
         """Whether the disk accepts writes that free space."""
         engine = self._engine
-        return self._groups.backlog_bytes <= BACKLOG_BYTES_MAX and (engine.writable or engine.has_reserve)
+        return not self._is_too_slow and (engine.writable or engine.has_reserve)
 
     def may_purge(self, key_state: KeyState, now_ms: int) -> bool:
         """Return whether a Paxos round may write to a nearly full disk in order to purge a key.
@@ -68,4 +72,6 @@ class DiskSpace:
         """Return the message that explains why writes are being rejected."""
         if not self._engine.writable:
             return "disk full: free space is down to the reserve (disk_reserve_bytes)"
+        if self._groups.is_behind:
+            return "disk too slow: the write-ahead log is full until RocksDB has stored its earlier rows"
         return f"disk too slow: more than {BACKLOG_BYTES_MAX} bytes are waiting to be written"

@@ -13,14 +13,13 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal, get_args
-
-from rocksdict import Rdict
+from typing import Any, Literal, cast, get_args
 
 from kvclient.errors import ConfigError
 from kvclient.net.files import read_json
 from kvnode.runtime import RealClock
-from kvnode.storage.group_commit import Group
+from kvnode.storage.log_format import Rows
+from kvnode.storage.log_writer import LogWriter
 from kvnode.storage.rocksdb import RocksEngine
 
 POLL_S = 0.02
@@ -91,38 +90,43 @@ class FaultyEngine(RocksEngine):
 
     faults = HEALTHY
 
-    def __init__(self, database: Rdict, *arguments: Any) -> None:
-        super().__init__(FaultyDatabase(database, self), *arguments)  # type: ignore[arg-type]
+    def __init__(self, log: LogWriter, *arguments: Any) -> None:
+        super().__init__(cast(LogWriter, FaultyLog(log, self)), *arguments)
 
     def apply(self, faults: Faults) -> None:
         """Replace the injected faults."""
         self.faults = faults
         self.space.appears_full = faults.is_full
 
-    def _write(self, group: Group) -> None:
-        if group.sync and self.faults.sync_failure == "lost":
-            group.rows.clear()
-        super()._write(group)
 
+class FaultyLog:
+    """A wrapper of the write-ahead log that delays or fails its syncs."""
 
-class FaultyDatabase:
-    """A database wrapper that delays or fails syncs of the write-ahead log."""
-
-    def __init__(self, database: Rdict, engine: FaultyEngine) -> None:
-        self._database = database
+    def __init__(self, log: LogWriter, engine: FaultyEngine) -> None:
+        self._log = log
         self._engine = engine
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._database, name)
+        return getattr(self._log, name)
 
-    def flush_wal(self, sync: bool) -> None:
-        """Sync the write-ahead log, applying any injected failure or delay."""
-        faults = self._engine.faults
-        if faults.sync_failure:
-            raise OSError(5, "Input/output error (injected fault)")
-        self._database.flush_wal(sync)
-        if faults.sync_delay_s:
-            time.sleep(faults.sync_delay_s)
+    def append(self, rows: Rows, sync: bool) -> None:
+        """Append a record, applying any injected failure or delay."""
+        faults = self._engine.faults if sync else HEALTHY
+        if faults.sync_failure != "lost":
+            self._log.append(rows, sync)
+        _apply_to_sync(faults)
+
+    def sync(self) -> None:
+        """Sync the log before a clean shutdown, applying any injected failure or delay."""
+        self._log.sync()
+        _apply_to_sync(self._engine.faults)
+
+
+def _apply_to_sync(faults: Faults) -> None:
+    if faults.sync_failure:
+        raise OSError(5, "Input/output error (injected fault)")
+    if faults.sync_delay_s:
+        time.sleep(faults.sync_delay_s)
 
 
 class FaultInjector:
@@ -136,9 +140,9 @@ class FaultInjector:
         self.engine: FaultyEngine | None = None
         self.poll()
 
-    def open_engine(self, *where: Any, create: bool) -> FaultyEngine:
+    def open_engine(self, *where: Any, **options: bool) -> FaultyEngine:
         """Open a storage engine that this injector controls. Takes the arguments of `RocksEngine.open`."""
-        self.engine = FaultyEngine.open(*where, create=create)
+        self.engine = FaultyEngine.open(*where, **options)
         self.engine.apply(load(self._path))
         return self.engine
 

@@ -117,6 +117,7 @@ async def run(config: Config, node_id: str, reread: Callable[[], Config], *, acc
             lambda error: die(f"a write to disk failed and cannot be retried safely: {error}"),
             loop,
             create=not directory.identity.has_rows,
+            may_have_lost=directory.may_have_lost,
         )
         directory.mark_rows()
         first = bootstrap.first_epoch(config, node_id)

@@ -112,7 +112,8 @@ class SimDisk(MemoryDisk):
     def _notify(self, listener: OnRow, group: Group) -> None:
         for key, row in group.rows.items():
             if not key.startswith(row_codec.META_PREFIX):
-                listener(self.index, key, EMPTY_KEY_STATE if row is None else row_codec.decode(key, row))
+                state = EMPTY_KEY_STATE if row is None else row_codec.decode(key, row_codec.with_checksum(key, row))
+                listener(self.index, key, state)
 
     def flip_bit(self, key: bytes | None = None) -> bytes:
         """Flip a random bit in the stored row `key`, or in a random row if `key` is None. Return the row's key."""

@@ -40,6 +40,9 @@ CHANGED_FORMAT = 3
 """Format of a directory whose node has seen a membership change. It locks out older releases, which would use the ring
 from the cluster file (R39).
 """
+_LOGGED_FORMATS = {FORMAT: 4, CHANGED_FORMAT: 5}
+"""What each format becomes while the write-ahead log may hold rows. Older releases would ignore those rows (R93)."""
+_CLOSED_FORMATS = {logged: closed for closed, logged in _LOGGED_FORMATS.items()}
 NODE_ID_BITS = 64
 
 
@@ -126,11 +129,13 @@ class DataDirectory:
         return self.path / "rows"
 
     def mark_rows(self) -> None:
-        """Durably record that the engine's files exist. Call this after opening the engine and before
-        storing anything.
+        """Durably record that the engine's files exist and that its log is in use.
+
+        Call this after opening the engine and before storing anything.
         """
-        if not self.identity.has_rows:
-            self._replace(has_rows=True)
+        logged = _LOGGED_FORMATS.get(self.identity.format, self.identity.format)
+        if not self.identity.has_rows or self.identity.format != logged:
+            self._replace(has_rows=True, format=logged)
 
     def mark_bound(self) -> None:
         """Durably record that more than half of the other nodes have stored this node's name and id."""
@@ -139,14 +144,15 @@ class DataDirectory:
 
     def save_ring(self, fields: dict[str, Any]) -> None:
         """Durably save the ring that this node serves in `ring.json`, if it has changed."""
-        if fields["epoch"] > 1 and self.identity.format != CHANGED_FORMAT:
-            self._replace(format=CHANGED_FORMAT)
+        changed = _LOGGED_FORMATS[CHANGED_FORMAT] if self.identity.format in _CLOSED_FORMATS else CHANGED_FORMAT
+        if fields["epoch"] > 1 and self.identity.format != changed:
+            self._replace(format=changed)
         if read_ring(self.path) != fields:
             _write(self.path, RING_FILE, fields)
 
     def mark_clean(self) -> None:
         """Durably record a clean shutdown. Call this after the engine has closed without an error."""
-        self._replace(clean=True)
+        self._replace(clean=True, format=_CLOSED_FORMATS.get(self.identity.format, self.identity.format))
 
     def close(self) -> None:
         """Release the lock."""
@@ -294,10 +300,10 @@ def _read_identity(path: Path) -> DirectoryIdentity | None:
             return None
         if fields.get("format") == 1:
             return DirectoryIdentity(**{**_verified(fields), "format": FORMAT, "since": fields["incarnation"] + 1})
-        if fields.get("format") not in (FORMAT, CHANGED_FORMAT):
+        if fields.get("format") not in (*_LOGGED_FORMATS, *_CLOSED_FORMATS):
             raise StorageError(
                 f"the data directory {path} has format {fields.get('format')}, but this version reads up to"
-                f" {CHANGED_FORMAT}; use the version of kvnode that wrote it"
+                f" {max(_CLOSED_FORMATS)}; use the version of kvnode that wrote it"
             )
         return DirectoryIdentity(**_verified(fields))
     except (ValueError, TypeError) as error:

@@ -10,7 +10,7 @@ Invariants:
 
 A group holds at most `GROUP_ROWS_MAX` rows and about `GROUP_BYTES_MAX` bytes, so that a burst cannot make one sync take
 seconds. Further rows wait in later groups. No row is rejected here; callers apply backpressure based on
-`backlog_bytes`.
+`backlog_bytes` and `is_behind`.
 
 Sources: the measurements in the decision record `0001-rocksdb.md`; PostgreSQL's "fsyncgate" for crashing instead of
 retrying.
@@ -43,7 +43,7 @@ class Group:
 
     def __init__(self) -> None:
         self.rows: dict[bytes, bytes | None] = {}
-        """Encoded rows by key. None removes the row."""
+        """Encoded rows by key, without their checksums. None removes the row."""
         self.callbacks: list[Callback] = []
         self.bytes = 0
         self.sync = False
@@ -78,6 +78,10 @@ class GroupCommitter:
         """Total size of the rows whose group has not completed."""
         self.has_space = True
         """False while free disk space is below the reserve. The engine updates it."""
+        self.is_behind = False
+        """True while the database cannot take rows as fast as they are logged (R94). The engine updates it."""
+        self.completed_count = 0
+        """The number of groups that have completed."""
         self._idle: asyncio.Future[None] | None = None
         """Resolved when no write is pending; `close` waits for it."""
         self._is_closed = False
@@ -87,9 +91,14 @@ class GroupCommitter:
         """True if no write is pending or in progress, or if a write has failed."""
         return self.failure is not None or not (self._scheduled or self._written or self._full or self._open.rows)
 
+    def pending_keys(self) -> list[bytes]:
+        """Return the keys of all groups that have not completed. A scan may not see their rows yet."""
+        groups = [*self._full, self._open] if self._written is None else [self._written, *self._full, self._open]
+        return [key for group in groups for key in group.rows]
+
     def put(self, key: bytes, state: KeyState, *, sync: bool, callback: Callback | None) -> None:
         """Encode a key's state and add it to the open group."""
-        self.add(key, row_codec.encode(key, state), sync, callback)
+        self.add(key, row_codec.content(state), sync, callback)
 
     def remove(self, key: bytes, *, sync: bool, callback: Callback | None) -> None:
         """Add the removal of a row to the open group."""
@@ -97,8 +106,7 @@ class GroupCommitter:
 
     def put_meta(self, name: str, value: bytes, *, sync: bool, callback: Callback | None) -> None:
         """Add a metadata value to the open group."""
-        key = row_codec.meta_key(name)
-        self.add(key, row_codec.encode_meta(key, value), sync, callback)
+        self.add(row_codec.meta_key(name), row_codec.meta_content(value), sync, callback)
 
     def remove_meta(self, name: str, *, sync: bool, callback: Callback | None) -> None:
         """Add the removal of a metadata value to the open group."""
@@ -135,6 +143,7 @@ class GroupCommitter:
         if group is None or self.failure is not None:
             return
         self._written = None
+        self.completed_count += 1
         self.backlog_bytes -= group.bytes
         if not self._scheduled and (self._full or self._open.rows):
             self._scheduled = True

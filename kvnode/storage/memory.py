@@ -35,7 +35,7 @@ class MemoryDisk:
         undo: dict[bytes, bytes | None] = {}
         for key, row in group.rows.items():
             undo[key] = self.rows.get(key)
-            self._set(key, row)
+            self._set(key, None if row is None else row_codec.with_checksum(key, row))
         self.unsynced.append(undo)
 
     def sync(self) -> None:

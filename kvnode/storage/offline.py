@@ -1,8 +1,10 @@
 """Read every intact row of a stopped node's database, without changing a byte of its directory.
 
 Even a read-only open through rocksdict rewrites a file, so the database is opened in a temporary directory. That holds
-links to the table files, and copies of the write-ahead logs without their damaged records. A table file that
+links to the table files, and copies of RocksDB's own logs without their damaged records. A table file that
 cannot be opened would make every iterator fail, so it is removed from a copy of the manifest.
+
+The intact records of the node's own log are read into memory, and take precedence over the database.
 
 An iterator stops at a corrupt block, and a sparse table's block can span many intact rows of the other tables. The
 reader therefore bisects for the next key at which an iterator works, and reads the range up to it without block
@@ -26,14 +28,17 @@ from tempfile import TemporaryDirectory, TemporaryFile
 from rocksdict import AccessType, Options, Rdict, ReadOptions
 
 from kvnode.core.model.record import KeyState
-from kvnode.storage import data_dir, row_codec
+from kvnode.storage import data_dir, log_recovery, row_codec
 from kvnode.storage.errors import DamagedRow, StorageError
+from kvnode.storage.log_files import LogFolder
+from kvnode.storage.log_format import CHECKPOINT_KEY, Checkpoint
+from kvnode.storage.pending_rows import PendingRows, overlay
 from kvnode.storage.wal_salvage import LogCopier, copy_manifest
 
 _LINKED = ("CURRENT", "MANIFEST-*", "*.sst", "*.blob")
 _FILES_OPEN_MAX = 64
 """Table files kept open for each directory. A scan needs one for each level and each level-0 file."""
-_AFTER_ALL_KEYS = row_codec.META_PREFIX + b"\xff"
+_AFTER_ALL_KEYS = CHECKPOINT_KEY + b"\0"
 _BISECT_BYTES = 64
 """Precision of the search for the next readable key after a corrupt block, in bytes beyond a key's length."""
 _STALL_S = 60
@@ -49,7 +54,7 @@ class Damage:
     """Counts of the corrupt or missing data that the scans of one data directory have skipped."""
 
     rows: int = 0
-    """Rows that fail their checksum, and writes that are missing from the write-ahead log."""
+    """Rows that fail their checksum, and writes or records that are missing from a write-ahead log."""
     regions: int = 0
     """Unreadable blocks and files, which held an unknown number of rows."""
 
@@ -60,37 +65,47 @@ class Damage:
 class OfflineRows:
     """The rows of a stopped node. Every scan adds to `damage`."""
 
-    def __init__(self, database: Rdict, damage: Damage) -> None:
+    def __init__(self, database: Rdict, logged: PendingRows, damage: Damage) -> None:
         self._db = database
+        self._logged = logged
         self.damage = damage
 
     def uncounted(self) -> OfflineRows:
         """Return a reader of the same rows with separate damage counters, for a scan that must not add to `damage`."""
-        return OfflineRows(self._db, Damage())
+        return OfflineRows(self._db, self._logged, Damage())
 
     def scan(self) -> Iterator[tuple[bytes, KeyState]]:
         """Yield the intact rows in strictly increasing key order."""
-        last = b""
-        for key, row in self._readable(b"", row_codec.META_PREFIX):
+        for key, row in self._latest(b"", row_codec.META_PREFIX):
             try:
-                state = row_codec.decode(key, row)
+                yield key, row_codec.decode(key, row)
             except DamagedRow:
                 self.damage.rows += 1
-                continue
-            if key > last:  # a corrupt key can derail an iterator that ignores checksums
-                last = key
-                yield key, state
 
     def scan_meta(self, prefix: str) -> Iterator[tuple[str, bytes]]:
         """Yield the intact metadata values whose names start with `prefix`, with their names."""
         start = row_codec.meta_key(prefix)
-        for key, row in self._readable(start, start + b"\xff"):
+        for key, row in self._latest(start, start + b"\xff"):
             try:
                 value = row_codec.decode_meta(key, row)
             except DamagedRow:
                 self.damage.rows += 1
                 continue
             yield row_codec.meta_name(key), value
+
+    def _latest(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        items = overlay(iter(self._logged.snapshot(start, end) or ()), self._intact(start, end))
+        return ((key, row) for key, row in items if row is not None)
+
+    def _intact(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the database's rows that pass their checksums, in strictly increasing key order."""
+        last = b""
+        for key, row in self._readable(start, end):
+            if not row_codec.has_checksum(key, row):
+                self.damage.rows += 1
+            elif key > last:  # a corrupt key can derail an iterator that ignores checksums
+                last = key
+                yield key, row
 
     def _readable(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         while start < end and (stuck := (yield from _range(self._db, start, end, verify=True))) is not None:
@@ -188,6 +203,14 @@ def _drop_unusable_tables(scratch: Path) -> tuple[int, int]:
         dropped += 1
 
 
+def _checkpoint(database: Rdict) -> Checkpoint:
+    """Return the database's checkpoint, or the one before all generations if it is unreadable."""
+    try:
+        return Checkpoint.decode(database.get(CHECKPOINT_KEY))
+    except Exception:  # rocksdict raises the base class `Exception`.
+        return Checkpoint.decode(None)
+
+
 @contextmanager
 def _opening(rows: Path, scratch: str) -> Iterator[None]:
     try:
@@ -219,7 +242,10 @@ def read_stopped(directory: Path) -> Iterator[OfflineRows]:
         with _opening(rows, scratch):
             database = _open(scratch)
         try:
-            yield OfflineRows(database, Damage(rows=copier.lost, regions=dropped + (not logs)))
+            logged = PendingRows()
+            latest, lost = log_recovery.salvage(LogFolder(rows), _checkpoint(database))
+            logged.update(latest)
+            yield OfflineRows(database, logged, Damage(rows=copier.lost + lost, regions=dropped + (not logs)))
         finally:
             database.close()
 

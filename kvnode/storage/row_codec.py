@@ -11,7 +11,8 @@ Sizes are in bytes, `?` marks optional fields, and all integers are big-endian:
     meta     format 1 | value | crc 4
 
 The CRC32C covers the row key and everything before the crc, so a row stored under the wrong key is detected like a
-flipped bit. Nothing may follow the crc.
+flipped bit. Nothing may follow the crc. The write-ahead log has one checksum for each record, so its
+rows omit the crc.
 
 Encoding or decoding a 100-byte row takes about 1 us, so encoded rows are not cached.
 """
@@ -56,6 +57,21 @@ _unpack: Final = _HEAD.unpack_from
 
 def encode(key: bytes, state: KeyState) -> bytes:
     """Encode a key's state as a row, with a checksum that also covers the row key `key`."""
+    return with_checksum(key, content(state))
+
+
+def with_checksum(key: bytes, unchecked: bytes) -> bytes:
+    """Complete the result of `content` or `meta_content` with its checksum."""
+    return unchecked + _pack_crc(crc32c(unchecked, crc32c(key)))
+
+
+def has_checksum(key: bytes, row: bytes) -> bool:
+    """Return whether a row ends in the correct checksum."""
+    return row == with_checksum(key, row[:-_CRC_BYTES])
+
+
+def content(state: KeyState) -> bytes:
+    """Encode a key's state as a row without its checksum."""
     promised, accepted_ballot, committed_ballot = state.promised, state.accepted_ballot, state.committed_ballot
     accepted, committed, overlay, anchored_ms = state.accepted, state.committed, state.overlay, state.anchored_ms
     accepted_body, accepted_window = accepted.body, accepted.window
@@ -77,13 +93,12 @@ def encode(key: bytes, state: KeyState) -> bytes:
         len(overlay),
     )
     anchor = _ANCHOR.pack(anchored_ms) if anchored_ms else b""
-    content = b"".join(
+    return b"".join(
         (
             head, promised, accepted_ballot, committed_ballot, anchor, accepted_body, accepted_window, committed_body,
             committed_window, overlay,
         )
     )  # fmt: skip
-    return content + _pack_crc(crc32c(content, crc32c(key)))
 
 
 def decode(key: bytes, row: bytes) -> KeyState:
@@ -133,8 +148,12 @@ def meta_name(key: bytes) -> str:
 
 def encode_meta(key: bytes, value: bytes) -> bytes:
     """Encode a metadata value with its checksum. `key` is the result of `meta_key`."""
-    content = META_FORMAT.to_bytes(1, "big") + value
-    return content + _pack_crc(crc32c(content, crc32c(key)))
+    return with_checksum(key, meta_content(value))
+
+
+def meta_content(value: bytes) -> bytes:
+    """Encode a metadata value without its checksum."""
+    return META_FORMAT.to_bytes(1, "big") + value
 
 
 def decode_meta(key: bytes, row: bytes) -> bytes:

@@ -1,5 +1,7 @@
 """Detect corruption in RocksDB's write-ahead logs that RocksDB's own recovery would ignore (R46).
 
+Releases 0.1 and 0.2 wrote these logs, and they hold rows if such a node was killed before the upgrade.
+
 RocksDB verifies each record's CRC, but silently drops acknowledged rows in three cases:
 
 - A header reads as zeros, because a page was lost or wiped. RocksDB treats the rest of the block as padding.

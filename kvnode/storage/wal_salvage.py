@@ -1,4 +1,4 @@
-"""Copy the intact batches of a write-ahead log that may be damaged, and count the writes that are lost.
+"""Copy the intact batches of RocksDB's log, which releases 0.1 and 0.2 used, and cut off its torn tail.
 
 RocksDB's own recovery drops the rest of a 32 KiB block after a corrupt record, and does not report how much it dropped.
 This module resumes at the next record with a valid CRC, and counts lost writes by the gaps in the sequence numbers.
@@ -7,13 +7,17 @@ This module resumes at the next record with a valid CRC, and counts lost writes 
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
+from pathlib import Path
 from typing import IO
 
 from crc32c import crc32c
 
 from kvnode.storage.wal_check import BATCH, BLOCK_BYTES, FIRST, FULL, HEADER, LAST, MIDDLE, masked
+from kvnode.util import files
 
+_SECTOR_BYTES = 512
 _DELETED_FILE = 6
 """The tag of a manifest entry that removes a table file (`kDeletedFile` in RocksDB's db/version_edit.h)."""
 
@@ -51,6 +55,44 @@ class LogCopier:
                 _append(copy, batch)
 
 
+def cut_torn_tail(folder: Path, *, may_have_lost: bool) -> None:
+    """Truncate the newest log in `folder` at a record of which a power failure left a sector unwritten (R46).
+
+    Such a sector reads as zeros, and RocksDB rejects it. These logs do not say what was synced, so the record counts as
+    torn only if no complete batch follows it, or if the operator has accepted the loss of unsynced writes (R48).
+    """
+    logs = [log for log in folder.glob("*.log") if log.stem.isdecimal() and log.stat().st_size]
+    if not logs:
+        return
+    path = max(logs, key=lambda log: int(log.stem))
+    log = path.read_bytes()
+    at = _intact_bytes(log)
+    if at + HEADER.size > len(log):
+        return
+    end = min(at + HEADER.size + HEADER.unpack_from(log, at)[1], len(log))
+    sectors = range(at - at % _SECTOR_BYTES, end, _SECTOR_BYTES)
+    parts = (log[max(at, sector) : sector + _SECTOR_BYTES] for sector in sectors)
+    if all(part.strip(b"\0") for part in parts):
+        return
+    if may_have_lost or not any(_batches(log, at)):
+        with path.open("r+b") as file:
+            os.ftruncate(file.fileno(), at)
+            files.sync(file.fileno())
+
+
+def _intact_bytes(log: bytes) -> int:
+    """Return the offset of the first record that is not intact, or of the log's end."""
+    at = 0
+    while at + HEADER.size <= len(log):
+        if (left := BLOCK_BYTES - at % BLOCK_BYTES) < HEADER.size:
+            at += left
+        elif _is_record(log, at):
+            at += HEADER.size + HEADER.unpack_from(log, at)[1]
+        else:
+            break
+    return at
+
+
 def copy_manifest(manifest: bytes, copy: IO[bytes], level: int, number: int) -> None:
     """Write `manifest` to the empty file `copy`, followed by an entry that removes table file `number` from `level`."""
     for edit in filter(None, _batches(manifest)):
@@ -62,9 +104,8 @@ def _varint(number: int) -> bytes:
     return bytes([number]) if number < 0x80 else bytes([number & 0x7F | 0x80]) + _varint(number >> 7)
 
 
-def _batches(log: bytes) -> Iterator[bytes | None]:
-    """Yield each complete batch, and None for each damaged region."""
-    at = 0
+def _batches(log: bytes, at: int = 0) -> Iterator[bytes | None]:
+    """Yield each complete batch from offset `at` on, and None for each damaged region."""
     fragments: list[bytes] = []
     while at + HEADER.size <= len(log):
         if (left := BLOCK_BYTES - at % BLOCK_BYTES) < HEADER.size:

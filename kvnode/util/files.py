@@ -8,6 +8,7 @@ kvnode is about to write. These functions therefore check the ownership of exist
 from __future__ import annotations
 
 import errno
+import fcntl
 import logging
 import os
 import stat
@@ -73,7 +74,7 @@ def replace(path: Path, data: bytes) -> None:
         with open(temporary, "xb", opener=partial(os.open, mode=0o600)) as file:
             file.write(data)
             file.flush()
-            os.fsync(file.fileno())
+            sync(file.fileno())
         temporary.replace(path)
     except OSError:
         with suppress(OSError):
@@ -82,11 +83,36 @@ def replace(path: Path, data: bytes) -> None:
     sync_folder(path.parent)
 
 
+def sync(descriptor: int) -> None:
+    """Make a file or directory durable, with the strongest flush that its file system supports. Raises OSError.
+
+    On macOS, `fsync` leaves data in the drive's cache. F_FULLFSYNC empties that cache, and so also completes every
+    earlier `fsync` on the same drive (fcntl(2)).
+    """
+    if full_sync := getattr(fcntl, "F_FULLFSYNC", 0):
+        try:
+            fcntl.fcntl(descriptor, full_sync)
+        except OSError as error:
+            if error.errno not in (errno.ENOTSUP, errno.EINVAL, errno.ENOTTY):  # A failed sync is never retried.
+                raise
+        else:
+            return
+    os.fsync(descriptor)
+
+
+def sync_data(descriptor: int) -> None:
+    """Make a file's content and size durable like `sync`, but skip its timestamps where that is possible."""
+    if hasattr(fcntl, "F_FULLFSYNC"):
+        sync(descriptor)
+    else:
+        getattr(os, "fdatasync", os.fsync)(descriptor)
+
+
 def sync_folder(path: Path) -> None:
     """Fsync a directory, which makes renames and new entries in it durable."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(descriptor)
+        sync(descriptor)
     finally:
         os.close(descriptor)
 

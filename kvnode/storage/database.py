@@ -1,0 +1,127 @@
+"""RocksDB through `rocksdict`, as a store for rows without its own write-ahead log.
+
+rocksdict holds the GIL while it reads or writes, and releases it while it flushes, compacts or closes. A write that
+waited for RocksDB would therefore stop the node from any thread, so writes are rejected instead.
+
+Workarounds, each covered by a test:
+- An iterator stops silently at a corrupt block, so its status is checked at the end.
+- Releases 0.1 and 0.2 used RocksDB's log, whose recovery skips zeroed parts and rejects some torn tails. `wal_check`
+  inspects that log first.
+- RocksDB names a corrupt log only in its LOG file, so the name is read from there.
+- rocksdict reopens a database with its original options and without filters, unless the column family is given options
+  explicitly.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Generator, Iterable
+from pathlib import Path
+from typing import NoReturn
+
+from rocksdict import Rdict, ReadOptions, WriteBatch, WriteOptions
+
+from kvnode.config import Limits
+from kvnode.storage import row_codec
+from kvnode.storage.errors import DamagedRow, StorageError
+from kvnode.storage.options import database_options
+from kvnode.storage.pending_rows import Item
+from kvnode.util import files
+
+_FILE_NAME = re.compile(r"[^\s:'\"]*(?:\d{6,}\.(?:sst|log|blob)|MANIFEST-\d+|CURRENT|OPTIONS-\d+)")
+_DROPPED = re.compile(r"(\S+\.log): dropping \d+ bytes")
+_INCOMPLETE = "Result incomplete"
+"""RocksDB's name for the status of a write that would have to wait. rocksdict passes on a status only as text."""
+
+
+class Database:
+    """An open RocksDB database. Reads raise DamagedRow, naming the file, for corruption, and StorageError otherwise."""
+
+    def __init__(self, path: Path, limits: Limits) -> None:
+        """Open or create the database in the directory `path`."""
+        self._path = path
+        try:
+            options = database_options(limits)
+            self.rdict = Rdict(str(path), options, {"default": options})
+        except Exception as error:  # rocksdict raises the base class `Exception`.
+            _raise_storage_error(error, f"the database in {path} cannot be opened", path)
+        self._get = self.rdict.get
+        self._unlogged = WriteOptions()
+        self._unlogged.disable_wal = True  # type: ignore[assignment, method-assign]
+        self._unlogged.no_slowdown = True
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the row of `key`, or None."""
+        try:
+            return self._get(key)
+        except Exception as error:
+            _raise_storage_error(error, f"the row of {row_codec.describe(key)} cannot be read", self._path)
+
+    def scan(self, start: bytes, end: bytes) -> Generator[Item, None, None]:
+        """Yield the rows with start <= key < end in key order, as they are when the first one is requested."""
+        options = ReadOptions()
+        options.set_iterate_upper_bound(end)
+        # A scan must not evict the working set from the cache. The type stub omits this argument.
+        options.fill_cache(False)  # type: ignore[call-arg]
+        cursor = self.rdict.iter(options)
+        try:
+            cursor.seek(start)
+            while cursor.valid():
+                start = cursor.key()
+                yield start, cursor.value()
+                cursor.next()
+            cursor.status()
+        except Exception as error:
+            _raise_storage_error(error, f"the rows after {row_codec.describe(start)} cannot be read", self._path)
+        finally:
+            del cursor
+
+    def write(self, items: Iterable[Item]) -> bool:
+        """Write rows to RocksDB's memory. Return False, having written none, if RocksDB is stalling writes."""
+        batch = WriteBatch(raw_mode=True)
+        put = batch.put
+        for key, row in items:
+            if row is None:
+                batch.delete(key)
+            else:
+                put(key, row)
+        try:
+            self.rdict.write(batch, self._unlogged)
+        except Exception as error:
+            if str(error).startswith(_INCOMPLETE):
+                return False
+            raise
+        return True
+
+    def flush(self) -> None:
+        """Make all written rows durable. This blocks, but releases the GIL.
+
+        On macOS, RocksDB's `fsync` leaves its files in the drive's cache. Syncing the directory empties that cache.
+        """
+        self.rdict.flush(True)
+        files.sync_folder(self._path)
+
+    def close(self) -> None:
+        """Close the database. No other thread may be using it."""
+        self.rdict.close()
+
+
+def _raise_storage_error(error: Exception, problem: str, path: Path) -> NoReturn:
+    """Translate a RocksDB error: raise DamagedRow, naming the file, for corruption, and StorageError otherwise."""
+    reason = str(error)
+    if "Corruption" not in reason:
+        hint = "; another process has it open" if "lock" in reason.lower() else ""
+        raise StorageError(f"{problem}: {reason}{hint}") from error
+    raise DamagedRow(f"{problem}: the file {_damaged_file(reason, path)} is damaged ({reason})") from error
+
+
+def _damaged_file(reason: str, path: Path) -> str:
+    """Return the corrupt file that RocksDB's error message names, or else the write-ahead log that its
+    LOG file names.
+    """
+    named = _FILE_NAME.findall(reason)
+    if not named:
+        with contextlib.suppress(OSError):
+            named = _DROPPED.findall((path / "LOG").read_text("utf-8", "replace"))[-1:]
+    return str(path / Path(named[0]).name) if named else f"(name unknown) in {path}"

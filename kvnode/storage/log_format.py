@@ -1,0 +1,115 @@
+"""The byte layout of the write-ahead log, and the search for its intact records (R93).
+
+Sizes are in bytes, and all integers are big-endian:
+
+    record      header | payload | zeros up to a multiple of 4096
+    header      "kvwl" | generation 8 | salt 8 | sequence 8 | synced 8 | payload size 4 | payload crc 4 | header crc 4
+    payload     a MessagePack map from row keys to rows without their own checksums; nil removes a row
+    checkpoint  generation 8 | salt 8 | sequence 8
+
+`synced` is the last sequence number that was durable before the record was written. The header has its own checksum,
+so that it proves this even if its payload is torn. The salt is random, so that a stored value cannot imitate a record.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from crc32c import crc32c
+from msgspec import msgpack
+
+from kvnode.storage import row_codec
+
+BLOCK_BYTES: Final = 4096
+"""The alignment of records. Drives write physical sectors of up to this size, so no two records share one."""
+CHECKPOINT_KEY: Final = row_codec.META_PREFIX + b"\xff"
+"""The RocksDB key of the checkpoint. It sorts after all metadata, so that no scan of any release returns it."""
+
+_MAGIC: Final = b"kvwl"
+_FIELDS: Final = struct.Struct(">4sQQQQII")
+_CRC: Final = struct.Struct(">I")
+_CHECKPOINT: Final = struct.Struct(">QQQ")
+HEADER_BYTES: Final = _FIELDS.size + _CRC.size
+_KEEP_GIL: Final = 0
+"""By default, `crc32c` releases the GIL for 32 KiB or more. Getting it back takes longer than the checksum."""
+
+Rows = dict[bytes, bytes | None]
+"""Encoded rows by key. None removes the row."""
+
+encode_payload: Final = msgpack.Encoder().encode
+decode_payload: Final = msgpack.Decoder(Rows).decode
+
+
+class Checkpoint(NamedTuple):
+    """The position in the log at which recovery starts. RocksDB holds the rows of all earlier records."""
+
+    generation: int
+    """How many times the log has been opened."""
+    salt: int
+    sequence: int
+    """The first record to replay, or 0 if the log was closed and nothing is to be replayed."""
+
+    def encode(self) -> bytes:
+        """Return the checkpoint as a row without its checksum."""
+        return row_codec.meta_content(_CHECKPOINT.pack(*self))
+
+    @classmethod
+    def decode(cls, row: bytes | None) -> Checkpoint:
+        """Decode the stored row. A database without one has never had a log. Raises DamagedRow."""
+        return cls(0, 0, 0) if row is None else cls(*_CHECKPOINT.unpack(row_codec.decode_meta(CHECKPOINT_KEY, row)))
+
+
+class Record(NamedTuple):
+    """A record whose header is intact."""
+
+    at: int
+    generation: int
+    salt: int
+    sequence: int
+    synced: int
+    payload: memoryview | None
+    """None if the payload is incomplete or corrupt."""
+
+    @property
+    def end(self) -> int:
+        """The offset of the first block after the record, or after its header if the payload is unusable."""
+        return self.at + aligned(HEADER_BYTES + len(self.payload or b""))
+
+
+def aligned(size: int, unit: int = BLOCK_BYTES) -> int:
+    """Round `size` up to a multiple of `unit`."""
+    return -(-size // unit) * unit
+
+
+def encode_header(generation: int, salt: int, sequence: int, synced: int, payload: bytes) -> bytes:
+    """Return the header of a record."""
+    crc = crc32c(payload, 0, _KEEP_GIL)
+    fields = _FIELDS.pack(_MAGIC, generation, salt, sequence, synced, len(payload), crc)
+    return fields + _CRC.pack(crc32c(fields))
+
+
+def record_at(data: bytes, at: int) -> Record | None:
+    """Return the record at offset `at` of a file's content, or None if no intact header is there."""
+    start = at + HEADER_BYTES
+    if not data.startswith(_MAGIC, at) or start > len(data):
+        return None
+    if _CRC.unpack_from(data, at + _FIELDS.size)[0] != crc32c(data[at : at + _FIELDS.size]):
+        return None
+    _, generation, salt, sequence, synced, size, crc = _FIELDS.unpack_from(data, at)
+    payload = memoryview(data)[start : start + size]
+    is_intact = len(payload) == size and crc32c(payload) == crc
+    return Record(at, generation, salt, sequence, synced, payload if is_intact else None)
+
+
+def find_records(data: bytes, generation: int, salt: int) -> Iterator[Record]:
+    """Yield the records of one generation in a file's content, in file order, continuing after any damage."""
+    at = 0
+    while at < len(data):
+        record = record_at(data, at)
+        if record is not None and (record.generation, record.salt) == (generation, salt):
+            yield record
+            at = record.end
+        else:
+            at += BLOCK_BYTES
