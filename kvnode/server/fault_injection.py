@@ -140,7 +140,7 @@ class FaultInjector:
         self.engine: FaultyEngine | None = None
         self.poll()
 
-    def open_engine(self, *where: Any, **options: bool) -> FaultyEngine:
+    def open_engine(self, *where: Any, **options: Any) -> FaultyEngine:
         """Open a storage engine that this injector controls. Takes the arguments of `RocksEngine.open`."""
         self.engine = FaultyEngine.open(*where, **options)
         self.engine.apply(load(self._path))

@@ -86,8 +86,8 @@ class RocksEngine:
         """Open the database in the directory `path`, blocking while its write-ahead log is replayed.
 
         `fatal` is called at most once, on the loop, when a write or sync fails; the process must then exit. If `create`
-        is false, a missing database is an error, so that lost data is not mistaken for a new node (R44). `may_have_lost`
-        says that the operator has accepted the loss of unsynced writes (R48).
+        is false, a missing database is an error, so that lost data is not mistaken for a new node (R44).
+        `may_have_lost` says that the operator has accepted the loss of unsynced writes (R48).
 
         Raises DamagedRow, naming the file, if the data is corrupt, and StorageError for other failures.
         """

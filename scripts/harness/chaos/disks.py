@@ -7,18 +7,27 @@ from __future__ import annotations
 
 import os
 import random
-import struct
 import subprocess
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
+
+from kvnode.storage.log_files import NAMES, SEGMENTS
+from kvnode.storage.log_format import (
+    BLOCK_BYTES,
+    HEADER_BYTES,
+    Record,
+    encode_header,
+    encode_payload,
+    find_records,
+    record_at,
+)
 
 SMALL_DISK_BYTES = 192 << 20
 _ENTER = ("unshare", "--user", "--map-root-user", "--mount")
 _INSIDE = "KVNODE_CHAOS_NAMESPACE"
 _BALLAST = "ballast"
-_LOG_BLOCK_BYTES = 32 * 1024
-_LOG_HEADER_BYTES = 7
+_SECTOR_BYTES = 512
 
 
 def is_in_namespace() -> bool:
@@ -78,17 +87,31 @@ class Flip:
     path: Path
     at: int
     bit: int
+    segment: bytes | None = field(default=None, repr=False)
+    """The content of a log segment when the bit was chosen."""
 
     @classmethod
     def draw(cls, rows: Path, rng: random.Random) -> Flip:
-        """Choose a bit uniformly at random from the SST and WAL files in the directory `rows`."""
-        files = [path for path in sorted(rows.iterdir()) if path.suffix in (".sst", ".log") and path.stat().st_size]
-        (path,) = rng.choices(files, [path.stat().st_size for path in files])
-        return cls(path, rng.randrange(path.stat().st_size), rng.randrange(8))
+        """Choose a bit uniformly at random from the table files and the provably synced log records in `rows`.
+
+        Recovery cannot tell damage in a later record from a torn write (R46).
+        """
+        records = _log_records(rows)
+        synced = max((record.synced for _, record in records), default=0)
+        spans = [(path, 0, path.stat().st_size) for path in sorted(rows.glob("*.sst"))]
+        spans += [
+            (path, record.at, HEADER_BYTES + len(record.payload))
+            for path, record in records
+            if record.payload and record.sequence <= synced
+        ]
+        ((path, at, size),) = rng.choices(spans, [size for _, _, size in spans])
+        return cls(
+            path, at + rng.randrange(size), rng.randrange(8), path.read_bytes() if path.suffix == ".wal" else None
+        )
 
     def apply(self) -> None:
-        """Flip the bit; a second call restores it. Does nothing if the file no longer exists."""
-        if not self.path.exists():
+        """Flip the bit; a second call restores it. Does nothing if the file no longer exists, or was rewritten."""
+        if not self.path.exists() or self._is_rewritten():
             return
         with open(self.path, "r+b") as file:
             file.seek(self.at)
@@ -96,22 +119,39 @@ class Flip:
             file.seek(self.at)
             file.write(bytes([byte ^ (1 << self.bit)]))
 
+    def _is_rewritten(self) -> bool:
+        if self.segment is None:
+            return False
+        start = self.at - self.at % BLOCK_BYTES
+        before, now = (data[start : start + BLOCK_BYTES] for data in (self.segment, self.path.read_bytes()))
+        return (int.from_bytes(before) ^ int.from_bytes(now)).bit_count() > 1
+
     def __str__(self) -> str:
         return f"bit {self.bit} of byte {self.at} of {self.path.name}"
 
 
 def tear_tail(rows: Path, rng: random.Random) -> str:
-    """Append a truncated record to the newest WAL file, and return a description of the change.
+    """Write some sectors of one more record to the log, as a power failure may, and describe the change."""
+    intact = [(path, record) for path, record in _log_records(rows) if record.payload and path.name in SEGMENTS]
+    if not intact:
+        return "the log is empty, so no torn record was added"
+    path, last = max(intact, key=lambda found: found[1].sequence)
+    payload = encode_payload({b"torn": rng.randbytes(rng.randrange(1000, 20_000))})
+    record = encode_header(last.generation, last.salt, last.sequence + 1, last.synced, payload) + payload
+    sectors = range(0, len(record) - 16, _SECTOR_BYTES)
+    written = rng.sample(sectors, rng.randrange(1, len(sectors)))
+    with open(path, "r+b") as file:
+        for at in written:
+            file.seek(last.end + at)
+            file.write(record[at : at + _SECTOR_BYTES])
+    return f"{path.name} now ends in {len(written)} of the {len(sectors)} sectors of a record"
 
-    The record is shorter than its header declares, as after a crash in the middle of a write.
-    """
-    log = max(rows.glob("*.log"), key=lambda path: int(path.stem))
-    left = _LOG_BLOCK_BYTES - log.stat().st_size % _LOG_BLOCK_BYTES
-    if left <= _LOG_HEADER_BYTES + 1:
-        return f"{log.name} ends at a block boundary, so no torn record was added"
-    length = rng.randrange(1, left - _LOG_HEADER_BYTES + 1)
-    written = rng.randrange(length)
-    record = struct.pack("<IHB", rng.getrandbits(32), length, 1) + rng.randbytes(length)
-    with open(log, "ab") as file:
-        file.write(record[: rng.choice([rng.randrange(1, _LOG_HEADER_BYTES), _LOG_HEADER_BYTES + written])])
-    return f"{log.name} now ends in a partial record"
+
+def _log_records(rows: Path) -> list[tuple[Path, Record]]:
+    """Return the records of the log's latest generation, with their files."""
+    files = {rows / name: (rows / name).read_bytes() for name in NAMES if (rows / name).exists()}
+    firsts = [record for data in files.values() if (record := record_at(data, 0)) is not None]
+    if not firsts:
+        return []
+    latest = max(firsts, key=lambda record: record.generation)
+    return [(path, one) for path, data in files.items() for one in find_records(data, latest.generation, latest.salt)]

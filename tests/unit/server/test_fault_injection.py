@@ -18,6 +18,7 @@ from kvnode.core.model.record import EMPTY_KEY_STATE
 from kvnode.runtime import RealClock
 from kvnode.server import fault_injection, process
 from kvnode.server.fault_injection import HEALTHY, FaultInjector, Faults
+from kvnode.storage.rocksdb import RocksEngine
 
 KEY = b"\0\1default\0k"
 IMAGE = EMPTY_KEY_STATE._replace(promised=Ballot(bytes(27) + b"\1"))
@@ -78,7 +79,10 @@ async def test_sync_failure_is_permanent(bench: Bench, failure: str, stays: bool
     await bench.become(sync_failure=failure)
     await bench.put()
     assert "injected fault" in str(bench.failures)
-    assert (bench.engine.load(KEY) is not None) is stays
+    await bench.engine.close()
+    reopened = RocksEngine.open(bench.engine.path, Limits(), pytest.fail, asyncio.get_running_loop())
+    assert (reopened.load(KEY) is not None) is stays
+    await reopened.close()
 
 
 async def test_full_disk_rejects_writes_until_the_fault_is_cleared(bench: Bench) -> None:

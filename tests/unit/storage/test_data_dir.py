@@ -109,8 +109,8 @@ def test_a_directory_of_another_cluster_or_node_is_refused(start: Opener, other:
 def test_a_directory_of_another_format_is_refused(start: Opener) -> None:
     start.run_once()
     fields = identity(start.path)
-    (start.path / "identity.json").write_text(json.dumps({**fields, "format": 4}))
-    with pytest.raises(StorageError, match="has format 4, but this version reads up to 3; use the version of kvnode"):
+    (start.path / "identity.json").write_text(json.dumps({**fields, "format": 6}))
+    with pytest.raises(StorageError, match="has format 6, but this version reads up to 5; use the version of kvnode"):
         start()
 
 
@@ -127,6 +127,21 @@ def test_since_is_the_first_start_after_the_last_crash(start: Opener) -> None:
     """R85: a killed process may have lost operations that it had sent to other nodes."""
     found = [start.run_once(clean=is_clean).identity.since for is_clean in (True, True, False, True, True)]
     assert found == [1, 1, 1, 4, 4]
+
+
+@pytest.mark.parametrize(("epoch", "in_use", "closed"), [(1, 4, 2), (2, 5, 3)])
+def test_older_releases_are_locked_out_until_a_clean_stop(start: Opener, epoch: int, in_use: int, closed: int) -> None:
+    """R93: they would ignore the rows in the write-ahead log."""
+    directory = start()
+    (directory.rows_path / "CURRENT").touch()
+    directory.mark_rows()
+    directory.save_ring({"epoch": epoch})
+    directory.close()
+    directory = start()
+    assert identity(start.path)["format"] == in_use
+    directory.mark_rows()
+    directory.mark_clean()
+    assert identity(start.path)["format"] == closed
 
 
 def test_a_format_1_directory_opens_as_if_after_a_crash(start: Opener) -> None:

@@ -7,21 +7,27 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from rocksdict import Rdict
 from unit.storage.builders import LIMITS, image, key, written
 
 from kvnode.config import Limits
+from kvnode.storage import row_codec
+from kvnode.storage.database import Database
 from kvnode.storage.errors import DamagedRow, StorageError
+from kvnode.storage.log_files import NAMES, SEGMENTS, WITNESS
+from kvnode.storage.log_format import BLOCK_BYTES, HEADER_BYTES, Record, find_records, record_at
+from kvnode.storage.log_writer import LogWriter
+from kvnode.storage.options import database_options
 from kvnode.storage.rocksdb import RocksEngine
 
 ROOT = Path(__file__).parents[3]
 WRITER = Path(__file__).with_name("crashing_writer.py")
-BLOCK_BYTES = 32 * 1024
 AFTER_ALL = b"\xff\xff"
 
 
@@ -39,10 +45,21 @@ def crashed(folder: Path, durability: str, rows: int) -> list[int]:
 
 @pytest.fixture(scope="module")
 def killed(tmp_path_factory: pytest.TempPathFactory) -> SimpleNamespace:
-    """A database as SIGKILL left it, with about 200 KiB in its write-ahead log and no table files."""
-    folder = tmp_path_factory.mktemp("killed") / "rows"
-    acknowledged = crashed(folder, "fsync", 800)
-    return SimpleNamespace(folder=folder, acknowledged=acknowledged)
+    """A database after a crash, with 800 rows in 100 synced records of its log, and no proof of the last sync."""
+    root = tmp_path_factory.mktemp("killed")
+
+    async def write() -> None:
+        engine = RocksEngine.open(root / "live", LIMITS, pytest.fail, asyncio.get_running_loop())
+        for number in range(800):
+            engine.put(key(number), image(number, 161), sync=True, callback=None)
+            if number % 8 == 7:
+                await written(engine)
+        shutil.copytree(root / "live", root / "rows")
+        (root / "rows" / WITNESS).write_bytes(b"")
+        await engine.close()
+
+    asyncio.run(write())
+    return SimpleNamespace(folder=root / "rows")
 
 
 @pytest.fixture
@@ -51,7 +68,7 @@ def copy(killed: SimpleNamespace, tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def reopened() -> Iterator[Callable[..., RocksEngine]]:
+async def reopened() -> AsyncIterator[Callable[..., RocksEngine]]:
     engines = []
 
     def reopen(folder: Path, **options: Any) -> RocksEngine:
@@ -60,13 +77,22 @@ def reopened() -> Iterator[Callable[..., RocksEngine]]:
 
     yield reopen
     for engine in engines:
-        engine._written.put(None)
-        engine._thread.join()
+        await engine.close()
 
 
-def find_log(folder: Path) -> Path:
-    (log,) = folder.glob("*.log")
-    return log
+def last_segment(folder: Path) -> tuple[Path, list[Record]]:
+    """Return the segment that was written last, and the records of its latest use."""
+    contents = {folder / name: (folder / name).read_bytes() for name in SEGMENTS}
+    firsts = {path: first for path, data in contents.items() if (first := record_at(data, 0))}
+    path, first = max(firsts.items(), key=lambda found: found[1].sequence)
+    records = find_records(contents[path], first.generation, first.salt)
+    return path, [record for record in records if record.sequence >= first.sequence and record.payload]
+
+
+def overwrite(file: Path, at: int, data: bytes) -> None:
+    with file.open("r+b") as opened:
+        opened.seek(at)
+        opened.write(data)
 
 
 def flip(file: Path, share: float, bit: int = 1) -> None:
@@ -85,69 +111,83 @@ async def test_a_killed_process_loses_nothing_that_it_acknowledged(
     durability: str, tmp_path: Path, reopened: Any
 ) -> None:
     """R45; with durability "os" the page cache survives the process (R48)."""
-    acknowledged = crashed(tmp_path / "rows", durability, 300)
+    acknowledged = crashed(tmp_path / "rows", durability, 3000)  # This reuses both segments.
     found = set(numbers(reopened(tmp_path / "rows")))
     assert set(acknowledged) <= found
     # Groups are atomic and ordered, so the rows have no gaps. Any beyond the acknowledged ones were in flight.
     assert found == set(range(len(found)))
 
 
-async def test_a_torn_tail_costs_only_the_rows_in_it(copy: Path, killed: SimpleNamespace, reopened: Any) -> None:
+@pytest.mark.parametrize("tear", ["truncated", "first sector", "last sector", "all"])
+async def test_a_torn_tail_costs_exactly_its_group(copy: Path, tear: str, reopened: Any) -> None:
     """R46: the last record was incomplete, so none of its rows was acknowledged."""
-    log = find_log(copy)
-    whole = numbers(reopened(Path(shutil.copytree(copy, copy.with_name("whole")))))
-    os.truncate(log, log.stat().st_size - 5)
-    torn = numbers(reopened(copy))
-    assert torn == whole[: len(torn)]
-    assert len(whole) - 8 <= len(torn) < len(whole)  # A group has at most the eight rows that were in flight.
+    log, records = last_segment(copy)
+    last = records[-1]
+    if tear == "truncated":
+        os.truncate(log, last.at + 700)
+    else:
+        at, size = {"first sector": (0, 512), "last sector": (1536, 2560), "all": (0, BLOCK_BYTES)}[tear]
+        overwrite(log, last.at + at, bytes(size))
+    assert numbers(reopened(copy, create=False)) == list(range(792))
 
 
-async def test_rows_of_a_group_are_recovered_together_or_not_at_all(copy: Path, reopened: Any, tmp_path: Path) -> None:
-    size = find_log(copy).stat().st_size
-    seen = set()
-    for cut in range(0, 2400, 60):
-        folder = Path(shutil.copytree(copy, tmp_path / f"cut{cut}"))
-        os.truncate(find_log(folder), size - cut)
-        engine = reopened(folder)
-        seen.add(len(numbers(engine)))
-    assert len(seen) <= 2400 // 260 + 2  # Only whole records are recovered, so all cuts inside one give the same rows.
-
-
-@pytest.mark.parametrize("share", [0.1, 0.5, 0.9])
-async def test_a_flipped_bit_in_the_log_is_refused_and_the_file_named(copy: Path, share: float, reopened: Any) -> None:
-    """R46, R47: this is not a torn tail, so the node must not start."""
-    log = find_log(copy)
-    flip(log, share, 4)
-    with pytest.raises(DamagedRow, match=rf"{log}.* damaged data: move the data directory aside"):
-        reopened(copy)
-
-
-@pytest.mark.parametrize("block", [0, 1, 3])
-async def test_a_zeroed_block_of_the_log_is_refused_although_rocksdb_would_skip_it(
-    copy: Path, block: int, reopened: Any
+@pytest.mark.parametrize("at", [0, 20, HEADER_BYTES - 1, 1000])
+@pytest.mark.parametrize("record", [0, 50, 98])
+async def test_damage_to_a_synced_record_is_refused_even_if_loss_is_accepted(
+    copy: Path, record: int, at: int, reopened: Any
 ) -> None:
-    """R46: acknowledged rows would otherwise be lost silently."""
-    log = find_log(copy)
-    data = bytearray(log.read_bytes())
-    data[block * BLOCK_BYTES : (block + 1) * BLOCK_BYTES] = bytes(BLOCK_BYTES)
-    log.write_bytes(data)
-    with pytest.raises(
-        DamagedRow, match=rf"the write-ahead log {log} is damaged at byte .* damaged data: move the data directory"
-    ):
+    """R46-R48: a later record proves that this is not a torn tail. The refusal leaves the log as it is."""
+    log, records = last_segment(copy)
+    at += records[record].at
+    intact = log.read_bytes()
+    overwrite(log, at, bytes([intact[at] ^ 4]))
+    with pytest.raises(DamagedRow, match=rf"{log}.* record {record + 1} .*`kvnode replace`.*`kvnode salvage`"):
+        reopened(copy, may_have_lost=True)
+    log.write_bytes(intact)
+    assert numbers(reopened(copy)) == list(range(800))
+
+
+async def test_the_witness_proves_that_the_last_record_was_synced(tmp_path: Path, reopened: Any) -> None:
+    """R46: without it, an emptied segment would look like a log without records."""
+    await written(reopened(tmp_path / "live"))
+    async with asyncio.timeout(30):
+        while not (tmp_path / "live" / WITNESS).stat().st_size:
+            await asyncio.sleep(0.01)
+    copy = Path(shutil.copytree(tmp_path / "live", tmp_path / "copy"))
+    os.truncate(copy / SEGMENTS[0], 0)
+    with pytest.raises(DamagedRow, match="record 1 is unreadable"):
         reopened(copy)
 
 
-async def test_a_log_that_ends_in_zeros_is_a_torn_tail(copy: Path, reopened: Any) -> None:
-    with find_log(copy).open("ab") as log:
-        log.write(bytes(5000))
-    assert numbers(reopened(copy))
+async def test_the_log_of_an_earlier_generation_is_never_replayed(copy: Path, reopened: Any) -> None:
+    """R93: a crash may leave the files of a closed log, and an older release may write before the next start."""
+    stale = {name: (copy / name).read_bytes() for name in NAMES}
+    await reopened(copy).close()
+    assert not list(copy.glob("*.wal"))
+    older_release = Rdict(str(copy), database_options(LIMITS))
+    older_release[key(1)] = row_codec.encode(key(1), image(7))
+    older_release.close()
+    for name, data in stale.items():
+        (copy / name).write_bytes(data)
+    assert reopened(copy).load(key(1)) == image(7)
+    assert reopened(Path(shutil.copytree(copy, copy.with_name("crashed")))).load(key(1)) == image(7)
+
+
+async def test_a_database_that_is_older_than_its_log_is_refused(copy: Path, reopened: Any) -> None:
+    """R47: RocksDB silently ignores a damaged end of its manifest, and with it the latest checkpoints."""
+    live = Path(shutil.copytree(copy, copy.with_name("live")))
+    await written(reopened(live))
+    for name in NAMES:
+        shutil.copy(live / name, copy)
+    with pytest.raises(DamagedRow, match="has generation 2, but the database has only reached generation 1"):
+        reopened(copy)
 
 
 async def test_a_flipped_bit_in_a_table_file_is_refused_with_file_and_key(copy: Path, reopened: Any) -> None:
     """R46: the data is never served, and both `load` and `scan` raise."""
     engine = reopened(copy)  # Recovery writes the log's rows into a table file.
     await engine.close()
-    (table,) = copy.glob("*.sst")
+    table = max(copy.glob("*.sst"), key=lambda file: file.stat().st_size)
     flip(table, 0.25)
     engine = reopened(copy)
     refusals = []
@@ -186,7 +226,7 @@ async def test_a_large_row_is_stored_in_a_blob_file_and_verified_there(tmp_path:
 
 async def test_a_missing_table_file_is_refused_by_name(copy: Path, reopened: Any) -> None:
     await reopened(copy).close()
-    (table,) = copy.glob("*.sst")
+    table = max(copy.glob("*.sst"), key=lambda file: file.stat().st_size)
     table.unlink()
     with pytest.raises(DamagedRow, match=str(table)):
         reopened(copy)
@@ -195,7 +235,7 @@ async def test_a_missing_table_file_is_refused_by_name(copy: Path, reopened: Any
 async def test_a_row_that_passes_rocksdbs_checksum_is_still_verified(tmp_path: Path, reopened: Any) -> None:
     """R46: each row has its own CRC32C."""
     engine = reopened(tmp_path)
-    engine._db.put(key(1), b"not a row, but RocksDB's checksum over it holds")
+    engine._database.rdict.put(key(1), b"not a row, but RocksDB's checksum over it holds")
     with pytest.raises(DamagedRow, match="key 'k000001' of store 'default'"):
         engine.load(key(1))
     with pytest.raises(DamagedRow, match="key 'k000001' of store 'default'"):
@@ -231,10 +271,11 @@ async def test_a_missing_database_is_refused_unless_create_is_set(tmp_path: Path
         reopened(tmp_path, create=False)
 
 
-async def test_a_database_without_its_log_is_refused(copy: Path, reopened: Any) -> None:
-    """R46: RocksDB would start a new log and silently lose the rows of the old one."""
-    find_log(copy).unlink()
-    with pytest.raises(DamagedRow, match=r"the write-ahead log .* is missing .*: move the data directory aside"):
+@pytest.mark.parametrize("name", NAMES)
+async def test_a_database_without_a_file_of_its_log_is_refused(copy: Path, name: str, reopened: Any) -> None:
+    """R46: the rows in that file would be lost silently."""
+    (copy / name).unlink()
+    with pytest.raises(DamagedRow, match=rf"the write-ahead log .*{name} is missing.*: move the data directory aside"):
         reopened(copy, create=False)
 
 
@@ -250,69 +291,74 @@ async def test_a_directory_that_cannot_be_created_is_refused(tmp_path: Path, reo
         reopened(tmp_path / "file" / "rows")
 
 
-class FailingDisk:
-    """A database wrapper that fails the method named in `fails`."""
+def fail(monkeypatch: pytest.MonkeyPatch, owner: type, method: str) -> list[str]:
+    """Make a method fail, and return the list that records its calls."""
+    calls: list[str] = []
 
-    def __init__(self, database: Any) -> None:
-        self._database = database
-        self.fails: str = ""
-        self.calls: list[str] = []
+    def failing(*arguments: Any) -> None:
+        calls.append(method)
+        raise OSError("No space left on device")
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._database, name)
-
-    def write(self, *arguments: Any) -> None:
-        self._do("write", *arguments)
-
-    def flush_wal(self, sync: bool) -> None:
-        self._do("flush_wal", sync)
-
-    def _do(self, name: str, *arguments: Any) -> None:
-        self.calls.append(name)
-        if self.fails == name:
-            raise Exception("IO error: No space left on device")
-        getattr(self._database, name)(*arguments)
+    monkeypatch.setattr(owner, method, failing)
+    return calls
 
 
-class FailingEngine(RocksEngine):
-    def __init__(self, database: Any, *arguments: Any) -> None:
-        self.disk = FailingDisk(database)
-        super().__init__(self.disk, *arguments)  # type: ignore[arg-type]
-
-
-@pytest.mark.parametrize(("fails", "calls"), [("write", ["write"]), ("flush_wal", ["write", "flush_wal"])])
+@pytest.mark.parametrize("sync", [False, True])
 async def test_a_failed_write_or_sync_is_fatal_and_acknowledges_nothing(
-    tmp_path: Path, fails: str, calls: list[str]
+    tmp_path: Path, sync: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """R45: it is never retried, and no callback runs afterwards."""
     loop = asyncio.get_running_loop()
     fatal: asyncio.Future[BaseException] = loop.create_future()
-    engine = FailingEngine.open(tmp_path, LIMITS, fatal.set_result, loop)
+    engine = RocksEngine.open(tmp_path, LIMITS, fatal.set_result, loop)
     await written(engine)
-    engine.disk.fails = fails
-    engine.disk.calls.clear()
-    engine.put(key(2), image(2), sync=True, callback=lambda: pytest.fail("acknowledged"))
+    calls, syncs = fail(monkeypatch, LogWriter, "append"), fail(monkeypatch, LogWriter, "sync")
+    engine.put(key(2), image(2), sync=sync, callback=lambda: pytest.fail("acknowledged"))
     error = await asyncio.wait_for(fatal, 30)
     assert isinstance(error, StorageError)
-    assert str(error) == f"writing to {tmp_path} failed, so this node stops: IO error: No space left on device"
-    engine.disk.fails = ""
+    assert str(error) == f"writing to {tmp_path} failed, so this node stops: No space left on device"
     engine.put(key(3), image(3), sync=True, callback=lambda: pytest.fail("acknowledged"))
     await engine.close()
-    assert engine.disk.calls == calls
-    assert engine.syncs == 1
+    assert (calls, syncs, engine.syncs) == (["append"], [], 1)
+
+
+@pytest.mark.parametrize("method", ["write", "flush"])
+async def test_a_failed_checkpoint_is_fatal_and_loses_nothing(
+    tmp_path: Path, method: str, monkeypatch: pytest.MonkeyPatch, reopened: Any
+) -> None:
+    loop = asyncio.get_running_loop()
+    fatal: asyncio.Future[BaseException] = loop.create_future()
+    engine = RocksEngine.open(tmp_path, LIMITS, fatal.set_result, loop)
+    engine.put(key(1), image(1), sync=True, callback=None)
+    with monkeypatch.context() as patch:
+        calls = fail(patch, Database, method)
+        engine.checkpoint(lambda: pytest.fail("reported as done"))
+        assert isinstance(await asyncio.wait_for(fatal, 30), StorageError)
+        await engine.close()
+    assert (calls, numbers(reopened(tmp_path))) == ([method], [1])
 
 
 async def test_a_failed_final_sync_is_fatal_so_the_shutdown_is_not_clean(
-    tmp_path: Path,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """R48: rows of durability "os" were acknowledged before any sync."""
-    loop = asyncio.get_running_loop()
     fatal: list[BaseException] = []
-    engine = FailingEngine.open(tmp_path, LIMITS, fatal.append, loop)
+    engine = RocksEngine.open(tmp_path, LIMITS, fatal.append, asyncio.get_running_loop())
     await written(engine, sync=False)
-    engine.disk.fails = "flush_wal"
+    fail(monkeypatch, LogWriter, "sync")
     await engine.close()
     assert [type(error) for error in fatal] == [StorageError]
+
+
+async def test_a_write_that_rocksdb_would_delay_is_rejected_instead(tmp_path: Path) -> None:
+    """R94: the binding holds the GIL while a write waits."""
+    database = Database(tmp_path, LIMITS)
+    database.rdict.set_options({"level0_file_num_compaction_trigger": "2", "level0_stop_writes_trigger": "2"})
+    database.rdict.set_options({"write_buffer_size": "65536", "max_write_buffer_number": "2"})
+    value = os.urandom(1 << 20)
+    stalled = next(number for number in range(1000) if not database.write([(key(number), value)]))
+    assert (database.get(key(stalled - 1)), database.get(key(stalled))) == (value, None)
+    database.close()
 
 
 async def test_unsynced_writes_also_trigger_the_free_space_check(
