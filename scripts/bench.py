@@ -65,7 +65,7 @@ from kvnode import is_compiled
 from kvnode.admin import output, probe
 from kvnode.local import daemon, plan
 from kvnode.local.statefile import State
-from scripts.benchmarks import cpu_profile, membership, overload, repair, transactions
+from scripts.benchmarks import cpu_profile, membership, overload, prefix_watch, repair, transactions
 from scripts.benchmarks.common import (
     WARM_UP_S,
     closed_loop,
@@ -420,6 +420,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--gateway", action="store_true", help="compare HTTP and gRPC with kvclient and echo servers")
     parser.add_argument("--overload", action="store_true", help="measure behaviour at ten times the sustainable load")
     parser.add_argument("--transactions", action="store_true", help="measure multi-key transactions")
+    parser.add_argument("--prefix-watch", action="store_true", help="measure the delay and the cost of prefix watches")
     parser.add_argument("--parts", action="store_true", help="profile the CPU time of puts and gets with perf")
     parser.add_argument(
         "--before", type=load_json, metavar="FILE", default={}, help="with --parts: compare with earlier --json output"
@@ -464,14 +465,11 @@ def main() -> None:
                 stats, ("memory and speed", "value"), [(name, f"{value:,.2f}") for name, value in stats.items()]
             )
             return
-        if arguments.overload:
-            stats = uvloop.run(overload.measure(arguments, state))
-            print_result(stats, ("overload", ""), overload.rows(stats))
-            return
-        if arguments.transactions:
-            stats = uvloop.run(transactions.measure(arguments, state))
-            print_result(stats, ("transactions", ""), transactions.rows(stats))
-            return
+        for name, module in {"overload": overload, "transactions": transactions, "prefix_watch": prefix_watch}.items():
+            if getattr(arguments, name):
+                stats = uvloop.run(module.measure(arguments, state))
+                print_result(stats, (name.replace("_", " "), ""), module.rows(stats))
+                return
         if arguments.parts:
             parts = uvloop.run(cpu_profile.measure(arguments, state))
             headers, formatted = cpu_profile.headers(arguments.before), cpu_profile.rows(parts, arguments.before)

@@ -139,19 +139,32 @@ def _print_snapshot(cluster: ClusterOptions, keys: tuple[str, ...], as_json: boo
 
 
 @command(short_help="Print a value whenever it changes.")
-@click.argument("key")
+@click.argument("key", required=False)
+@click.option("--prefix", metavar="PREFIX", help="Watch every key that starts with PREFIX, instead of one KEY.")
 @store_options
 @json_option
-def watch(key: str, cluster: ClusterOptions, as_json: bool) -> None:
+def watch(key: str | None, prefix: str | None, cluster: ClusterOptions, as_json: bool) -> None:
     """Print the current value of KEY, then the latest value after each change, until Ctrl-C.
 
     An empty line (null with --json) means that the key does not exist. Intermediate values may be skipped.
     The command keeps retrying during an outage of the cluster, unless --timeout is given.
+
+    With --prefix, each existing key and each change is a line with the key, a tab and the value, which is empty if the
+    key was deleted or has expired. With --json, such a key has `"deleted": true`, and `{"synced": true}` follows the
+    existing keys.
     """
     from kvnode.bulk import jsonl
-    from kvnode.cli.outage import watch_through_outages
+    from kvnode.cli.outage import changes_through_outages, watch_through_outages
+
+    if (key is None) == (prefix is None):
+        raise click.UsageError("pass exactly one of KEY and --prefix")
 
     async def work(store: Store) -> None:
+        if key is None:
+            changes = store.watch_prefix(prefix or "")
+            async for change in changes_through_outages(changes) if cluster.timeout is None else changes:
+                _print_change(*change, as_json)
+            return
         async for item in watch_through_outages(store, key) if cluster.timeout is None else store.watch(key):
             if item is None:
                 output.echo("null" if as_json else "")
@@ -160,6 +173,17 @@ def watch(key: str, cluster: ClusterOptions, as_json: bool) -> None:
 
     with suppress(KeyboardInterrupt):
         cluster.use(work)
+
+
+def _print_change(key: str, item: Item | None, as_json: bool) -> None:
+    if item is not None:
+        output.echo(_scan_line(item, True, as_json))
+    elif as_json:
+        output.echo(output.as_json({"key": key, "deleted": True} if key else {"synced": True}))
+    elif key:
+        output.echo(f"{key if key.isprintable() else output.as_json(key)}\t")
+    else:
+        output.notice("watching for changes; press Ctrl-C to stop")
 
 
 @command(short_help="Store a value.")
