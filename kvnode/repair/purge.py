@@ -12,9 +12,13 @@ other, and the loser's steps would find a different ballot. The replicas hold al
 any node costs only messages. A tombstone whose deduplication table may still be needed by a retry (R23) waits until
 those entries expire.
 
-At most `purge_keys_max` keys are tracked, and the row scanner finds the rest. At most `_RUNNING_MAX` are processed at
-once. A new key starts whenever one finishes, so the rate is limited only by the repair budget and the replicas' disks
-and links. `kvnode.replica.tombstones` implements the replica side.
+Before that, an ordinary round replaces an expired value with a tombstone (R63), or folds an eventual delete. It frees
+the value's space and needs only a quorum, so these keys have their own queue, which goes first.
+
+At most `purge_keys_max` keys are tracked, and at most half of them are tombstones. The others are left to
+`kvnode.repair.purge_sweep`, and after a restart the row scanner finds them again. At most `_RUNNING_MAX` are processed
+at once. A new key starts whenever one finishes, so the rate is limited only by the repair budget and the replicas'
+disks and links. `kvnode.replica.tombstones` implements the replica side.
 """
 
 from __future__ import annotations
@@ -35,7 +39,8 @@ from kvnode.core.model.dedup import DedupTable
 from kvnode.core.model.operation import ANCHOR, RESOLVE, Result
 from kvnode.core.model.record import ENTRY_BODY_AT, KeyState
 from kvnode.core.paxos.register import visible_body
-from kvnode.replica.register_cache import Registers, is_expiring
+from kvnode.repair.purge_sweep import INTERVAL_S, Sweep
+from kvnode.replica.register_cache import Registers, held_bytes, is_expiring
 from kvnode.runtime import Runtime
 
 _QUIET_S: Final = 1.0
@@ -46,6 +51,10 @@ _REPLY_TIMEOUT_S: Final = 5.0
 """Timeout for the replies to one purge step."""
 _RUNNING_MAX: Final = 64
 """Maximum number of concurrent rounds and step sequences. It bounds the purge work in one loop iteration."""
+_RUNNING_BYTES_MAX: Final = 1 << 20
+"""No further round starts while the running ones remove this many bytes of values, which every promise carries."""
+_SOON_MS: Final = round(1500 * INTERVAL_S)
+"""A value that expires within this time is tracked, because the next sweep of its partition could come too late."""
 _NOTICED_MAX: Final = 512
 """Maximum number of newly noticed keys scheduled per tick, which takes about a millisecond."""
 _CHECKED_MAX: Final = 256
@@ -53,6 +62,11 @@ _CHECKED_MAX: Final = 256
 _INFINITE_MS: Final = 1 << 62
 _STEP_BYTES: Final = 600
 """Estimated cost of one key's purge steps, charged to the repair budget."""
+
+
+def _holds_value(image: KeyState) -> bool:
+    """Return whether a deleted or expiring key still stores a value, which a round can remove."""
+    return not (body_is_absent(image.committed.body) and body_is_absent(image.overlay, ENTRY_BODY_AT))
 
 
 class Purge:
@@ -76,10 +90,16 @@ class Purge:
         self._clock, self._timers, self._rng = runtime.clock, runtime.timers, runtime.rng
         self._keys_max = limits.purge_keys_max
         self._scan_pause_ms = limits.scan_pause_s * 1000
-        self._noticed: dict[bytes, None] = {}
+        self._noticed: dict[bytes, bool] = {}
+        """Keys that are not scheduled yet, and whether each still holds a value."""
         self._known: set[bytes] = set()
         """Keys that are scheduled or being processed."""
         self._due: list[tuple[float, bytes]] = []
+        """Heap of the tombstones, by the time of their next check."""
+        self._due_values: list[tuple[float, bytes]] = []
+        """Heap of the keys that hold an expiring or deleted value."""
+        self._sweep = Sweep(registers, self._offer)
+        self._running_bytes = 0
         self._running = 0
         """Number of keys for which a Paxos round or an exchange of purge messages is in progress."""
         self._is_armed = False
@@ -99,10 +119,12 @@ class Purge:
             return  # already being purged
         if not ((committed and is_expiring(committed)) or (overlay and is_expiring(overlay, ENTRY_BODY_AT))):
             return
-        if len(self._known) + len(self._noticed) < self._keys_max:
-            self._noticed[key] = None
-        else:
+        if self.has_room:
+            self._noticed[key] = _holds_value(after)
+        elif key not in self._known:
             self.overflowed += 1
+            if self._is_primary(key):
+                self._sweep.note(key, self._clock.monotonic_s() + max(_QUIET_S, self._idle_ms(key, after) / 1000))
 
     @property
     def has_room(self) -> bool:
@@ -111,17 +133,43 @@ class Purge:
 
     def on_row(self, key: bytes, image: KeyState) -> None:
         """Track a scanned row if it is a tombstone or has a TTL."""
+        self._offer(key, image)
+
+    def _offer(self, key: bytes, image: KeyState) -> bool:
+        """Schedule a row that is a tombstone or has a TTL, and return whether it is tracked and due soon."""
         body = visible_body(image)
-        if key not in self._known and body and is_expiring(body):
-            self._noticed[key] = None
+        if key in self._known or not body or not is_expiring(body) or not self._is_primary(key):
+            return False
+        idle_ms = self._idle_ms(key, image)
+        self._known.add(key)
+        self._wait_ms(key, idle_ms, holds_value=_holds_value(image))
+        return idle_ms <= _SOON_MS and key in self._known
+
+    def _is_primary(self, key: bytes) -> bool:
+        return self._view.of_key(key).owners[0] == self._view.local
+
+    def _idle_ms(self, key: bytes, image: KeyState) -> int:
+        """Return how long a key needs no work: until it expires, its outcomes may be dropped, or its grace ends."""
+        body = visible_body(image)
+        if not body_is_absent(body):
+            due_ms = body_expires_ms(body) or _INFINITE_MS
+        elif image.overlay or image.settled:
+            due_ms = 0
+        elif image.anchored_ms:
+            due_ms = image.anchored_ms + self._view.settle_after_ms(key)
+        else:
+            due_ms = DedupTable.decode(image.committed.window).ends_ms
+        return max(0, due_ms - self._clock.wall_ms())
 
     def tick(self, now_s: float) -> None:
         """Schedule newly noticed keys, and start the purges that are due."""
         for _ in range(min(len(self._noticed), _NOTICED_MAX)):
-            key = self._noticed.popitem()[0]
-            if key not in self._known and self._view.of_key(key).owners[0] == self._view.local:
+            key, holds_value = self._noticed.popitem()
+            if key not in self._known and self._is_primary(key):
                 self._known.add(key)
-                self._wait(key, now_s + _QUIET_S)
+                self._schedule(key, _QUIET_S, holds_value=holds_value)
+        if self.has_room:
+            self._sweep.tick(now_s)
         self._go_on(now_s)
 
     def _on_free(self) -> None:
@@ -130,7 +178,7 @@ class Purge:
         Deferring lets several completions in this iteration share one pass.
         """
         self._running -= 1
-        if not self._is_armed and self._due:
+        if not self._is_armed and (self._due or self._due_values):
             self._is_armed = True
             self._timers.call_soon(self._begin_next)
 
@@ -140,19 +188,22 @@ class Purge:
 
     def _go_on(self, now_s: float) -> None:
         """Start the purges that are due, as far as the concurrency limit and the repair budget allow."""
-        due = self._due
+        values = self._due_values
         if self._view.membership.is_joint or self._view.membership.dead:
             return  # streamed data may predate the delete (R42), and a purge needs all N replicas (R35)
         for _ in range(_CHECKED_MAX):
+            is_value = bool(values) and values[0][0] <= now_s and self._running_bytes < _RUNNING_BYTES_MAX
+            due = values if is_value else self._due
             if not due or due[0][0] > now_s or self._running >= _RUNNING_MAX:
                 break
             key = due[0][1]
             placement = self._view.of_key(key)
             missing = self._missing(placement)
-            if missing < 0 and not self._budget.take(_STEP_BYTES):
+            may_begin = missing < 0 or (is_value and _holds_value(self._registers.known(key)))
+            if may_begin and not self._budget.take(_STEP_BYTES):
                 break
             heapq.heappop(due)
-            if missing < 0:
+            if may_begin:
                 self._begin(key, placement)
             else:
                 self._blocked[key] = missing
@@ -170,21 +221,30 @@ class Purge:
     def _wait(self, key: bytes, due_s: float) -> None:
         heapq.heappush(self._due, (due_s, key))
 
-    def _wait_ms(self, key: bytes, wait_ms: int) -> None:
-        """Check a key again after `wait_ms`, or leave it to the row scanner if the next scan comes sooner."""
-        self._blocked.pop(key, None)
-        if wait_ms > self._scan_pause_ms:
+    def _schedule(self, key: bytes, wait_s: float, *, holds_value: bool) -> None:
+        """Check a tracked key again after `wait_s`, or leave it to the sweep if its place is needed for others."""
+        due_s, wait_ms = self._clock.monotonic_s() + wait_s, wait_s * 1000
+        queued = len(self._due_values if holds_value else self._due)
+        if wait_ms > _SOON_MS:
+            is_kept = wait_ms <= self._scan_pause_ms and queued < self._keys_max // 4
+        else:
+            is_kept = len(self._known) <= self._keys_max and (holds_value or queued < self._keys_max // 2)
+        if not is_kept:
             self._forget(key)
-            return
-        now_s = self._clock.monotonic_s()
-        self._wait(key, now_s + max(0.05, wait_ms / 1000) + 0.1 * self._rng.random())
+            self._sweep.note(key, due_s)
+        elif holds_value:
+            heapq.heappush(self._due_values, (due_s, key))
+        else:
+            self._wait(key, due_s)
 
-    def _retry(self, key: bytes) -> None:
-        """Retry a blocked key later, or leave it to the row scanner if many keys are tracked."""
-        if len(self._known) > self._keys_max // 2:
-            self._forget(key)
-            return
-        self._wait(key, self._clock.monotonic_s() + _RETRY_S * (0.75 + 0.5 * self._rng.random()))
+    def _wait_ms(self, key: bytes, wait_ms: int, *, holds_value: bool = False) -> None:
+        """Check a key that is not blocked again after `wait_ms`."""
+        self._blocked.pop(key, None)
+        self._schedule(key, max(0.05, wait_ms / 1000) + 0.1 * self._rng.random(), holds_value=holds_value)
+
+    def _retry(self, key: bytes, *, holds_value: bool = False) -> None:
+        """Check a blocked key again later."""
+        self._schedule(key, _RETRY_S * (0.75 + 0.5 * self._rng.random()), holds_value=holds_value)
 
     def _forget(self, key: bytes) -> None:
         self._known.discard(key)
@@ -202,24 +262,25 @@ class Purge:
             self._forget(key)
         elif image.accepted_ballot:
             self._blocked.pop(key, None)
-            self._retry(key)  # the resolver or the proposer must decide the proposal first
+            # the resolver or the proposer must decide the proposal first
+            self._retry(key, holds_value=_holds_value(image))
         elif image.settled and not image.overlay and key not in self._diverged:
             self._start(key, placement, image.committed_ballot, is_settled=True)
         elif not body_is_absent(body):
-            self._await_expiry(key, placement, body_expires_ms(body), now_ms)
+            self._await_expiry(key, placement, body_expires_ms(body), now_ms, held_bytes(image))
         elif image.overlay:
-            self._run_round(key, placement, RESOLVE)  # fold the eventual delete into the register first
+            self._run_round(key, placement, RESOLVE, held_bytes(image))  # fold the eventual delete first
         else:
             self._await_grace(key, placement, image, now_ms)
 
-    def _await_expiry(self, key: bytes, placement: Placement, expires_ms: int, now_ms: int) -> None:
+    def _await_expiry(self, key: bytes, placement: Placement, expires_ms: int, now_ms: int, size_bytes: int) -> None:
         """Wait for a value to expire, then run a round that replaces it with a tombstone (R63)."""
         if not expires_ms:
             self._forget(key)
         elif expires_ms <= now_ms:
-            self._run_round(key, placement, RESOLVE)
+            self._run_round(key, placement, RESOLVE, size_bytes)
         else:
-            self._wait_ms(key, expires_ms - now_ms)
+            self._wait_ms(key, expires_ms - now_ms, holds_value=True)
 
     def _await_grace(self, key: bytes, placement: Placement, image: KeyState, now_ms: int) -> None:
         ends_ms = DedupTable.decode(image.committed.window).ends_ms
@@ -227,27 +288,30 @@ class Purge:
             self._wait_ms(key, ends_ms - now_ms)
         elif not image.anchored_ms or key in self._diverged:
             self._diverged.discard(key)
-            self._run_round(key, placement, ANCHOR)
+            self._run_round(key, placement, ANCHOR, 0)
         elif now_ms - image.anchored_ms < self._view.settle_after_ms(key):
             self._wait_ms(key, image.anchored_ms + self._view.settle_after_ms(key) - now_ms)
         else:
             self._start(key, placement, image.committed_ballot, is_settled=False)
 
-    def _run_round(self, key: bytes, placement: Placement, identity: int) -> None:
+    def _run_round(self, key: bytes, placement: Placement, identity: int, size_bytes: int) -> None:
         self._running += 1
-        if not self._strong.resolve(key, placement, identity, partial(self._on_round, key, placement)):
+        self._running_bytes += size_bytes
+        if not self._strong.resolve(key, placement, identity, partial(self._on_round, key, placement, size_bytes)):
             self._running -= 1
-            self._retry(key)
+            self._running_bytes -= size_bytes
+            self._retry(key, holds_value=size_bytes > 0)
 
-    def _on_round(self, key: bytes, placement: Placement, result: Result) -> None:
+    def _on_round(self, key: bytes, placement: Placement, size_bytes: int, result: Result) -> None:
+        self._running_bytes -= size_bytes
         self._on_free()
         if result.anchor:
             self._blocked.pop(key, None)
             self._start(key, placement, result.anchor, is_settled=False)
         elif result.code:
-            self._retry(key)
+            self._retry(key, holds_value=size_bytes > 0)
         else:
-            self._wait_ms(key, 200)
+            self._wait_ms(key, 200, holds_value=not body_is_absent(result.body))
 
     # -- the purge steps
 
