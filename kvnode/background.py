@@ -25,6 +25,7 @@ from kvnode.rebalance.streaming import Streaming
 from kvnode.repair.anti_entropy.initiator import AntiEntropy
 from kvnode.repair.anti_entropy.responder import Responder
 from kvnode.repair.anti_entropy.trees import Trees
+from kvnode.repair.gap_finder import GapFinder
 from kvnode.repair.proposal_resolver import Resolver
 from kvnode.repair.purge import Purge
 from kvnode.repair.row_scanner import RowScanner
@@ -69,6 +70,8 @@ class BackgroundTasks:
         self.reconfiguration = Reconfiguration(rpcs, epochs, identities, self.streaming, strong, runtime)
         self.txn_recovery = TxnRecovery(view, registers, transactions)
         registers.listeners += [self.trees.on_change, self.purge.on_change, self.txn_recovery.on_change]
+        self.gap_finder = GapFinder(registers)
+        registers.listeners.append(self.gap_finder.on_change)
         listeners = (self.resolver, self.purge, tombstones, self.txn_recovery)
         self.rows = RowScanner(registers, runtime.rng, limits.scan_pause_s, listeners, clock.monotonic_s())
 
@@ -110,6 +113,7 @@ class BackgroundTasks:
             self.purge.tick(now_s)
             self.txn_recovery.tick(now_s)
             self.rows.tick(now_s)
+            self.gap_finder.tick(now_s)
             self.reconfiguration.tick(now_s)
 
     def stats(self) -> NodeStatus:

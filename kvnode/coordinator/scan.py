@@ -1,12 +1,12 @@
 """SCAN: list the keys or the store names on this node, page by page.
 
 A page reflects the current state of the local replica. The client sends each partition's scan to that partition's first
-replica, and merges the pages.
+replica, and merges the pages. Long runs of deleted keys are skipped without being read (R96).
 
 There is no catalogue of stores that could become stale, so a store disappears as soon as its last key is deleted or
 expires. Rows are ordered by partition, store and key, so a seek past the last possible key of a store finds the next
-store. Listing stores therefore costs one seek of about 40 us per partition and store; only a store that holds nothing
-but tombstones is read row by row. A few seeks run in each event-loop iteration, for one request at a time.
+store. Listing stores therefore costs one seek of about 40 us per partition and store.
+A few seeks run in each event-loop iteration, for one request at a time.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from kvnode.config import Limits
 from kvnode.coordinator.request import Request
 from kvnode.coordinator.slow_requests import SlowRequestQueue
 from kvnode.coordinator.strong.recovery import Recovery
+from kvnode.replica.live_rows import LiveRows
 from kvnode.replica.register_cache import Registers, held_bytes
 from kvnode.runtime import Runtime
 
@@ -161,7 +162,8 @@ class Scans:
             return
         with_values = scan.options & m.SCAN_VALUES
         unrecovered: list[bytes] = []
-        streams = [self._keys(number, scan, unrecovered) for number in sorted(set(scan.partitions))]
+        reading = LiveRows(self._registers)
+        streams = [self._keys(reading, number, scan, unrecovered) for number in sorted(set(scan.partitions))]
         page: list[tuple[str, bytes]] = []
         size, steps, more, reached = 0, 0, m.NO_MORE, b""
         for key, body, row_bytes in heapq.merge(*streams, key=lambda row: row[0]):
@@ -178,6 +180,7 @@ class Scans:
                 size += len(key) + (len(body) if with_values else 0)
         for stream in streams:
             stream.close()
+        reading.finish()
         if fresh := frozenset(unrecovered) - attempted:
             self._recover(request, scan, fresh, attempted)
             return
@@ -205,7 +208,7 @@ class Scans:
         self._recovery.learn_all(sorted(keys), request.started_s + self._timeout_s, on_recovered)
 
     def _keys(
-        self, partition: int, scan: m.Scan, unrecovered: list[bytes]
+        self, reading: LiveRows, partition: int, scan: m.Scan, unrecovered: list[bytes]
     ) -> Generator[tuple[bytes, bytes | None, int], None, None]:
         """Yield (key, visible body, row size) for each matching row of one partition.
 
@@ -216,7 +219,7 @@ class Scans:
         base = partition.to_bytes(2, "big") + scan.store.encode() + b"\0"
         start = base + (after + b"\0" if after >= prefix and after else prefix)
         now_ms = self._clock.wall_ms()
-        rows = self._registers.rows(start, base + prefix + b"\xff" * 8)
+        rows = reading.rows(start, base + prefix + b"\xff" * 8)
         try:
             for row_key, key_state in rows:
                 if self._registers.needs_recovery(row_key, key_state):
@@ -298,20 +301,23 @@ class Stores:
             self._runtime.timers.call_soon(self._work)
 
     def _advance(self, listing: _Names) -> None:
+        reading = LiveRows(self._registers)
         for _ in range(SEEKS):
             if listing.todo:
-                self._seek(listing, *listing.todo.pop())
+                self._seek(reading, listing, *listing.todo.pop())
             elif not listing.take():
+                reading.finish()
                 listing.reply()
                 return
+        reading.finish()
 
-    def _seek(self, listing: _Names, partition: bytes, start: bytes) -> None:
+    def _seek(self, reading: LiveRows, listing: _Names, partition: bytes, start: bytes) -> None:
         """Find the next store in `partition` with a readable key.
 
         After `ROWS` rows without one, save the position for later.
         """
         now_ms = self._runtime.clock.wall_ms()
-        rows = self._registers.rows(partition + start, partition + listing.end)
+        rows = reading.rows(partition + start, partition + listing.end)
         key = b""
         try:
             for key, key_state in islice(rows, ROWS):
