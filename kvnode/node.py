@@ -79,7 +79,7 @@ from kvnode.storage.engine import Engine
 _TIME: Final = "time"
 _VOTES: Final[m.Kinds] = (
     m.Prepare, m.Accept, m.Read, m.ReadMany, m.Anchor, m.Settle, m.Remove, m.Prewrite, m.CheckTxnStatus,
-    m.ResolveIntent,
+    m.ResolveIntent, m.PrepareBatch, m.AcceptBatch, m.ReadBatch,
 )  # fmt: skip
 """Message types that count as votes. A node must not handle them if its data directory may have lost state."""
 
@@ -284,6 +284,7 @@ class Node:
             **self.repair.handlers(),
             **dict.fromkeys(get_args(ReplyMessage), self.rpcs.on_reply),
             m.Entries: self.replication.on_entries,
+            m.BatchReply: self.rpcs.batcher.on_batch_reply,
             m.UnknownBallot: self.commits.on_unknown_ballot,
             m.Refused: self.hints.on_refused,
             m.PendingHints: lambda link, message: self.recovery.on_pending_hints(link.index, message.hints),
@@ -501,32 +502,38 @@ class Node:
 
     def on_batch(self, link: peers.Link, batch: list[Any]) -> None:
         """Dispatch the messages of one frame in order. Its operations on the same key share a Paxos round (R14)."""
-        table, strong = self._table, self.strong
+        table = self._table
+        self.rpcs.batcher.hold()
         try:
             for message in batch:
                 table[type(message)](link, message)
         finally:
-            if strong.ready:
-                strong.start_ready()
-            if self.replication.forming:
-                self.replication.flush()
+            self._end_frame()
 
     def on_requests(self, link: Link, batch: list[Any]) -> int:
         """Dispatch a client's requests until their replies fill its link, and return how many were handled."""
-        table, strong, rest = self._table, self.strong, iter(batch)
+        table, rest = self._table, iter(batch)
+        self.rpcs.batcher.hold()
         try:
             for message in rest:
                 table[type(message)](link, message)
                 if link.is_full:
                     break
         finally:
-            if strong.ready:
-                strong.start_ready()
-            if self.replication.forming:
-                self.replication.flush()
+            self._end_frame()
         if self.admission.is_refusing:
             link.flush()  # send rejections without waiting for the rest of this iteration
         return len(batch) - length_hint(rest)
+
+    def _end_frame(self) -> None:
+        """Start the rounds for a frame's operations, and send their requests in batches (R97)."""
+        try:
+            if self.strong.ready:
+                self.strong.start_ready()
+            if self.replication.forming:
+                self.replication.flush()
+        finally:
+            self.rpcs.batcher.release()
 
     def on_lost(self, link: Link) -> None:
         """Handle the end of an inbound link. Its requests run to completion, and their replies are dropped."""

@@ -87,6 +87,8 @@ class Fuzzer:
                 value = rng.choice(TEXTS)
             case inspect.BytesType():
                 value = self._filling(rng.choice(SIZES))
+            case inspect.NoneType():
+                value = None
             case inspect.LiteralType():
                 value = rng.choice(shape.values)
             case inspect.ListType():

@@ -24,12 +24,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Generator, Iterable
-from enum import Enum
 from typing import Final, Generic, TypeVar, TypeVarTuple
 
 from kvclient.wire import codes
 from kvclient.wire import messages as m
+from kvnode.cluster.batching import Batcher
 from kvnode.cluster.error_boundary import ErrorBoundary, ErrorOwner
+from kvnode.cluster.no_reply import EXPIRED as EXPIRED  # noqa: PLC0414
+from kvnode.cluster.no_reply import LOST as LOST  # noqa: PLC0414
+from kvnode.cluster.no_reply import UNSENT as UNSENT  # noqa: PLC0414
+from kvnode.cluster.no_reply import NoReply as NoReply  # noqa: PLC0414
 from kvnode.cluster.peers import Link, Peers
 from kvnode.cluster.validation import CHECKS
 from kvnode.cluster.view import Placement
@@ -45,20 +49,6 @@ ReplyMessage = (
 )  # fmt: skip
 """The messages with which a node replies to the request of an RPC."""
 
-
-class NoReply(Enum):
-    """The reason why a node did not reply. The RPC receives it in place of the reply."""
-
-    UNSENT = "the request could not be sent"
-    LOST = "the link was lost before the reply arrived"
-    EXPIRED = "the request timed out"
-    SLOW = "the replies are still outstanding, and it is time to ask other nodes as well"
-    STALLED = "the replies are still outstanding, and it is time to continue without them"
-
-
-UNSENT: Final = NoReply.UNSENT
-LOST: Final = NoReply.LOST
-EXPIRED: Final = NoReply.EXPIRED
 
 MOVED_S: Final = 0.01
 """How long an RPC waits, after a node reports a different ring, before it looks up its key's replicas again."""
@@ -318,6 +308,8 @@ class RpcTable:
     def __init__(self, peers: Peers, runtime: Runtime) -> None:
         self.peers = peers
         self.errors = ErrorBoundary()
+        self.batcher = Batcher(peers, self.errors, runtime)
+        """The requests that travel in batches. Their numbers are negative."""
         self.open: dict[int, Rpc] = {}
         """Open RPCs by request number, which each request and its replies carry."""
         self.is_stopped = False
@@ -337,7 +329,11 @@ class RpcTable:
 
     def on_reply(self, link: Link, reply: ReplyMessage) -> None:
         """Validate a reply and deliver it to the RPC that sent the request. A reply to a finished RPC is dropped."""
-        rpc = self.open.get(reply.number)
+        number = reply.number
+        if number < 0:
+            self.batcher.on_reply(link.index, number, reply)
+            return
+        rpc = self.open.get(number)
         if rpc is not None:
             check = CHECKS.get(type(reply))
             if check is not None:
@@ -349,12 +345,14 @@ class RpcTable:
         for rpc in list(self.open.values()):
             if rpc.number <= last_number:
                 rpc.on_no_reply(index, LOST)
+        self.batcher.on_lost(index)
 
     def tick(self, now_s: float) -> None:
         """Time out the RPCs whose deadline has passed."""
         for rpc in [late for late in self.open.values() if late.until_s < now_s]:
             rpc.expire()
+        self.batcher.tick()
 
     def stop(self) -> None:
         """Stop resuming RPCs, permanently."""
-        self.is_stopped = True
+        self.is_stopped = self.batcher.is_stopped = True

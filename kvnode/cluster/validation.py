@@ -23,7 +23,7 @@ from kvclient.wire.values import (
 )
 from kvnode.core.model.crdt import is_crdt
 from kvnode.core.model.dedup import check_txn_state, has_txn_state
-from kvnode.core.model.record import ENTRY_BODY_AT, Entry, KeyState, Record, entry_flags
+from kvnode.core.model.record import ENTRY_BODY_AT, NO_ENTRY, NO_RECORD, Entry, KeyState, Record, entry_flags
 from kvnode.core.model.version import is_ballot, is_body
 from kvnode.core.paxos.proposer import ReplicaState
 
@@ -121,6 +121,24 @@ def promise_message(number: int, key_state: KeyState, floor: Ballot, before: Bal
         floor if not (key_state.accepted_ballot or key_state.committed_ballot) else NO_BALLOT,
         before,
     )
+
+
+def holds_only(key_state: KeyState, ballot: Ballot) -> bool:
+    """Return whether `committed_only` of any state with the committed ballot `ballot` describes `key_state` (R97).
+
+    A ballot has only one record (R18), so the ballots suffice for the comparison.
+    """
+    is_plain = not (key_state.accepted_ballot or key_state.overlay or key_state.settled)
+    return is_plain and key_state.committed_ballot == ballot
+
+
+def committed_only(key_state: KeyState) -> ReplicaState:
+    """Return the state of a replica that holds the committed record of `key_state`, if any, and nothing else.
+
+    The purge floor is left out, because a round does not use it (R36).
+    """
+    ballot, record = key_state.committed_ballot, key_state.committed
+    return ReplicaState(NO_BALLOT, NO_RECORD, ballot, record, NO_ENTRY, False, NO_BALLOT)
 
 
 def _check_accepted(accepted: m.Accepted) -> None:

@@ -49,6 +49,15 @@ class Quorums(NamedTuple):
 NO_QUORUMS: Final = Quorums(0, 0, 0)
 
 
+def _count(nodes: int) -> int:
+    """Return the number of nodes in a bitmask. Compiled, the loop is several times as fast as `int.bit_count`."""
+    count = 0
+    while nodes:
+        nodes &= nodes - 1
+        count += 1
+    return count
+
+
 class Tally:
     """Counts the votes on one request.
 
@@ -84,7 +93,7 @@ class Tally:
     def is_won_by(self, voters: int) -> bool:
         """Return whether the nodes in the bitmask `voters` form a quorum."""
         mine, joining = voters & self.members, voters & self.joining
-        return mine.bit_count() >= self.need and joining.bit_count() >= self.joining_need
+        return _count(mine) >= self.need and (not self.joining_need or _count(joining) >= self.joining_need)
 
     @property
     def lost(self) -> bool:
@@ -106,7 +115,7 @@ class Voters:
     sets are equal.
     """
 
-    __slots__ = ("_size", "joining", "joining_quorums", "members", "quorums")
+    __slots__ = ("_round_need", "_size", "joining", "joining_quorums", "members", "quorums", "read_quorum")
 
     def __init__(self, members: int, quorums: Quorums, joining: int = 0, joining_quorums: Quorums = NO_QUORUMS) -> None:
         self.members = members
@@ -114,6 +123,8 @@ class Voters:
         self.quorums = quorums
         self.joining = joining
         self.joining_quorums = joining_quorums
+        self.read_quorum: int = quorums.read
+        self._round_need: int = min(max(quorums.q1, quorums.q2), self._size)
 
     @property
     def old(self) -> Voters:
@@ -148,6 +159,8 @@ class Voters:
 
     def can_complete_round(self, nodes: int, min_replies: int = 0) -> bool:
         """Return whether the nodes in the bitmask `nodes` form both a prepare quorum and an accept quorum."""
+        if not self.joining and not min_replies:
+            return _count(nodes & self.members) >= self._round_need
         mine, joining = self.quorums, self.joining_quorums
         return self._tally(max(mine.q1, mine.q2, min_replies), max(joining.q1, joining.q2, min_replies)).is_won_by(
             nodes

@@ -32,6 +32,7 @@ from kvnode.cluster.validation import (
     check_entry,
     check_record,
     check_records,
+    holds_only,
     promise_message,
 )
 from kvnode.cluster.view import View
@@ -40,6 +41,7 @@ from kvnode.core.model.hlc import HybridClock, timestamp_from_ms, timestamp_to_m
 from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Entry, KeyState, Record, entry_version
 from kvnode.core.model.version import ballot_ms, is_body, version_base_ballot, version_is_absent, version_timestamp
 from kvnode.core.paxos.register import Register, Verdict, make_digest, remaining_overlay
+from kvnode.replica.batch_acks import BatchAcks
 from kvnode.replica.disk_space import DiskSpace
 from kvnode.replica.register_cache import CachedRegister, Registers
 from kvnode.runtime import Clock
@@ -99,7 +101,7 @@ class Acceptor:
         learn: Learn,
     ) -> None:
         self._view = view
-        self._engine = engine
+        self._groups = engine.groups
         self.disk = disk
         self._registers = registers
         self._ceiling = ceiling
@@ -124,10 +126,13 @@ class Acceptor:
         """Return the replica's handlers, by message type."""
         return {
             m.Prepare: self.on_prepare,
+            m.PrepareBatch: self.on_prepare_batch,
             m.Accept: self.on_accept,
+            m.AcceptBatch: self.on_accept_batch,
             m.Commit: self.on_commit,
             m.Commits: self.on_commits,
             m.Read: self.on_read,
+            m.ReadBatch: self.on_read_batch,
             m.ReadMany: self.on_read_many,
             m.Entry: self.on_entry,
             m.Repair: self.on_entry,
@@ -137,11 +142,32 @@ class Acceptor:
     # -- Paxos
 
     def on_prepare(self, link: Link, prepare: m.Prepare) -> None:
-        """Handle Prepare: promise the ballot and reply with the durable state (R9).
+        """Handle Prepare for one key."""
+        self._prepare(link, prepare.number, prepare.epoch, prepare.key, prepare.ballot, self._clock.wall_ms())
+
+    def on_prepare_batch(self, link: Link, batch: m.PrepareBatch) -> None:
+        """Handle Prepare for each key of a batch (R97)."""
+        acks, epoch, now_ms = BatchAcks(link, batch.number), batch.epoch, self._clock.wall_ms()
+        for key, ballot, known in batch.items:
+            self._prepare(link, acks.next_item(), epoch, key, ballot, now_ms, acks, known)
+        acks.close()
+
+    def _prepare(
+        self,
+        link: Link,
+        number: int,
+        epoch: int,
+        key: bytes,
+        ballot: Ballot,
+        now_ms: int,
+        acks: BatchAcks | None = None,
+        known: Ballot = NO_BALLOT,
+    ) -> None:
+        """Promise the ballot and reply with the durable state (R9).
 
         A promise needs no sync if it is below the promise ceiling, an upper bound on promises that is on disk (R11).
+        In a batch, an acknowledgement replaces a reply that would report only the sender's committed ballot, `known`.
         """
-        number, epoch, key, ballot = prepare.number, prepare.epoch, prepare.key, prepare.ballot
         check_ballot(key, ballot)
         if epoch != self._view.epoch or (
             self.disk.is_write_stalled and not (self._may_purge(key) or self._may_end(key))
@@ -150,7 +176,7 @@ class Acceptor:
             return
         register = self._registers.get(key)
         before = register.promise
-        verdict = register.prepare(ballot, self._clock.wall_ms(), self._max_offset_ms)
+        verdict = register.prepare(ballot, now_ms, self._max_offset_ms)
         if verdict is _NACK:
             link.send(m.Nack(number, before))
         elif verdict is Verdict.SKEW:
@@ -160,21 +186,49 @@ class Acceptor:
             self._ceiling.renew(ballot_ms(ballot))  # in the same group commit, so that later promises need no sync
             register.latest = key_state = register.latest._replace(promised=ballot)
             self._put(register, link, promise_message(number, key_state, register.floor, before))
+        elif acks is not None and holds_only(register.latest, known):
+            acks.ack(b"")
         else:
             link.send(promise_message(number, register.latest, register.floor, before))
 
     def on_accept(self, link: Link, accept: m.Accept) -> None:
-        """Handle Accept: accept the record and acknowledge it once it is durable (R10).
+        """Handle Accept for one key."""
+        self._accept(
+            link, accept.number, accept.epoch, accept.key, accept.ballot, Record(accept.body, accept.window),
+            accept.base, accept.next_ballot, accept.commit, None,
+        )  # fmt: skip
+
+    def on_accept_batch(self, link: Link, batch: m.AcceptBatch) -> None:
+        """Handle Accept for each key of a batch (R97)."""
+        acks, epoch = BatchAcks(link, batch.number), batch.epoch
+        for key, ballot, body, window, base, next_ballot, commit in batch.items:
+            record = Record(body, window)
+            self._accept(link, acks.next_item(), epoch, key, ballot, record, base, next_ballot, commit, acks)
+        acks.close()
+
+    def _accept(
+        self,
+        link: Link,
+        number: int,
+        epoch: int,
+        key: bytes,
+        ballot: Ballot,
+        record: Record,
+        base: Version,
+        next_ballot: Ballot,
+        commit: Ballot,
+        acks: BatchAcks | None,
+    ) -> None:
+        """Accept the record and acknowledge it once it is durable (R10).
 
         A piggybacked commit is applied first, even if the record is then rejected.
         """
-        number, epoch, key, ballot = accept.number, accept.epoch, accept.key, accept.ballot
-        body, window, next_ballot = accept.body, accept.window, accept.next_ballot
+        body, window = record.body, record.window
         check_ballot(key, ballot)
         if epoch != self._view.epoch or (
             self.disk.is_write_stalled
             and not (body_is_absent(body) and self._may_purge(key))
-            and not self._may_end(key, Record(body, window))
+            and not self._may_end(key, record)
         ):
             self.refuse(link, number, epoch)
             return
@@ -182,21 +236,29 @@ class Acceptor:
             raise m.MessageError(f"Accept has an invalid body ({len(body)} bytes) or an invalid next ballot")
         if window or is_crdt(body):
             check_record(ballot, body, window)
-        if accept.commit:
-            self._commit(link, key, accept.commit, NO_RECORD)
+        if commit:
+            self._commit(link, key, commit, NO_RECORD)
         register = self._registers.get(key)
         if next_ballot > self._horizon:
             self._horizon = timestamp_from_ms(self._clock.wall_ms() + self._max_offset_ms).to_bytes(8, "big")
         before = register.latest
-        verdict = register.accept(ballot, Record(body, window), accept.base, next_ballot, self._horizon)
+        verdict = register.accept(ballot, record, base, next_ballot, self._horizon)
         key_state = register.latest
         if verdict is _DONE:
             self._registers.undecided.note(key)
             if before.settled:
                 self._registers.notify(key, before, key_state)
             overlay = key_state.overlay and remaining_overlay(body, key_state.overlay)
-            self._put(register, link, m.Accepted(number, overlay))
-        elif verdict is _NACK:
+            if acks is None or overlay:
+                self._put(register, link, m.Accepted(number, overlay))
+            else:
+                self.put_for_batch(register, acks, b"")
+        else:
+            self._reply_unchanged(link, number, register, verdict)
+
+    def _reply_unchanged(self, link: Link, number: int, register: CachedRegister, verdict: Verdict) -> None:
+        """Reply to an Accept that changed nothing: reject it, or acknowledge it again if it is a duplicate."""
+        if verdict is _NACK:
             link.send(m.Nack(number, register.promise))
         elif verdict is Verdict.SKEW:
             text = "the next ballot is more than max_offset ahead of this node's clock"
@@ -261,6 +323,14 @@ class Acceptor:
             self._learn(key, self._clock.monotonic_s() + _LEARN_S, again)
         else:
             link.send(promise_message(number, register.durable, register.floor, register.promise))
+
+    def on_read_batch(self, link: Link, batch: m.ReadBatch) -> None:
+        """Handle a digest Read for each key of a batch (R20, R97)."""
+        if batch.epoch != self._view.epoch:
+            self.refuse(link, batch.number, batch.epoch)
+            return
+        registers = self._registers
+        link.send(m.BatchReply(batch.number, [registers.digest(registers.get(key)) for (key,) in batch.items]))
 
     def on_read_many(self, link: Link, read: m.ReadMany) -> None:
         """Handle ReadMany: reply with the digests of many keys, without loading them into the cache (R20, R65)."""
@@ -445,13 +515,22 @@ class Acceptor:
 
     def _put(self, register: CachedRegister, link: Link, reply: Reply) -> None:
         """Write the register's row, and send `reply` once it is durable."""
-        key, key_state = register.key, register.latest
+        self._write(register, _DurableReply(register, register.latest, link, reply))
+
+    def put_for_batch(self, register: CachedRegister, acks: BatchAcks, ack: bytes) -> None:
+        """Write the register's row, and acknowledge the batch's current item with `ack` once it is durable."""
+        acks.ack(ack)
+        acks.await_row(register)
+        self._write(register, acks)
+
+    def _write(self, register: CachedRegister, callback: Callable[[], None]) -> None:
+        key = register.key
         self._registers.on_put(register)
         if not self._generation.is_noted:
             self._generation.note()
         unsynced = self._view.unsynced
         is_synced = not unsynced or key[2 : key.index(0, 2)] not in unsynced
-        self._engine.put(key, key_state, sync=is_synced, callback=_DurableReply(register, key_state, link, reply))
+        self._groups.put(key, register.latest, sync=is_synced, callback=callback)
 
 
 def _send(link: Link, reply: Message) -> None:

@@ -38,6 +38,8 @@ MIN_VERSION_ATOMIC: Final = 4
 """First version in which nodes support multi-key transactions. All nodes must support them (R58)."""
 MIN_VERSION_UNDECIDED: Final = 5
 """First version in which nodes accept SCAN_UNDECIDED."""
+MIN_VERSION_BATCHES: Final = 6
+"""First version in which nodes accept `PrepareBatch`, `AcceptBatch` and `ReadBatch` (R97)."""
 MIN_VERSION_ENTRIES: Final = 6
 """First version in which nodes accept `Entries`."""
 MIN_VERSION_EXPIRY: Final = 6
@@ -51,6 +53,8 @@ MIN_VERSION_WATCH_PREFIX: Final = 6
 
 BATCH_MESSAGES_MAX: Final = 8192
 """Maximum number of messages in one frame."""
+BATCH_ITEMS_MAX: Final = 255
+"""Maximum number of keys in one batch of requests between nodes."""
 HINTS_MAX: Final = 256
 ENTRIES_MAX: Final = 256
 READ_MANY_MAX: Final = 256
@@ -761,6 +765,50 @@ class PendingHints(Message, tag=50):
     hints: int
 
 
+# -- batches of requests, one item per key (R97); see kvnode.cluster.batching
+
+
+class PrepareBatch(Message, tag=104):
+    """`Prepare` for several keys. Reply: `BatchReply`.
+
+    An item is the key, the ballot, and the sender's committed ballot of the key. An acknowledgement is empty. It stands
+    for a `Promise` that reports the record committed at that ballot, or no record if it is empty, and nothing else.
+    """
+
+    number: int
+    epoch: int
+    items: Annotated[list[tuple[bytes, Ballot, Ballot]], Meta(max_length=BATCH_ITEMS_MAX)]
+
+
+class AcceptBatch(Message, tag=105):
+    """`Accept` for several keys. Reply: `BatchReply`.
+
+    An item has the fields of `Accept` from `key` on. An acknowledgement is empty, and stands for an `Accepted` without
+    an overlay entry.
+    """
+
+    number: int
+    epoch: int
+    items: Annotated[
+        list[tuple[bytes, Ballot, bytes, bytes, Version, Ballot, Ballot]], Meta(max_length=BATCH_ITEMS_MAX)
+    ]
+
+
+class ReadBatch(Message, tag=106):
+    """A digest `Read` for several keys. Reply: `BatchReply`, whose acknowledgements are the digests."""
+
+    number: int
+    epoch: int
+    items: Annotated[list[tuple[bytes]], Meta(max_length=BATCH_ITEMS_MAX)]
+
+
+class BatchReply(Message, tag=107):
+    """The reply to a batch: an acknowledgement for each item, or nil if the item gets an ordinary reply of its own."""
+
+    number: int
+    acks: Annotated[list[bytes | None], Meta(max_length=BATCH_ITEMS_MAX)]
+
+
 # -- two-phase commit of multi-key transactions (R53-R58); the reply is a ForwardReply
 
 
@@ -1028,6 +1076,7 @@ BETWEEN_NODES: Final[Kinds] = (
     Entry, Repair, Written, Forward, ForwardReply, Commits, GenerationUpdate, ReadMany, Digests, PendingHints, Anchor,
     Settle, Remove, PurgeReply, Hints, HintsReply, TreeRoots, TreeDiff, TreeNodes, TreeKeys, TreeKeysReply, Records,
     RecordsReply, CheckCommits, CheckCommitsReply, Ring, PartitionStreamed, Progress, ProgressReply, Prewrite,
+    PrepareBatch, AcceptBatch, ReadBatch, BatchReply,
     CheckTxnStatus, ResolveIntent, Entries, EntriesReply,
 )  # fmt: skip
 """Message types that nodes exchange. Client requests and replies travel only inside `Forward` and `ForwardReply`."""

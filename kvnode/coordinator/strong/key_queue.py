@@ -10,14 +10,18 @@ first, after the plain operations of the same batch.
 from __future__ import annotations
 
 from math import inf
-from typing import Final, Protocol
+from typing import Final
 
 from kvclient.wire import codes
+from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT, Ballot
-from kvnode.cluster.rpc import Rpc
+from kvnode.cluster.batching import KeyRpc
+from kvnode.cluster.no_reply import NoReply
 from kvnode.cluster.view import Placement
+from kvnode.coordinator.strong.reads import Reading
 from kvnode.core.model.intents import Intent, TxnId
 from kvnode.core.model.operation import FENCED, NOT_APPLIED, UNKNOWN, Operation, Result
+from kvnode.core.paxos.proposer import ReplicaState, Round
 from kvnode.core.txn.participant import CheckTxnStatus, CommitPrimary, Prewrite, ResolveIntent
 
 BATCH_MAX: Final = 256
@@ -28,45 +32,40 @@ NO_DEADLINE_MS: Final = 1 << 62
 _UNKNOWN: Final = Result(UNKNOWN, code=codes.IN_DOUBT)
 
 
-class QueueOwner(Protocol):
-    """The component that runs rounds for the operations in a `KeyQueue`."""
+class QueueOwner:
+    """Base class of the component that runs rounds for the operations in a `KeyQueue`."""
 
     def current_intent(self, queue: KeyQueue) -> Intent | None:
         """Return the intent that locks the queue's key, or None."""
+        raise NotImplementedError
+
+    def on_reply(self, queue: KeyQueue, index: int, reply: m.Message | NoReply) -> None:
+        """Pass a reply of node `index` to the running round or read."""
+        raise NotImplementedError
+
+    def on_ack(self, queue: KeyQueue, index: int, ack: bytes) -> None:
+        """Pass an acknowledgement of node `index` to the running round or read."""
+        raise NotImplementedError
 
     def on_internal_error(self, queue: KeyQueue) -> None:
         """Fail the operations of the running round after an internal error."""
+        raise NotImplementedError
 
 
-class KeyQueue:
+class KeyQueue(KeyRpc):
     """The strong operations that wait for one key, and the batch that is currently running."""
 
     __slots__ = (
-        "attempts",
-        "batch",
-        "endings",
-        "holder",
-        "is_blocked",
-        "is_starting",
-        "key",
-        "placement",
-        "prewrites",
-        "reached",
-        "refusers",
-        "rejection_code",
-        "rpc",
-        "seen",
-        "since_s",
-        "strong",
-        "until_s",
+        "attempts", "batch", "endings", "holder", "is_blocked", "is_paused", "is_starting", "key", "known", "placement",
+        "prewrites", "reading", "refusers", "rejection_code", "round", "seen", "since_s", "strong", "until_s",
         "waiting",
     )  # fmt: skip
 
     def __init__(self, strong: QueueOwner, key: bytes, placement: Placement) -> None:
+        KeyRpc.__init__(self, placement.epoch)
         self.strong = strong
         self.key = key
         self.placement = placement
-        self.rpc: Rpc
         self.waiting: list[Operation] = []
         self.prewrites: dict[TxnId, Operation] = {}
         """The prewrite of each transaction that waits to lock the key; only that of its latest try is kept."""
@@ -78,12 +77,17 @@ class KeyQueue:
         """The transaction intent that a round found on the key. Cleared after a status check or intent resolution."""
         self.batch: list[Operation] = []
         """The operations of the running round or read."""
-        self.since_s: float
+        self.round: Round | None = None
+        """The running round. After it has failed, it is kept during the pause that follows, for its late replies."""
+        self.reading: Reading | None = None
+        self.known: ReplicaState | None = None
+        """The promise that an acknowledgement of the round's Prepare stands for."""
+        self.since_s = 0.0
         self.until_s = inf
-        """Monotonic time at which the running round times out. Later replies may still prove that it had no effect."""
+        """Monotonic time at which the running round times out."""
+        self.is_paused = False
+        """True while the queue waits for a timer."""
         self.is_starting = False
-        self.reached = placement.members
-        """Bitmask of the acceptors to which the round's Accept was sent."""
         self.attempts = 0
         """Number of consecutive failed rounds."""
         self.seen: Ballot = NO_BALLOT
@@ -93,9 +97,25 @@ class KeyQueue:
         self.refusers = 0
         """Bitmask of the replicas that rejected the round."""
 
+    def end_batch(self) -> None:
+        """Forget the running round or read, and drop further replies to it."""
+        self.end()
+        self.round = None
+        self.reading = None
+        self.until_s = inf
+        self.is_paused = False
+
     def forget_failures(self) -> None:
         """Reset the retry state, so that the next round starts afresh."""
         self.attempts, self.seen, self.rejection_code, self.refusers = 0, NO_BALLOT, "", 0
+
+    def on_reply(self, index: int, reply: m.Message | NoReply) -> None:
+        """Pass a reply to the owner."""
+        self.strong.on_reply(self, index, reply)
+
+    def on_ack(self, index: int, ack: bytes) -> None:
+        """Pass an acknowledgement to the owner."""
+        self.strong.on_ack(self, index, ack)
 
     def on_internal_error(self) -> None:
         """Fail or retry the running batch after an internal error."""

@@ -6,21 +6,22 @@ while, as is one that reports far more load than the rest. A dead or slow replic
 but does not determine the latency. Only reads are hedged, because they have no side effects.
 
 Reads that are queued together for a key share one quorum read. A read never joins one whose requests were already sent.
-`core.paxos.quorum_read` evaluates the digests.
+The reads of one frame query the same replicas, so that their requests share a message (R97). `core.paxos.quorum_read`
+evaluates the digests, and `rounds` passes in the replies and acts on the returned `Found`.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
 from enum import Enum
 from itertools import islice
-from math import inf
 from typing import Any, Final
 
 from kvclient.wire import codes
 from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, body_expires_ms, body_is_absent
-from kvnode.cluster.rpc import EXPIRED, NEXT_REPLY, NoReply, Rpc, RpcTable, Waiting, sleep
+from kvnode.cluster.batching import KeyRpc, RequestKind
+from kvnode.cluster.no_reply import EXPIRED, UNSENT, NoReply
+from kvnode.cluster.rpc import RpcTable
 from kvnode.cluster.validation import parse_promise
 from kvnode.cluster.view import Placement
 from kvnode.config import Limits
@@ -43,23 +44,27 @@ _HEDGES_PER_TICK: Final = 256
 _SAMPLES: Final = 128
 
 
-class _Step(Enum):
+class Step(Enum):
     """The next action of a read that has neither a result nor an error yet."""
 
     WAIT = "wait for another reply"
-    AGAIN = "query all replicas again"
+    AGAIN = "pause, so that a concurrent write can finish, and then query all replicas again"
     ROUND = "fall back to a Paxos round"
 
 
-_WAIT: Final = _Step.WAIT
-_AGAIN: Final = _Step.AGAIN
-_ROUND: Final = _Step.ROUND
+WAIT: Final = Step.WAIT
+AGAIN: Final = Step.AGAIN
+ROUND: Final = Step.ROUND
 _SLOW: Final = NoReply.SLOW
 _STALLED: Final = NoReply.STALLED
-_Found = Result | str | _Step
+Found = Result | str | Step
+"""The result of a read, its error code, or its next step."""
+
+_DIGESTS: Final = RequestKind(lambda number, epoch, item: m.Read(number, epoch, item[0], m.READ_DIGEST), m.ReadBatch)
+_STATES: Final = RequestKind(lambda number, epoch, item: m.Read(number, epoch, item[0], m.READ_STATE), None)
 
 
-class _Reading:
+class Reading:
     """The state of one quorum read of one key."""
 
     __slots__ = (
@@ -79,19 +84,22 @@ class _Reading:
         "repaired",
         "rpc",
         "started_s",
+        "unsent",
     )  # fmt: skip
 
-    def __init__(self, rpc: Rpc, key: bytes, placement: Placement, operations: list[Operation]) -> None:
+    def __init__(self, rpc: KeyRpc, key: bytes, placement: Placement, operations: list[Operation]) -> None:
         self.rpc = rpc
         self.key = key
         self.placement = placement
         self.operations = operations
-        self.needed = max(placement.quorums.read, operations[0].min_replies)
+        self.needed = max(placement.voters.read_quorum, operations[0].min_replies)
         self.started_s = self.hedged_s = 0.0
         self.local = b""
         """The digest of the local replica."""
         self.queried = 0
         """Bitmask of the remote replicas that were queried and have not failed."""
+        self.unsent = 0
+        """Bitmask of the replicas whose links did not take a request."""
         self.first = 0
         """Bitmask of the replicas that were queried before the read was hedged."""
         self.latest = 0
@@ -99,7 +107,7 @@ class _Reading:
         self.proof: FastRead | None = None
         self.is_second = False
         self.is_hedged = False
-        self.repaired: list[int] = []
+        self.repaired: tuple[int, ...] = ()
         self.missing: Ballot = NO_BALLOT
         """The chosen ballot whose record is being fetched from another replica, or NO_BALLOT."""
 
@@ -122,6 +130,7 @@ class StrongReads:
         limits: Limits,
     ) -> None:
         self._peers = rpcs.peers
+        self._batcher = rpcs.batcher
         self._local = self._peers.view.local
         self._registers = registers
         self._commits = commits
@@ -129,51 +138,22 @@ class StrongReads:
         self._clock, self._timers = runtime.clock, runtime.timers
         self._limits = limits
         self.hedge = Hedge(limits.hedge_min_s, limits.hedge_max_s)
-        self._open: dict[Rpc, _Reading] = {}
+        self._open: dict[KeyRpc, Reading] = {}
         """The reads that have not been hedged yet, oldest first."""
-        self._hedged: dict[Rpc, _Reading] = {}
-        self._hedges_caused: defaultdict[int, int] = defaultdict(int)
+        self._hedged: dict[KeyRpc, Reading] = {}
+        self._hedges_caused: dict[int, int] = {}
         """By node index, the number of hedges that the node has caused since its last reply."""
         self._avoid_until_s: dict[int, float] = {}
         self._is_armed = False
         self._rotation = 0
+        self._orders: dict[int, tuple[int, ...]] = {}
+        """By replica set, the order in which the reads of the current frame query the other replicas."""
+        self._orders_at = -1
+        self._completed = 0
 
-    def read(self, rpc: Rpc, key: bytes, placement: Placement, operations: list[Operation]) -> Waiting[Result | str]:
-        """Read `key` for a batch of operations (R20).
-
-        Returns the result, an error code, or "" if the read needs a Paxos round.
-        """
-        reading = _Reading(rpc, key, placement, operations)
-        try:
-            found = self._begin(reading)
-            while found is _WAIT or found is _AGAIN:
-                if found is _WAIT:
-                    index, reply = yield NEXT_REPLY
-                    if isinstance(reply, m.Digest):
-                        found = self._on_digest(reading, index, reply.digest)
-                    else:
-                        found = self._on_event(reading, index, reply)
-                elif reading.is_second:
-                    found = _ROUND
-                else:  # all replicas replied but prove nothing; give the concurrent write time to finish
-                    self._forget(rpc)
-                    yield from sleep(self._limits.hedge_min_s)
-                    if placement.epoch != self._peers.view.membership.number:
-                        return ""  # the ring has changed, and the local copy may have been dropped (R40)
-                    reading.queried, reading.proof, reading.missing = 0, None, NO_BALLOT
-                    reading.is_second = reading.is_hedged = True
-                    found = self._begin(reading)
-        finally:
-            self._forget(rpc)
-        return "" if isinstance(found, _Step) else found
-
-    def _forget(self, rpc: Rpc) -> None:
-        if self._open.pop(rpc, None) is None:
-            self._hedged.pop(rpc, None)
-
-    def _begin(self, reading: _Reading) -> _Found:
-        """Send digest requests to a quorum, or to all replicas on the second try."""
-        now_s, rpc = self._clock.monotonic_s(), reading.rpc
+    def begin(self, reading: Reading) -> Found:
+        """Send digest requests to a quorum, or to all replicas on the second try (R20)."""
+        now_s, rpc = self._batcher.now_s(), reading.rpc
         reading.local = self._registers.digest(self._registers.get(reading.key))
         if reading.is_second:
             reading.hedged_s = now_s
@@ -184,39 +164,76 @@ class StrongReads:
         if not self._is_armed:
             self._is_armed = True
             self._timers.call_later(self.hedge.delay_s, self._check_hedges)
-        rpc.renew(inf)  # no deadline: `rounds` ends the read when its last operation expires
+        rpc.end()  # no deadline: `rounds` ends the read when its last operation expires
         count = len(reading.placement.others) if reading.is_second else reading.needed - 1
         if self._query(reading, count) + 1 < reading.needed:
             return codes.QUORUM_UNREACHABLE
         if reading.is_second or not count:
             return self._evaluate(reading, self._begin_proof(reading))
-        return _WAIT
+        return WAIT
 
-    def _on_event(self, reading: _Reading, index: int, reply: m.Message | NoReply) -> _Found:
-        """Handle any event of a read except a digest: a full state, a hedge timer, a rejection or a missing reply."""
+    def begin_again(self, reading: Reading) -> Found:
+        """Start the second try, after the pause that AGAIN asks for."""
+        if reading.placement.epoch != self._peers.view.membership.number:
+            return ROUND  # the ring has changed, and the local copy may have been dropped (R40)
+        reading.queried, reading.proof, reading.missing = 0, None, NO_BALLOT
+        reading.is_second = reading.is_hedged = True
+        return self.begin(reading)
+
+    def forget(self, rpc: KeyRpc) -> None:
+        """Stop hedging the read of `rpc`. Call this whenever a read returns anything but WAIT."""
+        if self._open.pop(rpc, None) is None:
+            self._hedged.pop(rpc, None)
+
+    def on_event(self, reading: Reading, index: int, reply: m.Message | NoReply) -> Found:
+        """Handle a digest, a full state, a hedge timer, a rejection or a missing reply."""
+        if isinstance(reply, m.Digest):
+            return self.on_digest(reading, index, reply.digest)
         if isinstance(reply, m.Promise):
             return self._on_state(reading, parse_promise(reply))
         if reply is _SLOW:
             self._hedge(reading)
-            return _WAIT
-        if reply is _STALLED or (isinstance(reply, m.Refused) and reading.rpc.has_moved(reply)):
-            return _ROUND  # a round retries until this node has the newer ring
+            return WAIT
+        if reply is _STALLED or (isinstance(reply, m.Refused) and reply.code == codes.STALE_EPOCH):
+            return ROUND  # a round retries until this node has the newer ring
+        if reply is UNSENT:
+            reading.unsent |= 1 << index
         return codes.DEADLINE_EXCEEDED if reply is EXPIRED else self._without(reading, index)
 
-    def _query(self, reading: _Reading, count: int) -> int:
+    def _query(self, reading: Reading, count: int) -> int:
         """Request digests from up to `count` more replicas, fastest first. Return the number of requests sent."""
-        others, peers = reading.placement.others, self._peers
-        if count < len(others):
+        sent, others = 0, reading.placement.others
+        for index in self._order(reading.placement) if count < len(others) else others:
+            if sent < count and not reading.queried >> index & 1 and self._send(reading, index, _DIGESTS):
+                sent += 1
+        return sent
+
+    def _send(self, reading: Reading, index: int, kind: RequestKind) -> bool:
+        if not (self._peers.up & ~reading.unsent) >> index & 1:
+            return False
+        self._batcher.add(reading.rpc, index, kind, (reading.key,), len(reading.key))
+        reading.queried |= 1 << index
+        return True
+
+    def _order(self, placement: Placement) -> tuple[int, ...]:
+        """Return the other replicas in the order in which to query them, which is the same for a whole frame."""
+        if self._orders_at != self._batcher.flushes:
+            self._orders_at = self._batcher.flushes
+            self._orders.clear()
             self._rotation += 1
+        order = self._orders.get(placement.members)
+        if order is None:
+            order = self._orders[placement.members] = self._choose_order(placement.others)
+        return order
+
+    def _choose_order(self, others: tuple[int, ...]) -> tuple[int, ...]:
+        """Return `others` rotated, so that they share the reads, and with the slow ones last."""
+        if len(others) > 1:
             offset = self._rotation % len(others)
             others = others[offset:] + others[:offset]
-        if self._avoid_until_s or peers.suspected or peers.busy:
-            others = self._by_speed(others)
-        if reading.queried:
-            others = tuple([index for index in others if not reading.queried >> index & 1])
-        reached = reading.rpc.send_some(others, count, m.Read, reading.key, m.READ_DIGEST)
-        reading.queried |= reached
-        return reached.bit_count()
+        if self._avoid_until_s or self._peers.suspected or self._peers.busy:
+            return self._by_speed(others)
+        return others
 
     def _by_speed(self, others: tuple[int, ...]) -> tuple[int, ...]:
         now_s = self._clock.monotonic_s()
@@ -226,12 +243,13 @@ class StrongReads:
 
     # -- evaluating replies
 
-    def _on_digest(self, reading: _Reading, index: int, digest: bytes) -> _Found:
+    def on_digest(self, reading: Reading, index: int, digest: bytes) -> Found:
         """Handle a replica's digest.
 
         If two replies form a read quorum and the digest matches the local one, the read ends without parsing it.
         """
-        self._hedges_caused[index] = 0
+        if self._hedges_caused:
+            self._hedges_caused.pop(index, None)
         reading.latest = index
         if reading.proof is None:
             if reading.needed == 2 and digest and digests_agree(reading.local, digest):
@@ -244,16 +262,16 @@ class StrongReads:
         try:
             verdict = reading.proof.on_digest(index, digest)
         except ValueError as error:
-            reading.rpc.protocol_error = m.MessageError(str(error))
+            self._batcher.protocol_error = m.MessageError(str(error))
             return self._without(reading, index)
         return self._evaluate(reading, verdict)
 
-    def _begin_proof(self, reading: _Reading) -> Evidence:
+    def _begin_proof(self, reading: Reading) -> Evidence:
         quorums = reading.placement.quorums
         reading.proof = FastRead(quorums, needed=reading.needed, is_second=reading.is_second)
         return reading.proof.on_digest(self._local, reading.local)
 
-    def _evaluate(self, reading: _Reading, verdict: Evidence) -> _Found:
+    def _evaluate(self, reading: Reading, verdict: Evidence) -> Found:
         proof, key, placement = reading.proof, reading.key, reading.placement
         assert proof is not None
         if verdict is Evidence.PROVED:
@@ -263,28 +281,28 @@ class StrongReads:
                 self._commits.remind(key, proof.ballot, placement)
             return self._record(reading, proof.ballot)
         if verdict is Evidence.ROUND:
-            return _ROUND
+            return ROUND
         if verdict is Evidence.UNPROVED:
-            return _AGAIN
+            return AGAIN
         if proof.is_inconclusive and not self._query(reading, len(placement.others)):
             return self._on_no_candidates(reading)
-        return _WAIT
+        return WAIT
 
-    def _without(self, reading: _Reading, index: int) -> _Found:
+    def _without(self, reading: Reading, index: int) -> Found:
         """Query another replica in place of node `index`, which was lost or rejected the request."""
         reading.queried &= ~(1 << index)
-        return _WAIT if self._query(reading, 1) else self._on_no_candidates(reading)
+        return WAIT if self._query(reading, 1) else self._on_no_candidates(reading)
 
-    def _on_no_candidates(self, reading: _Reading) -> _Found:
+    def _on_no_candidates(self, reading: Reading) -> Found:
         """Choose the next step when no replica is left to query: wait for outstanding replies, try again, or fail."""
         queried = reading.queried.bit_count()
         if queried + 1 < reading.needed:
             return codes.QUORUM_UNREACHABLE
-        return _AGAIN if reading.proof is not None and reading.proof.replies > queried else _WAIT
+        return AGAIN if reading.proof is not None and reading.proof.replies > queried else WAIT
 
     # -- fetching the record
 
-    def _record(self, reading: _Reading, ballot: Ballot) -> _Found:
+    def _record(self, reading: Reading, ballot: Ballot) -> Found:
         """Return the result for the chosen `ballot` if its record is local; otherwise start fetching the record."""
         key = reading.key
         if not ballot:
@@ -296,12 +314,13 @@ class StrongReads:
             self._registers.commit(key, ballot, key_state.accepted)  # the digests proved it chosen
             return self._result(reading, key_state.accepted.body)
         if not reading.missing:
-            reading.missing, rpc, others = ballot, reading.rpc, reading.placement.others
-            rpc.renew(inf)
-            reading.queried |= rpc.send_some(others, len(others), m.Read, key, m.READ_STATE)
-        return _WAIT
+            reading.missing = ballot
+            reading.rpc.end()
+            for index in reading.placement.others:
+                self._send(reading, index, _STATES)
+        return WAIT
 
-    def _on_state(self, reading: _Reading, state: ReplicaState) -> _Found:
+    def _on_state(self, reading: Reading, state: ReplicaState) -> Found:
         """Handle a replica's full state.
 
         If it has the missing record or a later committed one, commit that locally and return it.
@@ -312,24 +331,25 @@ class StrongReads:
         elif state.accepted_ballot == min_replies:
             ballot, record = min_replies, state.accepted
         else:
-            return _WAIT
+            return WAIT
         self._registers.commit(reading.key, ballot, record)
         self._statistics.repairs += 1
         return self._result(reading, record.body)
 
-    def _result(self, reading: _Reading, body: bytes) -> _Found:
-        if body and 0 < body_expires_ms(body) <= self._clock.wall_ms() and not body_is_absent(body):
-            return _ROUND  # expired by the local clock; a round decides by its ballot's time (R63)
-        if not reading.rpc.number & 7 and not reading.is_second:
+    def _result(self, reading: Reading, body: bytes) -> Found:
+        if body and 0 < body_expires_ms(body) <= self._batcher.now_ms() and not body_is_absent(body):
+            return ROUND  # expired by the local clock; a round decides by its ballot's time (R63)
+        self._completed += 1
+        if not self._completed & 7 and not reading.is_second:
             was_first = not reading.is_hedged or reading.first >> reading.latest & 1
-            self.hedge.observe(self._clock.monotonic_s() - (reading.started_s if was_first else reading.hedged_s))
+            self.hedge.observe(self._batcher.now_s() - (reading.started_s if was_first else reading.hedged_s))
         explanation = None
         for operation in reading.operations:
             if operation.is_explained:
                 explanation = self._explain(reading)
         return Result(VALUE, NO_VERSION, body, "", False, explanation)
 
-    def _explain(self, reading: _Reading) -> dict[str, Any]:
+    def _explain(self, reading: Reading) -> dict[str, Any]:
         names, queried = (
             self._peers.view.names,
             reading.queried & ~reading.rpc.pending,
@@ -345,7 +365,7 @@ class StrongReads:
             "hedged": reading.is_hedged,
         }
 
-    def _repair(self, reading: _Reading, laggard: int, ballot: Ballot) -> None:
+    def _repair(self, reading: Reading, laggard: int, ballot: Ballot) -> None:
         key_state = self._registers.get(reading.key).durable
         if key_state.committed_ballot == ballot:
             record = key_state.committed
@@ -355,7 +375,7 @@ class StrongReads:
             return  # the local replica is behind too; it is repaired once the record has been fetched
         if self._commits.repair(laggard, reading.key, ballot, record):
             self._statistics.repairs += 1
-            reading.repaired.append(laggard)
+            reading.repaired += (laggard,)
 
     # -- hedging
 
@@ -365,25 +385,29 @@ class StrongReads:
         Hedged reads that have a quorum of replies but still depend on a silent replica fall back to a Paxos round.
         """
         now_s = self._clock.monotonic_s()
-        for rpc, reading in list(islice(self._open.items(), _HEDGES_PER_TICK)):
-            if now_s - reading.started_s < self.hedge.delay_s:
-                break
-            rpc.notify((self._local, _SLOW))
-        for rpc, reading in list(self._hedged.items()):
-            if reading.is_stuck and now_s - reading.hedged_s >= self._limits.hedge_max_s:
-                rpc.notify((self._local, _STALLED))
+        self._batcher.hold()
+        try:
+            for rpc, reading in list(islice(self._open.items(), _HEDGES_PER_TICK)):
+                if now_s - reading.started_s < self.hedge.delay_s:
+                    break
+                self._batcher.notify(rpc, self._local, _SLOW)
+            for rpc, reading in list(self._hedged.items()):
+                if reading.is_stuck and now_s - reading.hedged_s >= self._limits.hedge_max_s:
+                    self._batcher.notify(rpc, self._local, _STALLED)
+        finally:
+            self._batcher.release()
         self._is_armed = bool(self._open or self._hedged)
         if self._is_armed:
             self._timers.call_later(self.hedge.delay_s, self._check_hedges)
 
-    def _hedge(self, reading: _Reading) -> None:
+    def _hedge(self, reading: Reading) -> None:
         """Query all remaining replicas, and count the hedge against those that were queried first."""
         now_s, others = self._clock.monotonic_s(), reading.placement.others
         reading.is_hedged, reading.hedged_s, reading.first = True, now_s, reading.queried
         self._hedged[reading.rpc] = self._open.pop(reading.rpc)
         for index in others:
             if reading.queried >> index & 1:
-                self._hedges_caused[index] += 1
+                self._hedges_caused[index] = self._hedges_caused.get(index, 0) + 1
                 if self._hedges_caused[index] >= _SILENT_HEDGES:
                     self._avoid_until_s[index] = now_s + _AVOID_S
         self._query(reading, len(others))

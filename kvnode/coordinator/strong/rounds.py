@@ -4,6 +4,9 @@
 `reads`) or a round over all operations that were queued when it began (R14). A coordinator therefore never competes
 with itself, and a hot key gets larger batches instead of a longer queue.
 
+Each `KeyQueue` is a state machine that replies and timers advance. The requests of all keys that advance in one frame
+travel together (R97, `cluster.batching`), but each key has its own ballot, votes and retries.
+
 This module handles timeouts, retries with backoff (R18, R24) and the use of cached promises (R19). The Paxos rules
 themselves are in `core.paxos.proposer`.
 
@@ -22,17 +25,19 @@ from kvclient.wire import codes
 from kvclient.wire import messages as m
 from kvclient.wire.status import RoundStatus
 from kvclient.wire.values import NO_BALLOT
+from kvnode.cluster.batching import RequestKind
+from kvnode.cluster.no_reply import EXPIRED, NoReply
 from kvnode.cluster.promise_ceiling import Ceiling
-from kvnode.cluster.rpc import EXPIRED, MOVED_S, NEXT_REPLY, Inbox, NoReply, Rpc, RpcTable, Steps, Waiting, sleep
-from kvnode.cluster.validation import parse_promise
+from kvnode.cluster.rpc import MOVED_S, Inbox, Rpc, RpcTable, Steps, Waiting
+from kvnode.cluster.validation import committed_only, parse_promise
 from kvnode.cluster.view import Placement
 from kvnode.config import Limits
 from kvnode.coordinator.hints.handoff import Hints
 from kvnode.coordinator.request import describe_no_quorum, no_quorum_result
 from kvnode.coordinator.strong.commits import Commits
-from kvnode.coordinator.strong.key_queue import BATCH_MAX, KeyQueue, batch_size, fail
+from kvnode.coordinator.strong.key_queue import BATCH_MAX, KeyQueue, QueueOwner, batch_size, fail
 from kvnode.coordinator.strong.promise_cache import PromiseCache
-from kvnode.coordinator.strong.reads import StrongReads
+from kvnode.coordinator.strong.reads import AGAIN, WAIT, Found, Reading, StrongReads
 from kvnode.core.model.dedup import decode_txn_state, latest_intent
 from kvnode.core.model.intents import Intent
 from kvnode.core.model.operation import (
@@ -46,7 +51,7 @@ from kvnode.core.model.operation import (
     identity_read,
     read_operation,
 )
-from kvnode.core.model.record import Entry
+from kvnode.core.model.record import NO_ENTRY, Entry
 from kvnode.core.model.version import ballot_ms
 from kvnode.core.paxos.proposer import Next, Round
 from kvnode.replica.register_cache import Registers
@@ -64,8 +69,19 @@ _SMOOTHING: Final = 0.05
 _SLACK: Final = 4.0
 """A round times out no sooner than this multiple of the recent average round duration."""
 
+_PREPARES: Final = RequestKind(lambda number, epoch, item: m.Prepare(number, epoch, item[0], item[1]), m.PrepareBatch)
+_ACCEPTS: Final = RequestKind(lambda number, epoch, item: m.Accept(number, epoch, *item), m.AcceptBatch)
+_BALLOTS_BYTES: Final = 140
+"""Approximate size of the ballots and versions in one request."""
 
-class Strong:
+# Compiled, a constant is much faster to read than a member of its enumeration.
+_WAIT: Final = Next.WAIT
+_PROPOSE: Final = Next.PROPOSE
+_CHOSEN: Final = Next.CHOSEN
+_RETRY: Final = Next.RETRY
+
+
+class Strong(QueueOwner):
     """Queues strong (linearizable) operations by key, and runs their Paxos rounds and quorum reads."""
 
     def __init__(
@@ -87,6 +103,7 @@ class Strong:
         """
         self._rpcs = rpcs
         self._peers = rpcs.peers
+        self._batcher = rpcs.batcher
         self._registers = registers
         self._ceiling = ceiling
         self._commits = commits
@@ -94,6 +111,9 @@ class Strong:
         self._reads = reads
         self._clock, self._timers, self._rng = runtime.clock, runtime.timers, runtime.rng
         self._limits = limits
+        self._queues_max: int = limits.requests_in_flight_max
+        self._waiting_max: int = limits.key_queue_max
+        self._round_timeout_s: float = limits.round_timeout_s
         self._queues: dict[bytes, KeyQueue] = {}
         self._promises = PromiseCache(limits.cached_promises_max, limits.register_bytes_max // 2)
         self._on_blocked = on_blocked
@@ -124,7 +144,7 @@ class Strong:
         queue = self._queues.get(key) or self._open(key, placement, operation)
         if queue is None:
             return
-        if len(queue.waiting) >= self._limits.key_queue_max:
+        if len(queue.waiting) >= self._waiting_max:
             operation.complete(Result(NOT_APPLIED, code=codes.OVERLOADED))
             return
         queue.waiting.append(operation)
@@ -135,7 +155,7 @@ class Strong:
         """Like `submit`, for a step of a multi-key transaction."""
         queue = self._queues.get(key) or self._open(key, placement, operation)
         if queue is not None:
-            queue.add_part(operation, self._limits.key_queue_max)
+            queue.add_part(operation, self._waiting_max)
             self._unblock(queue)
 
     def execute(self, key: bytes, placement: Placement, operation: Operation) -> None:
@@ -155,7 +175,7 @@ class Strong:
     def _open(self, key: bytes, placement: Placement, operation: Operation) -> KeyQueue | None:
         """Create the key's queue. If the node has too many queues, reject `operation` and return None."""
         # a stalled disk keeps queues alive past their deadlines
-        if len(self._queues) >= self._limits.requests_in_flight_max:
+        if len(self._queues) >= self._queues_max:
             operation.complete(Result(NOT_APPLIED, code=codes.OVERLOADED))
             return None
         queue = self._queues[key] = KeyQueue(self, key, placement)
@@ -193,8 +213,12 @@ class Strong:
     def start_ready(self) -> None:
         """Start the queues that have become ready since the last call."""
         ready, self.ready = self.ready, []
-        for queue in ready:
-            self._start(queue)
+        self._batcher.hold()
+        try:
+            for queue in ready:
+                self._start(queue)
+        finally:
+            self._batcher.release()
 
     def on_epoch(self) -> None:
         """Discard the cached promises, which were made in the previous epoch (R40)."""
@@ -212,7 +236,7 @@ class Strong:
         Returns False, and does nothing, if the key is busy or the node has too many active keys.
         """
         queue = self._queues.get(key)
-        if queue is None and len(self._queues) < self._limits.requests_in_flight_max // 2:
+        if queue is None and len(self._queues) < self._queues_max // 2:
             queue = self._queues[key] = KeyQueue(self, key, placement)
         elif queue is None or not queue.is_blocked:
             return False
@@ -223,41 +247,113 @@ class Strong:
             self._promises.take(key)  # the round must see every replica's overlay, at a fresh ballot
         now_ms, timeout_s = self._clock.wall_ms(), self._limits.timeout_s
         queue.batch = [identity_read(identity, copies, now_ms, timeout_s, callback or (lambda result: None))]
-        self._start(queue)
+        self._start_alone(queue)
         return True
 
     def _start(self, queue: KeyQueue) -> None:
-        queue.is_starting, queue.until_s = False, inf
-        queue.rpc = rpc = self._rpcs.begin(queue)
-        rpc.epoch = queue.placement.epoch
-        rpc.run(self._work(queue))
+        if self._rpcs.is_stopped:
+            return
+        queue.is_starting = False
+        try:
+            if not queue.batch or self._begin_round(queue):
+                self._work(queue)
+        except Exception as error:
+            self._rpcs.errors.take(error, queue)
+
+    def _start_alone(self, queue: KeyQueue) -> None:
+        self._batcher.hold()
+        try:
+            self._start(queue)
+        finally:
+            self._batcher.release()
 
     # -- serving one key
+    #
+    # A method that advances the running batch returns True if the batch has ended, and `_work` then takes the next.
+    # Otherwise the queue waits for a reply or a timer.
 
-    def _work(self, queue: KeyQueue) -> Steps:
-        """Run batches for one key until its queue is empty or blocked by a transaction (R14)."""
-        if queue.batch:
-            yield from self._round(queue)
+    def _work(self, queue: KeyQueue) -> None:
+        """Run batches for one key until one has to wait, or the queue is empty or blocked by a transaction (R14)."""
         while self._take_batch(queue):
-            if queue.placement.epoch != self._peers.view.epoch and not self._follow(queue):
-                yield from self._give_up(
-                    queue, codes.QUORUM_UNREACHABLE
-                )  # the client retries at one of the new replicas
-                continue
-            if queue.attempts or queue.placement.voters.joining or not _are_reads(queue.batch):
-                yield from self._round(queue)
-                continue
-            found = yield from self._reads.read(queue.rpc, queue.key, queue.placement, queue.batch)
-            if isinstance(found, Result):
-                for operation in queue.batch:
-                    operation.complete(found)
-            elif found:
-                yield from self._give_up(queue, found, is_quorum_read=True)
-            else:
-                self._take_more(queue)
-                yield from self._round(queue)
+            if not self._begin_batch(queue):
+                return
         if not queue.is_blocked:
             del self._queues[queue.key]
+
+    def _begin_batch(self, queue: KeyQueue) -> bool:
+        if queue.epoch != self._peers.view.epoch and not self._follow(queue):
+            return self._give_up(queue, codes.QUORUM_UNREACHABLE)  # the client retries at one of the new replicas
+        if queue.attempts or queue.placement.voters.joining or not _are_reads(queue.batch):
+            return self._begin_round(queue)
+        reading = queue.reading = Reading(queue, queue.key, queue.placement, queue.batch)
+        return self._on_found(queue, reading, self._reads.begin(reading))
+
+    def on_reply(self, queue: KeyQueue, index: int, reply: m.Message | NoReply) -> None:
+        """Pass a reply of node `index`, or the reason why there is none, to the queue's round or read."""
+        round_, reading = queue.round, queue.reading
+        if queue.is_paused:
+            if round_ is not None and not isinstance(reply, m.Accepted | NoReply):
+                round_.on_refused(index)
+        elif round_ is not None:
+            if self._on_step(queue, round_, self._vote(queue, round_, index, reply)):
+                self._work(queue)
+        elif reading is not None and self._on_found(queue, reading, self._reads.on_event(reading, index, reply)):
+            self._work(queue)
+
+    def on_ack(self, queue: KeyQueue, index: int, ack: bytes) -> None:
+        """Pass an acknowledgement of node `index` to the queue's round or read, as the reply that it stands for."""
+        round_, reading, known = queue.round, queue.reading, queue.known
+        if queue.is_paused:
+            return
+        if round_ is not None:
+            if known is None:
+                step = round_.on_accepted(index, NO_ENTRY)
+            else:
+                step = round_.on_promise(index, known, self._batcher.now_ms())
+            if self._on_step(queue, round_, step):
+                self._work(queue)
+        elif reading is not None and self._on_found(queue, reading, self._reads.on_digest(reading, index, ack)):
+            self._work(queue)
+
+    def _pause(self, queue: KeyQueue, delay_s: float, then: Callable[[], bool] | None = None) -> bool:
+        """Continue with `then`, or else with the next batch, after `delay_s` seconds. Always returns False."""
+        queue.is_paused, queue.until_s = True, inf
+        self._rpcs.pause(partial(self._resume, queue, queue.ticket, then), delay_s)
+        return False
+
+    def _resume(self, queue: KeyQueue, ticket: int, then: Callable[[], bool] | None) -> None:
+        if ticket != queue.ticket or self._rpcs.is_stopped:
+            return
+        queue.is_paused = False
+        self._batcher.hold()
+        try:
+            if then is None or then():
+                self._work(queue)
+        except Exception as error:
+            self._rpcs.errors.take(error, queue)
+        finally:
+            self._batcher.release()
+
+    def _on_found(self, queue: KeyQueue, reading: Reading, found: Found) -> bool:
+        """Act on the state of a quorum read: wait, complete it, try again, or fall back to a round (R20)."""
+        if found is WAIT:
+            return False
+        self._reads.forget(queue)
+        queue.end_batch()
+        if isinstance(found, Result):
+            for operation in queue.batch:
+                operation.complete(found)
+            return True
+        if isinstance(found, str):
+            return self._give_up(queue, found, is_quorum_read=True)
+        if found is AGAIN and not reading.is_second:
+            return self._pause(queue, self._limits.hedge_min_s, partial(self._read_again, queue, reading))
+        self._take_more(queue)
+        return self._begin_round(queue)
+
+    def _read_again(self, queue: KeyQueue, reading: Reading) -> bool:
+        queue.reading = reading
+        return self._on_found(queue, reading, self._reads.begin_again(reading))
 
     def _take_batch(self, queue: KeyQueue) -> bool:
         """Select the next batch. Return False if the queue is empty or everything in it is blocked by a transaction."""
@@ -274,12 +370,8 @@ class Strong:
             queue.is_blocked = True
             self._on_blocked(queue.key, intent, queue.has_older(intent))
             return False
-        now_ms = self._clock.wall_ms()
-        queue.waiting = [
-            op
-            for op in queue.waiting
-            if (op.deadline_ms >= now_ms and op.on_result) or not self._end_if_late(queue, op)
-        ]
+        if _has_ended(queue.waiting, self._batcher.now_ms()):
+            queue.waiting = [op for op in queue.waiting if not self._end_if_late(queue, op)]
         queue.take_all()
         # the callback of an expired operation may have submitted more
         return bool(queue.batch) or self._take_batch(queue)
@@ -290,7 +382,8 @@ class Strong:
 
     def _follow(self, queue: KeyQueue) -> bool:
         """Look up the key's placement in the new ring. Return False if this node is no longer a replica (R40)."""
-        queue.placement = queue.rpc.place(queue.key)
+        queue.placement = self._peers.view.of_key(queue.key)
+        queue.epoch = queue.placement.epoch
         return queue.placement.is_local
 
     def _take_more(self, queue: KeyQueue) -> None:
@@ -317,38 +410,40 @@ class Strong:
 
     # -- running one round
 
-    def _round(self, queue: KeyQueue) -> Steps:
-        """Run one Paxos round for the batch: prepare, then accept. A cached promise skips the prepare (R14-R19)."""
-        voters, min_replies = queue.placement.voters, queue.batch[0].min_replies
-        if not voters.can_complete_round(self._peers.up, min_replies):
-            if voters.lacks_only_joining(self._peers.up, min_replies):
-                queue.requeue(queue.batch)
-                queue.batch = []
-                yield from sleep(MOVED_S)
-            else:
-                yield from self._give_up(queue, codes.QUORUM_UNREACHABLE)
-            return
-        queue.since_s = self._clock.monotonic_s()
-        round_ = self._make_round(queue)
+    def _begin_round(self, queue: KeyQueue) -> bool:
+        """Start a Paxos round for the batch: prepare, then accept. A cached promise skips the prepare (R14-R19)."""
+        placement, min_replies = queue.placement, queue.batch[0].min_replies
+        if not placement.voters.can_complete_round(self._peers.up, min_replies):
+            if not placement.voters.lacks_only_joining(self._peers.up, min_replies):
+                return self._give_up(queue, codes.QUORUM_UNREACHABLE)
+            queue.requeue(queue.batch)
+            queue.batch = []
+            return self._pause(queue, MOVED_S)
+        queue.since_s = self._batcher.now_s()
+        round_ = queue.round = self._make_round(queue)
         self._begun += 1
         if round_.sent:
             self._prepares_avoided += 1
             self._propose(queue, round_)
         else:
-            queue.rpc.send(queue.placement.owners, inf, m.Prepare, queue.key, round_.ballot)
+            known = queue.known = committed_only(self._registers.get(queue.key).latest)
+            item = (queue.key, round_.ballot, known.committed_ballot)
+            self._batcher.send(queue, placement.owners, _PREPARES, item, len(queue.key) + _BALLOTS_BYTES)
         queue.until_s = self._until_s(queue)
-        step = Next.WAIT
-        while step is Next.WAIT:
-            index, reply = yield NEXT_REPLY
-            step = self._on_reply(queue, round_, index, reply)
-            if step is Next.PROPOSE:
-                self._propose(queue, round_)
-                step = Next.WAIT
-        queue.until_s = inf
-        if step is Next.RETRY:
-            yield from self._retry(queue, round_)
-        else:
-            self._finish(queue, round_, step)
+        return False
+
+    def _on_step(self, queue: KeyQueue, round_: Round, step: Next) -> bool:
+        """Take the step that the round asks for after a reply."""
+        if step is _WAIT:
+            return False
+        if step is _PROPOSE:
+            self._propose(queue, round_)
+            return False
+        if step is _RETRY:
+            return self._retry(queue, round_)
+        queue.end_batch()
+        self._finish(queue, round_, step)
+        return True
 
     def _make_round(self, queue: KeyQueue) -> Round:
         """Create a round for the batch. It starts in phase 2 if the key has a usable cached promise."""
@@ -359,12 +454,12 @@ class Strong:
             and (cleanup := self.piggybacked.pop(queue.key, None)) is not None
         ):
             queue.batch.append(cleanup)
-        now_ms = self._clock.wall_ms()
+        now_ms = self._batcher.now_ms()
         ballot, next_ballot = self._ceiling.ballot(cached.ballot if cached else queue.seen, now_ms)
         if cached is not None:
             round_ = Round(cached.ballot, next_ballot, queue.batch, placement.voters)
             local = self._registers.get(queue.key).durable.overlay
-            if round_.begin_cached(cached, local, now_ms) is Next.PROPOSE:
+            if round_.begin_cached(cached, local, now_ms) is _PROPOSE:
                 return round_
         return Round(ballot, next_ballot, queue.batch, placement.voters)
 
@@ -373,25 +468,25 @@ class Strong:
         key, placement, record = queue.key, queue.placement, round_.record
         commit = self._commits.take(key)
         self._hints.on_send(key, placement.members)
-        queue.reached = queue.rpc.send(
-            placement.owners, inf, m.Accept, key, round_.ballot, record.body, record.window, round_.base_version,
-            round_.next_ballot, commit,
-        )  # fmt: skip
+        queue.known = None
+        item = (key, round_.ballot, record.body, record.window, round_.base_version, round_.next_ballot, commit)
+        size_bytes = len(key) + len(record.body) + len(record.window) + _BALLOTS_BYTES
+        self._batcher.send(queue, placement.owners, _ACCEPTS, item, size_bytes)
 
     def _until_s(self, queue: KeyQueue) -> float:
         """Return the monotonic time at which the round times out (R18).
 
         The timeout grows when rounds are slow, because retrying under load would add more load.
         """
-        timeout_s = self._limits.round_timeout_s
+        timeout_s = self._round_timeout_s
         return queue.since_s + max(timeout_s, _SLACK * min(self.round_s, timeout_s))
 
-    def _on_reply(self, queue: KeyQueue, round_: Round, index: int, reply: m.Message | NoReply) -> Next:
+    def _vote(self, queue: KeyQueue, round_: Round, index: int, reply: m.Message | NoReply) -> Next:
         """Pass a replica's reply to the round, and return the next step."""
         if isinstance(reply, m.Accepted):
             return round_.on_accepted(index, Entry(reply.overlay))
         if isinstance(reply, m.Promise):
-            return round_.on_promise(index, parse_promise(reply), self._clock.wall_ms())
+            return round_.on_promise(index, parse_promise(reply), self._batcher.now_ms())
         if isinstance(reply, m.Nack):
             return round_.on_nack(index, reply.promised)
         if isinstance(reply, NoReply):
@@ -405,10 +500,10 @@ class Strong:
         """Complete the round's operations (R16, R17), and schedule the commit notification if its record was chosen."""
         key, placement = queue.key, queue.placement
         # cap the effect of a process pause
-        took_s = min(self._clock.monotonic_s() - queue.since_s, self._limits.round_timeout_s)
+        took_s = min(self._batcher.now_s() - queue.since_s, self._round_timeout_s)
         self.round_s += _SMOOTHING * (took_s - self.round_s)
         identity = round_.operations[0].identity
-        if step is Next.CHOSEN:
+        if step is _CHOSEN:
             self._registers.commit(key, round_.ballot, round_.record)
             self._commits.add(key, round_.ballot, placement)
             # after a ring change, the promise is from the wrong replicas
@@ -419,9 +514,10 @@ class Strong:
             if identity:
                 self._commits.remind(key, round_.base_ballot, placement)
         held = []
-        for operation, result in zip(round_.operations, round_.results, strict=True):
+        for at, operation in enumerate(round_.operations):
+            result = round_.results[at]
             if result is LOCKED:
-                if step is Next.CHOSEN:  # an earlier proposal that included it can no longer be chosen
+                if step is _CHOSEN:  # an earlier proposal that included it can no longer be chosen
                     operation.may_be_chosen = False
                 held.append(operation)
                 continue
@@ -430,7 +526,7 @@ class Strong:
                     name for index, name in enumerate(self._peers.view.names) if round_.tally.yes >> index & 1
                 ]
                 result.explanation = {"path": "round", "answered": responders, "repaired": []}
-            if identity == ANCHOR and step is Next.CHOSEN:
+            if identity == ANCHOR and step is _CHOSEN:
                 result.anchor = round_.anchor()
             operation.complete(result)
         if held:
@@ -440,7 +536,7 @@ class Strong:
 
     # -- failed rounds
 
-    def _retry(self, queue: KeyQueue, round_: Round) -> Steps:
+    def _retry(self, queue: KeyQueue, round_: Round) -> bool:
         """Requeue the batch for a round at a higher ballot, after a randomized exponential backoff (R18).
 
         If no retry can succeed, fail the batch instead.
@@ -455,15 +551,16 @@ class Strong:
             queue.batch = []
             limits = self._limits
             longest_s = min(limits.backoff_max_s, limits.backoff_min_s * 2.0 ** min(queue.attempts, 16))
-            yield from sleep(longest_s * self._rng.random())
-        elif code == codes.OVERLOADED and any(op.may_be_chosen and not op.is_read for op in queue.batch):
-            yield from sleep(_LAST_REFUSAL_S)
-        for index, reply in queue.rpc.take_replies():
-            if not isinstance(reply, m.Accepted | NoReply):
-                round_.on_refused(index)
+            return self._pause(queue, longest_s * self._rng.random(), partial(self._end_failed, queue, round_, ""))
+        if code == codes.OVERLOADED and any(op.may_be_chosen and not op.is_read for op in queue.batch):
+            return self._pause(queue, _LAST_REFUSAL_S, partial(self._end_failed, queue, round_, code))
+        return self._end_failed(queue, round_, code)
+
+    def _end_failed(self, queue: KeyQueue, round_: Round, code: str) -> bool:
+        """Stop collecting the late replies of a failed round, and fail its batch if there is a `code`."""
         round_.clear_if_refused(queue.reached)  # if every acceptor has rejected the record, it had no effect (R21)
-        if code:
-            yield from self._give_up(queue, code)
+        queue.end_batch()
+        return not code or self._give_up(queue, code)
 
     def _why_hopeless(self, queue: KeyQueue, round_: Round) -> str:
         """Return the error code with which to fail the batch if no retry can succeed now, and otherwise ""."""
@@ -482,7 +579,7 @@ class Strong:
             return ""
         return queue.rejection_code if queue.rejection_code in (codes.OVERLOADED, codes.CLOCK_SKEW) else ""
 
-    def _give_up(self, queue: KeyQueue, code: str, *, is_quorum_read: bool = False) -> Steps:
+    def _give_up(self, queue: KeyQueue, code: str, *, is_quorum_read: bool = False) -> bool:
         """Fail the batch with `code`: as not applied, or as unknown if an Accept may still be chosen (R21)."""
         result = None
         if code == codes.QUORUM_UNREACHABLE and queue.batch:
@@ -492,8 +589,8 @@ class Strong:
         for operation in queue.batch:
             fail(operation, code, result=result)
         queue.forget_failures()
-        if queue.waiting:
-            yield from sleep(0.0)  # yield to the event loop, because the next batches may fail just as fast
+        # yield to the event loop, because the next batches may fail just as fast
+        return not queue.waiting or self._pause(queue, 0.0)
 
     def on_internal_error(self, queue: KeyQueue) -> None:
         """Abort the key's running batch after an internal error.
@@ -501,7 +598,8 @@ class Strong:
         If the batch has several operations, they are retried one by one, so that only the one that caused the error
         fails.
         """
-        queue.rpc.end()
+        self._reads.forget(queue)
+        queue.end_batch()
         operations, queue.batch = [op for op in queue.batch if op.on_result is not None], []
         if len(operations) > 1:
             for operation in operations:
@@ -513,13 +611,19 @@ class Strong:
         queue.forget_failures()
         if not queue.is_starting:
             queue.is_starting = True
-            self._timers.call_soon(partial(self._start, queue))
+            self._timers.call_soon(partial(self._start_alone, queue))
 
     # -- periodic work
 
     def tick(self, now_s: float) -> None:
         """Fail the operations whose deadline has passed, and time out rounds that lack replies (R18)."""
-        now_ms = self._clock.wall_ms()
+        self._batcher.hold()
+        try:
+            self._check_deadlines(now_s, self._clock.wall_ms())
+        finally:
+            self._batcher.release()
+
+    def _check_deadlines(self, now_s: float, now_ms: int) -> None:
         for queue in list(self._queues.values()):
             try:
                 queue.waiting = [
@@ -538,7 +642,7 @@ class Strong:
                 is_abandoned_read = queue.until_s == inf and not any(op.on_result for op in queue.batch)
                 if queue.until_s < now_s or (queue.batch and is_abandoned_read):
                     queue.until_s = inf
-                    queue.rpc.notify((-1, EXPIRED))
+                    self.on_reply(queue, -1, EXPIRED)
             except Exception as error:
                 self._rpcs.errors.take(error, queue)
 
@@ -555,6 +659,14 @@ def _are_reads(operations: list[Operation]) -> bool:
         if not operation.is_read or operation.identity >= ACCEPT_AGAIN:
             return False
     return True
+
+
+def _has_ended(operations: list[Operation], now_ms: int) -> bool:
+    """Return whether any of the operations is past its deadline or already has its result."""
+    for operation in operations:  # noqa: SIM110 - as above
+        if operation.deadline_ms < now_ms or operation.on_result is None:
+            return True
+    return False
 
 
 def _expire(operation: Operation) -> None:

@@ -9,9 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from msgspec.structs import astuple
+
 from kvclient.wire import messages as m
 from kvclient.wire.integers import with_sum
-from kvclient.wire.values import NO_BALLOT, body_version
+from kvclient.wire.values import NO_BALLOT, Ballot, body_version
+from kvnode.cluster.batching import item_number
 from kvnode.core.membership import Epoch
 from kvnode.core.model.operation import APPLIED
 from kvnode.core.model.record import Entry, Record
@@ -44,18 +47,7 @@ def witness(host: SimHost, oracle: Oracle) -> None:
         return
     table, replica = host.node._table, host.replica
     oracle.on_start(replica, host.node.registers._restart_promise, host.node.registers.floors)
-    prepare, accept, remove = table[m.Prepare], table[m.Accept], table[m.Remove]
-
-    def on_prepare(link: Any, message: m.Prepare) -> None:
-        key, ballot = message.key, message.ballot
-        prepare(_WitnessedLink(link, m.Promise, lambda reply: oracle.on_promised(replica, key, ballot)), message)
-
-    def on_accept(link: Any, message: m.Accept) -> None:
-        def on_yes(reply: m.Accepted) -> None:
-            oracle.on_accepted(replica, message.key, message.ballot, Record(message.body, message.window))
-            oracle.on_promised(replica, message.key, message.next_ballot)
-
-        accept(_WitnessedLink(link, m.Accepted, on_yes), message)
+    remove = table[m.Remove]
 
     def on_remove(link: Any, message: m.Remove) -> None:
         key = message.key
@@ -87,7 +79,51 @@ def witness(host: SimHost, oracle: Oracle) -> None:
     _observe_proposals(host, oracle)
     _observe_rings(host, oracle)
     _observe_entries(host, oracle)
-    table[m.Prepare], table[m.Accept], table[m.Remove] = on_prepare, on_accept, on_remove
+    _observe_votes(host, oracle)
+    table[m.Remove] = on_remove
+
+
+class _WitnessedBatch:
+    """A connection wrapper that calls `on_yes` with each item of a batch that is acknowledged or gets a reply `yes`."""
+
+    def __init__(self, link: Any, batch: Any, yes: type[m.Message], on_yes: Callable[..., None]) -> None:
+        self._link, self._batch, self._yes, self._on_yes = link, batch, yes, on_yes
+
+    def send(self, message: Any) -> bool:
+        """Report the items that the reply votes for, then send it."""
+        for position, item in enumerate(self._batch.items):
+            if isinstance(message, m.BatchReply):
+                is_yes = message.acks[position] is not None
+            else:
+                is_yes = message.number == item_number(self._batch.number, position) and type(message) is self._yes
+            if is_yes:
+                self._on_yes(*item)
+        return bool(self._link.send(message))
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._link, name)
+
+
+def _observe_votes(host: SimHost, oracle: Oracle) -> None:
+    table, replica = host.node._table, host.replica
+
+    def promised(key: bytes, ballot: Ballot, *rest: Any) -> None:
+        oracle.on_promised(replica, key, ballot)
+
+    def accepted(key: bytes, ballot: Ballot, body: bytes, window: bytes, *rest: Any) -> None:
+        _, next_ballot, _ = rest
+        oracle.on_accepted(replica, key, ballot, Record(body, window))
+        oracle.on_promised(replica, key, next_ballot)
+
+    def observe(one: type[m.Message], many: type[m.Message], yes: type[m.Message], on_yes: Callable[..., None]) -> None:
+        handle_one, handle_many = table[one], table[many]
+        table[one] = lambda link, message: handle_one(
+            _WitnessedLink(link, yes, lambda reply: on_yes(*astuple(message)[2:])), message
+        )
+        table[many] = lambda link, batch: handle_many(_WitnessedBatch(link, batch, yes, on_yes), batch)
+
+    observe(m.Prepare, m.PrepareBatch, m.Promise, promised)
+    observe(m.Accept, m.AcceptBatch, m.Accepted, accepted)
 
 
 def _observe_entries(host: SimHost, oracle: Oracle) -> None:

@@ -22,7 +22,7 @@ def forget_rounds(world: World, index: int) -> None:
     """Make a node abandon the rounds that it is coordinating."""
     queues = world.hosts[index].node.strong._queues
     for queue in queues.values():
-        queue.rpc.end()
+        queue.end_batch()
     queues.clear()
 
 

@@ -28,14 +28,12 @@ def hints_carry_proposals(patch: Patcher) -> None:
 
 
 def hints_count_toward_accept_quorum(patch: Patcher) -> None:
-    propose = Strong._propose
+    vote = Strong._vote
 
-    def counting(strong: Any, queue: Any, round_: Any) -> None:
-        propose(strong, queue, round_)
-        for index, reply in queue.rpc.take_replies():
-            queue.rpc.notify((index, m.Accepted(0, NO_ENTRY) if reply is UNSENT else reply))
+    def counting(strong: Any, queue: Any, round_: Any, index: int, reply: Any) -> Any:
+        return vote(strong, queue, round_, index, m.Accepted(0, NO_ENTRY) if round_.sent and reply is UNSENT else reply)
 
-    patch.setattr(Strong, "_propose", counting)
+    patch.setattr(Strong, "_vote", counting)
 
 
 def hints_never_expire(patch: Patcher) -> None:

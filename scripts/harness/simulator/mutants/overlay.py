@@ -8,7 +8,8 @@ from typing import Any
 
 from kvclient.wire.values import NO_VERSION
 from kvnode.coordinator.eventual.lww import Eventual, _is_unconfirmed
-from kvnode.coordinator.strong.reads import StrongReads
+from kvnode.coordinator.strong.reads import AGAIN, ROUND
+from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.model.hlc import HybridClock
 from kvnode.core.model.operation import VALUE, Result
 from kvnode.core.model.record import Record
@@ -35,13 +36,14 @@ def hlc_ignores_observed_timestamps(patch: Patcher) -> None:
 
 
 def strong_read_returns_unfolded_overlay(patch: Patcher) -> None:
-    read = StrongReads.read
+    on_found = Strong._on_found
 
-    def unabsorbed(reads: Any, rpc: Any, key: Any, *rest: Any) -> Any:
-        found = yield from read(reads, rpc, key, *rest)
-        return found or Result(VALUE, body=register.visible_body(reads._registers.get(key).durable))
+    def unabsorbed(strong: Any, queue: Any, reading: Any, found: Any) -> Any:
+        if found is ROUND or (found is AGAIN and reading.is_second):
+            found = Result(VALUE, body=register.visible_body(strong._registers.get(queue.key).durable))
+        return on_found(strong, queue, reading, found)
 
-    patch.setattr(StrongReads, "read", unabsorbed)
+    patch.setattr(Strong, "_on_found", unabsorbed)
 
 
 def overlays_are_never_folded(patch: Patcher) -> None:

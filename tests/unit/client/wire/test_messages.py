@@ -31,6 +31,10 @@ SPECIAL: dict[tuple[type[m.Message], str], Any] = {
     (m.ChangedKeys, "changes"): [["k", b"version"]],
     (m.Forward, "request"): [16, 3, b"default\0k"],
     (m.ForwardReply, "answer"): [22, 3, b""],
+    (m.PrepareBatch, "items"): [[b"b"] * 3],
+    (m.AcceptBatch, "items"): [[b"b"] * 7],
+    (m.ReadBatch, "items"): [[b"b"]],
+    (m.BatchReply, "acks"): [b"b", None],
     (m.Failed, "outcome"): "unknown",
 }
 WRONG: tuple[Any, ...] = (None, True, 1.5, b"b", "s", 7, [1.5], {"a": 1})
@@ -65,7 +69,7 @@ def test_every_message_rejects_missing_extra_and_mistyped_fields(kind: type[m.Me
     for at in range(1, len(good)):
         bad += [[*good[:at], wrong, *good[at + 1 :]] for wrong in WRONG if type(wrong) is not type(good[at])]
         if isinstance(good[at], list):
-            bad.append([*good[:at], [None], *good[at + 1 :]])
+            bad.append([*good[:at], [1.5 if kind is m.BatchReply else None], *good[at + 1 :]])
     for message in bad:
         with pytest.raises(FrameError):
             list(Decoder(LIMIT, READ).feed(framed([message])))
