@@ -25,12 +25,13 @@ from typing import Any, Final, get_args
 from kvclient.wire import codes
 from kvclient.wire import messages as m
 from kvclient.wire.messages import Message
-from kvclient.wire.status import NodeStatus
+from kvclient.wire.status import DEGRADED_CAUSES, NodeStatus
 from kvnode.background import BackgroundTasks
 from kvnode.cluster import peers
 from kvnode.cluster.cluster_time import ClusterClock
 from kvnode.cluster.epochs import Epochs, load_epoch
 from kvnode.cluster.generation import DirectoryGeneration
+from kvnode.cluster.health_monitor import HealthMonitor
 from kvnode.cluster.identity import Identities, ProcessIdentity
 from kvnode.cluster.peers import TICK_S, LoopbackLink, Peers
 from kvnode.cluster.promise_ceiling import Ceiling
@@ -179,6 +180,7 @@ class Node:
         }
         self.peers = Peers(view, limits, self.statistics, self.generation, self.dialer)
         self.peers.on_up(view.local, LoopbackLink(view.local, self._table))
+        self.health = HealthMonitor(self.peers, self.engine, self.statistics, runtime.clock, self._announce_health)
         self.rpcs = RpcTable(self.peers, runtime)
         self.epochs = Epochs(
             self.peers,
@@ -282,6 +284,8 @@ class Node:
             **self.admission.handlers(),
             **self.intent_resolver.handlers(),
             **self.repair.handlers(),
+            **self.health.handlers(),
+            **dict.fromkeys((m.Chunk, m.ChunkAck), lambda link, message: self.peers.on_chunk(link.index)),
             **dict.fromkeys(get_args(ReplyMessage), self.rpcs.on_reply),
             m.Entries: self.replication.on_entries,
             m.BatchReply: self.rpcs.batcher.on_batch_reply,
@@ -356,6 +360,12 @@ class Node:
                 self._stale_clients.remove(link)
         return link not in self._stale_clients
 
+    def _announce_health(self) -> None:
+        """Tell the clients that this node has become degraded or has recovered (R101)."""
+        for link in self.listener.clients:
+            if link.greeting.get("version", 1) >= m.MIN_VERSION_HEALTH:
+                link.send_short(m.HealthUpdate(self.peers.health.degraded))
+
     def _serve_if_allowed(self) -> None:
         if self.state == "joining" and self.identities.may_serve:
             self.state = "serving"
@@ -418,6 +428,8 @@ class Node:
             return
         now_s = self.runtime.clock.monotonic_s()
         self.peers.tick(now_s)
+        self.health.tick(now_s, self.state == "serving")
+        self.replication.tick(self.peers.health.sync_overdue)
         self.unreachable_log.tick(now_s, serves=self.admission.is_serving)
         self.generation.tick(now_s)
         self.identities.tick(now_s)
@@ -485,6 +497,7 @@ class Node:
             "version": m.VERSION,
             "time_ms": self.runtime.clock.wall_ms(),
             "serving": self.admission.is_serving,
+            "degraded": self.peers.health.degraded,
             **self.identities.stats(),
         }
         if not to_client:
@@ -537,6 +550,7 @@ class Node:
 
     def on_lost(self, link: Link) -> None:
         """Handle the end of an inbound link. Its requests run to completion, and their replies are dropped."""
+        self.eventual.watches.cancel_all(link)
         if link.kind == "node" and link.closed_by_peer and link.code == codes.IDENTITY_REJECTED:
             self.on_refused(link.index, link.code, link.reason)
 
@@ -544,7 +558,7 @@ class Node:
 
     def hello(self) -> dict[str, Any]:
         """Return the fields of this node's HELLO."""
-        return {"protocol": m.PROTOCOL_VERSION, "role": "node", **self.identities.stats()}
+        return {"protocol": m.PROTOCOL_VERSION, "version": m.VERSION, "role": "node", **self.identities.stats()}
 
     def accept_welcome(self, index: int, welcome: dict[str, Any]) -> Refusal | None:
         """Validate the WELCOME of node `index`, which must be the expected node and not a clone of it (R1)."""
@@ -566,6 +580,7 @@ class Node:
         self.identities.on_bound_by(name)
         self.peers.on_up(index, link)
         self.peers.nodes[index].version = link.greeting.get("version", 1)
+        self.health.on_peer_up(index, link)
         self.repair.anti_entropy.on_peer_up(index)
         link.send(m.GenerationUpdate(self.identities.own.process, self.generation.durable))
         _log.log(logging.WARNING if self.peers.nodes[index].losses else logging.INFO, "node %s is up", name)
@@ -603,7 +618,7 @@ class Node:
     def on_heartbeat(self, index: int, reply: m.HeartbeatReply) -> None:
         """Record a peer's heartbeat reply, which carries its epoch, its load and the cluster time."""
         self.peers.detector.record_heartbeat(index, self.runtime.clock.monotonic_s())
-        self.hints.on_heartbeat(index, reply.sent_ns / 1e9)
+        self.hints.on_heartbeat(index, self.dialer.delivered_ns(index, reply.sent_ns) / 1e9)
         self.peers.on_heartbeat_reply(index, reply.epoch, Load(reply.in_flight, reply.loop_us, reply.commit_us))
         self.clock.learn(reply.majority_time_ms)
         if reply.epoch != self.view.membership.number and (link := self.dialer.links[index]) is not None:
@@ -633,11 +648,13 @@ class Node:
         return "waiting" if self.state == "joining" and self._waiting_reason else self.state
 
     def why_not_ready(self) -> str:
-        """Return why this node cannot serve strong operations on all its keys, or "" if it can."""
+        """Return why this node is degraded or cannot serve strong operations on all its keys, or "" if it is ready."""
         if self.state != "serving":
             return f"this node is {self._reported_state}"
-        short = self.peers.without_quorum()
-        return f"{short} of this node's partitions have no quorum" if short else ""
+        if short := self.peers.without_quorum():
+            return f"{short} of this node's partitions have no quorum"
+        cause = self.peers.health.degraded
+        return f"this node is degraded: {DEGRADED_CAUSES[cause]}" if cause else ""
 
     def stats(self) -> NodeStatus:
         """Return the fields of the STATUS reply."""
@@ -650,7 +667,8 @@ class Node:
             "node": node.id,
             "state": self._reported_state,
             "address": f"{node.host}:{node.port}",
-            "is_ready": self.state == "serving" and not without_quorum,
+            "is_ready": self.state == "serving" and not (without_quorum or self.peers.health.degraded),
+            **self.health.stats(),
             "without_quorum": without_quorum,
             "epoch": self.view.epoch,
             "change": {"is_joint": self.view.membership.is_joint, "have": received, "wanted": total},

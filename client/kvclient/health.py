@@ -1,4 +1,4 @@
-"""Determines from the nodes' status reports whether every partition currently has a quorum.
+"""Determines from the nodes' status reports whether every partition has a quorum, and which nodes are degraded.
 
 A partition has a quorum if a serving node that this client can reach is connected to enough of the partition's replicas
 (counting itself) and does not suspect them. That is what a coordinator needs (section 2 of the protocol).
@@ -13,11 +13,14 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from kvclient.net.routing import Table
+from kvclient.wire.status import DEGRADED_CAUSES
 
 SERVING = "serving"
 UP = "up"
 UNREACHABLE = "unreachable"
 """State of a node that did not reply to this client. Other nodes may still be able to reach it."""
+UNRESPONSIVE = "unresponsive"
+"""The cause of degradation of a node that is connected to its peers, but is too stalled to report a cause itself."""
 
 
 class Health(NamedTuple):
@@ -33,6 +36,10 @@ class Health(NamedTuple):
     """The state of each node, by name: "serving", "joining", "draining" or "unreachable"."""
     reason: str
     """Why the cluster is unhealthy; "" if it is healthy."""
+    degraded: Mapping[str, str] = {}
+    """The cause for each degraded node, by name: "slow-disk", "slow-loop", "slow-network", "no-quorum" or
+    "unresponsive". Requests avoid these nodes, so `ok` may still be true.
+    """
 
 
 def evaluate(table: Table, stores: Sequence[str], stats: Mapping[str, Mapping[str, Any]]) -> Health:
@@ -52,7 +59,31 @@ def evaluate(table: Table, stores: Sequence[str], stats: Mapping[str, Mapping[st
                 any(len(view.intersection(order[:replicas])) >= quorum for view in views) for replicas, quorum in needs
             )
         without_quorum += not verdicts[order]
-    return Health(not without_quorum, table.partitions, without_quorum, nodes, _reason(table, nodes, without_quorum))
+    reason = _reason(table, nodes, without_quorum)
+    return Health(not without_quorum, table.partitions, without_quorum, nodes, reason, degraded_nodes(stats))
+
+
+def degraded_nodes(stats: Mapping[str, Mapping[str, Any]]) -> dict[str, str]:
+    """Return the cause for each degraded node, by name, given the status of each node.
+
+    A node's own report counts. For a node that did not reply, the reports of its peers count instead.
+    """
+    found = {}
+    for name, own in stats.items():
+        cause = own.get("degraded", "")
+        if own.get("state", UNREACHABLE) == UNREACHABLE:
+            links = [link for other in stats.values() if (link := (other.get("links") or {}).get(name))]
+            causes = [link["degraded"] for link in links if link.get("degraded")]
+            causes += [UNRESPONSIVE for link in links if link.get("is_slow") or link.get("state") == "silent"]
+            cause = causes[0] if causes else ""
+        if cause:
+            found[name] = str(cause)
+    return found
+
+
+def describe_cause(cause: str) -> str:
+    """Return a clause that describes a cause of degradation, such as "its disk syncs are overdue"."""
+    return "it is connected but does not respond" if cause == UNRESPONSIVE else DEGRADED_CAUSES.get(cause, cause)
 
 
 def _view(table: Table, stats: Mapping[str, Any], index: int) -> set[int]:

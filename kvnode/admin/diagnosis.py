@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from kvclient import Health
-from kvclient.health import SERVING, UP, evaluate
+from kvclient.health import SERVING, UNRESPONSIVE, UP, degraded_nodes, describe_cause, evaluate
 from kvclient.net.routing import Table
-from kvclient.wire.status import NodeStatus
+from kvclient.wire.status import NO_QUORUM, SLOW_DISK, SLOW_LOOP, SLOW_NETWORK, NodeStatus
 from kvnode.admin.advice import START_HINT
 from kvnode.admin.output import counted, duration, size
 from kvnode.config import is_loopback
@@ -26,6 +26,13 @@ DISK_WARN_RESERVES = 4
 
 The reserve is the free space below which a node rejects writes.
 """
+_REMEDIES = {
+    NO_QUORUM: "check the other nodes and the network",
+    SLOW_DISK: "check the disk, and what else uses it",
+    SLOW_LOOP: "check its machine for CPU limits, swapping and other busy processes",
+    SLOW_NETWORK: "check its network link",
+    UNRESPONSIVE: "check whether its process is stopped or its machine is swapping",
+}
 
 
 def healthy_summary(table: Table, nodes: Sequence[NodeStatus]) -> str:
@@ -48,6 +55,7 @@ def problems(table: Table | None, nodes: Sequence[NodeStatus], *, is_local: bool
     return [
         *(_quorums(table, nodes) if table else ()),
         *(message for node in nodes for message in _state(node, is_local)),
+        *_degraded(nodes),
         *(_fault_tolerance(table, nodes) if table else ()),
         *(message for node in nodes for message in _disk(node)),
         *_links(nodes, is_local),
@@ -70,9 +78,10 @@ def is_up(table: Table | None, nodes: Sequence[NodeStatus]) -> bool:
 
 
 def is_settled(table: Table | None, nodes: Sequence[NodeStatus]) -> bool:
-    """Return whether it is safe to stop the next node: all nodes are up and connected, and no hints are pending."""
+    """Return whether it is safe to stop the next node: all nodes are healthy and connected, with no hints pending."""
     return is_up(table, nodes) and all(
-        not node.get("hints") and all(link == UP for link in node["peers"].values()) for node in nodes
+        not (node.get("hints") or node.get("degraded")) and all(link == UP for link in node["peers"].values())
+        for node in nodes
     )
 
 
@@ -135,6 +144,11 @@ def _state(node: NodeStatus, is_local: bool) -> Iterator[str]:
         yield f"{name} is down{why}: start it on its machine with `kvnode node {name}`"
     else:
         yield f"{name} is {state}{why}"
+
+
+def _degraded(nodes: Sequence[NodeStatus]) -> Iterator[str]:
+    for name, cause in degraded_nodes({str(node["node"]): node for node in nodes}).items():
+        yield f"{name} is degraded, because {describe_cause(cause)}: {_REMEDIES.get(cause, 'see its log')}"
 
 
 def _disk(node: NodeStatus) -> Iterator[str]:

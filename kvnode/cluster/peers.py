@@ -1,8 +1,8 @@
 """The state of the other nodes: their links, failure-detector status, load and clock offsets.
 
-This module orders replicas by preference, reports the local load, and ensures that a pause of the local process does
-not make other nodes look suspect. `kvnode.net` dials and sends heartbeats; `core.failure_detector` and `core.load` hold
-the algorithms.
+This module orders replicas by preference (R102), reports the local load, and ensures that a pause of the local process
+does not make other nodes look suspect. `kvnode.net` dials and sends heartbeats, and `health_monitor` probes for slow
+nodes. `core.failure_detector`, `core.health` and `core.load` hold the algorithms.
 
 The local replica is reached through `LoopbackLink`, which has the interface of a network link, so that one code path
 serves all replicas. It delivers synchronously. `send` therefore addresses it last: its reply may arrive before `send`
@@ -22,6 +22,7 @@ from kvnode.cluster.view import View
 from kvnode.config import Limits
 from kvnode.core.acl import User
 from kvnode.core.failure_detector import FailureDetector
+from kvnode.core.health import NodeHealth
 from kvnode.core.load import Load, busy_nodes
 from kvnode.metrics import Statistics
 
@@ -35,7 +36,7 @@ _LATE_S_MAX: Final = 1.0
 """Cap on one sample of event-loop lag. A longer delay means that the process was paused, not that it was loaded."""
 _COUNT_MAX: Final = 1 << 40
 _REFUSING_S: Final = 1.0
-"""How long a node counts as degraded after it has rejected a message."""
+"""How long a node is assumed to miss messages after it has rejected a message."""
 
 _log: Final = logging.getLogger("kvnode")
 
@@ -108,7 +109,18 @@ class Measures(Protocol):
 class Peer:
     """The connection state of one node."""
 
-    __slots__ = ("epoch", "link", "load", "losses", "name", "refuses_until_s", "version")
+    __slots__ = (
+        "degraded",
+        "epoch",
+        "is_slow",
+        "link",
+        "load",
+        "losses",
+        "name",
+        "refuses_until_s",
+        "transfers_until_s",
+        "version",
+    )
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -117,7 +129,13 @@ class Peer:
         self.losses = 0
         """Number of times that the link to this node was lost."""
         self.refuses_until_s = 0.0
-        """Monotonic time until which the node counts as degraded because it rejected a message."""
+        """Monotonic time until which the node is assumed to miss messages, because it rejected a message."""
+        self.transfers_until_s = 0.0
+        """Monotonic time until which a large message to or from the node counts as making progress."""
+        self.degraded = ""
+        """The cause for which the node reports itself as degraded, or ""."""
+        self.is_slow = False
+        """Whether the node answers probes much more slowly than the other nodes do."""
         self.load: Load | None = None
         self.epoch: int | None = None
         self.version = VERSION
@@ -135,13 +153,22 @@ class Peers:
         self.up = 0
         """Bitmask of the nodes with an open link."""
         self.suspected = 0
-        """Bitmask of the nodes that the failure detector suspects. They are contacted last."""
+        """Bitmask of the nodes that the failure detector suspects."""
+        self.avoided = 0
+        """Bitmask of the nodes that are contacted last: degraded, slow or suspected. It may include the local one."""
         self.busy = 0
         """Bitmask of the nodes that report far more load than the rest. Reads prefer other replicas."""
         self.degraded = 0
         """Bitmask of the nodes that may miss messages: suspected nodes, and nodes that recently rejected a message."""
+        self.transferring = 0
+        """Bitmask of the nodes to or from which a large message has recently made progress."""
+        self.health = NodeHealth()
+        """The local node's verdict on itself."""
+        self.late_s = 0.0
+        """How late the latest tick was."""
         self.detector = FailureDetector(limits.heartbeat_s)
         self._pause_s = limits.heartbeat_s / 2
+        self._progress_s, self._patience_s = limits.round_timeout_s, limits.frame_timeout_s
         self._statistics = statistics
         self._generation = generation
         self._measures = measures
@@ -173,17 +200,31 @@ class Peers:
             loopback.send(message)
         return reached
 
-    def suspected_last(self, owners: tuple[int, ...]) -> tuple[int, ...]:
-        """Return `owners` with suspected nodes moved to the end."""
-        suspected = self.suspected
-        return tuple(sorted(owners, key=lambda index: suspected >> index & 1)) if suspected else owners
+    def avoided_last(self, owners: tuple[int, ...]) -> tuple[int, ...]:
+        """Return `owners` with avoided nodes moved to the end, and among those the suspected ones last."""
+        avoided, suspected = self.avoided, self.suspected
+        if not avoided:
+            return owners
+        return tuple(sorted(owners, key=lambda index: (avoided >> index & 1, suspected >> index & 1)))
 
     def busy_last(self, owners: tuple[int, ...]) -> tuple[int, ...]:
-        """Return `owners` with busy nodes moved back and suspected nodes moved to the end."""
-        suspected, busy = self.suspected, self.busy
-        return tuple(sorted(owners, key=lambda index: (suspected >> index & 1, busy >> index & 1)))
+        """Return `owners` with busy nodes moved back and avoided nodes moved to the end."""
+        busy = self.busy
+        return self.avoided_last(tuple(sorted(owners, key=lambda index: busy >> index & 1)))
+
+    def is_delayed_by_transfer(self, awaited: int, overdue_s: float) -> bool:
+        """Return whether to keep waiting for the nodes in `awaited`, although their replies are `overdue_s` late.
+
+        A request that is repeated while a large message is on its way only adds to the queue (R103).
+        """
+        return bool(awaited & self.transferring) and overdue_s < self._patience_s
 
     # -- events
+
+    def on_chunk(self, index: int) -> None:
+        """Record that a large message to or from node `index` has made progress."""
+        self.nodes[index].transfers_until_s = (self._ticked_s or 0.0) + self._progress_s
+        self.transferring |= 1 << index
 
     def on_up(self, index: int, link: Link) -> None:
         """Use `link` for messages to node `index`."""
@@ -194,13 +235,14 @@ class Peers:
         """Mark node `index` as down after its link has closed, and discard its load and heartbeat history."""
         node = self.nodes[index]
         node.link = node.load = None
+        node.degraded, node.is_slow = "", False
         node.losses += 1
         self.up &= ~(1 << index)
         self.busy &= ~(1 << index)
         self.detector.lost(index)
 
     def on_refusal(self, index: int, now_s: float) -> None:
-        """Mark node `index` as degraded for a short time, because it rejected a message."""
+        """Assume for a short time that node `index` misses messages, because it rejected a message."""
         self.nodes[index].refuses_until_s = now_s + _REFUSING_S
 
     def on_heartbeat_reply(self, index: int, epoch: int, load: Load) -> None:
@@ -212,20 +254,27 @@ class Peers:
         self.busy = busy_nodes([each.load for each in self.nodes])
 
     def tick(self, now_s: float) -> None:
-        """Measure event-loop lag and update the suspected nodes.
+        """Measure event-loop lag and update the suspected and avoided nodes.
 
         Time in which this process was paused is discounted.
         """
         late_s = 0.0 if self._ticked_s is None else now_s - self._ticked_s - TICK_S
         self._ticked_s = now_s
-        self._statistics.on_tick(now_s, max(0.0, late_s))
-        self._loop_s += _SMOOTHING * (min(max(0.0, late_s), _LATE_S_MAX) - self._loop_s)
+        self.late_s = max(0.0, late_s)
+        self._statistics.on_tick(now_s, self.late_s)
+        self._loop_s += _SMOOTHING * (min(self.late_s, _LATE_S_MAX) - self._loop_s)
         if late_s > self._pause_s:
             self.detector.discount_pause(late_s)
         self.suspected = self.degraded = self.detector.suspects(now_s)
+        self.avoided = self.suspected | (self.view.local_bit if self.health.degraded else 0)
         for index in self.view.others:
-            if self.nodes[index].refuses_until_s > now_s:
+            node = self.nodes[index]
+            if node.refuses_until_s > now_s:
                 self.degraded |= 1 << index
+            if node.transfers_until_s <= now_s:
+                self.transferring &= ~(1 << index)
+            if node.degraded or node.is_slow:
+                self.avoided |= 1 << index
 
     def load(self) -> Load:
         """Return the load of the local node."""
@@ -236,6 +285,13 @@ class Peers:
         return [offset for index in self.view.others if (offset := self._measures.offset_ms(index)) is not None]
 
     # -- status
+
+    def is_cut_off(self) -> bool:
+        """Return whether this node lacks both a majority of the nodes and a quorum for some of its partitions."""
+        view, healthy = self.view, self.up & ~self.suspected
+        if 2 * healthy.bit_count() > 1 + len(view.others):
+            return False
+        return any(each.members & view.local_bit and not each.can_complete_round(healthy) for each in view.voters)
 
     def without_quorum(self) -> int:
         """Return the number of locally replicated partitions with too few healthy replicas for a Paxos round."""
@@ -268,6 +324,8 @@ class Peers:
             "epoch": node.epoch,
             "load": None if node.load is None else _load_stats(node.load),
             "busy": bool(self.busy >> index & 1),
+            "degraded": node.degraded,
+            "is_slow": node.is_slow,
         }
 
 

@@ -111,7 +111,11 @@ class Admission:
 
     def handlers(self) -> dict[type[Message], Callable[[Any, Any], None]]:
         """Return the handlers for client requests and for requests forwarded by other nodes, by message type."""
-        return {**dict.fromkeys(m.CLIENT_REQUESTS, self.on_request), m.Forward: self.on_forward}
+        return {
+            **dict.fromkeys(m.CLIENT_REQUESTS, self.on_request),
+            m.CancelWatch: self._eventual.watches.on_cancel,  # it affects only the client's own requests
+            m.Forward: self.on_forward,
+        }
 
     # -- admission
 
@@ -404,7 +408,7 @@ class Admission:
         peers = self._peers
         # not joining nodes
         serving = tuple(index for index in placement.owners if placement.voters.members >> index & 1)
-        owners = peers.suspected_last(serving)
+        owners = peers.avoided_last(serving)
         if isinstance(message, m.Write) and message.w == 0 and not message.stamp:  # with w="any", a hint is enough
             owners = tuple(index for index in serving if (peers.up & ~peers.suspected) >> index & 1)
             if not owners:

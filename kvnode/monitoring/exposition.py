@@ -17,11 +17,12 @@ from prometheus_client import generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from kvclient.wire.status import DEGRADED_CAUSES
 from kvnode.metrics import BOUNDS_S, Histogram
 from kvnode.node import Node
 
 _METRICS: Final = (
-    ("kvnode_ready", "is_ready", "1 if the node is serving and all its partitions have a quorum, else 0."),
+    ("kvnode_ready", "is_ready", "1 if the node is serving, is not degraded and has all its quorums, else 0."),
     (
         "kvnode_partitions_without_quorum",
         "without_quorum",
@@ -134,6 +135,10 @@ class _NodeCollector(Collector):
             value = reduce(getitem, path.split("."), cast(Any, stats))
             values = {(label,): each for label, each in value.items()} if isinstance(value, dict) else {(): value}
             yield _family(name, text, values, 1000 if path.endswith("_ms") else 1)
+        causes = {(cause,): stats["degraded"] == cause for cause in DEGRADED_CAUSES}
+        yield _family("kvnode_degraded cause", "1 if the node reports itself as degraded for this cause.", causes)
+        avoided = {(peer,): bool(link["degraded"] or link["is_slow"]) for peer, link in stats["links"].items()}
+        yield _family("kvnode_peer_degraded peer", "1 if the peer is degraded or responds slowly, else 0.", avoided)
         up = {(peer,): state == "up" for peer, state in stats["peers"].items()}
         yield _family("kvnode_peer_up peer", "1 if the peer is connected and replies to heartbeats, else 0.", up)
         trips = {(peer,): link["rtt_ms"] for peer, link in stats["links"].items()}

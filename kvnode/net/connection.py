@@ -3,7 +3,8 @@
 `listener` accepts links and `dialer` opens them. The handler protocols defined here receive the messages.
 
 Invariants:
-- A handler sees only the message types that its link may carry, in the order in which they were sent.
+- A handler sees only the message types that its link may carry, in the order in which they were sent, except that
+  small messages may pass a large one between nodes (`chunks`).
 - A link ends once: `is_open` becomes False immediately, and the owner is notified once, in a later iteration.
 - Untrusted input can at worst close its own link, with a reason. Any other exception from a handler is a bug or a
   broken invariant, and goes to the loop's exception handler, which stops the node.
@@ -39,6 +40,7 @@ from kvclient.wire.frames import (
 )
 from kvclient.wire.messages import Message, MessageError
 from kvnode.config import Limits
+from kvnode.net.chunks import ChunkReceiver, ChunkSender
 
 WRITE_HIGH_WATER_BYTES: Final = 256 * 1024
 """A link is full when its transport buffers more than this, which is room for one frame of `BATCH_BYTES` in flight."""
@@ -54,7 +56,7 @@ _log = logging.getLogger(__name__)
 
 _OWN_KINDS: Final = (*m.HANDSHAKES, *m.HEARTBEATS)
 """Message types that the link handles itself."""
-_OWN: Final = frozenset[type[Message]](_OWN_KINDS)
+_OWN: Final = frozenset[type[Message]]((*_OWN_KINDS, m.Chunk, m.ChunkAck))
 _read_handshake: Final = m.reader(_OWN_KINDS)
 _read_client: Final = m.reader((m.Goodbye,), m.HEARTBEATS, m.CLIENT_REQUESTS)
 _read_node: Final = m.reader((m.Goodbye,), m.HEARTBEATS, m.BETWEEN_NODES)
@@ -118,9 +120,7 @@ class PeerHandler(Protocol):
         """Handle the messages of one frame. Raises MessageError for malformed content, which closes the link."""
 
     def on_heartbeat(self, index: int, reply: m.HeartbeatReply) -> None:
-        """Handle a heartbeat reply from node `index`, which confirms that it received everything sent
-        before the PING.
-        """
+        """Handle a heartbeat reply from node `index`. `Dialer.delivered_ns` tells what the reply confirms."""
 
     def on_unreachable(self, index: int) -> None:
         """Handle a failed or closed connection to node `index`. The dialer will retry."""
@@ -177,10 +177,13 @@ class Link(asyncio.Protocol):
         idle_s: How long a client has had no requests, in whole ticks.
         quiet_s: How long nothing has been received, in whole ticks.
         is_full: Whether the peer reads more slowly than this node writes.
+        pinged_ns: The send time of the latest PING, set by the owner.
     """
 
     __slots__ = (
         "_call_soon",
+        "_chunks_in",
+        "_chunks_out",
         "_decoder",
         "_frame_s",
         "_full_s",
@@ -189,6 +192,7 @@ class Link(asyncio.Protocol):
         "_has_received",
         "_has_requested",
         "_is_blocked",
+        "_is_chunking",
         "_is_greeted",
         "_is_reading",
         "_limits",
@@ -213,6 +217,7 @@ class Link(asyncio.Protocol):
         "is_open",
         "is_waiting",
         "kind",
+        "pinged_ns",
         "quiet_s",
         "reason",
         "requests",
@@ -241,7 +246,11 @@ class Link(asyncio.Protocol):
         self._is_blocked = self._is_reading = True
         self._has_received = self._has_frame = self._has_requested = False
         self.idle_s = 0.0
-        self._pings = 0
+        self._pings = self.pinged_ns = 0
+        self._chunks_out: ChunkSender | None = None
+        self._chunks_in: ChunkReceiver | None = None
+        self._is_chunking = False
+        """Whether messages wait in `_chunks_out`."""
         self.quiet_s = self._greeting_s = self._frame_s = self._full_s = self._linger_s = self._silence_s_max = 0.0
 
     # -- sending
@@ -256,6 +265,9 @@ class Link(asyncio.Protocol):
         if self._is_blocked and not (self.is_open and self.unsent_bytes < self._outbox_bytes_max):
             return False
         packed = pack(message)
+        if (self._is_chunking or len(packed) >= BATCH_BYTES) and (chunks := self._chunks_out) is not None:  # noqa: SIM102
+            if len(packed) >= BATCH_BYTES or chunks.holds_back(message):
+                return self._send_later(chunks, message, packed)
         outbox = self._outbox
         if not outbox:
             self._call_soon(self.flush)
@@ -279,17 +291,45 @@ class Link(asyncio.Protocol):
         That message is dropped if it alone exceeds the frame limit. Otherwise the outbox is flushed immediately, which
         reveals whether the peer is reading.
         """
-        packed_bytes = len(self._outbox[-1])
-        try:
-            check_fits(packed_bytes, self._limits.frame_bytes_max)
-        except FrameError as error:
-            del self._outbox[-1]
-            self._outbox_bytes -= packed_bytes
-            _log.error("dropped a message to a %s: %s", self.kind or "peer", error)
+        if not self._fits(self._outbox[-1]):
+            self._outbox_bytes -= len(self._outbox.pop())
             return False
         self.flush()
         self._owner.on_buffered(self)
         return True
+
+    def _fits(self, packed: bytes) -> bool:
+        try:
+            check_fits(len(packed), self._limits.frame_bytes_max)
+        except FrameError as error:
+            _log.error("dropped a message to a %s: %s", self.kind or "peer", error)
+            return False
+        return True
+
+    def _send_later(self, chunks: ChunkSender, message: Message, packed: bytes) -> bool:
+        """Queue a large message, or one that must follow it, and return whether there was room for it."""
+        if self.unsent_bytes >= self._outbox_bytes_max or not self._fits(packed):
+            return False
+        chunks.add(message, packed, self.pinged_ns)
+        self._send_chunks(chunks)
+        return True
+
+    def _send_chunks(self, chunks: ChunkSender, *, everything: bool = False) -> None:
+        """Move to the outbox what the window allows, or `everything`."""
+        taken = chunks.take(self._loop.time(), everything=everything)
+        self._is_chunking = chunks.waiting_bytes > 0
+        if taken and not self._outbox:
+            self._call_soon(self.flush)
+        self._outbox += taken
+        self._outbox_bytes += sum(map(len, taken))
+
+    def delivered_ns(self, replied_ns: int) -> int:
+        """Return the send time of the latest PING before which every message has arrived.
+
+        `replied_ns` is that of a PING that was just answered, and which may have passed a large message.
+        """
+        chunks = self._chunks_out
+        return min(replied_ns, chunks.pings_ns[0]) if chunks is not None and chunks.pings_ns else replied_ns
 
     def close(self, code: str, reason: str) -> None:
         """End the link gracefully: send the queued messages and a GOODBYE, then disconnect. Idempotent."""
@@ -297,6 +337,8 @@ class Link(asyncio.Protocol):
             return
         reason = reason[:REASON_CHARACTERS_MAX]
         self._end(code, reason)
+        if self._chunks_out is not None:
+            self._send_chunks(self._chunks_out, everything=True)
         goodbye = pack(m.Goodbye(code, reason))
         self._outbox.append(goodbye)
         self._outbox_bytes += len(goodbye)
@@ -318,7 +360,8 @@ class Link(asyncio.Protocol):
     @property
     def unsent_bytes(self) -> int:
         """Number of queued bytes that the operating system has not accepted yet."""
-        return self._outbox_bytes + self._transport.get_write_buffer_size()
+        waiting_bytes = 0 if self._chunks_out is None else self._chunks_out.waiting_bytes
+        return self._outbox_bytes + waiting_bytes + self._transport.get_write_buffer_size()
 
     @property
     def held_bytes(self) -> int:
@@ -371,6 +414,8 @@ class Link(asyncio.Protocol):
         if kind == "client":
             self._outbox_bytes_max //= 4
             self._decoder.read = _read_client
+        elif self.greeting.get("version", 1) >= m.MIN_VERSION_CHUNKS:
+            self._chunks_out, self._chunks_in = ChunkSender(), ChunkReceiver(frame_bytes_max)
 
     @property
     def certificate(self) -> Mapping[str, Any]:
@@ -496,7 +541,7 @@ class Link(asyncio.Protocol):
     # -- receiving
 
     def _take_mixed(self, batch: list[Any]) -> None:
-        """Dispatch, in order, a batch that contains greetings or heartbeats among its messages."""
+        """Dispatch, in order, a batch that contains greetings, heartbeats or chunks among its messages."""
         passed: list[Any] = []
         for message in batch:
             if type(message) not in _OWN:
@@ -523,6 +568,13 @@ class Link(asyncio.Protocol):
             self.send(self._owner.reply_to_ping(self, message.sent_ns))
         elif self.is_admitted and self.is_dialled and isinstance(message, m.HeartbeatReply):
             self._owner.on_heartbeat_reply(self, message)
+        elif self._chunks_in is not None and isinstance(message, m.Chunk):
+            self._on_batch(self, [message, *self._chunks_in.add(message)])  # the handler notes the progress
+            self.send_short(m.ChunkAck())
+        elif self._chunks_out is not None and isinstance(message, m.ChunkAck):
+            self._chunks_out.on_ack(self._loop.time())
+            self._send_chunks(self._chunks_out)
+            self._on_batch(self, [message])
         elif not self._is_greeted and isinstance(message, m.Welcome if self.is_dialled else m.Hello):
             self._is_greeted = True
             self._owner.on_greeting(self, message.fields)
@@ -559,6 +611,10 @@ class Link(asyncio.Protocol):
                 return Refusal(codes.PROTOCOL_ERROR, f"no handshake within {limits.handshake_timeout_s:g} s")
         if self._frame_s >= limits.frame_timeout_s:
             return Refusal(codes.PROTOCOL_ERROR, f"a frame was not completed within {limits.frame_timeout_s:g} s")
+        if (chunks := self._chunks_out) is not None and chunks.pings_ns:
+            chunks.stalled_s += elapsed_s
+            if chunks.stalled_s >= limits.frame_timeout_s:
+                return Refusal(codes.PEER_SILENT, f"a large message made no progress for {limits.frame_timeout_s:g} s")
         if self._full_s >= limits.frame_timeout_s and not self.is_dialled:
             return Refusal(codes.OVERLOADED, f"replies were not read for {limits.frame_timeout_s:g} s")
         if self._silence_s_max and self.quiet_s >= self._silence_s_max:

@@ -209,6 +209,11 @@ class Dialer:
         """Return the latest round-trip time to node `index` in milliseconds, or None if it is unmeasured."""
         return self._peers[index].rtt_ms
 
+    def delivered_ns(self, index: int, replied_ns: int) -> int:
+        """Return the time before which node `index` has received everything, given a PING that it just answered."""
+        link = self.links[index]
+        return replied_ns if link is None else link.delivered_ns(replied_ns)
+
     def outage(self, index: int) -> Outage | None:
         """Return why node `index` is unreachable, or None if its link is up."""
         if self.links[index] is not None:
@@ -382,7 +387,8 @@ class Dialer:
             peer.successor = None
 
     def _ping(self, link: Link) -> None:
-        link.send(Ping(int(self._runtime.clock.monotonic_s() * 1e9)))
+        link.pinged_ns = int(self._runtime.clock.monotonic_s() * 1e9)
+        link.send(Ping(link.pinged_ns))
 
     def _dial(self, peer: _Peer) -> None:
         peer.timer = None

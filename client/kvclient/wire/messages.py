@@ -48,6 +48,10 @@ MIN_VERSION_NO_VALUES: Final = 6
 """First version in which nodes support GET_HEADER, SCAN_HEADERS and SCAN_COUNT (R107)."""
 MIN_VERSION_HEALTH: Final = 6
 """First version in which nodes answer `HealthProbe`, and clients accept `HealthUpdate`."""
+MIN_VERSION_CANCEL_WATCH: Final = 6
+"""First version in which nodes accept `CancelWatch`."""
+MIN_VERSION_CHUNKS: Final = 6
+"""First version in which nodes accept `Chunk`."""
 MIN_VERSION_WATCH_PREFIX: Final = 6
 """First version in which nodes accept `WatchPrefix` (R108)."""
 
@@ -140,6 +144,17 @@ class HealthReply(Message, tag=122):
     """As in `HealthUpdate`."""
     delay_us: int
     """The responder's recent delay from any cause, with which the other nodes compare their own."""
+
+
+class Chunk(Message, tag=123):
+    """A piece of one large encoded message between nodes. Small messages may come between the pieces (R103)."""
+
+    data: bytes
+    is_last: int
+
+
+class ChunkAck(Message, tag=124):
+    """The oldest unacknowledged `Chunk` of this link has arrived."""
 
 
 IDLE: Final = codes.IDLE
@@ -389,6 +404,12 @@ class WatchPrefix(Message, tag=135):
     """The id from an earlier reply on this connection, or 0 to subscribe."""
     timeout_ms: int
     """How long a poll may wait for a change; 0 cancels the subscription."""
+
+
+class CancelWatch(Message, tag=8):
+    """End this connection's `Watch` with the given number, which then gets an empty `ItemReply` (R80)."""
+
+    number: int
 
 
 # -- replies to client requests
@@ -1063,10 +1084,10 @@ class ProgressReply(Message, tag=93):
 Kinds = tuple[type[Message], ...]
 
 HANDSHAKES: Final[Kinds] = (Hello, Welcome, Goodbye)
-HEARTBEATS: Final[Kinds] = (Ping, Pong, HeartbeatReply, HealthUpdate, HealthProbe, HealthReply)
+HEARTBEATS: Final[Kinds] = (Ping, Pong, HeartbeatReply, HealthUpdate)
 CLIENT_REQUESTS: Final[Kinds] = (
     Get, Mutate, Write, GetTimestamp, Scan, Status, Explain, AntiEntropyRequest, SessionGet, Watch, Merge,
-    ChangeMembership, WatchPrefix,
+    ChangeMembership, WatchPrefix, CancelWatch,
 )  # fmt: skip
 CLIENT_REPLIES: Final[Kinds] = (
     ItemReply, Applied, Conflict, Failed, Result, TimestampReply, Page, Committed, ConflictAt, Counted, ChangedKeys,
@@ -1077,7 +1098,7 @@ BETWEEN_NODES: Final[Kinds] = (
     Settle, Remove, PurgeReply, Hints, HintsReply, TreeRoots, TreeDiff, TreeNodes, TreeKeys, TreeKeysReply, Records,
     RecordsReply, CheckCommits, CheckCommitsReply, Ring, PartitionStreamed, Progress, ProgressReply, Prewrite,
     PrepareBatch, AcceptBatch, ReadBatch, BatchReply,
-    CheckTxnStatus, ResolveIntent, Entries, EntriesReply,
+    CheckTxnStatus, ResolveIntent, HealthProbe, HealthReply, Chunk, ChunkAck, Entries, EntriesReply,
 )  # fmt: skip
 """Message types that nodes exchange. Client requests and replies travel only inside `Forward` and `ForwardReply`."""
 

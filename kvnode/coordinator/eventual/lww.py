@@ -357,7 +357,7 @@ class Eventual:
         statistics.in_flight -= 1
         if statistics.on_idle is not None and not statistics.in_flight:
             statistics.on_idle()
-        self.watches.add(key, seen, wait_s, reply)
+        self.watches.add(request, key, seen, wait_s, reply)
 
     def _read_when_recovered(self, rpc: Rpc, request: Request, key: bytes, deadline_s: float) -> Steps:
         if self._registers.get(key).needs_recovery:

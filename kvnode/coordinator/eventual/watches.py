@@ -2,7 +2,7 @@
 
 A watch fires once the local replica exposes a newer version, which for an eventual write means that it is on disk (R6).
 A change to an unwatched key costs one dictionary lookup. If many watches wait for one key, they are completed over
-several event-loop iterations.
+several event-loop iterations. A watch that is cancelled, or whose client disconnects, frees its place at once.
 """
 
 from __future__ import annotations
@@ -11,7 +11,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
+from kvclient.wire import messages as m
 from kvclient.wire.values import Version, body_is_absent, body_version
+from kvnode.cluster.peers import Link
+from kvnode.coordinator.request import Request
 from kvnode.core.model.record import KeyState
 from kvnode.core.paxos.register import visible_body
 from kvnode.replica.register_cache import Registers
@@ -23,6 +26,7 @@ _BATCH_PAUSE_S: Final = 0.01
 
 
 class _Wait(NamedTuple):
+    request: Request
     seen: Version
     timer: TimerHandle
     callback: Callable[[], None]
@@ -36,6 +40,8 @@ class Watches:
         self._registers = registers
         self._timers = timers
         self._waits: dict[bytes, dict[int, _Wait]] = {}
+        self._by_link: dict[Link, dict[int, tuple[bytes, int]]] = {}
+        """The key and the number in `_waits` of each watch, by client and request number."""
         self._last = 0
         self._soon: set[bytes] = set()
         """Keys to check in the next event-loop iteration."""
@@ -43,16 +49,32 @@ class Watches:
         """Keys to check again once their pending writes are on disk."""
         registers.listeners.append(self._on_change)
 
-    def add(self, key: bytes, seen: Version, wait_s: float, callback: Callable[[], None]) -> None:
+    def add(self, request: Request, key: bytes, seen: Version, wait_s: float, callback: Callable[[], None]) -> None:
         """Call `callback` once the key has a visible version above `seen`, or after `wait_s` seconds.
 
-        Raises DamagedRow.
+        If the watch is cancelled first, `request` is answered instead. Raises DamagedRow.
         """
         self._last = number = self._last + 1
         timer = self._timers.call_later(wait_s, partial(self._end, key, number))
-        self._waits.setdefault(key, {})[number] = _Wait(seen, timer, callback)
+        self._waits.setdefault(key, {})[number] = _Wait(request, seen, timer, callback)
+        self._by_link.setdefault(request.link, {})[request.number] = key, number
         self.count += 1
         self._check(key)
+
+    def on_cancel(self, link: Link, message: m.CancelWatch) -> None:
+        """Cancel one of a client's watches, unless it has ended already."""
+        if found := self._by_link.get(link, {}).get(message.number):
+            self._cancel(*found)
+
+    def cancel_all(self, link: Link) -> None:
+        """Cancel the watches of a client that has disconnected."""
+        for key, number in list(self._by_link.get(link, {}).values()):
+            self._cancel(key, number)
+
+    def _cancel(self, key: bytes, number: int) -> None:
+        request = self._remove(key, number).request
+        request.statistics.in_flight += 1  # a waiting watch is not counted, but every reply is
+        request.reply(m.ItemReply(request.number, b"", {}))
 
     def leave(self, is_local: Callable[[bytes], bool]) -> None:
         """End the watches of keys that this node no longer replicates, so that their clients retry elsewhere."""
@@ -100,10 +122,17 @@ class Watches:
         self._check_soon(key)
 
     def _end(self, key: bytes, number: int) -> None:
+        self._remove(key, number).callback()
+
+    def _remove(self, key: bytes, number: int) -> _Wait:
         waits = self._waits[key]
         wait = waits.pop(number)
         if not waits:
             del self._waits[key]
+        own = self._by_link.get(wait.request.link, {})
+        own.pop(wait.request.number, None)  # a faulty client may have used the number twice
+        if not own:
+            self._by_link.pop(wait.request.link, None)
         self.count -= 1
         wait.timer.cancel()
-        wait.callback()
+        return wait

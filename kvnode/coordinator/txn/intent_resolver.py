@@ -48,7 +48,7 @@ abandoned intent must be resolved within that time.
 """
 _REPLY_S: Final = 0.5
 """Reply timeout, after which the request is sent again: to the same replica, or to the next if that one
-is suspected.
+is avoided (R102).
 """
 _STATUS_S: Final = 2.0
 """Total time allowed for querying a transaction's status."""
@@ -176,7 +176,7 @@ class IntentResolver:
             if not placement.voters.can_complete_round(self._peers.up):
                 needed = max(placement.quorums.q1, placement.quorums.q2)
                 return no_quorum_result(describe_no_quorum(self._peers, placement, needed))
-            owners = self._peers.suspected_last(
+            owners = self._peers.avoided_last(
                 tuple(index for index in placement.owners if placement.voters.members >> index & 1)
             )
             rpc.send((owners[refusals % len(owners)],), min(until_s, now_s + _REPLY_S), make_request, key)

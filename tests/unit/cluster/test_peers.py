@@ -92,6 +92,8 @@ def test_status_reports_the_link_state_of_every_other_node() -> None:
         "epoch": 1,
         "load": {"in_flight": 7, "loop_ms": 1.5, "commit_ms": 2.2},
         "busy": False,
+        "degraded": "",
+        "is_slow": False,
     }
     assert stats["links"]["n3"] == {
         "state": "down",

@@ -17,6 +17,7 @@ REQUESTS = [
     m.Get(1, NAME, 1, 1, 5000, 0),
     m.SessionGet(1, NAME, b"", 5000, 0),
     m.Watch(1, NAME, b"", 5000),
+    m.WatchPrefix(1, NAME, 1, 0, 5000),
     m.Explain(1, NAME),
     m.Mutate(1, NAME, b"session1", 1, 1, 1, 1, 5001, m.PUT, 0, "", b"\0x", 0, 0),
     m.Mutate(1, NAME, b"session1", 1, 1, 1, 1, 5001, m.ADD, 0, "", bytes(17), 0, 0),
@@ -41,7 +42,7 @@ def error_code(world: World, user: User | None, request: Any) -> str:
 
 
 def test_the_sample_requests_cover_every_request_type() -> None:
-    assert {type(request) for request in REQUESTS} == set(m.CLIENT_REQUESTS)
+    assert {type(request) for request in REQUESTS} == set(m.CLIENT_REQUESTS) - {m.CancelWatch}  # it names no key
 
 
 @pytest.mark.parametrize("request_", REQUESTS, ids=lambda request: type(request).__name__)

@@ -1,0 +1,123 @@
+"""Outlier detection with hysteresis, by which a node decides that it, or one of its peers, is degraded (R101).
+
+Delays are sampled once per *slot* of `SLOT_S` seconds, and each sample is the longest delay in its slot. A node is
+slow if its delay is *sustained*, above an absolute limit, and several times that of most other nodes. A single pause
+yields a single sample however long it lasts, so it never makes a node slow. Neither does overload of the whole cluster.
+
+A node's sustained delay is compared with the other nodes' median delay, which rises a slot earlier. Nodes that become
+slow together therefore learn about each other before any of them counts as an outlier.
+
+The verdicts affect routing and readiness, never safety. `kvnode.cluster.health_monitor` takes the samples.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from typing import Final
+
+from kvclient.wire.status import NO_QUORUM, SLOW_DISK, SLOW_LOOP, SLOW_NETWORK
+
+SLOT_S: Final = 0.25
+LIMITS_S: Final = {SLOW_LOOP: 0.1, SLOW_DISK: 0.1, SLOW_NETWORK: 0.06}
+"""The shortest delay that counts as slow, by cause. A lagging loop inflates the other measurements, so it is first."""
+RECOVERY_SLOTS: Final = 8
+"""Consecutive slots in which a slow node's median delay must be below half of the limit before it is healthy again."""
+NO_QUORUM_SLOTS: Final = 3
+"""Consecutive slots without a majority after which a healthy node is degraded. A reconnection takes less time."""
+_WINDOW: Final = 5
+_TIMES_THE_OTHERS: Final = 3.0
+_BASELINE_S: Final = 300.0
+
+
+class Delays:
+    """The latest samples of one delay."""
+
+    def __init__(self) -> None:
+        self._samples: deque[float] = deque([0.0] * _WINDOW, maxlen=_WINDOW)
+        self.sustained_s = 0.0
+        """The delay that all samples but one have reached."""
+        self.median_s = 0.0
+
+    def add(self, delay_s: float) -> None:
+        """Add the sample of one slot."""
+        self._samples.append(delay_s)
+        ordered = sorted(self._samples)
+        self.sustained_s, self.median_s = ordered[1], ordered[_WINDOW // 2]
+
+
+class Baseline:
+    """The shortest round trip of a link in the last five to ten minutes. Distance alone does not make a node slow."""
+
+    def __init__(self) -> None:
+        self._earlier_s = self._current_s = float("inf")
+        self._until_s = 0.0
+
+    def add(self, rtt_s: float, now_s: float) -> None:
+        """Record a completed round trip."""
+        if now_s >= self._until_s:
+            self._earlier_s, self._current_s, self._until_s = self._current_s, rtt_s, now_s + _BASELINE_S
+        self._current_s = min(self._current_s, rtt_s)
+
+    def excess_s(self, rtt_s: float) -> float:
+        """Return how much longer than usual `rtt_s` is, or 0 before the first round trip."""
+        return max(0.0, rtt_s - min(self._earlier_s, self._current_s))
+
+
+def is_outlier(delay_s: float, others_s: Sequence[float]) -> bool:
+    """Return whether at least half of all nodes, counting the one with `delay_s`, are several times faster than it."""
+    faster = len([other_s for other_s in others_s if _TIMES_THE_OTHERS * other_s < delay_s])
+    return 2 * faster > len(others_s)
+
+
+class Slowness:
+    """Whether one delay of one node makes that node slow."""
+
+    def __init__(self, limit_s: float) -> None:
+        self.delays = Delays()
+        self.is_slow = False
+        self._limit_s = limit_s
+        self._good_slots = 0
+
+    def add(self, delay_s: float, others_s: Sequence[float]) -> None:
+        """Add the sample of one slot, and update `is_slow`. `others_s` are the median delays of the other nodes."""
+        delays = self.delays
+        delays.add(delay_s)
+        if delays.sustained_s >= self._limit_s and is_outlier(delays.sustained_s, others_s):
+            self.is_slow, self._good_slots = True, 0
+        elif self.is_slow:
+            self._good_slots = self._good_slots + 1 if delays.median_s < self._limit_s / 2 else 0
+            # Once most nodes are slow, avoiding this one no longer helps.
+            has_company = not is_outlier(max(delays.median_s, _TIMES_THE_OTHERS * self._limit_s), others_s)
+            self.is_slow = self._good_slots < RECOVERY_SLOTS and not has_company
+
+
+class NodeHealth:
+    """A node's verdict on itself."""
+
+    def __init__(self) -> None:
+        self.degraded = ""
+        """The cause for which the node is degraded, or ""."""
+        self.causes = {cause: Slowness(limit_s) for cause, limit_s in LIMITS_S.items()}
+        self.sync_overdue = False
+        """Whether the current disk write is overdue, or the disk is slow. Unlike `degraded`, it reacts at once."""
+        self._slots_without_quorum = 0
+
+    @property
+    def delay_s(self) -> float:
+        """The greatest median delay of any cause, with which the other nodes compare theirs."""
+        return max([slowness.delays.median_s for slowness in self.causes.values()])
+
+    def on_sync_age(self, age_s: float) -> None:
+        """Record for how long the current disk write has been in progress; 0 if there is none."""
+        self.sync_overdue = age_s >= LIMITS_S[SLOW_DISK] or self.causes[SLOW_DISK].is_slow
+
+    def add(self, delays_s: dict[str, float], others_s: Sequence[float], has_quorum: bool) -> None:
+        """Add one slot's sample of each cause, and update `degraded`. `others_s` are the other nodes' `delay_s`."""
+        for cause, slowness in self.causes.items():
+            slowness.add(delays_s[cause], others_s)
+        self._slots_without_quorum = 0 if has_quorum else self._slots_without_quorum + 1
+        if not has_quorum and (self.degraded or self._slots_without_quorum >= NO_QUORUM_SLOTS):
+            self.degraded = NO_QUORUM
+        else:
+            self.degraded = next((cause for cause, slowness in self.causes.items() if slowness.is_slow), "")

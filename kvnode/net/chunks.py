@@ -1,0 +1,131 @@
+"""Sends large messages between nodes in acknowledged chunks, so that small messages can pass them (R103).
+
+Bytes that a socket has accepted cannot be overtaken, so the sender keeps only a window of chunks unacknowledged. As in
+TCP Vegas, the window grows while acknowledgements arrive about as fast as the fastest one did, and shrinks when they
+are late. A small message therefore waits about `_QUEUEING_S`, or for the smallest window on a very slow link.
+
+Invariants:
+- Large messages arrive in the order in which they were sent.
+- A small message does not pass a waiting message for the same key, and those of `_IN_ORDER` pass none.
+- The receiver holds at most one incomplete message, of at most the frame limit.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, deque
+from typing import Any, Final, NamedTuple
+
+from msgspec import DecodeError
+
+from kvclient.wire import messages as m
+from kvclient.wire.frames import pack
+
+CHUNK_BYTES: Final = 64 * 1024
+WINDOW_MIN: Final = 4
+_WINDOW_MAX: Final = 256
+"""16 MiB, which fills a link of 1 Gbit/s with a round trip of 130 ms."""
+_QUEUEING_S: Final = 0.06
+_IN_ORDER: Final = frozenset[type[m.Message]](
+    (m.Commits, m.CheckCommits, m.Hints, m.PendingHints, m.Records, m.TreeKeysReply, m.PartitionStreamed, m.Anchor,
+     m.Settle, m.Remove)
+)  # fmt: skip
+"""Messages that refer to earlier messages for several keys, or report that those were sent, and the purge steps."""
+_ARRAY_OF_ONE: Final = b"\x91"
+_read: Final = m.reader(tuple(kind for kind in m.BETWEEN_NODES if kind not in (m.Chunk, m.ChunkAck)))
+
+
+class _Waiting(NamedTuple):
+    packed: bytes
+    key: bytes | None
+
+
+class ChunkSender:
+    """The large messages of one link, and the small ones that must stay behind them."""
+
+    def __init__(self) -> None:
+        self.waiting_bytes = 0
+        self.pings_ns: deque[int] = deque()
+        """For each message whose last chunk is unacknowledged, the send time of the last PING before it."""
+        self.stalled_s = 0.0
+        """How long no chunk was acknowledged although one is outstanding. The link advances it."""
+        self._waiting: deque[_Waiting] = deque()
+        self._keys: Counter[bytes | None] = Counter()
+        self._offset = 0
+        """How many bytes of the first waiting message were sent."""
+        self._unacked: deque[tuple[float, bool]] = deque()
+        """The send time of each unacknowledged chunk, and whether it ends its message."""
+        self._window = WINDOW_MIN
+        self._fastest_s = math.inf
+
+    def holds_back(self, message: m.Message) -> bool:
+        """Return whether a small message must wait behind the waiting ones."""
+        key = getattr(message, "key", None)
+        return type(message) in _IN_ORDER or (key is not None and key in self._keys)
+
+    def add(self, message: m.Message, packed: bytes, ping_ns: int) -> None:
+        """Queue an encoded message. `ping_ns` is the send time of the link's latest PING."""
+        key = getattr(message, "key", None)
+        self._waiting.append(_Waiting(packed, key))
+        self._keys[key] += 1
+        self.waiting_bytes += len(packed)
+        if len(packed) > CHUNK_BYTES:
+            self.pings_ns.append(ping_ns)
+
+    def take(self, now_s: float, *, everything: bool = False) -> list[bytes]:
+        """Return the encoded chunks and small messages that the window allows, or all of them, to be sent now."""
+        taken: list[bytes] = []
+        while self._waiting:
+            packed, key = self._waiting[0]
+            if len(packed) <= CHUNK_BYTES:
+                taken.append(packed)
+                self.waiting_bytes -= len(packed)
+            elif everything or len(self._unacked) < self._window:
+                data = packed[self._offset : self._offset + CHUNK_BYTES]
+                self._offset = (self._offset + len(data)) % len(packed)
+                self.waiting_bytes -= len(data)
+                self._unacked.append((now_s, not self._offset))
+                taken.append(pack(m.Chunk(data, int(not self._offset))))
+            else:
+                break
+            if not self._offset:
+                self._waiting.popleft()
+                self._keys[key] -= 1
+                if not self._keys[key]:
+                    del self._keys[key]
+        return taken
+
+    def on_ack(self, now_s: float) -> None:
+        """Handle a `ChunkAck`, and adjust the window. Raises MessageError if no chunk is outstanding."""
+        if not self._unacked:
+            raise m.MessageError("received an acknowledgement for a chunk that was not sent")
+        sent_s, is_last = self._unacked.popleft()
+        if is_last:
+            self.pings_ns.popleft()
+        self.stalled_s = 0.0
+        self._fastest_s = min(self._fastest_s, now_s - sent_s)
+        if now_s - sent_s > self._fastest_s + _QUEUEING_S:
+            self._window = max(WINDOW_MIN, self._window - 1)
+        elif self._waiting:  # a window that is not used up is not known to be too small
+            self._window = min(_WINDOW_MAX, self._window + 1)
+
+
+class ChunkReceiver:
+    """Joins the chunks that arrive on one link."""
+
+    def __init__(self, message_bytes_max: int) -> None:
+        self._bytes_max = message_bytes_max
+        self._buffer = bytearray(_ARRAY_OF_ONE)
+
+    def add(self, chunk: m.Chunk) -> list[Any]:
+        """Return a batch with the message that `chunk` completes, or an empty one. Raises MessageError."""
+        if len(self._buffer) + len(chunk.data) > self._bytes_max:
+            raise m.MessageError(f"a message sent in chunks exceeds the limit of {self._bytes_max} bytes")
+        self._buffer += chunk.data
+        if not chunk.is_last:
+            return []
+        payload, self._buffer = self._buffer, bytearray(_ARRAY_OF_ONE)
+        try:
+            return _read(bytes(payload))
+        except (DecodeError, RecursionError) as error:
+            raise m.MessageError(f"a message sent in chunks is malformed: {error}") from error
