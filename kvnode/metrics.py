@@ -181,6 +181,11 @@ class Statistics:
         return done
 
     @property
+    def errors(self) -> int:
+        """Operations since startup that were not applied or have an unknown outcome. Conflicts do not count."""
+        return sum(count for (_, _, outcome), count in self.requests().items() if outcome not in ("ok", "conflict"))
+
+    @property
     def samples(self) -> int:
         """Number of latency samples since the last call of `recent_p99_ms`."""
         return self.completed // _SAMPLE_EVERY - self._observed

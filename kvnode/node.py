@@ -686,6 +686,7 @@ class Node:
             "in_flight": statistics.in_flight,
             "watchers": self.eventual.watches.count + self.prefix_watches.count,
             "ops": statistics.done,
+            "errors": statistics.errors,
             "refusals": dict(statistics.refusals),
             "rounds": self.strong.stats(),
             "ops_per_s": round(sum(rates.values()), 1),

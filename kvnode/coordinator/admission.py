@@ -175,6 +175,8 @@ class Admission:
             if path is None:
                 if isinstance(message, m.WatchPrefix):
                     self._prefix_watches.on_request(request, message)
+                elif isinstance(message, m.ReadVersions):
+                    self._prefix_watches.on_read_versions(request, message)
                 else:
                     self._queue_slow_request(request, message)
                 return
@@ -515,6 +517,7 @@ _KINDS: dict[type[Message], str] = {
     m.ChangeMembership: STATUS,
     m.Watch: STATUS,
     m.WatchPrefix: STATUS,
+    m.ReadVersions: STATUS,
 }
 _ACTIONS: Final = {m.DELETE: "strong delete", m.TRANSACT: "transact", m.ADD: "add", m.ATOMIC: "transact"}
 _PATHS: dict[type[Message], Callable[[Admission, Request, Placement, Any], None]] = {

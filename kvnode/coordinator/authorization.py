@@ -22,6 +22,7 @@ _PERMISSIONS: Final[dict[type[m.Message], str]] = {
     m.SessionGet: READ,
     m.Watch: READ,
     m.WatchPrefix: READ,
+    m.ReadVersions: READ,
     m.Explain: READ,
     m.Mutate: WRITE,
     m.Write: WRITE,

@@ -112,6 +112,28 @@ class PrefixWatches:
             if subscription.keys or subscription.has_overflowed:
                 self._answer(subscription)
 
+    def on_read_versions(self, request: Request, message: m.ReadVersions) -> None:
+        """Reply with the versions of keys under a prefix, once their pending writes are durable. Raises BadName."""
+        view, start = self._peers.view, len(_parse_store(message.name)) + 1
+        names = [message.name[:start] + key.encode() for key in message.keys]
+        if not all(name.startswith(message.name) for name in names):  # the permission covers only the prefix (S6)
+            raise BadField("every key must start with the prefix")
+        keys = [view.of(name).prefix + name for name in names]
+        reply = partial(self._errors.run, request, partial(self._reply_versions, request, message, keys))
+        if any((register := self._registers.peek(key)) is not None and register.pins for key in keys):
+            self._registers.when_written(reply)
+        else:
+            reply()
+
+    def _reply_versions(self, request: Request, message: m.ReadVersions, keys: list[bytes]) -> None:
+        view, registers = self._peers.view, self._registers
+        found: list[tuple[str, bytes]] = []
+        if view.is_active and message.epoch == view.membership.number and not view.membership.is_joint:
+            for key, row_key in zip(message.keys, keys, strict=True):
+                if view.of_key(row_key).is_local and not registers.may_hide(row_key, registers.durable(row_key)):
+                    found.append((key, self._version(row_key)))
+        request.reply(m.ChangedKeys(request.number, 0, 0, found))
+
     def _subscribe(self, request: Request, message: m.WatchPrefix) -> None:
         view, limit = self._peers.view, self._limits.prefix_watches_max
         store = _parse_store(message.name)

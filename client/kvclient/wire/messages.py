@@ -53,7 +53,7 @@ MIN_VERSION_CANCEL_WATCH: Final = 6
 MIN_VERSION_CHUNKS: Final = 6
 """First version in which nodes accept `Chunk`."""
 MIN_VERSION_WATCH_PREFIX: Final = 6
-"""First version in which nodes accept `WatchPrefix` (R108)."""
+"""First version in which nodes accept `WatchPrefix` and `ReadVersions` (R108)."""
 
 BATCH_MESSAGES_MAX: Final = 8192
 """Maximum number of messages in one frame."""
@@ -406,6 +406,19 @@ class WatchPrefix(Message, tag=135):
     """How long a poll may wait for a change; 0 cancels the subscription."""
 
 
+class ReadVersions(Message, tag=137):
+    """Read this replica's versions of keys under a watched prefix (R108). Reply: `ChangedKeys`.
+
+    The reply omits the keys that may have an undecided write, and all keys unless the node's ring is `epoch`.
+    """
+
+    number: int
+    name: bytes
+    """The store, a zero byte, and a prefix of all the keys."""
+    epoch: int
+    keys: Annotated[list[str], Meta(max_length=READ_MANY_MAX)]
+
+
 class CancelWatch(Message, tag=8):
     """End this connection's `Watch` with the given number, which then gets an empty `ItemReply` (R80)."""
 
@@ -533,7 +546,10 @@ class Counted(Message, tag=130):
 
 
 class ChangedKeys(Message, tag=136):
-    """The reply to `WatchPrefix`: keys that have changed since the subscription's previous reply."""
+    """The reply to `WatchPrefix`: keys that have changed since the subscription's previous reply.
+
+    In a reply to `ReadVersions`, only `changes` is used.
+    """
 
     number: int
     subscription: int
@@ -1087,7 +1103,7 @@ HANDSHAKES: Final[Kinds] = (Hello, Welcome, Goodbye)
 HEARTBEATS: Final[Kinds] = (Ping, Pong, HeartbeatReply, HealthUpdate)
 CLIENT_REQUESTS: Final[Kinds] = (
     Get, Mutate, Write, GetTimestamp, Scan, Status, Explain, AntiEntropyRequest, SessionGet, Watch, Merge,
-    ChangeMembership, WatchPrefix, CancelWatch,
+    ChangeMembership, WatchPrefix, ReadVersions, CancelWatch,
 )  # fmt: skip
 CLIENT_REPLIES: Final[Kinds] = (
     ItemReply, Applied, Conflict, Failed, Result, TimestampReply, Page, Committed, ConflictAt, Counted, ChangedKeys,

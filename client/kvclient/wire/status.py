@@ -173,6 +173,8 @@ class NodeStatus(TypedDict, total=False):
     in_flight: int
     watchers: int
     ops: dict[str, int]
+    errors: int
+    """The number of operations since the start that were not applied, or whose outcome is unknown."""
     refusals: dict[str, int]
     ops_per_s: float
     rates: dict[str, float]

@@ -23,6 +23,7 @@ SAMPLES: dict[Any, Any] = {
     str: "s",
     dict[str, Any]: {"a": 1},
     list[int]: [1],
+    list[str]: ["s"],
     list[bytes]: [b"b"],
     list[Version]: [b"b"],
 }
