@@ -348,9 +348,10 @@ class RpcTable:
         self.batcher.on_lost(index)
 
     def tick(self, now_s: float) -> None:
-        """Time out the RPCs whose deadline has passed."""
+        """Time out the RPCs whose deadline has passed. One without a client's deadline waits for large messages."""
         for rpc in [late for late in self.open.values() if late.until_s < now_s]:
-            rpc.expire()
+            if rpc.owner is not None or not self.peers.is_delayed_by_transfer(rpc.pending, now_s - rpc.until_s):
+                rpc.expire()
         self.batcher.tick()
 
     def stop(self) -> None:

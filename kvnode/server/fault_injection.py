@@ -34,7 +34,7 @@ class Faults:
     clock_offset_ms: int = 0
     """Offset added to the node's wall clock."""
     sync_delay_s: float = 0.0
-    """Delay added to every sync."""
+    """Delay added to every sync. Lowering it also shortens a delay in progress, so a long one is a disk that hangs."""
     sync_failure: SyncFailure = ""
     """Makes syncs of the write-ahead log fail with an I/O error, unless it is "".
 
@@ -114,19 +114,19 @@ class FaultyLog:
         faults = self._engine.faults if sync else HEALTHY
         if faults.sync_failure != "lost":
             self._log.append(rows, sync)
-        _apply_to_sync(faults)
+        self._apply(faults)
 
     def sync(self) -> None:
         """Sync the log before a clean shutdown, applying any injected failure or delay."""
         self._log.sync()
-        _apply_to_sync(self._engine.faults)
+        self._apply(self._engine.faults)
 
-
-def _apply_to_sync(faults: Faults) -> None:
-    if faults.sync_failure:
-        raise OSError(5, "Input/output error (injected fault)")
-    if faults.sync_delay_s:
-        time.sleep(faults.sync_delay_s)
+    def _apply(self, faults: Faults) -> None:
+        if faults.sync_failure:
+            raise OSError(5, "Input/output error (injected fault)")
+        began_s = time.monotonic()
+        while (left_s := began_s + min(faults.sync_delay_s, self._engine.faults.sync_delay_s) - time.monotonic()) > 0:
+            time.sleep(min(left_s, POLL_S))
 
 
 class FaultInjector:

@@ -231,7 +231,7 @@ class StrongReads:
         if len(others) > 1:
             offset = self._rotation % len(others)
             others = others[offset:] + others[:offset]
-        if self._avoid_until_s or self._peers.suspected or self._peers.busy:
+        if self._avoid_until_s or self._peers.avoided or self._peers.busy:
             return self._by_speed(others)
         return others
 

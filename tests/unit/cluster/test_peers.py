@@ -104,6 +104,8 @@ def test_status_reports_the_link_state_of_every_other_node() -> None:
         "epoch": None,
         "load": None,
         "busy": False,
+        "degraded": "",
+        "is_slow": False,
     }
     assert stats["load"] == {"in_flight": 0, "loop_ms": 0.0, "commit_ms": 0.0}
 
