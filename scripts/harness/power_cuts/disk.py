@@ -1,0 +1,180 @@
+"""A simulated disk with the log's files and a database, which loses and reorders whatever was not synced.
+
+After a power cut, each unsynced sector holds any of the contents that it has had since its last sync. A physical block
+that was being written may be unreadable as a whole. A file's size, and the creation or removal of a file, may be old or
+new. The database keeps its flushed rows and any prefix of the later batches, because RocksDB also flushes by itself.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Generator, Iterable
+from pathlib import Path
+
+from kvnode.storage.pending_rows import Item
+
+SECTOR_BYTES = 512
+PHYSICAL_BYTES = 4096
+
+
+class SimFile:
+    """A file with the interface of `LogFile`."""
+
+    def __init__(self, disk: SimDisk, content: bytes = b"") -> None:
+        self._disk = disk
+        self.cached = self._durable = content
+        self._unsynced: list[tuple[int, bytes]] = []
+
+    @property
+    def size(self) -> int:
+        """The size that a process sees."""
+        return len(self.cached)
+
+    def write(self, header: bytes, payload: bytes, at: int, size: int) -> None:
+        """Write to the page cache."""
+        data = (header + payload).ljust(size, b"\0")
+        self._unsynced.append((at, data))
+        self.cached = _spliced(self.cached, at, data)
+        self._disk.on_write()
+
+    def write_synced(self, header: bytes, payload: bytes, at: int, size: int) -> None:
+        """Write, and make only this write durable, as O_DSYNC does."""
+        self.write(header, payload, at, size)
+        self._durable = _spliced(self._durable, *self._unsynced.pop())
+        self._disk.on_write()
+
+    def sync(self) -> None:
+        """Make all writes durable."""
+        self._durable, self._unsynced = self.cached, []
+        self._disk.on_write()
+
+    def truncate(self, size: int) -> None:
+        """Shorten the file."""
+        self.cached = self.cached[:size]
+        self._disk.on_write()
+
+    def close(self) -> None:
+        """Do nothing: closing does not sync."""
+
+    def after_kill(self, disk: SimDisk) -> SimFile:
+        """Return a copy for `disk` that is as unsynced as this file."""
+        copy = SimFile(disk, self._durable)
+        copy.cached, copy._unsynced = self.cached, list(self._unsynced)
+        return copy
+
+    def after_power_cut(self, disk: SimDisk) -> SimFile:
+        """Return a copy for `disk` with one of the contents that a power cut can leave."""
+        rng, content = disk.rng, bytearray(self._durable.ljust(self.size, b"\0"))
+        for at, data in self._unsynced:
+            share = rng.choice((0.0, 0.5, 0.9, 1.0, 1.0))
+            used = len(data.rstrip(b"\0"))
+            for start in range(0, used, SECTOR_BYTES):
+                if rng.random() < share:
+                    sector = data[start : start + SECTOR_BYTES]
+                    content[at + start : at + start + len(sector)] = sector
+            if rng.random() < 0.1:
+                block = (at + rng.randrange(used)) // PHYSICAL_BYTES * PHYSICAL_BYTES
+                content[block : block + PHYSICAL_BYTES] = rng.randbytes(PHYSICAL_BYTES)
+        low, high = sorted((len(self._durable), self.size))
+        return SimFile(disk, bytes(content[: rng.choice((low, high, high, rng.randint(low, high)))]))
+
+
+def _spliced(content: bytes, at: int, data: bytes) -> bytes:
+    return content[:at].ljust(at, b"\0") + data + content[at + len(data) :]
+
+
+class SimDatabase:
+    """A database with the interface of `Database`."""
+
+    def __init__(self, disk: SimDisk, rows: dict[bytes, bytes]) -> None:
+        self._disk = disk
+        self.rows, self._flushed = rows, dict(rows)
+        self._unflushed: list[list[Item]] = []
+        self.is_stalled = False
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return a row."""
+        return self.rows.get(key)
+
+    def scan(self, start: bytes, end: bytes) -> Generator[Item, None, None]:
+        """Yield a snapshot of a range of rows."""
+        yield from sorted(item for item in self.rows.items() if start <= item[0] < end)
+
+    def write(self, items: Iterable[Item]) -> bool:
+        """Write a batch to memory, unless writes are stalled."""
+        if self.is_stalled:
+            return False
+        self._unflushed.append(batch := list(items))
+        _apply(self.rows, batch)
+        self._disk.on_write()
+        return True
+
+    def flush(self) -> None:
+        """Make all batches durable."""
+        self._flushed, self._unflushed = dict(self.rows), []
+        self._disk.on_write()
+
+    def after_crash(self, disk: SimDisk) -> SimDatabase:
+        """Return a copy for `disk` that has lost some of the last unflushed batches."""
+        rows = dict(self._flushed)
+        for batch in self._unflushed[: disk.rng.randint(0, len(self._unflushed))]:
+            _apply(rows, batch)
+        return SimDatabase(disk, rows)
+
+
+def _apply(rows: dict[bytes, bytes], batch: list[Item]) -> None:
+    for key, row in batch:
+        if row is None:
+            rows.pop(key, None)
+        else:
+            rows[key] = row
+
+
+class SimDisk:
+    """A directory with the interface of `LogFolder`, and its database."""
+
+    path = Path("simulated")
+
+    def __init__(self, rng: random.Random) -> None:
+        self.rng = rng
+        self.database = SimDatabase(self, {})
+        self.on_write: Callable[[], None] = lambda: None
+        """Called after every step that changes the disk."""
+        self._files: dict[str, SimFile] = {}
+        self._listed: dict[str, SimFile] = {}
+        """The directory's entries when it was last synced."""
+
+    def read(self, name: str) -> bytes | None:
+        """Return a file's content, or None if it does not exist."""
+        return self._files[name].cached if name in self._files else None
+
+    def open(self, name: str) -> SimFile:
+        """Open or create a file."""
+        if name not in self._files:
+            self._files[name] = SimFile(self)
+            self.on_write()
+        return self._files[name]
+
+    def remove(self, name: str) -> None:
+        """Remove a file."""
+        del self._files[name]
+        self.on_write()
+
+    def sync(self) -> None:
+        """Make the directory's entries durable."""
+        self._listed = dict(self._files)
+        self.on_write()
+
+    def crashed(self, *, is_power_cut: bool) -> SimDisk:
+        """Return the disk as a power cut or a killed process would leave it now. This disk is unchanged."""
+        disk = SimDisk(self.rng)
+        disk.database = self.database.after_crash(disk)
+        if is_power_cut:
+            for name in sorted({*self._files, *self._listed}):
+                if file := self.rng.choice((self._files, self._listed)).get(name):
+                    disk._files[name] = disk._listed[name] = file.after_power_cut(disk)
+        else:
+            copies = {file: file.after_kill(disk) for file in (*self._files.values(), *self._listed.values())}
+            disk._files = {name: copies[file] for name, file in self._files.items()}
+            disk._listed = {name: copies[file] for name, file in self._listed.items()}
+        return disk

@@ -1,0 +1,94 @@
+"""Deliberate bugs in the write-ahead log, each of which the power cuts must expose."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import Any
+from unittest.mock import patch
+
+from kvnode.storage import log_recovery
+from kvnode.storage.log_files import SEGMENTS, LogFolder
+from kvnode.storage.log_format import BLOCK_BYTES, Checkpoint, Rows, decode_payload, find_records, record_at
+from kvnode.storage.log_writer import LogWriter
+from kvnode.storage.logged_rows import LoggedRows
+from scripts.harness.power_cuts.disk import SimFile
+
+Patch = AbstractContextManager[Any]
+
+
+def no_sync() -> Patch:
+    """A group is acknowledged as synced while it is only in the page cache."""
+    append = LogWriter.append
+    return patch.object(LogWriter, "append", lambda log, rows, sync: append(log, rows, False))
+
+
+def earlier_records_not_synced() -> Patch:
+    """A synced record does not make the unsynced records before it durable."""
+    append = LogWriter.append
+
+    def mutant(log: LogWriter, rows: Rows, sync: bool) -> None:
+        if sync:
+            log._synced = log._sequence - 1
+        append(log, rows, sync)
+
+    return patch.object(LogWriter, "append", mutant)
+
+
+def reuse_before_flush() -> Patch:
+    """A checkpoint ends, and so frees its segment, without waiting for the database's flush."""
+    write_slice = LoggedRows._write_slice
+
+    def mutant(rows: LoggedRows) -> None:
+        with patch.object(rows._flusher, "submit", lambda flush, on_done, on_error: on_done()):
+            write_slice(rows)
+
+    return patch.object(LoggedRows, "_write_slice", mutant)
+
+
+def no_sequence_check() -> Patch:
+    """Recovery replays every intact record of the generation in file order, even one from a segment's earlier use."""
+
+    def mutant(folder: LogFolder, checkpoint: Checkpoint) -> Rows:
+        files = (folder.read(name) or b"" for name in SEGMENTS if checkpoint.sequence)
+        segments = [list(find_records(data, checkpoint.generation, checkpoint.salt)) for data in files]
+        rows: Rows = {}
+        for records in sorted(filter(None, segments), key=lambda records: records[0].sequence):
+            for record in records:
+                rows.update(decode_payload(record.payload) if record.payload else {})
+        return rows
+
+    return patch.object(log_recovery, "recover", mutant)
+
+
+def no_generation_check() -> Patch:
+    """Recovery takes a record of an earlier generation for one of the current generation."""
+
+    def mutant(data: bytes, generation: int, salt: int) -> Any:
+        return filter(None, (record_at(data, at) for at in range(0, len(data), BLOCK_BYTES)))
+
+    return patch.object(log_recovery, "find_records", mutant)
+
+
+def no_sync_before_recovery() -> Patch:
+    """Recovery stores rows whose records a killed process left only in the page cache."""
+    create = LogWriter.__init__
+
+    def mutant(*arguments: Any) -> None:
+        with patch.object(SimFile, "sync", lambda file: None):
+            create(*arguments)
+
+    return patch.object(LogWriter, "__init__", mutant)
+
+
+MUTANTS: dict[str, Callable[[], Patch]] = {
+    mutant.__name__: mutant
+    for mutant in (
+        no_sync,
+        earlier_records_not_synced,
+        reuse_before_flush,
+        no_sequence_check,
+        no_generation_check,
+        no_sync_before_recovery,
+    )
+}

@@ -1,0 +1,151 @@
+"""A workload for the write-ahead log that checks recovery after every write (R45, R46, R48, R93).
+
+A run is a series of processes on one disk. Each ends in a power cut, a kill, or a clean stop after which an older
+release writes to the database. At every write, copies of the disk also lose power or their process, and are recovered.
+Recovery of a copy is in turn interrupted at each of its own writes.
+
+Every recovery must succeed, and find the state after some whole number of updates. That number must include every
+update that was acknowledged as synced and, if only the process was killed, every acknowledged update.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from functools import partial
+from typing import Any
+from unittest.mock import patch
+
+from kvnode.storage import log_writer, logged_rows
+from kvnode.storage.errors import DamagedRow
+from kvnode.storage.log_format import BLOCK_BYTES
+from kvnode.storage.log_writer import LogWriter
+from kvnode.storage.logged_rows import LoggedRows
+from kvnode.storage.row_codec import META_PREFIX, with_checksum
+from scripts.harness.power_cuts.disk import SimDisk
+from scripts.harness.power_cuts.scheduler import Scheduler
+
+SEGMENT_BYTES = 6 * BLOCK_BYTES
+PROCESSES = 4
+_KEYS = [b"key%d" % number for number in range(12)]
+_COUNT = b"key5 count"
+"""Each update writes its number here. It sorts among the keys, so a checkpoint writes rows before and after it."""
+
+
+class Violation(Exception):
+    """The log lost, invented or refused data."""
+
+
+class Run:
+    """One seeded run."""
+
+    def __init__(self, seed: int) -> None:
+        self.counts: Counter[str] = Counter()
+        """How often each interesting event has occurred."""
+        self._rng = random.Random(seed)
+        self._states: list[dict[bytes, bytes]] = [{}]
+        """The rows after each number of updates."""
+        self._acknowledged = self._synced = 0
+
+    def run(self) -> None:
+        """Run the workload. Raises Violation."""
+        disk = SimDisk(self._rng)
+        with patch.object(logged_rows, "SLICE_ROWS", 4), patch.object(log_writer, "_GROWTH_BYTES", 2 * BLOCK_BYTES):
+            for _ in range(PROCESSES):
+                disk = self._process(disk)
+
+    def _process(self, disk: Any) -> SimDisk:
+        rng, loop = self._rng, Scheduler(self._rng)
+        disk.on_write = partial(self._crash_copies, disk)
+        log = self._recover(disk, self._acknowledged)
+        self._acknowledged = self._synced = self._updates(disk.database.rows, 0)
+        del self._states[self._synced + 1 :]
+        rows = LoggedRows(log, disk.database, loop, loop.syncer, loop.flusher, _fail)  # type: ignore[arg-type]
+        sync_share = rng.choice((0.1, 0.6, 1.0))
+        for _ in range(rng.randrange(5, 50)):
+            self._update(rows, rng.random() < sync_share)
+            disk.database.is_stalled = rng.random() < 0.2
+            scan = rows.scan(b"", META_PREFIX)
+            found = dict([next(scan, (b"", b""))])
+            for _ in range(rng.randrange(10)):
+                was_switching, acknowledged = rows._is_switching, self._acknowledged
+                loop.step()
+                self.counts["segment switches"] += was_switching and not rows._is_switching
+                self._updates({key: row for key in (*_KEYS, _COUNT) if (row := rows.get(key))}, acknowledged)
+            self._updates({key: row for key, row in (*found.items(), *scan) if key}, 0)
+            self.counts["waits for a checkpoint"] += rows._is_waiting
+        disk.database.is_stalled = False
+        if rng.random() < 0.7:
+            if is_power_cut := rng.random() < 0.5:
+                self._acknowledged = self._synced
+            crashed: SimDisk = disk.crashed(is_power_cut=is_power_cut)
+            return crashed
+        while not rows.groups.is_idle:
+            if not loop.step():
+                raise Violation("a group never completed")
+        rows.stop()
+        while loop.step():
+            pass
+        rows.finish()
+        self._synced = self._acknowledged
+        return self._run_older_release(disk.crashed(is_power_cut=True))
+
+    def _update(self, rows: LoggedRows, sync: bool) -> None:
+        """Submit a few rows. They join one group, and so must survive together or not at all."""
+        rng, number = self._rng, len(self._states)
+        sizes = rng.choices((0, 20, 700, 5000, 2 * SEGMENT_BYTES), (10, 40, 30, 10, 1), k=rng.randint(1, 3))
+        changes = {rng.choice(_KEYS): rng.randbytes(size) or None for size in sizes} | {_COUNT: b"%d" % number}
+        state = dict(self._states[-1])
+        for key, row in changes.items():
+            rows.groups.add(key, row, sync, partial(self._acknowledge, number, sync))
+            state[key] = with_checksum(key, row) if row else b""
+        self._states.append({key: row for key, row in state.items() if row})
+        if rng.random() < 0.03:
+            rows.checkpoint(partial(self._acknowledge, number, True))
+
+    def _acknowledge(self, number: int, sync: bool) -> None:
+        self._acknowledged = max(self._acknowledged, number)
+        if sync:
+            self._synced = max(self._synced, number)
+
+    def _run_older_release(self, disk: SimDisk) -> SimDisk:
+        """Overwrite all rows directly in the database, which must hold every update."""
+        self._updates(disk.database.rows, len(self._states) - 1)
+        self._acknowledged = self._synced = number = len(self._states)
+        self._states.append({key: with_checksum(key, b"%d" % number) for key in (*_KEYS, _COUNT)})
+        disk.database.write(self._states[-1].items())
+        disk.database.flush()
+        self.counts["downgrades"] += 1
+        return disk
+
+    def _crash_copies(self, disk: SimDisk) -> None:
+        self.counts["writes"] += 1
+        for is_power_cut in (True, False):
+            copy = disk.crashed(is_power_cut=is_power_cut)
+            copy.on_write = partial(self._cut_recovery, copy)
+            self._recover(copy, self._synced if is_power_cut else self._acknowledged)
+
+    def _cut_recovery(self, disk: SimDisk) -> None:
+        self._recover(disk.crashed(is_power_cut=True), self._synced)
+
+    def _recover(self, disk: Any, updates_min: int) -> LogWriter:
+        self.counts["recoveries"] += 1
+        try:
+            log = logged_rows.open_log(disk, disk.database, SEGMENT_BYTES, self._rng.getrandbits(64))
+        except DamagedRow as error:
+            raise Violation(f"recovery was refused: {error}") from error
+        self._updates(disk.database.rows, updates_min)
+        return log
+
+    def _updates(self, rows: dict[bytes, bytes], updates_min: int) -> int:
+        """Return the number of updates after which `rows` is the state. Raises Violation if too few or none fit."""
+        number = int(rows[_COUNT][:-4]) if _COUNT in rows else 0
+        if number < updates_min:
+            raise Violation(f"only {number} of {updates_min} acknowledged updates are present")
+        if [{key: row for key, row in rows.items() if key < META_PREFIX}] != self._states[number : number + 1]:
+            raise Violation(f"the rows are not the state after update {number}")
+        return number
+
+
+def _fail(error: BaseException) -> None:
+    raise error
