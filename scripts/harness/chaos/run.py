@@ -85,6 +85,8 @@ class RunLog:
     """Total repair activity over the run."""
     probes: list[Probe] = field(default_factory=list)
     """The results of probing nodes with full disks."""
+    canaries: list[Probe] = field(default_factory=list)
+    """How sick nodes affected the canary clients."""
     single_copy: set[int] = field(default_factory=set)
     """History indexes of the eventual writes that waited for only one replica."""
     lost: list[LostDisk] = field(default_factory=list)
@@ -217,9 +219,14 @@ async def _window(load: Load, run_log: RunLog, nemeses: tuple[Nemesis, ...], rng
         begun.set()
 
     async def run_one(nemesis: Nemesis, own: random.Random) -> None:
+
+        def record_canary(probe: Probe) -> None:
+            run_log.canaries.append(probe._replace(message=f"{nemesis.name}: {probe.message}"))
+
         ctx = FaultContext(
-            cluster, own, run_log.plan.window_s, note, run_log.probes.append, wait_replicated, len(nemeses) == 1, begun
-        )
+            cluster, own, run_log.plan.window_s, note, run_log.probes.append, record_canary, wait_replicated,
+            len(nemeses) == 1, begun,
+        )  # fmt: skip
         if "ring" not in nemesis.resources:
             await begun.wait()
         try:

@@ -4,6 +4,7 @@ In addition to the findings of the history checkers, these are violations:
 
 - A node exits unexpectedly or does not recover.
 - The cluster is unavailable although a majority is healthy.
+- One sick node makes calls fail, or makes many of them slow.
 - After all faults are removed, a key cannot be read or a node accepts no writes.
 - Replicas do not converge without reads, or hints, proposals or transactions remain pending.
 - A strong operation fails while the only fault is a membership change, or such a change does not complete.
@@ -21,6 +22,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from scripts.harness.availability import SETTLE_S
 from scripts.harness.chaos import client_stats
 from scripts.harness.chaos.cluster import REPLICAS_MAX
 from scripts.harness.chaos.convergence import KeyReplicas
@@ -126,6 +128,7 @@ def check_run(run_log: RunLog) -> Verdict:
             ),
             _reserve(run_log),
             _availability(run_log),
+            _sick_nodes(run_log),
             _membership_changes(run_log),
             _rotation(run_log),
             _ring(run_log, len(excused)),
@@ -223,6 +226,13 @@ def _availability(run_log: RunLog) -> CheckResult:
     slowdown = max((window.slowdown for window in spared), default=1.0)
     checked = f"{len(spared)} windows, machine up to {slowdown:.1f} times slower than idle" if spared else ""
     return _result("availability", "A healthy majority stays available.", checked, _outages(run_log))
+
+
+def _sick_nodes(run_log: RunLog) -> CheckResult:
+    """Report what the canary clients observed while one node was sick."""
+    guarantee = f"While one node is sick, no call fails, and after {SETTLE_S:g} s few are slow."
+    wrong = [Violation(probe.node, probe.message) for probe in run_log.canaries if not probe.is_ok]
+    return _result("sick node", guarantee, f"{len(run_log.canaries)} canary results" if run_log.canaries else "", wrong)
 
 
 def _majority_windows(run_log: RunLog) -> list[Window]:

@@ -435,6 +435,11 @@ class Oracle:
             fail_check("replica's visible version went backwards", f"{_name(key)} at replica {replica}: {text}")
         known.visible[replica] = max(version, before)
 
+    def on_own_write(self, replica: int, key: bytes, version: Version) -> None:
+        """Record that a coordinator has acknowledged an eventual write, which its own reads must now show (R29)."""
+        visible = self._keys[key].visible
+        visible[replica] = max(version, visible.get(replica, NO_VERSION))
+
     # -- checks of client responses
 
     def check_strong_write(self, key: bytes, version: Version) -> None:

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from scripts.harness.simulator import faults
+from scripts.harness.simulator import faults, sick_node
 from scripts.harness.simulator.crdt_check import TYPES
 from scripts.harness.simulator.faults import CLOCK_FAULTS, PERMANENT
 from scripts.harness.simulator.lock_check import QUEUE_TTL_MS
@@ -106,6 +106,10 @@ class Bias:
     """Number of membership changes."""
     transactions: float = 0.0
     """Fraction of all calls that are multi-key transactions."""
+    write_bursts: float = 0.0
+    """Fraction of the eventual writes that become bursts."""
+    sicknesses: tuple[str, ...] = ()
+    """Choices among `sick_node.SICKNESSES`. If there are any, one node is sick, and the other fields do not apply."""
 
 
 NO_BIAS: Final = Bias()
@@ -114,6 +118,34 @@ NO_BIAS: Final = Bias()
 
 def draw(seed: int, bias: Bias = NO_BIAS) -> Scenario:
     """Generate the scenario for `seed`, subject to `bias`."""
+    rng = random.Random(f"sick node {seed}")
+    if bias.sicknesses or (bias == NO_BIAS and rng.random() < SICK_FRACTION):
+        sickness = rng.choice(bias.sicknesses or tuple(sick_node.SICKNESSES))
+        return sick_node.with_sick_node(rng, _draw(seed, _HEALTHY), sickness)
+    rng = random.Random(f"write bursts {seed}")
+    scenario, share = _draw(seed, bias), rng.choice(WRITE_BURSTS) if bias == NO_BIAS else bias.write_bursts
+    keys = [key for key in scenario.keys if key[0] in "me"]
+    clients = tuple(tuple(_as_write_burst(rng, act, share, keys) for act in acts) for acts in scenario.clients)
+    return replace(scenario, clients=clients)
+
+
+SICK_FRACTION: Final = 0.0
+"""Fraction of scenarios with a sick node. Each takes as long as several others."""
+_HEALTHY: Final = Bias(
+    shapes=sick_node.SHAPES, faults=(), is_steered=False, operations=40, horizon_ms=sick_node.SICK_MS
+)
+WRITE_BURSTS: Final = (0.0, 0.0, 0.2)
+"""Choices for the fraction of eventual writes that become bursts."""
+
+
+def _as_write_burst(rng: random.Random, act: Action, share: float, keys: list[str]) -> Action:
+    """Replace an eventual write with several concurrent ones, with probability `share`. Keys may repeat."""
+    if act.strong or act.f not in ("put", "delete") or rng.random() >= share:
+        return act
+    return replace(act, f="write burst", keys=tuple(rng.choices(keys, k=rng.choice((2, 4, 8)))))
+
+
+def _draw(seed: int, bias: Bias) -> Scenario:
     rng = random.Random(f"scenario {seed}")
     cluster = _draw_cluster(rng, bias)
     horizon_ms = rng.choice((30.0, 300.0, 1000.0, 3000.0)) if bias.horizon_ms is None else bias.horizon_ms

@@ -10,6 +10,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, Final, Literal
 
 import kvclient
@@ -29,6 +30,7 @@ from scripts.harness.simulator.lock_check import LockChecker
 from scripts.harness.simulator.oracle import Oracle
 from scripts.harness.simulator.prefix_watchers import PrefixWatcher
 from scripts.harness.simulator.scenario import Action
+from scripts.harness.simulator.sick_node import run_canary
 from scripts.harness.simulator.violation import fail_check
 from scripts.harness.simulator.watchers import Watcher
 from scripts.harness.txn_workload import TxnWorkload
@@ -155,6 +157,8 @@ class Worker:
             self._session = self._kv.session(left)
         if act.f == "ledger":
             await self._context.transactions.operate(self._kv, act.option, act.keys, act.timeout_ms / 1000)
+        elif act.f == "write burst":
+            await self._write_burst(act)
         elif len(act.keys) > 1:
             await self._make_many(act)
         else:
@@ -390,6 +394,10 @@ class Worker:
         self._context.prefix_watchers.append(watcher)
         self._watching.append(asyncio.create_task(watcher.main()))
 
+    async def canary(self, act: Action, key: str) -> None:
+        """Check that a sick node does not affect this client."""
+        await run_canary(self._kv, act, self._loop.time())
+
     async def lock(self, act: Action, key: str) -> None:
         """Acquire the lock if it becomes free in time, check it, and hold it for a while."""
         queue = self._context.locks.queue
@@ -466,6 +474,14 @@ class Worker:
             else:
                 self._on_written(act, index, key, response, seen.get(key, NO_VERSION))
 
+    async def _write_burst(self, act: Action) -> None:
+        """Make concurrent eventual writes, which share a frame. Some are deletes, and some wait for one replica."""
+        writes = [
+            self._write(act if at % 3 else replace(act, copies=1), key, None if at % 4 == 3 else self._value())
+            for at, key in enumerate(act.keys)
+        ]
+        await asyncio.gather(*writes)
+
     async def _put_at_once(self, values: dict[str, str | None], timeout: float) -> dict[str, Any]:
         """Write all `values` in one transaction. Return each key's item, or the error for every key."""
         steps = {key: kvclient.Put(self._context.padded(value or ""), create=False) for key, value in values.items()}
@@ -504,6 +520,7 @@ _CALLS: Final[dict[str, Callable[[Worker, Action, str], Awaitable[None]]]] = {
     "add": Worker.add,
     "watch": Worker.watch,
     "watch prefix": Worker.watch_prefix,
+    "canary": Worker.canary,
     "lock": Worker.lock,
     "sum": Worker.sum,
     "join": Worker.join,

@@ -30,6 +30,8 @@ class FaultContext:
     log: Callable[[str], None]
     record_probe: Callable[[Probe], None]
     """Records the result of a probe."""
+    record_canary: Callable[[Probe], None]
+    """Records how a sick node affected a client."""
     wait_replicated: Callable[[], Awaitable[int]]
     """Waits until earlier acknowledged writes have reached all replicas, and returns the cutoff time in
     monotonic ns.

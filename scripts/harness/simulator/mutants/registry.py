@@ -17,6 +17,7 @@ from typing import Final
 from scripts.harness.simulator.mutants import (
     crdt,
     durability,
+    eventual_writes,
     hints,
     locks,
     outcomes,
@@ -181,6 +182,33 @@ PREFIX_WATCHED: Final = Bias(
 PREFIX_WATCHES_LOST: Final = replace(PREFIX_WATCHED, faults=("reset", "crash"), fault_count=8, horizon_ms=1000.0)
 MISSED: Final = "a prefix watch misses a change"
 
+WRITE_BURSTS: Final = Bias(
+    key_kinds=("eventual",),
+    keys=3,
+    operations=20,
+    fs=("weak put", "weak get"),
+    copies=(1, 2, 3),
+    write_bursts=1.0,
+    faults=("reset", "slow disk", "slow link", "full disk"),
+    fault_count=20,
+    horizon_ms=1000.0,
+)
+"""Batches of eventual writes, some of which lose their connection, time out or are rejected."""
+STAND_INS: Final = Bias(
+    key_kinds=("eventual",),
+    keys=5,
+    operations=100,
+    shapes=((3, 3, 2, 2),),
+    fs=("weak put", "weak get"),
+    copies=(1,),
+    is_steered=True,
+    faults=("held disk", "crash"),
+    fault_count=10,
+    horizon_ms=3000.0,
+)
+"""Coordinators whose disks hang, and that crash before their copies are durable."""
+OWN_WRITE_MISSED: Final = "a node does not show the write that it acknowledged"
+
 TRANSACTED: Final = Bias(transactions=1.0)
 """Almost every call is a multi-key transaction."""
 
@@ -288,6 +316,8 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(overlay.fast_read_ignores_overlays, "R15, R20, M8d", STALE),
+    Mutant(eventual_writes.entries_are_acknowledged_before_sync, "R29, R99", LOST, 100, WRITE_BURSTS),
+    Mutant(eventual_writes.batch_takes_w_of_its_first_write, "R29, R99", LOST, 100, WRITE_BURSTS),
     Mutant(retries.fold_drops_dedup_table, "R15, R24", TWICE),
     Mutant(retries.write_drops_dedup_table, "R24, R34, C14", TWICE),
     Mutant(retries.dedup_lookup_always_misses, "R18, R23, M1b", TWICE, bias=RETRIED),
