@@ -26,8 +26,8 @@ A complete program::
 
     asyncio.run(main())
 
-Values are `bytes`, or anything that survives a JSON round trip unchanged (see `kvclient.content`). Keys are strings of
-1 to 1,024 bytes in UTF-8.
+Values are `bytes`, or anything that survives a JSON round trip unchanged (see `kvclient.content`); for dataclasses and
+the like, use `kv.store(name, model=...)`. Keys are strings of 1 to 1,024 bytes in UTF-8.
 
 Every error is a `KvError`, which reports whether the operation was applied (`outcome`) and whether the same call may
 succeed later (`retryable`). The client retries automatically where that is safe, with the same operation id, until the
@@ -63,6 +63,7 @@ from kvclient.item import Item
 from kvclient.operation_ids import OperationId
 from kvclient.ops.atomically import Transaction
 from kvclient.ops.lock import Lease, Loss
+from kvclient.ops.lock_handle import Lock
 from kvclient.ops.watch_prefix import KeyChange, PrefixWatch
 from kvclient.options import Concurrency, Consistency, Copies, Ttl
 from kvclient.store import Store
@@ -94,6 +95,7 @@ __all__ = [
     "Kv",
     "KvError",
     "Lease",
+    "Lock",
     "LockNotAcquired",
     "Loss",
     "MergingStore",

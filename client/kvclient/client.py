@@ -8,14 +8,17 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator, Callable, Generator, Iterable
 from dataclasses import asdict
-from typing import Any, NoReturn
+from typing import Any, Literal, NoReturn, TypeVar, Unpack, cast, overload
 
 from kvclient import runtime
 from kvclient.crdt_store import MergingStore
 from kvclient.errors import InvalidRequest, NotConnected
 from kvclient.health import Health, evaluate
 from kvclient.item import Item
-from kvclient.net import credentials
+from kvclient.lazy import LazyKv, LazyStore, forward, lazy_client
+from kvclient.model import Model
+from kvclient.model_store import ModelStore
+from kvclient.net import credentials, url
 from kvclient.net.addresses import Seeds, parse_seeds
 from kvclient.net.credentials import Credentials, File
 from kvclient.net.pool import ConnectionPool
@@ -23,10 +26,23 @@ from kvclient.operation_ids import SERIES_BYTES, OperationId
 from kvclient.ops import scan as scans
 from kvclient.ops.explain import query_nodes
 from kvclient.ops.update_queue import UpdateQueue
-from kvclient.options import Concurrency, Consistency, Copies, Options, Ttl, seconds, utf8
+from kvclient.options import (
+    Concurrency,
+    ConnectOptions,
+    Consistency,
+    Copies,
+    Options,
+    Seconds,
+    StoreOptions,
+    Tracing,
+    Ttl,
+    seconds,
+    utf8,
+)
 from kvclient.state.read_cache import BYTES_MAX
 from kvclient.state.session import SessionVersions
 from kvclient.store import Store
+from kvclient.tracing import setting as tracing_setting
 from kvclient.wire.messages import MIN_VERSION_UNDECIDED, Status
 
 CONNECT_TIMEOUT_S = 5.0
@@ -34,10 +50,23 @@ CONNECT_TIMEOUT_S_MAX = 3600.0
 DEFAULT_STORE = "default"
 HEALTH_TIMEOUT_S = 1.0
 """A node that does not report its status within this time counts as unhealthy."""
+_UNSET = {"cache_bytes_max": (BYTES_MAX,), "connect_timeout": (CONNECT_TIMEOUT_S,)}
+"""The defaults of `connect`, other than None and "", that an option in the URL overrides."""
+
+T = TypeVar("T")
+Where = str | os.PathLike[str] | Iterable[str] | None
+
+
+@overload
+def connect(where: Where = None, *, lazy: Literal[False] = False, **options: Unpack[ConnectOptions]) -> Connecting: ...
+
+
+@overload
+def connect(where: Where = None, *, lazy: Literal[True], **options: Unpack[ConnectOptions]) -> Kv: ...
 
 
 def connect(
-    where: str | os.PathLike[str] | Iterable[str],
+    where: str | os.PathLike[str] | Iterable[str] | None = None,
     *,
     cluster: str = "",
     ca: File = "",
@@ -49,20 +78,25 @@ def connect(
     r: int | None = None,
     w: Copies | None = None,
     ttl: Ttl | None = None,
-    timeout: float | None = None,
+    timeout: Seconds | None = None,
     exactly_once: bool | None = None,
-    max_age: float | None = None,
+    max_age: Seconds | None = None,
     cache_bytes_max: int = BYTES_MAX,
-    connect_timeout: float = CONNECT_TIMEOUT_S,
-) -> Connecting:
+    connect_timeout: Seconds = CONNECT_TIMEOUT_S,
+    tracing: Tracing | None = None,
+    lazy: bool = False,
+) -> Connecting | Kv:
     """Connect to a cluster.
 
     Use `async with connect(...) as kv`, or `kv = await connect(...)` followed later by `await kv.close()`. The options
     from `consistency` to `max_age` become the defaults of every call; see `Store`.
 
     Args:
-        where: One or more "host:port" addresses, comma-separated or as an iterable, or the path of `cluster.toml`. One
-            reachable node is enough; the client discovers the others.
+        where: A URL, `kvnode://[:TOKEN@]HOST[:PORT][,HOST...][/STORE][?OPTION=VALUE&...]`; or "host:port" addresses,
+            comma-separated or as an iterable; or the path of `cluster.toml`. None uses `KVNODE_URL`, or else
+            127.0.0.1:7401. One reachable node is enough; the client discovers the others. In a URL, the port defaults
+            to 7401, STORE replaces "default" as the client's own store, and the options are the arguments below except
+            `lazy`. An argument overrides the URL's option.
         cluster: Expected cluster name. Nodes of any other cluster are rejected. Empty accepts any name.
         ca: PEM file with the cluster's CA certificates; enables TLS. Defaults to `KVNODE_CA`.
         cert: PEM file with the client certificate. Defaults to `KVNODE_CERT`.
@@ -79,41 +113,65 @@ def connect(
         max_age: Default maximum age of cached items, in seconds. If not set, reads bypass the cache.
         cache_bytes_max: Size limit of the cache that serves reads with a `max_age`, in bytes.
         connect_timeout: Seconds to keep trying to connect, which also covers a cluster that is still starting.
+        tracing: True creates an OpenTelemetry span for each call, and "keys" also records keys and error messages.
+            Requires `opentelemetry-api`. Defaults to `KVNODE_TRACING`, or else to False.
+        lazy: Return the client at once, without `await`. It connects at its first call in each process and event loop,
+            so it can be a module-level object, also before a fork. `await kv` connects it, which `new_operation_id` and
+            properties such as `type` require.
 
     Returns:
-        A pending connection. Awaiting it, or entering it with `async with`, gives the connected `Kv`.
+        A pending connection. Awaiting it, or entering it with `async with`, gives the connected `Kv`. With `lazy`,
+        the client itself.
 
     Raises:
         InvalidRequest: An argument is invalid.
         ConfigError: The cluster file, a certificate file or the token file is unreadable or invalid.
         NotConnected: No node could be reached. Raised when the result is awaited, with a reason for each address.
     """
-    options = Options(
-        consistency=consistency,
-        concurrency=concurrency,
-        r=r,
-        w=w,
-        ttl=ttl,
-        timeout=timeout,
-        exactly_once=exactly_once,
-        max_age=max_age,
-    )
+    given: dict[str, Any] = {"cluster": cluster, "ca": ca, "cert": cert, "key": key, "token": token}
+    given |= {"consistency": consistency, "concurrency": concurrency, "r": r, "w": w, "ttl": ttl, "timeout": timeout}
+    given |= {"exactly_once": exactly_once, "max_age": max_age, "tracing": tracing}
+    given |= {"cache_bytes_max": cache_bytes_max, "connect_timeout": connect_timeout}
+    where = (url.from_environment() or url.DEFAULT_ADDRESS) if where is None else where
+    store = DEFAULT_STORE
+    if url.is_url(where):
+        parsed = url.parse_url(where)
+        seeds, store = Seeds(parsed.addresses, ""), parsed.store or store
+        given |= {name: value for name, value in parsed.options.items() if given[name] in _UNSET.get(name, (None, ""))}
+    else:
+        seeds = parse_seeds(where)
+    connecting = _prepare(seeds, store, **given)
+    return cast(Kv, lazy_client(connecting._open, store)) if lazy else connecting
+
+
+def _prepare(
+    seeds: Seeds, store: str, *, cluster: str, ca: File, cert: File, key: File, token: str, cache_bytes_max: int,
+    connect_timeout: Seconds, tracing: Tracing | None, **defaults: Any,
+) -> Connecting:  # fmt: skip
+    """Validate the arguments of `connect`. Raises InvalidRequest or ConfigError."""
+    options = Options(**defaults, tracing=tracing_setting(tracing))
     if type(cache_bytes_max) is not int or cache_bytes_max < 0:
         raise InvalidRequest(f"cache_bytes_max must be a number of bytes, 0 or more, not {cache_bytes_max!r:.80}")
-    seeds = parse_seeds(where)
     connect_timeout_s = seconds("connect_timeout", connect_timeout, CONNECT_TIMEOUT_S_MAX)
     utf8("the cluster name", cluster)
     identity = credentials.find(ca, cert, key, token, known_ca=seeds.ca)
     seeds = seeds._replace(cluster=cluster or seeds.cluster)
-    return Connecting(seeds, identity, options, connect_timeout_s, cache_bytes_max)
+    return Connecting(seeds, identity, options, connect_timeout_s, cache_bytes_max, store)
 
 
 class Connecting:
     """A pending connection, returned by `connect`. Await it, or enter it with `async with`, to get the `Kv`."""
 
     def __init__(
-        self, seeds: Seeds, identity: Credentials, options: Options, connect_timeout_s: float, cache_bytes_max: int
+        self,
+        seeds: Seeds,
+        identity: Credentials,
+        options: Options,
+        connect_timeout_s: float,
+        cache_bytes_max: int,
+        store: str = DEFAULT_STORE,
     ) -> None:
+        self._store = store
         self._seeds, self._credentials = seeds, identity
         self._options = options
         self._connect_timeout_s = connect_timeout_s
@@ -154,7 +212,9 @@ class Connecting:
         )
         cluster.cache.bytes_max, cluster.options = self._cache_bytes_max, self._options
         try:
-            return Kv(cluster, self._options)
+            if self._store != DEFAULT_STORE and cluster.table.settings(self._store).type != "value":
+                raise InvalidRequest("the URL names a store of CRDTs: remove it from the URL, and use kv.store(name)")
+            return Kv(cluster, self._options, self._store)
         except BaseException:
             await cluster.close()
             raise
@@ -169,8 +229,15 @@ class Session(Store):
     outside a session. Sessions are cheap and do not need to be closed.
     """
 
-    def __init__(self, cluster: ConnectionPool, updates: UpdateQueue, options: Options, seen: SessionVersions) -> None:
-        super().__init__(cluster, updates, DEFAULT_STORE, options, seen)
+    def __init__(
+        self,
+        cluster: ConnectionPool,
+        updates: UpdateQueue,
+        options: Options,
+        seen: SessionVersions,
+        name: str = DEFAULT_STORE,
+    ) -> None:
+        super().__init__(cluster, updates, name, options, seen)
 
     @property
     def token(self) -> str:
@@ -181,6 +248,12 @@ class Session(Store):
         """
         return self._seen.token
 
+    @overload
+    def store(self, name: str, *, model: type[T], **options: Unpack[StoreOptions]) -> Store[T]: ...
+
+    @overload
+    def store(self, name: str, *, model: None = None, **options: Unpack[StoreOptions]) -> Store: ...
+
     def store(
         self,
         name: str,
@@ -190,10 +263,11 @@ class Session(Store):
         r: int | None = None,
         w: Copies | None = None,
         ttl: Ttl | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         exactly_once: bool | None = None,
-        max_age: float | None = None,
+        max_age: Seconds | None = None,
         merge: Callable[[list[Any]], Any] | None = None,
+        model: type[Any] | None = None,
     ) -> Store:
         """Return a handle for the store `name`, with its own default options.
 
@@ -212,6 +286,8 @@ class Session(Store):
             max_age: Default maximum age of cached items, in seconds. If not set, reads bypass the cache.
             merge: For a siblings store, a function that reduces concurrently written values (latest last) to one.
                 Without it, `Item.value` is the latest sibling.
+            model: A dataclass, attrs class, `TypedDict`, msgspec struct or pydantic model. Values are then instances of
+                it, which are stored as plain JSON and validated when they are written and when `Item.value` is read.
 
         Returns:
             The store. Options that are None are inherited from the client, and then from the cluster's settings for the
@@ -232,20 +308,26 @@ class Session(Store):
         )
         options = options.over(self._options)
         if self._cluster.table.settings(name).type != "value":
+            if model is not None:
+                raise InvalidRequest(
+                    f"store {name!r} holds CRDTs and does not support model=: use a store of type 'value'"
+                )
             return MergingStore(self._cluster, self._updates, name, options, self._seen, merge)
         if merge is not None:
             raise InvalidRequest(f"merge= requires a siblings store, and {name!r} is not one: see the cluster file")
+        if model is not None:
+            return ModelStore(self._cluster, self._updates, name, options, self._seen, Model(model))
         return Store(self._cluster, self._updates, name, options, self._seen)
 
 
 class Kv(Session):
-    """A connected client, which is also the store "default".
+    """A connected client, which is also the store "default", or the store that its URL names.
 
     Create one with `connect`. Any number of tasks on one event loop may share it.
     """
 
-    def __init__(self, cluster: ConnectionPool, options: Options) -> None:
-        super().__init__(cluster, UpdateQueue(cluster), options, cluster.seen)
+    def __init__(self, cluster: ConnectionPool, options: Options, name: str = DEFAULT_STORE) -> None:
+        super().__init__(cluster, UpdateQueue(cluster), options, cluster.seen, name)
 
     def session(self, token: str | None = None) -> Session:
         """Start a new session, or resume one from its token.
@@ -261,9 +343,9 @@ class Kv(Session):
             InvalidRequest: `token` is not a string.
         """
         options = Options(consistency="session").over(self._options)
-        return Session(self._cluster, self._updates, options, SessionVersions(token, self._cluster.seen))
+        return Session(self._cluster, self._updates, options, SessionVersions(token, self._cluster.seen), self._name)
 
-    def new_operation_id(self, *, timeout: float | None = None) -> OperationId:
+    def new_operation_id(self, *, timeout: Seconds | None = None) -> OperationId:
         """Create an idempotency key for a write that may have to be retried, possibly by another process.
 
         Pass the id, or `str(id)`, as `operation_id=`. Save the string before you make the call. The write can be
@@ -294,7 +376,7 @@ class Kv(Session):
         self._cluster.issued.note_issued(made)
         return made
 
-    async def stores(self, *, complete: bool = False, timeout: float | None = None) -> dict[str, dict[str, Any]]:  # noqa: ASYNC109
+    async def stores(self, *, complete: bool = False, timeout: Seconds | None = None) -> dict[str, dict[str, Any]]:  # noqa: ASYNC109
         """List the stores that the cluster's configuration names or that currently contain keys.
 
         Any other store can be used without being created, and has the settings of "default".
@@ -319,7 +401,7 @@ class Kv(Session):
             for name in sorted({*table.stores, *filled}, key=str.encode)
         }
 
-    async def status(self, *, timeout: float | None = None) -> dict[str, dict[str, Any]]:  # noqa: ASYNC109
+    async def status(self, *, timeout: Seconds | None = None) -> dict[str, dict[str, Any]]:  # noqa: ASYNC109
         """Query every node for its status.
 
         Args:
@@ -345,7 +427,7 @@ class Kv(Session):
             for name, address in zip(table.names, table.addresses, strict=True)
         }
 
-    async def health(self, stores: Iterable[str] = (DEFAULT_STORE,), *, timeout: float = HEALTH_TIMEOUT_S) -> Health:  # noqa: ASYNC109
+    async def health(self, stores: Iterable[str] = (DEFAULT_STORE,), *, timeout: Seconds = HEALTH_TIMEOUT_S) -> Health:  # noqa: ASYNC109
         """Check whether every key of the given stores currently has a quorum for reads and writes.
 
         This queries every node, so do not call it before each request; cache the result for a second.
@@ -379,6 +461,10 @@ class Kv(Session):
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+
+forward(Store, LazyStore)
+forward(Kv, LazyKv)
 
 
 class Partitions:

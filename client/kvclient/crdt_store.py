@@ -18,7 +18,7 @@ from kvclient.operation_ids import OperationId
 from kvclient.ops import write
 from kvclient.ops.update_queue import UpdateQueue
 from kvclient.ops.write import Mutation
-from kvclient.options import Concurrency, Consistency, Copies, Options, Ttl, parse_ttl_ms
+from kvclient.options import Concurrency, Consistency, Copies, Options, PutTtl, Seconds, Ttl
 from kvclient.state.session import SessionVersions
 from kvclient.store import Store
 from kvclient.wire.crdt import TAG_SIBLINGS, State, decode, encode
@@ -53,6 +53,9 @@ class MergingStore(Store):
 
     A counter at 0 and an empty set read as missing keys. An operation raises `OperationRefused` if the value would
     exceed `merge_bytes_max`, or a counter would exceed 56 bits.
+
+    `touch`, `pop`, `keep_alive`, `lock`, `ttl="keep"` and the conditions of `incr` raise `InvalidRequest`, because they
+    need one order of all writes.
     """
 
     def __init__(
@@ -101,7 +104,7 @@ class MergingStore(Store):
         """
         return (self._merged(item) async for item in super().scan(prefix, **options))
 
-    def watch(self, key: str, *, timeout: float | None = None) -> AsyncIterator[Item | None]:
+    def watch(self, key: str, *, timeout: Seconds | None = None) -> AsyncIterator[Item | None]:
         """Iterate over the states of `key` as `Store.watch` does, combining siblings as `get` does.
 
         Args:
@@ -178,7 +181,7 @@ class MergingStore(Store):
         consistency: Consistency | None = None,
         w: Copies | None = None,
         ttl: Ttl | None = None,
-        timeout: float | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,  # noqa: ASYNC109
         operation_id: str | OperationId | None = None,
     ) -> Item:
         """Add an amount to a counter, or elements to a set.
@@ -219,7 +222,7 @@ class MergingStore(Store):
         *,
         consistency: Consistency | None = None,
         w: Copies | None = None,
-        timeout: float | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,  # noqa: ASYNC109
         operation_id: str | OperationId | None = None,
     ) -> Item:
         """Remove elements from a set. An element that is added concurrently stays in the set.
@@ -253,8 +256,8 @@ class MergingStore(Store):
         *,
         default: Any = None,
         r: int | None = None,
-        ttl: Ttl | None = None,
-        timeout: float | None = None,  # noqa: ASYNC109
+        ttl: PutTtl | None = None,
+        timeout: Seconds | None = None,  # noqa: ASYNC109
         operation_id: str | OperationId | None = None,
     ) -> Item:
         """Replace the value of `key` with `function(value)`.
@@ -294,7 +297,7 @@ class MergingStore(Store):
                 f"the update function took longer than {READ_AGE_S_MAX:g} s, so its input is out of date"
             )
         state = State(TAG_SIBLINGS, {}, {}) if item is None else decode(item.state)._replace(dots={})
-        timeout = min(left_s, self._timeout_s if timeout is None else timeout)
+        timeout = min(left_s, self._timeout_or_default(timeout))
         return await self._operate(key, PUT, value, ttl=ttl, timeout=timeout, read=encode(state))
 
     # -- helpers
@@ -309,8 +312,8 @@ class MergingStore(Store):
         concurrency: Concurrency | None = None,
         r: int | None = None,
         w: Copies | None = None,
-        ttl: Ttl | None = None,
-        timeout: float | None = None,  # noqa: ASYNC109
+        ttl: PutTtl | None = None,
+        timeout: Seconds | None = None,  # noqa: ASYNC109
         exactly_once: bool | None = None,
         operation_id: str | OperationId | None = None,
         etag: None = None,
@@ -326,7 +329,7 @@ class MergingStore(Store):
                 f"store {self._name!r} is of type {self._settings.type!r}, which supports only {supported}"
             )
         content = b"" if action == DELETE else self._encode(what)
-        ttl_ms = self._ttl_ms if ttl is None else parse_ttl_ms(ttl)
+        ttl_ms, _ = self._put_ttl(ttl)
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
         self._plans.check_r(r)
         plan = self._plans.for_write(consistency, concurrency, w)

@@ -5,11 +5,12 @@ Values are decoded lazily, because a client that writes ten thousand items a sec
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
 from kvclient import content as contents
+from kvclient.base_errors import KvError
 from kvclient.wire.crdt import TAG_SIBLINGS, decode
 from kvclient.wire.values import (
     BODY_HEADER_BYTES,
@@ -22,11 +23,18 @@ from kvclient.wire.values import (
     format_etag,
 )
 
+if TYPE_CHECKING:  # type checkers provide this module; at run time a default needs Python 3.13
+    import typing_extensions
+
+    V = typing_extensions.TypeVar("V", default=Any)
+else:
+    V = TypeVar("V")
+
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _UNDECODED: Final = object()
 
 
-class Item:
+class Item(Generic[V]):
     """One value of a key with its version and timestamps, as returned by reads and writes.
 
     Items are immutable, and are equal if their keys and versions are equal. Only the client creates them. `value` is
@@ -61,15 +69,20 @@ class Item:
         return self._key
 
     @property
-    def value(self) -> Any:
-        """The stored value: `bytes` or the decoded JSON. None for an item from `scan(values=False)`.
+    def value(self) -> V:
+        """The stored value: `bytes`, the decoded JSON, or an instance of the store's `model`.
+
+        It is None for an item from `scan(values=False)`.
 
         Raises:
             KvError: Another client stored content that cannot be decoded. It may still be available as `raw`.
         """
         if self._value is _UNDECODED:
-            self._value = contents.decode(self._content) if self._content else None
-        return self._value
+            self._value = self._decoded() if self._content else None
+        return cast("V", self._value)
+
+    def _decoded(self) -> Any:
+        return contents.decode(self._content)
 
     @property
     def state(self) -> bytes:
@@ -157,7 +170,7 @@ class Item:
     def __hash__(self) -> int:
         return hash((self._key, self._version))
 
-    def __reduce__(self) -> tuple[type[Item], tuple[Any, ...]]:
+    def __reduce__(self) -> tuple[Any, ...]:
         explain = None if self._explain is None else dict(self._explain)
         times = self._expires_ms, self._created_ms
         return Item, (self._key, self._version, self._content, *times, explain, self._state)
@@ -166,9 +179,36 @@ class Item:
         return f"Item(key={self.key!r}, value={self.value!r:.200}, etag={self.etag!r})"
 
 
+class TypedItem(Item):
+    """An item whose value is converted by `decode`, which takes the key and the stored content."""
+
+    __slots__ = ("_decode",)
+
+    def __init__(self, item: Item, decode: Callable[[str, bytes], Any]) -> None:
+        super().__init__(item._key, item._version, item._content, item._expires_ms, item._created_ms, item._explain)
+        self._decode = decode
+
+    def _decoded(self) -> Any:
+        return self._decode(self._key, self._content)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return super().__reduce__() if not self._content else (*super().__reduce__(), (None, {"_value": self.value}))
+
+    def __repr__(self) -> str:
+        try:
+            return super().__repr__()
+        except KvError:  # the value does not fit the model
+            return f"Item(key={self.key!r}, raw={self.raw!r:.200}, etag={self.etag!r})"
+
+
 def item_content(item: Item | None) -> bytes:
     """Return the item's stored content, including its tag byte; empty if `item` is None."""
     return b"" if item is None else item._content
+
+
+def item_expires_ms(item: Item) -> int:
+    """Return the item's expiry in milliseconds since 1970; 0 means never."""
+    return item._expires_ms
 
 
 def item_from_body(key: str, body: bytes, explain: Mapping[str, Any] | None = None) -> Item | None:

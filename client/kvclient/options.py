@@ -7,8 +7,11 @@ values are rejected before anything is sent.
 
 from __future__ import annotations
 
+import os
+from collections.abc import Callable
 from dataclasses import dataclass, fields, replace
-from typing import Any, Literal, NamedTuple, get_args
+from datetime import timedelta
+from typing import Any, Literal, NamedTuple, TypedDict, get_args
 
 from kvclient.errors import InvalidRequest
 from kvclient.wire.messages import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE
@@ -17,10 +20,14 @@ from kvclient.wire.values import KEY_BYTES_MAX, STORE_BYTES_MAX, TTL_MS_MAX
 Consistency = Literal["eventual", "quorum", "session", "strong"]
 Concurrency = Literal["last-write", "first-write"]
 Copies = int | Literal["any"]
-Ttl = float | Literal["never"]
+Seconds = float | timedelta
+Ttl = Seconds | Literal["never"]
+PutTtl = Ttl | Literal["keep"]
+Tracing = bool | Literal["keys"]
 
 ANY: Literal["any"] = "any"
 NEVER: Literal["never"] = "never"
+KEEP_TTL: Literal["keep"] = "keep"
 ETAG_CHARS_MAX = 64
 """A valid ETag has 59 characters, so a string longer than this limit is always a mismatch."""
 _NO_ETAG = "?"
@@ -67,14 +74,50 @@ class Options:
     r: int | None = None
     w: Copies | None = None
     ttl: Ttl | None = None
-    timeout: float | None = None
+    timeout: Seconds | None = None
     exactly_once: bool | None = None
-    max_age: float | None = None
+    max_age: Seconds | None = None
+    tracing: Tracing | None = None
 
     def over(self, wider: Options) -> Options:
         """Return these options, with unset ones filled in from `wider`."""
         given = {field.name: getattr(self, field.name) for field in fields(self)}
         return replace(wider, **{name: value for name, value in given.items() if value is not None})
+
+
+class StoreOptions(TypedDict, total=False):
+    """The options of `store`, for its typed overloads."""
+
+    consistency: Consistency | None
+    concurrency: Concurrency | None
+    r: int | None
+    w: Copies | None
+    ttl: Ttl | None
+    timeout: Seconds | None
+    exactly_once: bool | None
+    max_age: Seconds | None
+    merge: Callable[[list[Any]], Any] | None
+
+
+class ConnectOptions(TypedDict, total=False):
+    """The options of `connect`, for its typed overloads."""
+
+    cluster: str
+    ca: str | os.PathLike[str]
+    cert: str | os.PathLike[str]
+    key: str | os.PathLike[str]
+    token: str
+    consistency: Consistency | None
+    concurrency: Concurrency | None
+    r: int | None
+    w: Copies | None
+    ttl: Ttl | None
+    timeout: Seconds | None
+    exactly_once: bool | None
+    max_age: Seconds | None
+    cache_bytes_max: int
+    connect_timeout: Seconds
+    tracing: Tracing | None
 
 
 class ReadPlan(NamedTuple):
@@ -219,17 +262,30 @@ def etag_on_wire(etag: str | None) -> str:
     return etag if len(etag) <= ETAG_CHARS_MAX and etag.isascii() else _NO_ETAG
 
 
-def parse_ttl_ms(ttl: Ttl) -> int:
+def parse_ttl_ms(ttl: PutTtl) -> int:
     """Convert a TTL to milliseconds; "never" becomes 0. Raises InvalidRequest."""
     if isinstance(ttl, str) and ttl == NEVER:
         return 0
+    if isinstance(ttl, str) and ttl == KEEP_TTL:
+        raise invalid_argument("ttl", 'can be "keep" only in a single put or update, on a store of type "value"')
     ms = seconds("ttl", ttl, TTL_MS_MAX / 1000) * 1000
     return max(1, round(ms))
 
 
-def parse_max_age_s(max_age: float | None) -> float:
+def parse_put_ttl(ttl: PutTtl | None, default_ms: int) -> tuple[int, bool]:
+    """Return the TTL of a put in milliseconds, and whether it applies only if the put creates the key (R106)."""
+    is_kept = isinstance(ttl, str) and ttl == KEEP_TTL
+    return (default_ms if ttl is None or is_kept else parse_ttl_ms(ttl)), is_kept
+
+
+def is_zero(given: object) -> bool:
+    """Return whether `given` is a duration of zero, which some arguments accept with a meaning of its own."""
+    return given in (0, timedelta(0))
+
+
+def parse_max_age_s(max_age: Seconds | None) -> float:
     """Validate `max_age` and return it in seconds; 0 disables the cache. Raises InvalidRequest."""
-    return 0.0 if max_age is None or max_age == 0 else seconds("max_age", max_age, MAX_AGE_S_MAX)
+    return 0.0 if max_age is None or is_zero(max_age) else seconds("max_age", max_age, MAX_AGE_S_MAX)
 
 
 def invalid_argument(argument: str, detail: str) -> InvalidRequest:
@@ -241,6 +297,8 @@ def invalid_argument(argument: str, detail: str) -> InvalidRequest:
 
 def seconds(name: str, given: object, most: float) -> float:
     """Validate the argument `name` as a number of seconds in (0, `most`] and return it. Raises InvalidRequest."""
+    if isinstance(given, timedelta):
+        given = given.total_seconds()
     if isinstance(given, bool) or not isinstance(given, int | float):
         raise InvalidRequest(f"{name} must be a number of seconds, not {given!r:.80}")
     if not 0 < given <= most:  # also rejects NaN

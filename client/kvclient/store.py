@@ -7,23 +7,33 @@ from __future__ import annotations
 
 from asyncio import get_running_loop
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from contextlib import AbstractAsyncContextManager
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    nullcontext,
+)
 from functools import partial
 from inspect import isawaitable
-from typing import Any, NoReturn, TypeVar, overload
+from typing import Any, Generic, NoReturn, TypeVar, overload
 
 from kvclient import content as contents
 from kvclient.errors import DeadlineExceeded, InvalidRequest, KvError
-from kvclient.item import Item, item_from_body
+from kvclient.item import Item, V, item_from_body
 from kvclient.net.pool import ConnectionPool
 from kvclient.net.routing import Table
 from kvclient.operation_ids import OperationId
-from kvclient.ops import add, lock, results, retry, transact, update, watch, write
+from kvclient.ops import add, keep_alive, lock, pop, results, retry, transact, update, watch, write
+from kvclient.ops import keys as key_ops
 from kvclient.ops import scan as scans
 from kvclient.ops.atomically import Transaction, TxnRetryLoop, note_write, note_writes
 from kvclient.ops.batch import each, unique_keys
 from kvclient.ops.explain import explain_key
-from kvclient.ops.lock import Lease
+from kvclient.ops.first_error import raise_first_error
+from kvclient.ops.lock import Lease, LockRequest
+from kvclient.ops.lock_handle import Lock
+from kvclient.ops.lock_keys import is_queue_key
 from kvclient.ops.read import cached_or_session
 from kvclient.ops.transact import KeySteps
 from kvclient.ops.update import Update
@@ -37,21 +47,37 @@ from kvclient.options import (
     Copies,
     Options,
     Plans,
+    PutTtl,
+    Seconds,
     StoreSettings,
     Ttl,
     check_prefix,
     etag_on_wire,
     invalid_argument,
+    is_zero,
     key_bytes,
     parse_max_age_s,
+    parse_put_ttl,
     parse_ttl_ms,
     seconds,
     select_check,
     store_prefix,
 )
 from kvclient.state.session import SessionVersions
+from kvclient.tracing import Tracer
 from kvclient.transaction import Operations
-from kvclient.wire.messages import ADD, CHECK_NONE, DELETE, PUT, Conflict, Get
+from kvclient.wire.messages import (
+    ADD,
+    CHECK_NONE,
+    CHECK_PRESENT,
+    DELETE,
+    MIN_VERSION_EXPIRY,
+    PUT,
+    PUT_KEEP_TTL,
+    TOUCH,
+    Conflict,
+    Get,
+)
 from kvclient.wire.values import KEY_BYTES_MAX, body_version, version_stamp_ms
 
 TOTAL_TIMEOUT_S_MAX = 86_400.0
@@ -61,7 +87,7 @@ Key = TypeVar("Key")
 T = TypeVar("T")
 
 
-class Store:
+class Store(Generic[V]):
     """A named keyspace. Get one from `kv.store(name)`; any number of tasks may share it.
 
     An option that a call does not specify is taken from the store's defaults, then from the client's, and then from the
@@ -74,13 +100,17 @@ class Store:
     - `r`, `w`: the number of replicas that an eventual read or write waits for, from 1 to the replication factor.
       `w="any"` accepts one durable copy on any node. Both are raised to what the consistency level requires. Writes
       also accept `r`, so that one set of options suits all calls, but only `update` uses it.
-    - `ttl`: seconds until the key expires, greater than 0, or "never".
+    - `ttl`: seconds until the key expires, greater than 0, or "never". **A write replaces the key's expiry**, so a
+      `put` or `update` without a `ttl` makes a key permanent unless the store has a default. Pass `ttl="keep"` to these
+      calls to keep the expiry.
     - `timeout`: seconds until the call gives up. The deadline is propagated to the replicas.
     - `exactly_once`: if True (the default), an eventual write is retried, on other nodes if necessary, until it is
       acknowledged, and takes effect once. False saves a round trip, but a node failure during the write then raises
       `OutcomeUnknown`.
     - `max_age`: a read may be served from this client's cache if the item was requested or written at most this many
       seconds ago. Concurrent reads of one key then share a request. 0 (the default) bypasses the cache.
+
+    Wherever seconds are expected, a `datetime.timedelta` is accepted too.
 
     Every call can raise `InvalidRequest`, `AccessDenied`, `NotConnected`, `QuorumUnreachable`, `Overloaded` or
     `DeadlineExceeded`, all of which mean that it was not applied (see `KvError.outcome`). Every write can also raise
@@ -100,6 +130,11 @@ class Store:
         self._router = cluster.router
         self._loop = cluster.loop
         self._refresh()
+        self._tracer: Tracer | None = None
+        if options.tracing:
+            level = options.consistency or self._settings.consistency
+            self._tracer = Tracer(self._table.cluster, name, self.type, level, with_keys=options.tracing == "keys")
+            self._tracer.instrument(self)
 
     def _refresh(self) -> None:
         """Recompute the defaults from the current routing table. Raises InvalidRequest if they are invalid."""
@@ -150,10 +185,10 @@ class Store:
         *,
         consistency: Consistency | None = None,
         r: int | None = None,
-        timeout: float | None = None,  # noqa: ASYNC109
-        max_age: float | None = None,
+        timeout: Seconds | None = None,  # noqa: ASYNC109
+        max_age: Seconds | None = None,
         explain: bool = False,
-    ) -> Item | None:
+    ) -> Item[V] | None:
         """Read the item stored under `key`.
 
         Args:
@@ -194,10 +229,11 @@ class Store:
         *,
         consistency: Consistency | None = None,
         r: int | None = None,
-        timeout: float | None = None,  # noqa: ASYNC109
-        total_timeout: float | None = None,
-        max_age: float | None = None,
-    ) -> dict[str, Item | KvError | None]:
+        timeout: Seconds | None = None,  # noqa: ASYNC109
+        total_timeout: Seconds | None = None,
+        max_age: Seconds | None = None,
+        raise_errors: bool = False,
+    ) -> dict[str, Item[V] | KvError | None]:
         """Read several keys concurrently.
 
         Up to 128 keys are read at once. The reads are independent and unordered; use `snapshot` for a consistent view.
@@ -211,19 +247,76 @@ class Store:
                 `DeadlineExceeded`.
             max_age: Accept an item from this client's cache if it is at most this many seconds old. 0 bypasses the
                 cache.
+            raise_errors: Raise the error of the first key that failed, instead of returning errors as values.
 
         Returns:
             For each key, its item, None if the key does not exist, or the `KvError` with which its read failed.
 
         Raises:
             InvalidRequest: `keys` is a single string, or `total_timeout` is invalid.
+            KvError: A read failed, and `raise_errors` is set.
         """
         next_timeout = self._timeouts(timeout, total_timeout)
 
         async def one(key: str) -> Item | None:
             return await self.get(key, consistency=consistency, r=r, timeout=next_timeout(), max_age=max_age)
 
-        return await each(unique_keys(keys), one)
+        found = await each(unique_keys(keys), one)
+        if raise_errors:
+            raise_first_error(found)
+        return found
+
+    async def exists(
+        self,
+        key: str,
+        *,
+        consistency: Consistency | None = None,
+        r: int | None = None,
+        timeout: Seconds | None = None,  # noqa: ASYNC109
+    ) -> bool:
+        """Test whether `key` exists, without transferring its value. The client's cache is not used.
+
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
+            r: Number of replicas to read from, raised to what the consistency level requires.
+            timeout: Seconds until the call gives up. None uses the store's default.
+
+        Returns:
+            True if `get` would return an item.
+
+        Raises:
+            InvalidRequest: An argument is invalid.
+            KvError: The read failed, for example with `QuorumUnreachable` or `DeadlineExceeded`.
+        """
+        name = self._row_name(key)
+        plan = self._plans.for_read(consistency, r)
+        return await key_ops.exists(self._cluster, self._seen, name, plan, self._timeout_or_default(timeout))
+
+    async def count(self, prefix: str = "", *, complete: bool = False, timeout: Seconds | None = None) -> int:  # noqa: ASYNC109
+        """Count the keys that start with `prefix`, without transferring values. The time grows with their number.
+
+        The count is not a snapshot. It is exact if no key is created, deleted or expires during the call and the
+        replicas are up to date. Otherwise each such key is counted once or not at all, as in a `scan`.
+
+        Args:
+            prefix: Count only keys that start with this prefix.
+            complete: Reflect every write that a quorum acknowledged before the call, even if a replica lags. This is
+                about as slow as a complete scan.
+            timeout: Seconds allowed for each batch of keys. None uses the store's default.
+
+        Returns:
+            The number of keys, without those that locks use internally.
+
+        Raises:
+            InvalidRequest: An argument is invalid.
+            KvError: A partition could not be read, for example because of `NotConnected` or `QuorumUnreachable`.
+        """
+        self._cluster.check_loop()
+        check_prefix("a prefix", prefix)
+        timeout_s = self._timeout_or_default(timeout)
+        check = self._strong_check(timeout_s) if complete else None
+        return await key_ops.count(self._cluster, self._name, prefix, timeout_s, check)
 
     def scan(
         self,
@@ -234,8 +327,8 @@ class Store:
         limit: int | None = None,
         complete: bool = False,
         internal: bool = False,
-        timeout: float | None = None,
-    ) -> AsyncIterator[Item]:
+        timeout: Seconds | None = None,
+    ) -> AsyncIterator[Item[V]]:
         """Iterate over the store's items in key order.
 
         By default the scan is eventually consistent: each partition is read page by page from one replica. A key that
@@ -284,7 +377,11 @@ class Store:
         copies = scans.read_quorum(self._cluster, self._name)
         return partial(self.get_many, consistency="strong", r=copies, timeout=timeout_s, max_age=0)
 
-    def watch(self, key: str, *, timeout: float | None = None) -> AsyncIterator[Item | None]:
+    def _strong_check(self, timeout_s: float) -> key_ops.Exists:
+        copies = scans.read_quorum(self._cluster, self._name)
+        return partial(self.exists, consistency="strong", r=copies, timeout=timeout_s)
+
+    def watch(self, key: str, *, timeout: Seconds | None = None) -> AsyncIterator[Item[V] | None]:
         """Iterate over the states of `key`: first its current item, and then the latest item after each change.
 
         Intermediate states may be skipped, but the latest is always delivered, and states never go back in time. The
@@ -306,7 +403,7 @@ class Store:
         name = self._row_name(key)
         return watch.watch(self._cluster, self._seen.note, key, name, timeout_s)
 
-    def watch_prefix(self, prefix: str = "", *, timeout: float | None = None) -> PrefixWatch:
+    def watch_prefix(self, prefix: str = "", *, timeout: Seconds | None = None) -> PrefixWatch:
         """Iterate over the keys that start with `prefix`: first every existing key, and then each change.
 
         The iterator yields pairs of a key and its item, or None for a key that was deleted or has expired. The pair
@@ -341,7 +438,7 @@ class Store:
             timeout_s,
         )
 
-    async def explain(self, key: str, *, timeout: float | None = None) -> dict[str, Any]:  # noqa: ASYNC109
+    async def explain(self, key: str, *, timeout: Seconds | None = None) -> dict[str, Any]:  # noqa: ASYNC109
         """Report where `key` is stored, the state of each replica, and how a read would be served now.
 
         Every replica is queried directly.
@@ -368,7 +465,7 @@ class Store:
     async def put(
         self,
         key: str,
-        value: Any,
+        value: V,
         *,
         etag: str | None = None,
         create: bool = False,
@@ -376,23 +473,25 @@ class Store:
         concurrency: Concurrency | None = None,
         r: int | None = None,
         w: Copies | None = None,
-        ttl: Ttl | None = None,
-        timeout: float | None = None,  # noqa: ASYNC109
+        ttl: PutTtl | None = None,
+        timeout: Seconds | None = None,  # noqa: ASYNC109
         exactly_once: bool | None = None,
         operation_id: str | OperationId | None = None,
-    ) -> Item:
+    ) -> Item[V]:
         """Store `value` under `key` and return the new item.
 
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
-            value: `bytes` or a JSON-compatible value.
+            value: `bytes`, a JSON-compatible value, or an instance of the store's `model`.
             etag: Write only if this is the key's current ETag.
             create: Write only if the key does not exist.
             consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
             concurrency: "last-write" or "first-write". None uses the store's default.
             r: Validated but unused, so that one set of options can be passed to reads and writes.
             w: Number of replicas that must acknowledge the write, or "any" for one durable copy on any node.
-            ttl: Seconds until the key expires, or "never". None uses the store's default.
+            ttl: Seconds until the key expires, "never" or "keep". None uses the store's default, not the old value's
+                expiry. "keep" keeps the expiry of an existing key, and gives a new key the default. It makes the write
+                strong, so it can supersede an eventual write that its quorum has not seen yet.
             timeout: Seconds until the call gives up. None uses the store's default.
             exactly_once: Whether an eventual write is retried safely after a failure (the default). False saves a round
                 trip, but a node failure then raises `OutcomeUnknown`.
@@ -410,14 +509,16 @@ class Store:
         """
         name = self._row_name(key)
         content = self._encode(value)
-        ttl_ms = self._ttl_ms if ttl is None else parse_ttl_ms(ttl)
+        ttl_ms, keeps_ttl = (self._ttl_ms, False) if ttl is None else self._put_ttl(ttl)
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
         self._plans.check_r(r)
         plan = self._plans.for_write(consistency, concurrency, w)
         once = plan.exactly_once if exactly_once is None else exactly_once
-        if plan.strong or create or etag is not None or operation_id is not None:
+        if plan.strong or create or keeps_ttl or etag is not None or operation_id is not None:
             check = select_check(plan, etag, create)
             change = Mutation(name, PUT, check, etag_on_wire(etag), content, ttl_ms, plan.strong_w)
+            if keeps_ttl:
+                change = change._replace(action=PUT_KEEP_TTL, version=MIN_VERSION_EXPIRY)
             reply, issued_at_ms = await write.mutate(self._cluster, change, timeout_s, operation_id)
             item = results.item_applied(self._seen, key, change, reply, issued_at_ms)
             note_write(self._cluster, name)
@@ -432,18 +533,19 @@ class Store:
 
     async def put_many(
         self,
-        items: Mapping[str, Any],
+        items: Mapping[str, V],
         *,
         create: bool = False,
         consistency: Consistency | None = None,
         concurrency: Concurrency | None = None,
         r: int | None = None,
         w: Copies | None = None,
-        ttl: Ttl | None = None,
-        timeout: float | None = None,  # noqa: ASYNC109
-        total_timeout: float | None = None,
+        ttl: PutTtl | None = None,
+        timeout: Seconds | None = None,  # noqa: ASYNC109
+        total_timeout: Seconds | None = None,
         exactly_once: bool | None = None,
-    ) -> dict[str, Item | KvError]:
+        raise_errors: bool = False,
+    ) -> dict[str, Item[V] | KvError]:
         """Write several keys concurrently.
 
         Each key is a separate write, so some may be applied and others not; use `transact` for an atomic write.
@@ -455,18 +557,21 @@ class Store:
             concurrency: "last-write" or "first-write". None uses the store's default.
             r: Validated but unused, so that one set of options can be passed to reads and writes.
             w: Number of replicas that must acknowledge the write, or "any" for one durable copy on any node.
-            ttl: Seconds until the keys expire, or "never". None uses the store's default.
+            ttl: Seconds until the keys expire, "never", or "keep" as for `put`. None uses the store's default.
             timeout: Seconds allowed for each key, counted from the start of its write.
             total_timeout: Seconds allowed for the whole call, at most one day. Keys not started by then get
                 `DeadlineExceeded`.
             exactly_once: Whether an eventual write is retried safely after a failure (the default). False saves a round
                 trip, but a node failure then raises `OutcomeUnknown`.
+            raise_errors: Raise the error of the first key that failed, instead of returning errors as values. All keys
+                are still tried, and the error's `outcome` is that of its own key.
 
         Returns:
             For each key, the new item or the `KvError` with which its write failed.
 
         Raises:
             InvalidRequest: `items` is not a mapping, or `total_timeout` is invalid.
+            KvError: A write failed, and `raise_errors` is set.
         """
         if not isinstance(items, Mapping):
             raise InvalidRequest(f"put_many takes a mapping of keys to values, not {items!r:.80}")
@@ -486,7 +591,10 @@ class Store:
                 exactly_once=exactly_once,
             )
 
-        return await each(items, one)
+        written = await each(items, one)
+        if raise_errors:
+            raise_first_error(written)
+        return written
 
     async def delete(
         self,
@@ -497,7 +605,7 @@ class Store:
         concurrency: Concurrency | None = None,
         r: int | None = None,
         w: Copies | None = None,
-        timeout: float | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,  # noqa: ASYNC109
         exactly_once: bool | None = None,
         operation_id: str | OperationId | None = None,
     ) -> None:
@@ -541,6 +649,191 @@ class Store:
         results.version_applied(self._seen, key, change, reply)
         note_write(self._cluster, name)
 
+    async def delete_many(
+        self,
+        keys: Iterable[str],
+        *,
+        consistency: Consistency | None = None,
+        w: Copies | None = None,
+        timeout: Seconds | None = None,  # noqa: ASYNC109
+    ) -> None:
+        """Delete several keys concurrently. Missing keys, and those that locks use internally, are ignored.
+
+        Each key is a separate delete; use `transact` for an atomic one. After an error, it is safe to repeat the call.
+
+        Args:
+            keys: The keys to delete.
+            consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
+            w: Number of replicas that must acknowledge each delete, or "any" for one durable copy on any node.
+            timeout: Seconds allowed for each key. None uses the store's default.
+
+        Raises:
+            InvalidRequest: `keys` is a single string, or an argument is invalid.
+            KvError: The error of the first key whose delete failed. All keys have been tried.
+        """
+        listed = [key for key in unique_keys(keys) if not self._is_internal(key)]
+        raise_first_error(await each(listed, partial(self.delete, consistency=consistency, w=w, timeout=timeout)))
+
+    async def delete_prefix(
+        self,
+        prefix: str,
+        *,
+        everything: bool = False,
+        consistency: Consistency | None = None,
+        w: Copies | None = None,
+        timeout: Seconds | None = None,  # noqa: ASYNC109
+    ) -> int:
+        """Delete the keys that start with `prefix`, except those that locks use internally.
+
+        The keys are listed and deleted in batches, not atomically, so a key that is written during the call may remain.
+        After an error, it is safe to repeat the call. The key of a held lock is deleted like any other.
+
+        Args:
+            prefix: The prefix of the keys to delete.
+            everything: Must be True if `prefix` is empty.
+            consistency: The level of the deletes; None uses the store's default. With "eventual", the keys are listed
+                as by `scan`, and otherwise as by `scan(complete=True)`.
+            w: Number of replicas that must acknowledge each delete, or "any" for one durable copy on any node.
+            timeout: Seconds allowed for each page and for each key. None uses the store's default.
+
+        Returns:
+            The number of keys that were found and deleted.
+
+        Raises:
+            InvalidRequest: `prefix` is empty without `everything`, or an argument is invalid.
+            KvError: A page could not be read or a delete failed. Other keys may have been deleted.
+        """
+        self._cluster.check_loop()
+        check_prefix("a prefix", prefix)
+        key_ops.check_deletable(prefix, everything=everything)
+        self._plans.for_write(consistency, None, w)
+        timeout_s = self._timeout_or_default(timeout)
+        is_eventual = (consistency or self._options.consistency or self._settings.consistency) == "eventual"
+        check = None if is_eventual else self._strong_check(timeout_s)
+        listed = key_ops.pages(self._cluster, self._name, prefix, timeout_s, check)
+        return await key_ops.delete_pages(
+            listed, partial(self.delete_many, consistency=consistency, w=w, timeout=timeout)
+        )
+
+    async def pop(self, key: str, *, timeout: Seconds | None = None) -> Item[V] | None:  # noqa: ASYNC109
+        """Delete `key` and return the item that it had. Of several concurrent callers, exactly one gets the item.
+
+        The call is always strong.
+
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            timeout: Seconds until the call gives up. None uses the store's default.
+
+        Returns:
+            The deleted item, or None if the key does not exist.
+
+        Raises:
+            InvalidRequest: An argument is invalid, or the store holds CRDTs.
+            OutcomeUnknown: The key may or may not have been deleted. If it was, no caller gets the item; where that
+                matters, use `get` and `delete(etag=...)`.
+            KvError: Nothing was deleted, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
+        """
+        name = self._row_name(key)
+        self._require_values("pop", key)
+        timeout_s = self._timeout_or_default(timeout)
+        deadline_s = self._loop.time() + timeout_s
+        item = await self.get(key, consistency="strong", timeout=timeout_s, max_age=0)
+        item = await pop.take(self._cluster, self._seen, name, item, deadline_s, self._plans.write.strong_w)
+        if item is not None:
+            note_write(self._cluster, name)
+        return item
+
+    async def touch(
+        self,
+        key: str,
+        ttl: Ttl,
+        *,
+        timeout: Seconds | None = None,  # noqa: ASYNC109
+        operation_id: str | OperationId | None = None,
+    ) -> bool:
+        """Set or remove the expiry of `key` in one request, without transferring its value.
+
+        The key gets a new ETag. This is a strong write, so it can supersede an eventual write that its quorum has not
+        seen yet: write the keys that you touch with "quorum" or "strong".
+
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            ttl: Seconds from now until the key expires, or "never".
+            timeout: Seconds until the call gives up. None uses the store's default.
+            operation_id: Idempotency key, as for `put`.
+
+        Returns:
+            True if the key exists. False if it does not; it is not created.
+
+        Raises:
+            InvalidRequest: An argument is invalid, or the store holds CRDTs.
+            OutcomeUnknown: The write may or may not have been applied.
+            KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
+        """
+        name = self._row_name(key)
+        self._require_values("touch", key)
+        w = self._plans.write.strong_w
+        change = Mutation(name, TOUCH, CHECK_NONE, "", b"", parse_ttl_ms(ttl), w, MIN_VERSION_EXPIRY)
+        reply, _ = await write.mutate(self._cluster, change, self._timeout_or_default(timeout), operation_id)
+        if isinstance(reply, Conflict):
+            results.current_item(self._seen, key, change, reply)
+            return False
+        results.version_applied(self._seen, key, change, reply)
+        note_write(self._cluster, name)
+        return True
+
+    async def incr(
+        self,
+        key: str,
+        amount: int = 1,
+        *,
+        min: int | None = None,  # noqa: A002
+        max: int | None = None,  # noqa: A002
+        create: bool = True,
+        ttl: Ttl | None = None,
+        timeout: Seconds | None = None,  # noqa: ASYNC109
+        operation_id: str | OperationId | None = None,
+    ) -> Item[int]:
+        """Atomically add `amount` to the integer stored under `key`. This is `add`, with more conditions.
+
+        In a counter store it is `MergingStore.add`, which supports none of the conditions.
+
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            amount: A signed 64-bit integer.
+            min: Reject the change if the sum would be below this.
+            max: Reject the change if the sum would be above this.
+            create: If True, a missing key counts as 0. If False, the change is rejected if the key does not exist.
+            ttl: Seconds until the key expires, or "never". Applies only if the key does not exist yet.
+            timeout: Seconds until the call gives up. None uses the store's default.
+            operation_id: Idempotency key, as for `put`. A retry returns the same sum.
+
+        Returns:
+            The item with the sum as its value, and the key's expiry.
+
+        Raises:
+            OperationRefused: A condition failed, or the value is not an integer. Nothing was changed, and
+                `error.current` is the current item, or None if the key does not exist.
+            InvalidRequest: An argument is invalid.
+            OutcomeUnknown: The write may or may not have been applied.
+            KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
+        """
+        name = self._row_name(key)
+        operand = add.make_operand(amount, min, max, least_name="min")
+        if self.type != "value":
+            if min is not None or max is not None or not create or self.type != "counter":
+                self._require_values("incr with min, max or create=False" if self.type == "counter" else "incr")
+            return await self.add(key, amount, ttl=ttl, timeout=timeout, operation_id=operation_id)
+        ttl_ms = self._ttl_ms if ttl is None else parse_ttl_ms(ttl)
+        check = CHECK_NONE if create else CHECK_PRESENT
+        version = add.VERSION if create and max is None else MIN_VERSION_EXPIRY
+        change = Mutation(name, ADD, check, "", operand, ttl_ms, self._plans.write.strong_w, version)
+        reply, issued_at_ms = await write.mutate(self._cluster, change, self._timeout_or_default(timeout), operation_id)
+        if isinstance(reply, Conflict):
+            raise add.make_error(amount, min, results.current_item(self._seen, key, change, reply), max, create=create)
+        note_write(self._cluster, name)
+        return results.item_applied(self._seen, key, change, reply, issued_at_ms)
+
     async def add(
         self,
         key: str,
@@ -550,7 +843,7 @@ class Store:
         consistency: Consistency | None = None,
         w: Copies | None = None,
         ttl: Ttl | None = None,
-        timeout: float | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,  # noqa: ASYNC109
         operation_id: str | OperationId | None = None,
     ) -> Item:
         """Atomically add `amount` to the integer stored under `key`. A missing key counts as 0.
@@ -570,7 +863,7 @@ class Store:
             operation_id: Idempotency key, as for `put`. A retry returns the same sum.
 
         Returns:
-            The item with the sum as its value. Its `expires_at` is not filled in.
+            The item with the sum as its value, and the key's expiry, which nodes before release 0.3 do not report.
 
         Raises:
             OperationRefused: The current value is not an integer, or the sum would be below `least` or overflow 64
@@ -598,7 +891,7 @@ class Store:
         *,
         consistency: Consistency | None = None,
         w: Copies | None = None,
-        timeout: float | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,  # noqa: ASYNC109
         operation_id: str | OperationId | None = None,
     ) -> Item:
         """Remove elements from a set. Only a store of type "set" supports this; see `MergingStore.remove`.
@@ -624,9 +917,7 @@ class Store:
             f"store {self._name!r} is not a set store: use one that is, such as 'sets', or call update()"
         )
 
-    def lock(
-        self, key: str, *, ttl: float, wait: float | None = None, value: Any = None
-    ) -> AbstractAsyncContextManager[lock.Lease]:
+    def lock(self, key: str, *, ttl: Seconds, wait: Seconds | None = None, value: Any = None) -> Lock:
         """Acquire a distributed lock: `async with kv.lock("leader", ttl=5) as lease`.
 
         The lock is a lease that the client renews in the background. Check `lease.lost` before each step that requires
@@ -641,7 +932,8 @@ class Store:
                 "holder": value}`.
 
         Returns:
-            A context manager that acquires the lock, provides the `Lease`, and releases the lock on exit.
+            The lock, not yet acquired. As a context manager, it provides the `Lease` and releases the lock on exit. It
+            also has the methods `acquire` and `release`.
 
         Raises:
             LockNotAcquired: Another client held the lock for all of `wait`.
@@ -650,12 +942,23 @@ class Store:
             KvError: The cluster was unavailable when `wait` ended, or rejected a request. If the lock was taken
                 regardless, it expires after `ttl`.
         """
-        return self._lock(key, ttl, wait, value)
+        self._lock_request(key, ttl, wait, value)
+        return Lock(key, partial(self._lock, key, ttl, wait, value))
 
-    def _lock(
-        self, key: str, ttl: float, wait: float | None, value: Any, thread: object = None
-    ) -> AbstractAsyncContextManager[Lease]:
-        """Implement `lock`. The sync client passes the calling thread, which then owns the lock instead of a task."""
+    @asynccontextmanager
+    async def _lock(
+        self, key: str, ttl: Seconds, wait: Seconds | None, value: Any, thread: object = None
+    ) -> AsyncIterator[Lease]:
+        """Hold a lock. The sync client passes the calling thread, which then owns the lock instead of a task."""
+        hold = lock.hold(self._cluster, self._plain(), self._lock_request(key, ttl, wait, value, thread))
+        async with AsyncExitStack() as held:
+            with self._span("lock", key):
+                lease = await held.enter_async_context(hold)
+            yield lease
+
+    def _lock_request(
+        self, key: str, ttl: Seconds, wait: Seconds | None, value: Any, thread: object = None
+    ) -> LockRequest:
         self._row_name(key)
         if self.type != "value":
             raise InvalidRequest(
@@ -664,21 +967,45 @@ class Store:
         if key == lock.TOKENS:
             raise InvalidRequest(f"{key!r} is reserved for the fencing token counter: choose another lock name")
         ttl_s = seconds("ttl", ttl, TOTAL_TIMEOUT_S_MAX)
-        wait_s = wait if wait is None or wait == 0 else seconds("wait", wait, TOTAL_TIMEOUT_S_MAX)
-        request = lock.LockRequest(key, value, ttl_s, min(ttl_s, self._timeout_s), wait_s, thread)
-        return lock.hold(self._cluster, self, request)
+        wait_s = None if wait is None else 0.0 if is_zero(wait) else seconds("wait", wait, TOTAL_TIMEOUT_S_MAX)
+        return LockRequest(key, value, ttl_s, min(ttl_s, self._timeout_s), wait_s, thread)
+
+    def keep_alive(self, key: str, value: V, ttl: Seconds) -> AbstractAsyncContextManager[None]:
+        """Make `key` exist while the block runs and this process lives: `async with kv.keep_alive("web/1", url, 10)`.
+
+        The client writes the key on entry and after every third of `ttl`, and deletes it on exit. If the key expires
+        during an outage, or another client deletes or changes it, the next write restores it. Unlike `lock`, this
+        excludes no other client, so give each process its own key.
+
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            value: The value, as for `put`.
+            ttl: Seconds after which the key expires if this process dies, stalls or is cut off.
+
+        Returns:
+            A context manager. When it has been entered, the key exists.
+
+        Raises:
+            InvalidRequest: An argument is invalid, or the store holds CRDTs.
+            KvError: The first write failed. Later failures are logged and retried.
+        """
+        name = self._row_name(key)
+        self._require_values("keep_alive", key)
+        ttl_s = seconds("ttl", ttl, TOTAL_TIMEOUT_S_MAX)
+        put = Mutation(name, PUT, CHECK_NONE, "", self._encode(value), parse_ttl_ms(ttl_s))
+        return keep_alive.hold(self._cluster, self._seen, key, put, min(ttl_s, self._timeout_s))
 
     async def update(
         self,
         key: str,
-        function: Callable[[Any], Any],
+        function: Callable[[V], V],
         *,
-        default: Any = None,
+        default: V | None = None,
         r: int | None = None,
-        ttl: Ttl | None = None,
-        timeout: float | None = None,  # noqa: ASYNC109
+        ttl: PutTtl | None = None,
+        timeout: Seconds | None = None,  # noqa: ASYNC109
         operation_id: str | OperationId | None = None,
-    ) -> Item:
+    ) -> Item[V]:
         """Atomically replace the value of `key` with `function(value)`.
 
         This is a compare-and-swap loop: it reads the key strongly, calls `function`, writes the result if the key is
@@ -694,8 +1021,8 @@ class Store:
                 loop, so it must not block or have side effects.
             default: A copy of this is passed to `function` if the key does not exist.
             r: Number of replicas to read from, if more than the quorum.
-            ttl: Seconds until the new value expires, or "never". None uses the store's default, not the old value's
-                expiry.
+            ttl: Seconds until the new value expires, "never", or "keep" as for `put`. None uses the store's default,
+                not the old value's expiry.
             timeout: Seconds until the call gives up. None uses the store's default.
             operation_id: Idempotency key, to be used with the same function. With the id from an `OutcomeUnknown`, the
                 call returns the key's current item if that update was applied; otherwise it cancels that update and
@@ -714,14 +1041,14 @@ class Store:
                 result.
             KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
         """
-        ttl_ms = self._ttl_ms if ttl is None else parse_ttl_ms(ttl)
-        timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
+        ttl_ms, keeps_ttl = self._put_ttl(ttl)
+        timeout_s = self._timeout_or_default(timeout)
         self._plans.check_r(r)
 
         async def read(r: int | None, left_s: float) -> Item | None:
             return await self.get(key, consistency="strong", r=r, timeout=left_s, max_age=0)
 
-        call = Update(key, self._row_name(key), function, default, self._encode, read, r, ttl_ms, timeout_s)
+        call = Update(key, self._row_name(key), function, default, self._encode, read, r, ttl_ms, timeout_s, keeps_ttl)
         try:
             item = await update.run(self._cluster, self._updates.take, call, operation_id)
             note_write(self._cluster, call.name)
@@ -736,7 +1063,7 @@ class Store:
         key: str,
         operations: Operations,
         *,
-        timeout: float | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,  # noqa: ASYNC109
         operation_id: str | OperationId | None = None,
     ) -> Item | None: ...
 
@@ -745,7 +1072,7 @@ class Store:
         self,
         key: Mapping[Key, Operations],
         *,
-        timeout: float | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,  # noqa: ASYNC109
         operation_id: str | OperationId | None = None,
     ) -> dict[Key, Item | None]: ...
 
@@ -754,7 +1081,7 @@ class Store:
         key: str | Mapping[Any, Operations],
         operations: Operations = (),
         *,
-        timeout: float | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,  # noqa: ASYNC109
         operation_id: str | OperationId | None = None,
     ) -> Item | dict[Any, Item | None] | None:
         """Apply operations to one or more keys atomically, with strong consistency.
@@ -777,7 +1104,7 @@ class Store:
 
         Returns:
             For a single key, the resulting item, or None after a `Delete`. For a mapping, a dictionary with such a
-            result for each key that was changed.
+            result for each key that was changed. With several keys, an expiry that was kept is not filled in.
 
         Raises:
             EtagMismatch: A condition failed or an `Add` was rejected, and nothing was changed. `error.key` is the key.
@@ -799,7 +1126,7 @@ class Store:
         self,
         function: Callable[[Transaction], Awaitable[T]],
         *,
-        timeout: float | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,  # noqa: ASYNC109
     ) -> T:
         """Run `await function(tx)` as a serializable transaction, and return its result.
 
@@ -839,7 +1166,7 @@ class Store:
         finally:
             retry_loop.end()
 
-    async def snapshot(self, keys: Iterable[Key], *, timeout: float | None = None) -> dict[Key, Item | None]:  # noqa: ASYNC109
+    async def snapshot(self, keys: Iterable[Key], *, timeout: Seconds | None = None) -> dict[Key, Item | None]:  # noqa: ASYNC109
         """Read several keys as of a single point in time, with strong consistency.
 
         Args:
@@ -859,7 +1186,7 @@ class Store:
 
     # -- helpers
 
-    def _txn_retry_loop(self, timeout: float | None) -> TxnRetryLoop:
+    def _txn_retry_loop(self, timeout: Seconds | None) -> TxnRetryLoop:
         timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
         return TxnRetryLoop(self._cluster, self._seen, self._part, timeout_s)
 
@@ -873,7 +1200,39 @@ class Store:
         steps = transact.make_steps(operations, self._ttl_ms, is_first_write=self._plans.write.first_write)
         if self.type != "value" and len(steps) > 1:
             raise InvalidRequest(f"store {store!r} holds CRDTs and allows only one operation per key in a transaction")
+        if self.type != "value" and steps and steps[0][0] == PUT_KEEP_TTL:
+            self._require_values('ttl="keep"')
         return KeySteps(label, key, name, steps)
+
+    def _plain(self) -> Store:
+        """Return this store without its model."""
+        return self
+
+    def _span(self, operation: str, key: str | None = None) -> AbstractContextManager[None]:
+        """Return the span for an operation that `Tracer.instrument` cannot wrap; nothing if tracing is off."""
+        return nullcontext() if self._tracer is None else self._tracer.span(operation, key)
+
+    def _is_internal(self, key: object) -> bool:
+        return self.type == "value" and isinstance(key, str) and (key == lock.TOKENS or is_queue_key(key))
+
+    def _require_values(self, what: str, key: str = "") -> None:
+        """Raise InvalidRequest if the store holds CRDTs, or if `key` is internal, where `what` is not defined."""
+        if self.type != "value":
+            raise InvalidRequest(
+                f"store {self._name!r} is of type {self.type!r} and does not support {what}: use a 'value' store"
+            )
+        if self._is_internal(key):
+            raise InvalidRequest(f"{key!r:.80} is reserved for locks and does not support {what}: use another key")
+
+    def _put_ttl(self, ttl: PutTtl | None) -> tuple[int, bool]:
+        """Return the TTL of a put in milliseconds, and whether an existing key keeps its expiry instead."""
+        ttl_ms, is_kept = parse_put_ttl(ttl, self._ttl_ms)
+        if is_kept:
+            self._require_values('ttl="keep"')
+        return ttl_ms, is_kept
+
+    def _timeout_or_default(self, timeout: Seconds | None) -> float:
+        return self._timeout_s if timeout is None else self._checked_timeout(timeout)
 
     def _row_name(self, key: str) -> bytes:
         if get_running_loop() is not self._loop:
@@ -884,22 +1243,23 @@ class Store:
             return self._prefix + key.encode()
         return self._prefix + key_bytes(key)
 
-    def _checked_timeout(self, timeout: float) -> float:
+    def _checked_timeout(self, timeout: Seconds) -> float:
         return seconds("timeout", timeout, self._table.timeout_s_max)
 
-    def _timeouts(self, timeout: float | None, total_timeout: float | None) -> Callable[[], float | None]:
+    def _timeouts(self, timeout: Seconds | None, total_timeout: Seconds | None) -> Callable[[], Seconds | None]:
         """Return a function that gives the timeout of a batch's next call, or raises DeadlineExceeded if
         none is left.
         """
         if total_timeout is None:
             return lambda: timeout
-        until_s = self._loop.time() + seconds("total_timeout", total_timeout, TOTAL_TIMEOUT_S_MAX)
+        total_s = seconds("total_timeout", total_timeout, TOTAL_TIMEOUT_S_MAX)
+        until_s = self._loop.time() + total_s
         each_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
 
         def next_timeout() -> float:
             left_s = until_s - self._loop.time()
             if left_s <= 0:
-                raise DeadlineExceeded(f"the total_timeout of {total_timeout:g} s expired before this key was started")
+                raise DeadlineExceeded(f"the total_timeout of {total_s:g} s expired before this key was started")
             return min(each_s, left_s)
 
         return next_timeout

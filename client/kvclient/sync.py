@@ -1,7 +1,7 @@
 """The blocking interface: `with kvclient.sync.connect("127.0.0.1:7401") as kv: kv.put("k", 1)`.
 
-Calls, options and errors are the same as in `kvclient`, except that `connect` connects immediately. The work runs on an
-event loop in a background thread.
+Calls, options and errors are the same as in `kvclient`, except that `connect` connects immediately unless it is
+`lazy`. The work runs on an event loop in a background thread.
 
 Any number of threads may share a client. So may processes created by `os.fork` (multiprocessing, or the workers of a
 web server or a task queue); each opens its own connections on its first call.
@@ -16,23 +16,24 @@ import os
 import threading
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, ContextDecorator, contextmanager, suppress
 from functools import cache, wraps
 from inspect import iscoroutinefunction
-from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar, cast, overload
+from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar, Unpack, cast, overload
 
 from kvclient import client as aio
 from kvclient.errors import InvalidRequest, KvError, NotConnected
 from kvclient.health import Health
-from kvclient.item import Item
+from kvclient.item import Item, V
 from kvclient.net.credentials import File
 from kvclient.operation_ids import OperationId
 from kvclient.ops.atomically import Transaction as AsyncTransaction
 from kvclient.ops.batch import unique_keys
 from kvclient.ops.lock import Lease
+from kvclient.ops.lock_handle import Holds
 from kvclient.ops.scan import CHUNK, next_chunk
 from kvclient.ops.watch_prefix import KeyChange, next_changes
-from kvclient.options import Concurrency, Consistency, Copies, Ttl
+from kvclient.options import Concurrency, Consistency, Copies, PutTtl, Seconds, StoreOptions, Tracing, Ttl
 from kvclient.state.read_cache import BYTES_MAX
 from kvclient.store import NOT_PICKLED
 from kvclient.store import Store as AsyncStore
@@ -45,7 +46,7 @@ Key = TypeVar("Key")
 
 
 def connect(
-    where: str | os.PathLike[str] | Iterable[str],
+    where: str | os.PathLike[str] | Iterable[str] | None = None,
     *,
     cluster: str = "",
     ca: File = "",
@@ -57,19 +58,24 @@ def connect(
     r: int | None = None,
     w: Copies | None = None,
     ttl: Ttl | None = None,
-    timeout: float | None = None,
+    timeout: Seconds | None = None,
     exactly_once: bool | None = None,
-    max_age: float | None = None,
+    max_age: Seconds | None = None,
     cache_bytes_max: int = BYTES_MAX,
-    connect_timeout: float = aio.CONNECT_TIMEOUT_S,
+    connect_timeout: Seconds = aio.CONNECT_TIMEOUT_S,
+    tracing: Tracing | None = None,
+    lazy: bool = False,
 ) -> Kv:
     """Connect to a cluster and return a blocking client.
 
     The options from `consistency` to `max_age` become the defaults of every call; see `kvclient.Store`.
 
     Args:
-        where: One or more "host:port" addresses, comma-separated or as an iterable, or the path of `cluster.toml`. One
-            reachable node is enough; the client discovers the others.
+        where: A URL, `kvnode://[:TOKEN@]HOST[:PORT][,HOST...][/STORE][?OPTION=VALUE&...]`; or "host:port" addresses,
+            comma-separated or as an iterable; or the path of `cluster.toml`. None uses `KVNODE_URL`, or else
+            127.0.0.1:7401. One reachable node is enough; the client discovers the others. In a URL, the port defaults
+            to 7401, STORE replaces "default" as the client's own store, and the options are the arguments below except
+            `lazy`. An argument overrides the URL's option.
         cluster: Expected cluster name. Nodes of any other cluster are rejected. Empty accepts any name.
         ca: PEM file with the cluster's CA certificates; enables TLS. Defaults to `KVNODE_CA`.
         cert: PEM file with the client certificate. Defaults to `KVNODE_CERT`.
@@ -86,6 +92,10 @@ def connect(
         max_age: Default maximum age of cached items, in seconds. If not set, reads bypass the cache.
         cache_bytes_max: Size limit of the cache that serves reads with a `max_age`, in bytes.
         connect_timeout: Seconds to keep trying to connect, which also covers a cluster that is still starting.
+        tracing: True creates an OpenTelemetry span for each call, and "keys" also records keys and error messages.
+            Requires `opentelemetry-api`. Defaults to `KVNODE_TRACING`, or else to False.
+        lazy: Return at once, and connect at the first call, so that the client can be a module-level object. If that
+            fails, the call raises `NotConnected` and the next one tries again.
 
     Returns:
         The connected client. Use it in a `with` statement, or call `close`.
@@ -113,9 +123,9 @@ def connect(
         max_age=max_age,
         cache_bytes_max=cache_bytes_max,
         connect_timeout=connect_timeout,
+        tracing=tracing,
     )
-
-    return Kv(Shared(connecting), lambda kv: kv)
+    return Kv(Shared(connecting), lambda kv: kv, connecting._store, is_lazy=lazy)
 
 
 def _blocking(
@@ -132,18 +142,20 @@ def _blocking(
     return wait
 
 
-class Store:
+class Store(Generic[V]):
     """A named keyspace with blocking calls. Get one from `kv.store(name)`; any number of threads may share it.
 
     See `kvclient.Store` for the options and the errors that all calls have in common.
     """
 
-    def __init__(self, shared: Shared, find: Callable[[aio.Kv], AsyncStore]) -> None:
+    def __init__(self, shared: Shared, find: Callable[[aio.Kv], AsyncStore], name: str, *, is_lazy: bool) -> None:
         """Create the wrapper. `find` returns the async store of a connected client, and is called once per process."""
         self._shared = shared
         self._find = find
         self._found: tuple[Thread, AsyncStore] | None = None
-        self._here()
+        self._name, self._is_lazy = name, is_lazy
+        if not is_lazy:
+            self._here()
 
     def _here(self) -> tuple[Thread, AsyncStore]:
         """Return this process's background thread and the async store that lives on it."""
@@ -161,14 +173,16 @@ class Store:
     @property
     def name(self) -> str:
         """The name of this store."""
-        return self._here()[1].name
+        return self._name
 
     @property
     def timeout_max(self) -> float:
         """The longest `timeout` that the cluster accepts, in seconds."""
         return self._here()[1].timeout_max
 
-    get = _blocking(AsyncStore.get)
+    get = _blocking(AsyncStore[V].get)
+    exists = _blocking(AsyncStore.exists)
+    count = _blocking(AsyncStore.count)
 
     def get_many(
         self,
@@ -176,10 +190,11 @@ class Store:
         *,
         consistency: Consistency | None = None,
         r: int | None = None,
-        timeout: float | None = None,
-        total_timeout: float | None = None,
-        max_age: float | None = None,
-    ) -> dict[str, Item | KvError | None]:
+        timeout: Seconds | None = None,
+        total_timeout: Seconds | None = None,
+        max_age: Seconds | None = None,
+        raise_errors: bool = False,
+    ) -> dict[str, Item[V] | KvError | None]:
         """Read several keys concurrently.
 
         Up to 128 keys are read at once. The reads are independent and unordered; use `snapshot` for a consistent view.
@@ -193,17 +208,25 @@ class Store:
                 `DeadlineExceeded`.
             max_age: Accept an item from this client's cache if it is at most this many seconds old. 0 bypasses the
                 cache.
+            raise_errors: Raise the error of the first key that failed, instead of returning errors as values.
 
         Returns:
             For each key, its item, None if the key does not exist, or the `KvError` with which its read failed.
 
         Raises:
             InvalidRequest: `keys` is a single string, or `total_timeout` is invalid.
+            KvError: A read failed, and `raise_errors` is set.
         """
         listed = unique_keys(keys)  # a generator must run on the caller's thread
         thread, store = self._here()
         found = store.get_many(
-            listed, consistency=consistency, r=r, timeout=timeout, total_timeout=total_timeout, max_age=max_age
+            listed,
+            consistency=consistency,
+            r=r,
+            timeout=timeout,
+            total_timeout=total_timeout,
+            max_age=max_age,
+            raise_errors=raise_errors,
         )
         return thread.run(found, timeout)
 
@@ -216,8 +239,8 @@ class Store:
         limit: int | None = None,
         complete: bool = False,
         internal: bool = False,
-        timeout: float | None = None,
-    ) -> Iterator[Item]:
+        timeout: Seconds | None = None,
+    ) -> Iterator[Item[V]]:
         """Iterate over the store's items in key order.
 
         By default the scan is eventually consistent: each partition is read page by page from one replica. A key that
@@ -257,7 +280,7 @@ class Store:
 
         return self._chunks(thread, thread.call(scanned))
 
-    def watch(self, key: str, *, timeout: float | None = None) -> Iterator[Item | None]:
+    def watch(self, key: str, *, timeout: Seconds | None = None) -> Iterator[Item[V] | None]:
         """Iterate over the states of `key`: first its current item, and then the latest item after each change.
 
         Intermediate states may be skipped, but the latest is always delivered, and states never go back in time. The
@@ -278,7 +301,7 @@ class Store:
         thread, store = self._here()
         return self._chunks(thread, thread.call(lambda: store.watch(key, timeout=timeout)), 1)
 
-    def watch_prefix(self, prefix: str = "", *, timeout: float | None = None) -> Iterator[KeyChange]:
+    def watch_prefix(self, prefix: str = "", *, timeout: Seconds | None = None) -> Iterator[KeyChange]:
         """Iterate over the keys that start with `prefix`: first every existing key, and then each change.
 
         The iterator yields pairs of a key and its item, or None for a key that was deleted or has expired. The pair
@@ -319,12 +342,42 @@ class Store:
             yield from chunk
 
     explain = _blocking(AsyncStore.explain)
-    put = _blocking(AsyncStore.put, has_effect=True)
-    put_many = _blocking(AsyncStore.put_many, has_effect=True)
+    put = _blocking(AsyncStore[V].put, has_effect=True)
+    put_many = _blocking(AsyncStore[V].put_many, has_effect=True)
     delete = _blocking(AsyncStore.delete, has_effect=True)
     add = _blocking(AsyncStore.add, has_effect=True)
     remove = _blocking(AsyncStore.remove, has_effect=True)
-    update = _blocking(AsyncStore.update, has_effect=True)
+    update = _blocking(AsyncStore[V].update, has_effect=True)
+    incr = _blocking(AsyncStore.incr, has_effect=True)
+    touch = _blocking(AsyncStore.touch, has_effect=True)
+    pop = _blocking(AsyncStore[V].pop, has_effect=True)
+    delete_prefix = _blocking(AsyncStore.delete_prefix, has_effect=True)
+
+    def delete_many(
+        self,
+        keys: Iterable[str],
+        *,
+        consistency: Consistency | None = None,
+        w: Copies | None = None,
+        timeout: Seconds | None = None,
+    ) -> None:
+        """Delete several keys concurrently. Missing keys, and those that locks use internally, are ignored.
+
+        Each key is a separate delete; use `transact` for an atomic one. After an error, it is safe to repeat the call.
+
+        Args:
+            keys: The keys to delete.
+            consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
+            w: Number of replicas that must acknowledge each delete, or "any" for one durable copy on any node.
+            timeout: Seconds allowed for each key. None uses the store's default.
+
+        Raises:
+            InvalidRequest: `keys` is a single string, or an argument is invalid.
+            KvError: The error of the first key whose delete failed. All keys have been tried.
+        """
+        listed = unique_keys(keys)  # a generator must run on the caller's thread
+        thread, store = self._here()
+        thread.run(store.delete_many(listed, consistency=consistency, w=w, timeout=timeout), timeout, has_effect=True)
 
     @overload
     def transact(
@@ -332,7 +385,7 @@ class Store:
         key: str,
         operations: Operations,
         *,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         operation_id: str | OperationId | None = None,
     ) -> Item | None: ...
 
@@ -341,7 +394,7 @@ class Store:
         self,
         key: Mapping[Key, Operations],
         *,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         operation_id: str | OperationId | None = None,
     ) -> dict[Key, Item | None]: ...
 
@@ -350,7 +403,7 @@ class Store:
         key: Any,
         operations: Operations = (),
         *,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         operation_id: str | OperationId | None = None,
     ) -> Any:
         """Apply operations to one or more keys atomically, with strong consistency.
@@ -385,7 +438,7 @@ class Store:
         work = store.transact(key, operations, timeout=timeout, operation_id=operation_id)
         return thread.run(work, timeout, has_effect=True)
 
-    def atomically(self, function: Callable[[Transaction], T], *, timeout: float | None = None) -> T:
+    def atomically(self, function: Callable[[Transaction], T], *, timeout: Seconds | None = None) -> T:
         """Run `function(tx)` as a serializable transaction, and return its result.
 
         The transaction is optimistic. Its writes are committed atomically if nothing that it read has changed;
@@ -411,6 +464,12 @@ class Store:
         if iscoroutinefunction(function):  # its body would silently never run
             raise InvalidRequest("atomically() of kvclient.sync takes a plain function, not an async one")
         thread, store = self._here()
+        with store._span("atomically"):
+            return self._run_transaction(thread, store, function, timeout)
+
+    def _run_transaction(
+        self, thread: Thread, store: AsyncStore, function: Callable[[Transaction], T], timeout: Seconds | None
+    ) -> T:
         retry_loop = thread.call(lambda: store._txn_retry_loop(timeout))
         try:
             while True:
@@ -428,7 +487,7 @@ class Store:
             with suppress(NotConnected):  # a closed client holds no locks, and the original error matters more
                 thread.call(retry_loop.end)
 
-    def snapshot(self, keys: Iterable[Key], *, timeout: float | None = None) -> dict[Key, Item | None]:
+    def snapshot(self, keys: Iterable[Key], *, timeout: Seconds | None = None) -> dict[Key, Item | None]:
         """Read several keys as of a single point in time, with strong consistency.
 
         Args:
@@ -447,8 +506,7 @@ class Store:
         thread, store = self._here()
         return thread.run(store.snapshot(listed, timeout=timeout), timeout)
 
-    @contextmanager
-    def lock(self, key: str, *, ttl: float, wait: float | None = None, value: Any = None) -> Iterator[Lease]:
+    def lock(self, key: str, *, ttl: Seconds, wait: Seconds | None = None, value: Any = None) -> Lock:
         """Acquire a distributed lock: `with kv.lock("leader", ttl=5) as lease`.
 
         The lock is a lease that the client renews in the background. Check `lease.lost` before each step that requires
@@ -463,7 +521,8 @@ class Store:
                 "holder": value}`.
 
         Returns:
-            A context manager that acquires the lock, provides the `Lease`, and releases the lock on exit.
+            The lock, not yet acquired. As a context manager, it provides the `Lease` and releases the lock on exit. It
+            also has the methods `acquire` and `release`.
 
         Raises:
             LockNotAcquired: Another client held the lock for all of `wait`.
@@ -472,14 +531,80 @@ class Store:
             KvError: The cluster was unavailable when `wait` ended, or rejected a request. If the lock was taken
                 regardless, it expires after `ttl`.
         """
+        return Lock(key, lambda caller: self._hold(lambda store: store._lock(key, ttl, wait, value, caller)))
+
+    def keep_alive(self, key: str, value: V, ttl: Seconds) -> AbstractContextManager[None]:
+        """Make `key` exist while the block runs and this process lives: `with kv.keep_alive("web/1", url, 10)`.
+
+        The client writes the key on entry and after every third of `ttl`, and deletes it on exit. If the key expires
+        during an outage, or another client deletes or changes it, the next write restores it. Unlike `lock`, this
+        excludes no other client, so give each process its own key.
+
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            value: The value, as for `put`.
+            ttl: Seconds after which the key expires if this process dies, stalls or is cut off.
+
+        Returns:
+            A context manager. When it has been entered, the key exists.
+
+        Raises:
+            InvalidRequest: An argument is invalid, or the store holds CRDTs.
+            KvError: The first write failed. Later failures are logged and retried.
+        """
+        return self._hold(lambda store: store.keep_alive(key, value, ttl))
+
+    @contextmanager
+    def _hold(self, make: Callable[[AsyncStore], AbstractAsyncContextManager[T]]) -> Iterator[T]:
+        """Enter and leave an async context manager on the background thread."""
         thread, store = self._here()
-        caller = threading.current_thread()
-        held = thread.call(lambda: store._lock(key, ttl, wait, value, caller))
-        lease = thread.run(_entered(held), has_effect=True)
+        held = thread.call(lambda: make(store))
+        entered = thread.run(_entered(held), has_effect=True)
         try:
-            yield lease
+            yield entered
         finally:
             thread.run(_left(held), has_effect=True)
+
+
+class Lock(ContextDecorator):
+    """A distributed lock, from `Store.lock`. Use it in a `with` statement, or call `acquire` and `release`.
+
+    Keep a reference to this object while you hold the lock. It can be used again after a release.
+    """
+
+    def __init__(self, key: str, hold: Callable[[object], AbstractContextManager[Lease]]) -> None:
+        self._hold = hold
+        self._holds: Holds[AbstractContextManager[Lease]] = Holds(key)
+
+    def acquire(self) -> Lease:
+        """Wait for the lock for as long as `wait` allows, and renew it in the background until `release`.
+
+        Returns:
+            The lease, with the fencing token.
+
+        Raises:
+            LockNotAcquired: Another client held the lock for all of `wait`.
+            KvError: As for `Store.lock`.
+        """
+        caller = threading.current_thread()
+        hold = self._hold(caller)
+        lease = hold.__enter__()
+        self._holds.add(caller, hold)
+        return lease
+
+    def release(self) -> None:
+        """Release the lock. It is not an error if the lease has been lost in the meantime.
+
+        Raises:
+            InvalidRequest: The lock was not acquired through this object, or has already been released.
+        """
+        self._holds.pop(threading.current_thread()).__exit__(None, None, None)
+
+    def __enter__(self) -> Lease:
+        return self.acquire()
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
 
 
 class Transaction:
@@ -539,7 +664,7 @@ class Transaction:
         """
         return self._thread.run(self._async.get_many(unique_keys(keys), check=check))
 
-    def put(self, key: str, value: Any, *, ttl: Ttl | None = None) -> None:
+    def put(self, key: str, value: Any, *, ttl: PutTtl | None = None) -> None:
         """Buffer a write of `value` to `key`, to be applied at commit.
 
         If the transaction has read the key, the commit requires it to be unchanged. Otherwise the write is
@@ -548,7 +673,8 @@ class Transaction:
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
             value: `bytes` or a JSON-compatible value.
-            ttl: Seconds until the key expires, or "never". None uses the store's default.
+            ttl: Seconds until the key expires, "never", or "keep" for the key's current expiry. None uses the store's
+                default.
 
         Raises:
             InvalidRequest: An argument is invalid, or the transaction has ended.
@@ -588,6 +714,12 @@ class Session(Store):
         thread, session = self._here()
         return thread.call(lambda: cast(aio.Session, session).token)
 
+    @overload
+    def store(self, name: str, *, model: type[T], **options: Unpack[StoreOptions]) -> Store[T]: ...
+
+    @overload
+    def store(self, name: str, *, model: None = None, **options: Unpack[StoreOptions]) -> Store: ...
+
     def store(
         self,
         name: str,
@@ -597,10 +729,11 @@ class Session(Store):
         r: int | None = None,
         w: Copies | None = None,
         ttl: Ttl | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         exactly_once: bool | None = None,
-        max_age: float | None = None,
+        max_age: Seconds | None = None,
         merge: Callable[[list[Any]], Any] | None = None,
+        model: type[Any] | None = None,
     ) -> Store:
         """Return a handle for the store `name`, with its own default options.
 
@@ -619,6 +752,8 @@ class Session(Store):
             merge: For a siblings store, a function that reduces concurrently written values (latest last) to one.
                 Without it, `Item.value` is the latest sibling. The function runs on the client's background thread and
                 must not block.
+            model: A dataclass, attrs class, `TypedDict`, msgspec struct or pydantic model. Values are then instances of
+                it, which are stored as plain JSON and validated when they are written and when `Item.value` is read.
 
         Returns:
             The store. Options that are None are inherited from the client, and then from the cluster's settings for the
@@ -630,11 +765,13 @@ class Session(Store):
         options: dict[str, Any] = {"consistency": consistency, "concurrency": concurrency, "r": r, "w": w}
         options |= {"ttl": ttl, "timeout": timeout, "exactly_once": exactly_once, "max_age": max_age, "merge": merge}
         session = cast(Callable[[aio.Kv], aio.Session], self._find)
-        return Store(self._shared, lambda kv: session(kv).store(name, **options))
+        return Store(
+            self._shared, lambda kv: session(kv).store(name, model=model, **options), name, is_lazy=self._is_lazy
+        )
 
 
 class Kv(Session):
-    """A connected blocking client, which is also the store "default".
+    """A connected blocking client, which is also the store "default", or the store that its URL names.
 
     Create one with `connect`. Any number of threads may share it.
     """
@@ -652,9 +789,9 @@ class Kv(Session):
         Raises:
             InvalidRequest: `token` is not a string.
         """
-        return Session(self._shared, cache(lambda kv: kv.session(token)))
+        return Session(self._shared, cache(lambda kv: kv.session(token)), self._name, is_lazy=self._is_lazy)
 
-    def new_operation_id(self, *, timeout: float | None = None) -> OperationId:
+    def new_operation_id(self, *, timeout: Seconds | None = None) -> OperationId:
         """Create an idempotency key for a write that may have to be retried, possibly by another process.
 
         Pass the id, or `str(id)`, as `operation_id=`. Save the string before you make the call. The write can be
@@ -682,7 +819,9 @@ class Kv(Session):
     stores = _blocking(aio.Kv.stores)
     status = _blocking(aio.Kv.status)
 
-    def health(self, stores: Iterable[str] = (aio.DEFAULT_STORE,), *, timeout: float = aio.HEALTH_TIMEOUT_S) -> Health:
+    def health(
+        self, stores: Iterable[str] = (aio.DEFAULT_STORE,), *, timeout: Seconds = aio.HEALTH_TIMEOUT_S
+    ) -> Health:
         """Check whether every key of the given stores currently has a quorum for reads and writes.
 
         This queries every node, so do not call it before each request; cache the result for a second.

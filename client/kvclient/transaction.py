@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from kvclient.options import Ttl
+from kvclient.options import PutTtl, Ttl
 
 OPERATIONS_MAX: Final = 4096
 """Maximum operations per transaction, over all keys. Dapr deletes all rows of a finished workflow in one
@@ -23,13 +23,14 @@ class Put:
         etag: Require this to be the key's current ETag.
         create: Require that the key does not exist. If both this and `etag` are None, the store's `concurrency`
             applies, so a first-write store requires that the key does not exist.
-        ttl: Seconds until the key expires, or "never". None uses the store's default.
+        ttl: Seconds until the key expires, "never", or "keep" for the key's current expiry. None uses the store's
+            default.
     """
 
     value: Any
     etag: str | None = None
     create: bool | None = None
-    ttl: Ttl | None = None
+    ttl: PutTtl | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from kvclient import Concurrency, Consistency, InvalidRequest, RawJson, Ttl
 from kvclient.options import key_bytes
@@ -97,7 +97,7 @@ def parse_concurrency(*values: str | None) -> Concurrency | None:
     return chosen
 
 
-def parse_ttl(metadata: Mapping[str, str], call: Call, store: str, key: str) -> Ttl | None:
+def parse_ttl(metadata: Mapping[str, str], call: Call, store: str, key: str) -> float | Literal["never"] | None:
     """Return the TTL that `metadata` specifies, or None if it has none. Raises StateError if it is invalid.
 
     -1, 0 and "" all mean "never", even if the store has a default TTL.

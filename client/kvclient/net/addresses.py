@@ -49,7 +49,9 @@ def parse_seeds(where: str | os.PathLike[str] | Iterable[str]) -> Seeds:
     try:
         addresses = tuple(dict.fromkeys(_address(text) for text in where))
     except TypeError as error:
-        raise InvalidRequest(f"expected host:port addresses or a path to cluster.toml, not {where!r:.80}") from error
+        raise InvalidRequest(
+            f"expected host:port addresses or a path to cluster.toml, not {type(where).__name__}"
+        ) from error
     if not addresses:
         raise InvalidRequest("no address given: pass at least one node as host:port")
     return Seeds(addresses, "")
@@ -57,7 +59,9 @@ def parse_seeds(where: str | os.PathLike[str] | Iterable[str]) -> Seeds:
 
 def _address(text: object) -> Address:
     if not isinstance(text, str):
-        raise InvalidRequest(f"an address must be str, not {text!r:.80}")
+        raise InvalidRequest(f"an address must be str, not {type(text).__name__}")
+    if "://" in text or "@" in text or "?" in text:  # not quoted, because it may contain a token
+        raise InvalidRequest("expected host:port, not a URL: pass a URL on its own, with all hosts in it")
     if "/" in text:
         raise InvalidRequest(f"invalid address {text!r:.80}: use host:port, without a scheme or a path")
     host, colon, port = text.strip().rpartition(":")

@@ -28,7 +28,7 @@ from kvclient.ops import retry, transact
 from kvclient.ops.batch import each, unique_keys
 from kvclient.ops.transact import KeySteps, Step
 from kvclient.ops.update import RACE_PAUSE_S
-from kvclient.options import Ttl
+from kvclient.options import PutTtl
 from kvclient.state.session import SessionVersions
 from kvclient.transaction import Delete, Operation, Put
 from kvclient.wire.messages import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, KEEP, Get
@@ -83,8 +83,8 @@ class _Touched:
         """The item that the transaction function sees: its own write if there is one, otherwise the value read."""
         written = self.part.last_write
         if written is None:
-            return item_from_body(self.part.key, self.body or b"")
-        return Item(self.part.key, NO_VERSION, written.content, 0, 0) if written.content else None
+            return self.part.typed(item_from_body(self.part.key, self.body or b""))
+        return self.part.typed(Item(self.part.key, NO_VERSION, written.content, 0, 0) if written.content else None)
 
     @property
     def sent(self) -> KeySteps:
@@ -170,7 +170,7 @@ class Transaction:
         """
         return _unwrap(await each(unique_keys(keys), partial(self.get, check=check)))
 
-    def put(self, key: str, value: Any, *, ttl: Ttl | None = None) -> None:
+    def put(self, key: str, value: Any, *, ttl: PutTtl | None = None) -> None:
         """Buffer a write of `value` to `key`, to be applied at commit.
 
         If the transaction has read the key, the commit requires it to be unchanged. Otherwise the write is
@@ -179,7 +179,8 @@ class Transaction:
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
             value: `bytes` or a JSON-compatible value.
-            ttl: Seconds until the key expires, or "never". None uses the store's default.
+            ttl: Seconds until the key expires, "never", or "keep" for the key's current expiry. None uses the store's
+                default.
 
         Raises:
             InvalidRequest: An argument is invalid, or the transaction has ended.

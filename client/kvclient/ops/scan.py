@@ -33,6 +33,7 @@ from kvclient.wire.messages import (
     MIN_VERSION_UNDECIDED,
     MORE_AFTER_CURSOR,
     SCAN_COMPLETE,
+    SCAN_HEADERS,
     SCAN_STEPS,
     SCAN_UNDECIDED,
     SCAN_VALUES,
@@ -90,6 +91,19 @@ async def pages(
                 raise result
         items = [item_from_body(key, body) if body else found[key] for key, body in rows]
         yield [item for item in items if isinstance(item, Item)]
+
+
+async def headers(
+    cluster: ConnectionPool, store: str, prefix: str, timeout_s: float, *, complete: bool
+) -> AsyncIterator[list[_Row]]:
+    """Yield pages of the keys under `prefix` without their values, leaving out internal keys (R107).
+
+    In a complete scan, a key with an empty header needs a strong read. Otherwise all headers are empty.
+    """
+    options = SCAN_VALUES | SCAN_HEADERS | SCAN_COMPLETE if complete else 0
+    listing = _Scan(cluster, store, prefix, options, None, timeout_s, cluster.table.settings(store).type != "value")
+    async for rows in listing.rows(""):
+        yield listing.listed(rows)
 
 
 async def stores(

@@ -14,11 +14,12 @@ import msgpack  # type: ignore[import-untyped]
 from kvclient import content as contents
 from kvclient.errors import InvalidRequest
 from kvclient.item import Item
+from kvclient.model import Model
 from kvclient.net.pool import ConnectionPool
 from kvclient.operation_ids import OperationId
 from kvclient.ops import add, results, write
 from kvclient.ops.write import Mutation
-from kvclient.options import etag_on_wire, parse_ttl_ms
+from kvclient.options import etag_on_wire, parse_put_ttl, parse_ttl_ms
 from kvclient.state.session import SessionVersions
 from kvclient.transaction import OPERATIONS_MAX, Add, Check, Delete, Operation, Operations, Put
 from kvclient.wire.messages import (
@@ -30,7 +31,9 @@ from kvclient.wire.messages import (
     DELETE,
     KEEP,
     MIN_VERSION_ATOMIC,
+    MIN_VERSION_EXPIRY,
     PUT,
+    PUT_KEEP_TTL,
     TRANSACT,
     Applied,
     Committed,
@@ -39,6 +42,7 @@ from kvclient.wire.messages import (
 )
 
 Step = tuple[int, int, str, bytes, int]
+_MIN_VERSIONS = {ADD: add.VERSION, KEEP: MIN_VERSION_ATOMIC, PUT_KEEP_TTL: MIN_VERSION_EXPIRY}
 
 
 class KeySteps(NamedTuple):
@@ -49,6 +53,11 @@ class KeySteps(NamedTuple):
     key: str
     name: bytes
     steps: Sequence[Step]
+    model: Model | None = None
+
+    def typed(self, item: Item | None) -> Item | None:
+        """Return an item of this key as the caller expects it: with a typed value if the key's store has a model."""
+        return item if item is None or self.model is None else self.model.typed(item)
 
     @property
     def last_write(self) -> Mutation | None:
@@ -94,30 +103,32 @@ async def run(
     _check(parts, sum(len(name) + len(steps) for name, steps in packed), cluster.table.value_bytes_max)
     (name, steps), *others = packed
     outcome: Committed | ConflictAt
+    actions = {action for part in sent for action, *_ in part.steps}
+    version = max(_MIN_VERSIONS.get(action, 1) for action in actions)
+    kept_expiry_ms = 0  # the reply to a multi-key transaction does not have it
     if others:
-        change = Mutation(name, ATOMIC, CHECK_NONE, "", b"", 0, 0, MIN_VERSION_ATOMIC, packed, since_s)
+        change = Mutation(name, ATOMIC, CHECK_NONE, "", b"", 0, 0, max(version, MIN_VERSION_ATOMIC), packed, since_s)
         outcome, issued_at_ms = await write.commit(cluster, change, timeout_s, operation_id)
     else:
-        actions = {action for action, *_ in sent[0].steps}
-        version = MIN_VERSION_ATOMIC if KEEP in actions else add.VERSION if ADD in actions else 1
         change = Mutation(name, TRANSACT, CHECK_NONE, "", steps, 0, version=version)
         reply, issued_at_ms = await write.mutate(cluster, change, timeout_s, operation_id)
         outcome = ConflictAt(0, 0, reply.body) if isinstance(reply, Conflict) else Committed(0, [reply.version])
+        kept_expiry_ms = 0 if isinstance(reply, Conflict) else reply.kept_expiry_ms()
     if isinstance(outcome, ConflictAt):
         lost = sent[outcome.position]
         # With several steps, the reply does not identify the one that failed.
         check, etag = lost.steps[0][1:3] if len(lost.steps) == 1 else (CHECK_NONE, "")
         pending = change._replace(name=lost.name, check=check, etag=etag)
         mismatch = results.mismatch(seen, lost.key, pending, Conflict(0, outcome.body))
-        mismatch.key = lost.label
+        mismatch.key, mismatch.current = lost.label, lost.typed(mismatch.current)
         raise mismatch
     versions = {part.name: version for part, version in zip(sent, outcome.versions, strict=True)}
     made: dict[Any, Item | None] = {}
     for part in parts:
         if (last_write := part.last_write) is not None:
-            applied = Applied(0, versions[part.name], 0)
+            applied = Applied(0, versions[part.name], kept_expiry_ms)
             item = results.item_applied(seen, part.key, last_write, applied, issued_at_ms)
-            made[part.label] = item if last_write.content else None
+            made[part.label] = part.typed(item) if last_write.content else None
     return made
 
 
@@ -144,12 +155,14 @@ def _step(operation: Operation, ttl_ms: int, is_first_write: bool) -> Step:
         return DELETE, _select_check(operation.etag, create=False), etag_on_wire(operation.etag), b"", 0
     if not isinstance(operation, Put | Add):
         raise InvalidRequest(f"an operation must be kvclient.Put, Delete, Add or Check, not {operation!r:.80}")
-    ttl_ms = ttl_ms if operation.ttl is None else parse_ttl_ms(operation.ttl)
     if isinstance(operation, Add):
+        ttl_ms = ttl_ms if operation.ttl is None else parse_ttl_ms(operation.ttl)
         return ADD, CHECK_NONE, "", add.make_operand(operation.amount, operation.least), ttl_ms
     create = is_first_write and operation.etag is None if operation.create is None else operation.create
     check = _select_check(operation.etag, create=create)
-    return PUT, check, etag_on_wire(operation.etag), contents.encode(operation.value), ttl_ms
+    ttl_ms, is_kept = parse_put_ttl(operation.ttl, ttl_ms)
+    action = PUT_KEEP_TTL if is_kept else PUT
+    return action, check, etag_on_wire(operation.etag), contents.encode(operation.value), ttl_ms
 
 
 def _select_check(etag: str | None, *, create: bool) -> int:

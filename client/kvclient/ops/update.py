@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import copy
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from types import CoroutineType
 from typing import Any, Final
@@ -27,7 +27,7 @@ from kvclient.net.pool import ConnectionPool
 from kvclient.operation_ids import OperationId, parse_operation_id
 from kvclient.ops import results, write
 from kvclient.ops.write import Mutation
-from kvclient.wire.messages import CHECK_ABSENT, CHECK_ETAG, DELETE, PUT, Applied
+from kvclient.wire.messages import CHECK_ABSENT, CHECK_ETAG, DELETE, MIN_VERSION_EXPIRY, PUT, PUT_KEEP_TTL, Applied
 from kvclient.wire.values import Version
 
 RACE_PAUSE_S: Final = 0.008
@@ -49,6 +49,8 @@ class Update:
     r: int | None
     ttl_ms: int
     timeout_s: float
+    keeps_ttl: bool = False
+    """Whether `ttl_ms` applies only if the call creates the key (R106)."""
 
     def __post_init__(self) -> None:
         loop = asyncio.get_running_loop()
@@ -84,10 +86,22 @@ class Update:
         self.made = self.encode(made)
         return self.made
 
-    def change(self, base: Item | None) -> Mutation:
-        """Return the write of the function's result, conditional on the key still being `base`."""
+    def change(self, base: Item | None, earlier: Sequence[Update] = ()) -> Mutation:
+        """Return the write of the function's result, conditional on the key still being `base`.
+
+        `earlier` are the calls before this one that share the write. A kept expiry is the one that they leave.
+        """
         check, etag = (CHECK_ABSENT, "") if base is None else (CHECK_ETAG, base.etag)
-        return Mutation(self.name, PUT, check, etag, self.made, self.ttl_ms)
+        timer = next((call for call in (self, *reversed(earlier)) if not call.keeps_ttl), None)
+        if timer is None and base is not None:
+            return Mutation(self.name, PUT_KEEP_TTL, check, etag, self.made, 0, version=MIN_VERSION_EXPIRY)
+        return Mutation(self.name, PUT, check, etag, self.made, (timer or (*earlier, self)[0]).ttl_ms)
+
+    def expiry_after(self, before_ms: int | None, issued_at_ms: int) -> int:
+        """Return the key's expiry after this call, given the one before it, which is None for a missing key."""
+        if self.keeps_ttl and before_ms is not None:
+            return before_ms
+        return issued_at_ms + self.ttl_ms if self.ttl_ms else 0
 
     def end(self, outcome: Item | BaseException) -> None:
         """Complete the call with an item or an exception, unless it has already ended."""

@@ -26,7 +26,7 @@ from typing import Final
 
 from kvclient import runtime
 from kvclient.errors import EtagMismatch, KvError, Overloaded
-from kvclient.item import Item, item_content
+from kvclient.item import Item, item_content, item_expires_ms
 from kvclient.net.pool import ConnectionPool
 from kvclient.operation_ids import OperationId
 from kvclient.ops import results, write
@@ -186,7 +186,7 @@ class _Key:
         if not made:
             self._raise(calls)
             return
-        change = made[-1].change(self._base)
+        change = made[-1].change(self._base, made[:-1])
         self._sent += 1
         began_s = self._loop.time()
         try:
@@ -223,12 +223,17 @@ class _Key:
     def _win(self, calls: list[Update], version: Version, issued_at_ms: int) -> None:
         """After a successful write, complete each call with its own item or exception."""
         item: Item | None = None
+        expiries: dict[Update, int] = {}
+        expires_ms = None if self._base is None else item_expires_ms(self._base)
+        for call in calls:
+            if call.raised is None:
+                expires_ms = expiries[call] = call.expiry_after(expires_ms, issued_at_ms)
         for place, call in enumerate(reversed(calls)):
             if call.raised is not None:
                 call.end(call.raised)
                 continue
             own = version if item is None else version_before(version, place)
-            made = Item(call.key, own, call.made, issued_at_ms + call.ttl_ms if call.ttl_ms else 0, issued_at_ms)
+            made = Item(call.key, own, call.made, expiries[call], issued_at_ms)
             call.end(made)
             item = item or made
         self._know(item)

@@ -1,7 +1,7 @@
 """The mutable state of one key during a Paxos round, and how an operation's steps change it.
 
-This module evaluates preconditions and computes new versions and contents (R7, R72, R87, R106). An operation's steps are
-applied all or nothing. Deduplication, deadlines and locks are checked by `change` and `kvnode.core.txn.participant`.
+This module evaluates preconditions and computes new versions and contents (R7, R72, R87, R106). An operation's steps
+are applied all or nothing. Deduplication, deadlines and locks are checked by `change` and `txn.participant`.
 """
 
 from __future__ import annotations

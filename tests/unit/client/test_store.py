@@ -282,7 +282,7 @@ async def test_calls_from_another_event_loop_are_rejected_before_sending(cluster
 async def test_common_usage_mistakes_raise_errors_with_a_remedy(cluster: Any, kv: kvclient.Kv) -> None:
     with pytest.raises(kvclient.InvalidRequest, match="mapping of keys to values"):
         await kv.put_many([("k", 1)])  # type: ignore[arg-type]
-    with pytest.raises(kvclient.InvalidRequest, match="without a scheme"):
+    with pytest.raises(kvclient.InvalidRequest, match="does not start with kvnode:"):
         kvclient.connect(f"http://{cluster.nodes[0].address}")
     with pytest.raises(AttributeError, match="async with"):
         kvclient.connect(cluster.nodes[0].address).get("k")

@@ -1,0 +1,248 @@
+"""Lazy clients: proxies that connect at their first call, once in each process and event loop.
+
+A real client belongs to the loop on which it connected. A proxy has no loop, so it can be created at import time and
+before a fork. `forward` derives its methods from the real classes; each calls the client of the running loop.
+
+If connecting fails, the calls that were waiting for it fail, and the next call tries again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from copy import copy
+from functools import wraps
+from typing import Any, NoReturn, Self
+
+from kvclient.errors import KvError, NotConnected
+from kvclient.ops.lock_handle import Lock
+from kvclient.options import store_prefix
+from kvclient.store import NOT_PICKLED, Store
+
+_CLOSED = "the client is closed: connect again"
+
+
+class _Clients:
+    """The real clients behind one lazy client, by process id and event loop."""
+
+    def __init__(self, connect: Callable[[], Awaitable[Any]]) -> None:
+        self._connect = connect
+        self._tasks: dict[tuple[int, asyncio.AbstractEventLoop], asyncio.Task[Any]] = {}
+        """A forked child keeps its parent's entries, so that garbage collection never closes the parent's sockets."""
+        self._is_closed = False
+
+    def connected(self) -> Any:
+        """Return the client of the running loop, or None if there is none yet."""
+        try:
+            task = self._tasks.get((os.getpid(), asyncio.get_running_loop()))
+        except RuntimeError:
+            return None
+        return task.result() if task is not None and task.done() and not _has_failed(task) else None
+
+    async def get(self) -> Any:
+        """Return the client of the running loop, connecting first if necessary."""
+        if self._is_closed:
+            raise NotConnected(_CLOSED)
+        process, loop = place = os.getpid(), asyncio.get_running_loop()
+        task = self._tasks.get(place)
+        if task is None or _has_failed(task):
+            for ended in [each for each in list(self._tasks) if each[0] == process and each[1].is_closed()]:
+                self._tasks.pop(ended, None)
+            task = self._tasks[place] = loop.create_task(self._open())
+            task.add_done_callback(_has_failed)  # retrieves the error, in case every caller has been cancelled
+        if not task.done():
+            await asyncio.wait((task,))  # a cancelled caller must not cancel it for the others
+        if task.cancelled():
+            raise NotConnected(_CLOSED)
+        if isinstance(error := task.exception(), KvError):
+            raise copy(error) from error.__cause__
+        return task.result()
+
+    async def _open(self) -> Any:
+        return await self._connect()
+
+    async def close(self) -> None:
+        """Close the client of the running loop, and signal those of this process's other loops to close."""
+        self._is_closed = True
+        own = None
+        for process, loop in list(self._tasks):
+            if process != os.getpid() or (task := self._tasks.pop((process, loop), None)) is None:
+                continue
+            if loop is asyncio.get_running_loop():
+                own = task
+            elif loop.is_running():
+                asyncio.run_coroutine_threadsafe(_close(task), loop)
+        if own is not None:
+            await _close(own)
+
+
+def _has_failed(task: asyncio.Task[Any]) -> bool:
+    return task.done() and (task.cancelled() or task.exception() is not None)
+
+
+async def _close(task: asyncio.Task[Any]) -> None:
+    task.cancel()
+    await asyncio.wait((task,))
+    if not _has_failed(task):
+        await task.result().close()
+
+
+class LazyStore:
+    """Stands in for a `Store`."""
+
+    def __init__(self, clients: _Clients, name: str, find: Callable[[Any], Any]) -> None:
+        """`find` returns the real store of a connected client, and is called once for each client."""
+        self._clients = clients
+        self._find = find
+        self._found: tuple[Any, Any] = None, None
+        self.name = name
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.name!r})"
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(NOT_PICKLED)
+
+    def __getattr__(self, name: str) -> Any:
+        """Forward what cannot wait for a connection, such as the property `type`."""
+        if name.startswith("_") or not hasattr(Store, name):
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+        if (kv := self._clients.connected()) is None:
+            raise NotConnected(f"{name} is not available before a lazy client has connected: `await kv` first")
+        return getattr(self._of(kv), name)
+
+    def _of(self, kv: Any) -> Any:
+        found = self._found
+        if found[0] is not kv:
+            found = self._found = kv, self._find(kv)
+        return found[1]
+
+    async def _real(self) -> Any:
+        return self._of(await self._clients.get())
+
+    def lock(self, key: str, **options: Any) -> Lock:
+        """Return a lock that connects when it is acquired."""
+        return Lock(key, lambda: self._enter("lock", key, **options))
+
+    def keep_alive(self, *arguments: Any, **options: Any) -> AbstractAsyncContextManager[None]:
+        """Return a context that connects when it is entered."""
+        return self._enter("keep_alive", *arguments, **options)
+
+    def watch_prefix(self, *arguments: Any, **options: Any) -> _LazyPrefixWatch:
+        """Return a prefix watch that connects when it is first iterated."""
+        return _LazyPrefixWatch(self._real, lambda store: store.watch_prefix(*arguments, **options))
+
+    @asynccontextmanager
+    async def _enter(self, method: str, /, *arguments: Any, **options: Any) -> AsyncIterator[Any]:
+        async with getattr(await self._real(), method)(*arguments, **options) as entered:
+            yield entered
+
+
+class _LazyPrefixWatch:
+    """Stands in for a `PrefixWatch`, which can continue after an exception, unlike a generator."""
+
+    def __init__(self, store: Callable[[], Awaitable[Any]], start: Callable[[Any], Any]) -> None:
+        self._store, self._start = store, start
+        self._watch: Any = None
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Any:
+        if self._watch is None:
+            self._watch = self._start(await self._store())
+        return await anext(self._watch)
+
+    async def aclose(self) -> None:
+        if self._watch is not None:
+            await self._watch.aclose()
+
+
+class LazySession(LazyStore):
+    """Stands in for a `Session`."""
+
+    def store(self, name: str, **options: Any) -> LazyStore:
+        """Return a lazy store. Its options are validated at its first call."""
+        store_prefix(name)
+        return LazyStore(self._clients, name, lambda kv: self._of(kv).store(name, **options))
+
+
+class LazyKv(LazySession):
+    """Stands in for a `Kv`. Awaiting it connects at once."""
+
+    def session(self, token: str | None = None) -> LazySession:
+        """Return a lazy session. Each process and event loop starts it from `token`."""
+        return _LazyResumed(self._clients, self.name, token)
+
+    async def close(self) -> None:
+        """Close the connections of this process."""
+        await self._clients.close()
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        yield from self._clients.get().__await__()
+        return self
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    def __getattr__(self, name: str) -> Any:
+        if name != "new_operation_id":
+            return super().__getattr__(name)
+        if (kv := self._clients.connected()) is None:
+            raise NotConnected("an operation id needs the cluster's time: `await kv` first to connect a lazy client")
+        return kv.new_operation_id
+
+
+class _LazyResumed(LazySession):
+    def __init__(self, clients: _Clients, name: str, token: str | None) -> None:
+        super().__init__(clients, name, lambda kv: kv.session(token))
+        self._token = token or ""
+
+    def _of(self, kv: Any) -> Any:
+        found = self._found
+        if found[0] is not kv:  # carry over what the session has observed through another client
+            found = self._found = kv, kv.session(self.token or None)
+        return found[1]
+
+    @property
+    def token(self) -> str:
+        """The session's state."""
+        session = self._found[1]
+        return self._token if session is None else str(session.token)
+
+
+def forward(real: type, proxy: type) -> None:
+    """Give `proxy` each public coroutine and async iterator of `real` that it lacks."""
+    for name, method in inspect.getmembers(real, inspect.isfunction):
+        if name.startswith("_") or hasattr(proxy, name):
+            continue
+        if inspect.iscoroutinefunction(method):
+            setattr(proxy, name, wraps(method)(_call(name)))
+        elif method.__annotations__["return"].startswith("AsyncIterator"):
+            setattr(proxy, name, wraps(method)(_iterate(name)))
+
+
+def _call(name: str) -> Callable[..., Any]:
+    async def call(self: LazyStore, /, *arguments: Any, **options: Any) -> Any:
+        return await getattr(await self._real(), name)(*arguments, **options)
+
+    return call
+
+
+def _iterate(name: str) -> Callable[..., Any]:
+    async def iterate(self: LazyStore, /, *arguments: Any, **options: Any) -> AsyncIterator[Any]:
+        async for each in getattr(await self._real(), name)(*arguments, **options):
+            yield each
+
+    return iterate
+
+
+def lazy_client(connect: Callable[[], Awaitable[Any]], store: str) -> LazyKv:
+    """Return a proxy for the `Kv` that `connect` gives, whose own store is `store`."""
+    return LazyKv(_Clients(connect), store, lambda kv: kv)

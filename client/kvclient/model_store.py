@@ -1,0 +1,116 @@
+"""`ModelStore`: a store whose values are instances of a model class. The conversion is in `model`."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from dataclasses import dataclass, replace
+from functools import wraps
+from typing import Any
+
+import msgspec
+
+from kvclient.errors import EtagMismatch, InvalidRequest, OperationRefused
+from kvclient.item import Item
+from kvclient.model import Model
+from kvclient.net.pool import ConnectionPool
+from kvclient.ops.transact import KeySteps
+from kvclient.ops.update_queue import UpdateQueue
+from kvclient.options import Options
+from kvclient.state.session import SessionVersions
+from kvclient.store import Store
+from kvclient.transaction import Operations, Put
+
+
+@dataclass
+class _Default:
+    """Marks the `default` of an update, which is already an instance, unlike a stored value."""
+
+    value: Any
+
+
+def _typed_call(call: Callable[..., Coroutine[Any, Any, Any]]) -> Any:
+    """Wrap a method of `Store` so that the items that it returns or raises have typed values."""
+
+    @wraps(call)
+    async def typed(self: ModelStore, *arguments: Any, **options: Any) -> Any:
+        try:
+            return self._typed(await call(self, *arguments, **options))
+        except (EtagMismatch, OperationRefused) as error:
+            self._typed(error)
+            raise
+
+    return typed
+
+
+def _typed_iterator(call: Callable[..., AsyncIterator[Any]]) -> Any:
+    """Wrap a method of `Store` so that the items that it yields have typed values."""
+
+    @wraps(call)
+    def typed(self: ModelStore, *arguments: Any, **options: Any) -> AsyncIterator[Any]:
+        return (self._typed(each) async for each in call(self, *arguments, **options))
+
+    return typed
+
+
+class ModelStore(Store):
+    """The store that `kv.store(name, model=...)` returns. Locks, and other stores in a transaction, stay untyped."""
+
+    def __init__(
+        self,
+        cluster: ConnectionPool,
+        updates: UpdateQueue,
+        name: str,
+        options: Options,
+        seen: SessionVersions,
+        model: Model,
+    ) -> None:
+        super().__init__(cluster, updates, name, options, seen)
+        self._model = model
+
+    get = _typed_call(Store.get)
+    get_many = _typed_call(Store.get_many)
+    put = _typed_call(Store.put)
+    put_many = _typed_call(Store.put_many)
+    pop = _typed_call(Store.pop)
+    delete = _typed_call(Store.delete)
+    scan = _typed_iterator(Store.scan)
+    watch = _typed_iterator(Store.watch)
+
+    async def update(self, key: str, function: Callable[[Any], Any], *, default: Any = None, **options: Any) -> Item:
+        """Run `Store.update` with a function that takes and returns an instance of the model."""
+
+        def on_plain(value: Any) -> Any:
+            if isinstance(value, _Default):
+                return self._model.to_json(function(value.value))
+            if isinstance(value, bytes):
+                raise InvalidRequest(
+                    f"the value of {key!r:.80} is bytes, not a {self._model.name}: replace it with put"
+                )
+            return self._model.to_json(function(self._model.from_json(key, msgspec.json.encode(value))))
+
+        return self._model.typed(await self._plain().update(key, on_plain, default=_Default(default), **options))
+
+    def _typed(self, result: Any) -> Any:
+        """Return `result` with typed values in the items that it contains."""
+        if isinstance(result, Item):
+            return self._model.typed(result)
+        if isinstance(result, dict):
+            return {key: self._typed(each) for key, each in result.items()}
+        if isinstance(result, EtagMismatch | OperationRefused):
+            result.current = self._typed(result.current)
+        return result
+
+    def _plain(self) -> Store:
+        return Store(self._cluster, self._updates, self._name, self._options, self._seen)
+
+    def _encode(self, value: Any) -> bytes:
+        return super()._encode(self._model.to_json(value))
+
+    def _part(self, label: Any, operations: Operations = ()) -> KeySteps:
+        if isinstance(label, tuple) and label[:1] != (self._name,):
+            return super()._part(label, operations)
+        plain = [
+            replace(each, value=self._model.to_json(each.value)) if isinstance(each, Put) else each
+            for each in (operations if isinstance(operations, Sequence) else (operations,))
+        ]
+        return super()._part(label, plain)._replace(model=self._model)

@@ -1,0 +1,108 @@
+"""A key that exists while its owner runs: a heartbeat that rewrites the key with a TTL, as in service registries.
+
+Unlike a lock, the key is not exclusive and is never lost for good: if it expires during an outage or is deleted, the
+next heartbeat creates it again. Heartbeats are strong writes, so that one cannot overtake the final delete.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import Final
+
+from kvclient.errors import KvError, NotConnected
+from kvclient.item import item_content
+from kvclient.net.pool import ConnectionPool
+from kvclient.ops import results, write
+from kvclient.ops.write import Mutation
+from kvclient.state.session import SessionVersions
+from kvclient.wire.messages import CHECK_ETAG, DELETE, Conflict
+from kvclient.wire.values import format_etag
+
+BEATS_PER_TTL: Final = 3
+RETRIES_PER_TTL: Final = 10
+
+_log = logging.getLogger(__name__)
+
+
+@asynccontextmanager
+async def hold(
+    cluster: ConnectionPool, seen: SessionVersions, key: str, put: Mutation, timeout_s: float
+) -> AsyncIterator[None]:
+    """Repeat the unconditional write `put` for the duration of the context, and then delete the key."""
+    heartbeat = _Heartbeat(cluster, seen, key, put, timeout_s)
+    task = cluster.start(heartbeat.run())
+    cluster.leases[task] = heartbeat.stopped.set  # closing the client deletes the key too
+    task.add_done_callback(cluster.leases.pop)
+    try:
+        if (error := await asyncio.shield(heartbeat.started)) is not None:
+            raise error
+        yield
+    finally:
+        heartbeat.stopped.set()
+        await asyncio.wait((task,))
+
+
+class _Heartbeat:
+    def __init__(
+        self, cluster: ConnectionPool, seen: SessionVersions, key: str, put: Mutation, timeout_s: float
+    ) -> None:
+        self._cluster, self._seen, self._key, self._put = cluster, seen, key, put
+        self._timeout_s = timeout_s
+        self._etag = ""
+        self._is_in_doubt = False
+        """Whether a write after the one that returned `_etag` may have been applied."""
+        self.started: asyncio.Future[KvError | None] = cluster.loop.create_future()
+        self.stopped = asyncio.Event()
+
+    async def run(self) -> None:
+        """Write the key until `stopped` is set, and then delete it. A failure of the first write ends the task."""
+        error: KvError = NotConnected("the client is closed: connect again")
+        try:
+            await self._write()
+            self.started.set_result(None)
+            await self._repeat()
+            await self._delete()
+        except KvError as failure:  # if it was the delete that failed, the key expires instead
+            error = failure
+        finally:
+            if not self.started.done():
+                self.started.set_result(error)
+
+    async def _repeat(self) -> None:
+        ttl_s, loop = self._put.ttl_ms / 1000, self._cluster.loop
+        due_s, was_failing = loop.time() + ttl_s / BEATS_PER_TTL, False
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(due_s):
+                    await self.stopped.wait()
+            if self.stopped.is_set():
+                return
+            try:
+                due_s = loop.time() + ttl_s / BEATS_PER_TTL
+                await self._write()
+                was_failing = False
+            except KvError as error:
+                if not was_failing:
+                    _log.warning("cannot refresh %r, which may expire; retrying: %s", self._key, error)
+                due_s, was_failing = loop.time() + ttl_s / RETRIES_PER_TTL, True
+
+    async def _write(self) -> None:
+        self._is_in_doubt = True
+        reply, _ = await write.mutate(self._cluster, self._put, self._timeout_s)
+        self._etag = format_etag(results.version_applied(self._seen, self._key, self._put, reply))
+        self._is_in_doubt = False
+
+    async def _delete(self) -> None:
+        """Delete the key, unless another client has written it since the last heartbeat."""
+        change = Mutation(self._put.name, DELETE, CHECK_ETAG, self._etag, b"", 0)
+        reply, _ = await write.mutate(self._cluster, change, self._timeout_s)
+        if isinstance(reply, Conflict):
+            current = results.current_item(self._seen, self._key, change, reply)
+            if current is None or not self._is_in_doubt or item_content(current) != self._put.content:
+                return
+            change = change._replace(etag=current.etag)
+            reply, _ = await write.mutate(self._cluster, change, self._timeout_s)
+        results.version_applied(self._seen, self._key, change, reply)

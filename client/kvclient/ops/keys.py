@@ -1,0 +1,108 @@
+"""Calls that need to know which keys exist, but not their values: `exists`, `count` and `delete_prefix` (R107).
+
+A node of an earlier release sends the values or the keys regardless, and the results are the same.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+
+from kvclient.errors import InvalidRequest, KvError
+from kvclient.net.connection import NodeConnection
+from kvclient.net.pool import ConnectionPool
+from kvclient.ops import scan as scans
+from kvclient.ops.batch import each
+from kvclient.ops.first_error import raise_first_error
+from kvclient.ops.read import cached_or_session
+from kvclient.options import ReadPlan
+from kvclient.state.session import SessionVersions
+from kvclient.wire.messages import GET_HEADER, MIN_VERSION_NO_VALUES, SCAN_COUNT, Counted, Get, Scan
+from kvclient.wire.values import body_is_absent, body_version
+
+Exists = Callable[[str], Awaitable[bool]]
+"""A strong test of whether a key exists."""
+
+
+async def exists(cluster: ConnectionPool, seen: SessionVersions, name: bytes, plan: ReadPlan, timeout_s: float) -> bool:
+    """Return whether the key with the wire name `name` exists. The read cache is not used."""
+    flags = GET_HEADER if cluster.router.version >= MIN_VERSION_NO_VALUES else 0
+    message = Get(0, name, plan.strong, plan.r, int(timeout_s * 1000) or 1, flags)
+    body = (await cached_or_session(cluster, seen, message, plan, 0.0, cluster.loop.time() + timeout_s)).body
+    if body:
+        seen.note(name, body_version(body))
+    return not body_is_absent(body)
+
+
+async def pages(
+    cluster: ConnectionPool, store: str, prefix: str, timeout_s: float, check: Exists | None
+) -> AsyncIterator[list[str]]:
+    """Yield the keys under `prefix` in pages, except internal ones. With `check`, the scan is complete (R71)."""
+    async for rows in scans.headers(cluster, store, prefix, timeout_s, complete=check is not None):
+        if check is None:
+            yield [key for key, _ in rows]
+            continue
+        found = raise_first_error(await each([key for key, header in rows if not header], check))
+        yield [key for key, header in rows if header or found[key]]
+
+
+async def count(cluster: ConnectionPool, store: str, prefix: str, timeout_s: float, check: Exists | None) -> int:
+    """Count the keys that `pages` would yield.
+
+    Each node counts its own partitions if it can. After any failure the keys are listed instead, which brings the
+    failover and the errors of a scan.
+    """
+    if check is None and (counted := await _count_on_nodes(cluster, store, prefix, timeout_s)) is not None:
+        return counted
+    total = 0
+    async for keys in pages(cluster, store, prefix, timeout_s, check):
+        total += len(keys)
+    return total
+
+
+async def _count_on_nodes(cluster: ConnectionPool, store: str, prefix: str, timeout_s: float) -> int | None:
+    """Have the best replica of each partition count it. Return None if a partition could not be counted."""
+    replicas = cluster.table.settings(store).replicas
+    shares: dict[NodeConnection, list[int]] = {}
+    for partition in range(cluster.table.partitions):
+        owners = cluster.router.owners(partition, replicas)
+        if not owners or owners[0].version < MIN_VERSION_NO_VALUES:
+            return None
+        shares.setdefault(owners[0], []).append(partition)
+
+    async def count_share(link: NodeConnection, partitions: list[int]) -> int | None:
+        total, after = 0, ""
+        while partitions:
+            request = Scan(0, store, prefix, partitions, after, 1, SCAN_COUNT)
+            try:
+                reply = await link.send_request(request, cluster.loop.time() + timeout_s)
+            except KvError:
+                return None
+            if not isinstance(reply, Counted) or (reply.finished <= 0 and reply.after <= after):
+                return None
+            total, partitions, after = total + reply.keys, partitions[reply.finished :], reply.after
+        return total
+
+    counts = await asyncio.gather(*(count_share(*share) for share in shares.items()))
+    return None if None in counts else sum(filter(None, counts))
+
+
+def check_deletable(prefix: str, *, everything: bool) -> None:
+    """Raise InvalidRequest if `prefix` is empty by accident, as an unset variable would make it."""
+    if prefix == "" and everything is not True:
+        raise InvalidRequest("an empty prefix would delete every key of the store: pass everything=True to confirm")
+
+
+async def delete_pages(listed: AsyncIterator[list[str]], delete: Callable[[list[str]], Awaitable[None]]) -> int:
+    """Delete each page of keys while the next one is being listed, and return the number of keys."""
+    total = 0
+    page = await anext(listed, None)
+    while page is not None:
+        following = asyncio.ensure_future(anext(listed, None))
+        try:
+            await delete(page)
+            total, page = total + len(page), await following
+        finally:
+            if not following.cancel() and not following.cancelled():
+                following.exception()  # marks it as retrieved; the error of the delete is the one that is raised
+    return total

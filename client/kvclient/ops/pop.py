@@ -1,0 +1,39 @@
+"""Get-and-delete, as a strong read followed by a delete on condition of the ETag that was read.
+
+Only one delete can match an ETag, and it is retried under one operation id (R23), so exactly one caller gets each
+value. The nodes cannot do this in one step, because a deduplication table has no space for the value.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from kvclient import runtime
+from kvclient.errors import DeadlineExceeded
+from kvclient.item import Item
+from kvclient.net.pool import ConnectionPool
+from kvclient.ops import results, write
+from kvclient.ops.update import RACE_PAUSE_S
+from kvclient.ops.write import Mutation
+from kvclient.state.session import SessionVersions
+from kvclient.wire.messages import CHECK_ETAG, DELETE, Applied
+
+
+async def take(
+    cluster: ConnectionPool, seen: SessionVersions, name: bytes, item: Item | None, deadline_s: float, w: int
+) -> Item | None:
+    """Delete `item`, the result of a strong read, or the value that has replaced it, and return what was deleted."""
+    races = 0
+    while item is not None:
+        left_s = deadline_s - cluster.loop.time()
+        if left_s <= 0:
+            raise DeadlineExceeded(f"{item.key!r:.80} could not be popped in time, after {races} conflicts: try again")
+        change = Mutation(name, DELETE, CHECK_ETAG, item.etag, b"", 0, w)
+        reply, _ = await write.mutate(cluster, change, left_s)
+        if isinstance(reply, Applied):
+            results.version_applied(seen, item.key, change, reply)
+            return item
+        item, races = results.current_item(seen, item.key, change, reply), races + 1
+        if item is not None and races > 1:
+            await asyncio.sleep(runtime.fraction() * RACE_PAUSE_S / races)
+    return None

@@ -1,0 +1,165 @@
+"""OpenTelemetry spans for calls, following the semantic conventions for database client spans.
+
+A store with tracing replaces its own methods by wrappers when it is created. Other stores therefore run no code of this
+module, and `opentelemetry` is not even imported.
+
+A call has one span, which covers its retries and the calls that it is built from. Keys are user data, and error
+messages contain them, so both are recorded only with `tracing="keys"`.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sized
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import wraps
+from importlib import import_module
+from typing import Any, Final
+
+from kvclient.errors import ConfigError, InvalidRequest, KvError
+from kvclient.options import Tracing
+
+VARIABLE: Final = "KVNODE_TRACING"
+_SETTINGS: Final[dict[str, Tracing]] = {"": False, "0": False, "false": False, "1": True, "true": True, "keys": "keys"}
+_READS: Final = ("get", "get_many", "exists", "count", "scan", "snapshot", "explain")
+_WRITES: Final = (
+    "put", "put_many", "delete", "delete_many", "delete_prefix", "add", "incr", "remove", "touch", "pop", "update",
+    "transact", "atomically",
+)  # fmt: skip
+_ALWAYS_STRONG: Final = frozenset(
+    ("add", "incr", "touch", "pop", "update", "transact", "atomically", "snapshot", "lock")
+)
+_FIRST_PARAMETERS: Final = ("key", "keys", "items", "prefix")
+
+_is_in_span: Final = ContextVar("whether the running code belongs to a traced call", default=False)
+_log = logging.getLogger(__name__)
+
+
+def setting(given: Tracing | None) -> Tracing:
+    """Validate the `tracing` argument of `connect`, and take it from the environment if it is None.
+
+    Raises InvalidRequest or ConfigError. If only the environment asks for tracing, a missing library is not an error.
+    """
+    if given is not None and not isinstance(given, bool) and given != "keys":
+        raise InvalidRequest(f"tracing must be True, False or 'keys', not {given!r:.80}")
+    chosen = _SETTINGS.get(os.environ.get(VARIABLE, "").lower()) if given is None else given
+    if chosen is None:
+        raise ConfigError(f"{VARIABLE} must be true, false or keys, not {os.environ[VARIABLE]!r:.80}")
+    if chosen:
+        try:
+            import_module("opentelemetry.trace")
+        except ImportError as error:
+            text = "tracing requires the package opentelemetry-api: install it, or switch tracing off"
+            if given is not None:
+                raise ConfigError(text) from error
+            _log.warning("%s is ignored, because %s", VARIABLE, text)
+            return False
+    return chosen
+
+
+class Tracer:
+    """Creates the spans of one store's calls."""
+
+    def __init__(self, cluster: str, store: str, store_type: str, consistency: str, *, with_keys: bool) -> None:
+        """`consistency` is the store's default level."""
+        self._api = import_module("opentelemetry.trace")
+        self._tracer = self._api.get_tracer("kvclient")
+        self._store, self._consistency, self._with_keys = store, consistency, with_keys
+        self._strong = _ALWAYS_STRONG if store_type == "value" else _ALWAYS_STRONG - {"add", "incr"}
+        self._common = {"db.system.name": "kvnode", "db.namespace": cluster, "db.collection.name": store}
+
+    def instrument(self, store: object) -> None:
+        """Make each call of `store` create a span. Watches get none, because they do not end."""
+        for name in (*_READS, *_WRITES):
+            wrap = self._wrap_iterator if name == "scan" else self._wrap_call
+            setattr(store, name, wrap(name, getattr(store, name)))
+
+    @contextmanager
+    def span(self, operation: str, subject: object = None, options: Mapping[str, Any] | None = None) -> Iterator[None]:
+        """Run the context in a span, unless it is part of another call. `subject` is the call's key, keys or prefix."""
+        if _is_in_span.get():
+            yield
+            return
+        span = self._start(operation, subject, options or {})
+        # The function of a transaction is the application's code, whose own calls need their spans.
+        with self._ending(span, operation), self._inside(span, hides_calls=operation != "atomically"):
+            yield
+
+    def _wrap_call(self, name: str, call: Callable[..., Coroutine[Any, Any, Any]]) -> Any:
+        @wraps(call)
+        async def traced(*arguments: Any, **options: Any) -> Any:
+            with self.span(name, _subject(arguments, options), options):
+                return await call(*arguments, **options)
+
+        return traced
+
+    def _wrap_iterator(self, name: str, call: Callable[..., AsyncIterator[Any]]) -> Any:
+        async def iterate(items: AsyncIterator[Any], subject: object, options: dict[str, Any]) -> AsyncIterator[Any]:
+            span = self._start(name, subject, options)
+            with self._ending(span, name):
+                while True:
+                    with self._inside(span, hides_calls=True):  # not across the yield, where the caller's code runs
+                        item = await anext(items, None)
+                    if item is None:
+                        return
+                    yield item
+
+        @wraps(call)
+        def traced(*arguments: Any, **options: Any) -> AsyncIterator[Any]:
+            return iterate(call(*arguments, **options), _subject(arguments, options), options)
+
+        return traced
+
+    def _start(self, operation: str, subject: object, options: Mapping[str, Any]) -> Any:
+        attributes: dict[str, Any] = {**self._common, "db.operation.name": operation}
+        attributes["kvnode.consistency"] = self._level(operation, options)
+        if isinstance(subject, str):
+            if self._with_keys:
+                attributes["kvnode.key"] = subject
+        elif isinstance(subject, Sized) and len(subject) > 1:  # by the conventions, one operation is not a batch
+            attributes["db.operation.batch.size"] = len(subject)
+        return self._tracer.start_span(
+            f"{operation} {self._store}", kind=self._api.SpanKind.CLIENT, attributes=attributes
+        )
+
+    def _level(self, operation: str, options: Mapping[str, Any]) -> str:
+        if operation in ("scan", "count"):
+            return "complete" if options.get("complete") else "eventual"
+        is_checked = any(options.get(name) for name in ("etag", "create", "operation_id"))
+        if operation in self._strong or is_checked or options.get("ttl") == "keep":
+            return "strong"
+        return str(options.get("consistency") or self._consistency)
+
+    @contextmanager
+    def _inside(self, span: Any, *, hides_calls: bool) -> Iterator[None]:
+        token = _is_in_span.set(hides_calls)
+        try:
+            with self._api.use_span(span, record_exception=False, set_status_on_exception=False):
+                yield
+        finally:
+            _is_in_span.reset(token)
+
+    @contextmanager
+    def _ending(self, span: Any, operation: str) -> Iterator[None]:
+        """Record how the context ends, and end the span."""
+        outcome = "unknown"  # a cancelled write may still be applied
+        try:
+            yield
+            outcome = "applied"
+        except Exception as error:
+            outcome = error.outcome if isinstance(error, KvError) else "not applied"
+            span.set_attribute("error.type", error.code if isinstance(error, KvError) else type(error).__qualname__)
+            if isinstance(error, KvError):
+                span.set_attribute("db.response.status_code", error.code)
+            span.set_status(self._api.StatusCode.ERROR, str(error) if self._with_keys else None)
+            raise
+        finally:
+            if operation not in _READS:
+                span.set_attribute("kvnode.outcome", outcome)
+            span.end()
+
+
+def _subject(arguments: tuple[Any, ...], options: Mapping[str, Any]) -> object:
+    return arguments[0] if arguments else next((options[name] for name in _FIRST_PARAMETERS if name in options), None)

@@ -1,0 +1,104 @@
+"""Stores with a model hold instances of it, and store them as plain JSON."""
+
+from __future__ import annotations
+
+import pickle
+from dataclasses import dataclass, replace
+from datetime import date
+from typing import Any, TypedDict
+
+import msgspec
+import pytest
+
+import kvclient
+
+
+@dataclass
+class User:
+    name: str
+    born: date
+
+
+class UserDict(TypedDict):
+    name: str
+    born: date
+
+
+class UserStruct(msgspec.Struct):
+    name: str
+    born: date
+
+
+ADA = User("Ada", date(1815, 12, 10))
+
+
+def _attrs_model() -> Any:
+    attrs = pytest.importorskip("attrs")
+    return attrs.define(type("AttrsUser", (), {"__annotations__": {"name": str, "born": date}}))
+
+
+def _pydantic_model() -> Any:
+    pydantic = pytest.importorskip("pydantic")
+    return pydantic.create_model("PydanticUser", __config__={"strict": True}, name=(str, ...), born=(date, ...))
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: User,
+        lambda: UserDict,
+        lambda: UserStruct,
+        pytest.param(_attrs_model, marks=pytest.mark.extras),
+        pytest.param(_pydantic_model, marks=pytest.mark.extras),
+    ],
+)
+async def test_each_kind_of_model_is_stored_as_plain_json(kv: Any, make: Any) -> None:
+    model = make()
+    users, ada = kv.store("users", model=model), model(name=ADA.name, born=ADA.born)
+    assert (await users.put("ada", ada)).value == (await users.get("ada")).value == ada
+    assert (await kv.store("users").get("ada")).value == {"name": "Ada", "born": "1815-12-10"}
+    with pytest.raises(kvclient.InvalidRequest, match="the value is not a valid"):
+        await users.put("ada", {"name": 1})
+
+
+async def test_every_call_takes_and_returns_instances(kv: Any) -> None:
+    users, lovelace = kv.store("users", model=User, consistency="strong"), replace(ADA, name="Ada L.")
+
+    def rename(user: User) -> User:
+        return replace(user, name="Ada L.")
+
+    async def copy(tx: kvclient.Transaction) -> None:
+        item: Any = await tx.get("a")
+        tx.put("c", rename(item.value))
+        tx.store("log").put("copied", 1)
+
+    assert (await users.put_many({"a": ADA}))["a"].value == (await users.get_many(["a", "x"]))["a"].value == ADA
+    assert [(await users.update("b", rename, default=ADA)).value for _ in range(2)] == [lovelace] * 2
+    await users.atomically(copy)
+    assert (
+        (await users.transact({"d": kvclient.Put(ADA)}))["d"].value == (await users.snapshot(["d"]))["d"].value == ADA
+    )
+    assert [item.value async for item in users.scan()] == [ADA, lovelace, lovelace, ADA]
+    assert (await anext(users.watch("a"))).value == ADA
+    with pytest.raises(kvclient.EtagMismatch) as mismatch:
+        await users.put("a", lovelace, create=True)
+    assert mismatch.value.current is not None
+    assert mismatch.value.current.value == ADA
+    async with users.lock("l", ttl=5), users.keep_alive("e", ADA, 5):
+        assert (await users.get("e")).value == ADA
+    assert pickle.loads(pickle.dumps(await users.pop("a"))).value == ADA
+
+
+async def test_a_value_that_does_not_fit_fails_only_when_it_is_read(kv: Any) -> None:
+    await kv.put_many({"json": {"name": "Ada"}, "bytes": b"x"})
+    found = await kv.store("default", model=User).get_many(["json", "bytes"])
+    for key, text in (("json", "missing required field `born`"), ("bytes", "is bytes")):
+        assert found[key].etag in repr(found[key])
+        with pytest.raises(kvclient.KvError, match=text):
+            _ = found[key].value
+
+
+@pytest.mark.parametrize("model", [ADA, "User", type("Plain", (), {})])
+async def test_an_unsupported_model_is_refused(kv: Any, model: Any) -> None:
+    with pytest.raises(kvclient.InvalidRequest, match="model"):
+        kv.store("users", model=model)

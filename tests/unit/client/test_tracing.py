@@ -1,0 +1,89 @@
+"""With tracing switched on, each call makes one OpenTelemetry span. Switched off, no tracing code runs."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+import kvclient
+import kvclient.sync
+
+
+@pytest.fixture
+def traced(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Any, Any]]:
+    """An application's tracer, and the exporter that collects all finished spans."""
+    provider = pytest.importorskip("opentelemetry.sdk.trace").TracerProvider()
+    from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+    from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+    exporter = InMemorySpanExporter()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    monkeypatch.setattr("opentelemetry.trace.get_tracer", provider.get_tracer)
+    yield provider.get_tracer("application"), exporter
+    provider.shutdown()
+
+
+@pytest.mark.extras
+async def test_each_call_makes_one_client_span_without_its_key(cluster: Any, traced: Any) -> None:
+    async with kvclient.connect(cluster.nodes[0].address, tracing=True) as kv:
+        users = kv.store("users")
+        await users.put_many({"private1": 1, "private2": 2})
+        await users.update("private1", lambda n: n + 1)
+        assert len([item async for item in users.scan("private", complete=True)]) == 2
+        async with users.lock("private3", ttl=5):
+            await users.get("private1", consistency="quorum")
+        with pytest.raises(kvclient.EtagMismatch):
+            await users.put("private1", 1, create=True)
+    spans = traced[1].get_finished_spans()
+    assert [(span.name, span.attributes["kvnode.consistency"]) for span in spans] == [
+        ("put_many users", "eventual"), ("update users", "strong"), ("scan users", "complete"),
+        ("lock users", "strong"), ("get users", "quorum"), ("put users", "strong"),
+    ]  # fmt: skip
+    assert {(span.kind.name, span.attributes["db.system.name"], span.parent) for span in spans} == {
+        ("CLIENT", "kvnode", None)
+    }
+    batch, *_, failed = (span.attributes for span in spans)
+    assert (batch["db.operation.name"], batch["db.collection.name"]) == ("put_many", "users")
+    assert (batch["db.operation.batch.size"], batch["kvnode.outcome"]) == (2, "applied")
+    assert (failed["error.type"], failed["kvnode.outcome"]) == ("etag-mismatch", "not applied")
+    assert [span.status.is_ok for span in spans] == [True] * 5 + [False]
+    assert not any("private" in span.to_json() for span in spans)
+
+
+@pytest.mark.extras
+async def test_a_sync_call_is_a_child_of_the_callers_span(cluster: Any, traced: Any) -> None:
+    tracer, exporter = traced
+
+    def application() -> None:
+        url = f"kvnode://{cluster.nodes[0].address}?tracing=keys"
+        with kvclient.sync.connect(url) as kv, tracer.start_as_current_span("request"):
+            kv.put("k", 1)
+            kv.get("k")
+            kv.pop("k")
+            kv.atomically(lambda tx: tx.put("k", 2))
+
+    await asyncio.to_thread(application)
+    *calls, request = exporter.get_finished_spans()
+    assert [(span.name, span.attributes.get("kvnode.key")) for span in calls] == [
+        ("put default", "k"), ("get default", "k"), ("pop default", "k"), ("atomically default", None),
+    ]  # fmt: skip
+    assert {span.parent.span_id for span in calls} == {request.context.span_id}
+
+
+async def test_without_tracing_no_method_is_wrapped(kv: kvclient.Kv) -> None:
+    assert not set(vars(kv)) & set(dir(kvclient.Kv))
+
+
+def test_a_missing_library_is_an_error_only_if_the_program_asks_for_tracing(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setitem(sys.modules, "opentelemetry.trace", None)
+    with pytest.raises(kvclient.ConfigError, match="opentelemetry-api"):
+        kvclient.connect("db:1", tracing=True)
+    monkeypatch.setenv("KVNODE_TRACING", "true")
+    assert kvclient.connect("db:1")._options.tracing is False
+    assert "KVNODE_TRACING is ignored" in caplog.text
