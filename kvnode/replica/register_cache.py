@@ -237,7 +237,7 @@ class Registers:
     def unwritten(self) -> list[bytes] | None:
         """Return the keys whose latest rows a scan may not see yet, or None if there are too many to list."""
         groups = self._engine.groups
-        return None if groups.backlog_bytes else []
+        return groups.pending_keys() if groups.backlog_bytes <= _LISTED_BYTES_MAX else None
 
     def needs_recovery(self, key: bytes, stored: KeyState) -> bool:
         """Return whether this node must ask other replicas for a key's current value after a restart (R65).

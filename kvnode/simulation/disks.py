@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable
+from contextlib import suppress
 from math import log
 from random import Random
 
@@ -22,8 +23,8 @@ from xxhash import xxh3_64_intdigest
 from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState
 from kvnode.simulation.loop import SimLoop
 from kvnode.simulation.processes import SimHandle, SimProcess
-from kvnode.storage import row_codec
-from kvnode.storage.errors import StorageError
+from kvnode.storage import row_codec, row_delta
+from kvnode.storage.errors import DamagedRow, StorageError
 from kvnode.storage.group_commit import Group
 from kvnode.storage.memory import MemoryDisk, MemoryEngine
 
@@ -32,6 +33,8 @@ COMPLETION_DELAY_S = 0.0001
 
 The batch's rows are readable during the delay.
 """
+
+_DELTAS = row_codec.meta_key(row_delta.PREFIX)
 
 OnRow = Callable[[int, bytes, KeyState], None]
 
@@ -59,7 +62,7 @@ class SimDisk(MemoryDisk):
         """
         self.on_durable: OnRow | None = None
         """Called for every row once it is synced and so survives any crash."""
-        self._unsynced: list[Group] = []
+        self._unsynced: list[list[tuple[bytes, KeyState]]] = []
 
     @property
     def is_stalled(self) -> bool:
@@ -86,10 +89,13 @@ class SimDisk(MemoryDisk):
     def write(self, group: Group) -> None:
         """Write a batch of rows without syncing it, and notify `on_written`."""
         super().write(group)
+        if self.on_written is None and self.on_durable is None:
+            return
+        states = self._states(group)
         if self.on_written is not None:
-            self._notify(self.on_written, group)
+            self._notify(self.on_written, states)
         if self.on_durable is not None:
-            self._unsynced.append(group)
+            self._unsynced.append(states)
 
     def lose(self, keep: int = 0) -> None:
         """Simulate a power failure in which only the first `keep` unsynced write batches survive."""
@@ -106,14 +112,27 @@ class SimDisk(MemoryDisk):
         """Report the first `count` unsynced write batches as durable and discard the rest."""
         groups, self._unsynced = self._unsynced[:count], []
         if self.on_durable is not None:
-            for group in groups:
-                self._notify(self.on_durable, group)
+            for states in groups:
+                self._notify(self.on_durable, states)
 
-    def _notify(self, listener: OnRow, group: Group) -> None:
-        for key, row in group.rows.items():
-            if not key.startswith(row_codec.META_PREFIX):
-                state = EMPTY_KEY_STATE if row is None else row_codec.decode(key, row_codec.with_checksum(key, row))
-                listener(self.index, key, state)
+    def _notify(self, listener: OnRow, states: list[tuple[bytes, KeyState]]) -> None:
+        for key, state in states:
+            listener(self.index, key, state)
+
+    def _states(self, group: Group) -> list[tuple[bytes, KeyState]]:
+        """Return the states that a group has just stored, as rows or as deltas of rows (R95)."""
+        states = [(key, self._row(key)) for key in group.rows if not key.startswith(row_codec.META_PREFIX)]
+        for name, row in group.rows.items():
+            if row is not None and name.startswith(_DELTAS):
+                key = row_delta.key_of(row_codec.meta_name(name))
+                with suppress(DamagedRow):  # the node finds an injected fault when it reads the row
+                    states.append(
+                        (key, row_delta.apply(key, self._row(key), row_codec.decode_meta(name, self.rows[name])))
+                    )
+        return states
+
+    def _row(self, key: bytes) -> KeyState:
+        return row_codec.decode(key, self.rows[key]) if key in self.rows else EMPTY_KEY_STATE
 
     def flip_bit(self, key: bytes | None = None) -> bytes:
         """Flip a random bit in the stored row `key`, or in a random row if `key` is None. Return the row's key."""

@@ -42,7 +42,7 @@ class Database:
         """Open or create the database in the directory `path`."""
         self._path = path
         try:
-            options = database_options(limits)
+            options = database_options(limits, path)
             self.rdict = Rdict(str(path), options, {"default": options})
         except Exception as error:  # rocksdict raises the base class `Exception`.
             _raise_storage_error(error, f"the database in {path} cannot be opened", path)

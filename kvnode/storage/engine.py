@@ -18,10 +18,32 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
-from typing import Protocol
+from typing import Final, NamedTuple, Protocol
 
 from kvnode.core.model.record import KeyState
 from kvnode.storage.group_commit import GroupCommitter
+
+BACKLOG_BYTES_MAX: Final = 64 << 20
+"""Maximum bytes queued for the disk before writes are rejected. At 100 MB/s this is more than half a second of work."""
+
+
+class Footprint(NamedTuple):
+    """An engine's use of the disk, as measured within the last second."""
+
+    rows_bytes: int = 0
+    """Size of the files that compaction rewrites: everything but the log."""
+    dead_blob_bytes: int = 0
+    """The part of them that consists of large values to which no row refers any more."""
+    usable_bytes: int = 0
+    """Free space, including the output of a running compaction."""
+    reserve_bytes: int = 0
+    """Free space below which writes are rejected (R68)."""
+    compaction_bytes: int = 0
+    """Free space that one compaction may need."""
+    steps: int = 1
+    """Number of key ranges into which a compaction of all rows should be divided."""
+    backlog_bytes_max: int = BACKLOG_BYTES_MAX
+    """The limit of `GroupCommitter.backlog_bytes` for which the reserve provides. It never changes."""
 
 
 class Engine(Protocol):
@@ -39,7 +61,7 @@ class Engine(Protocol):
 
     @property
     def has_reserve(self) -> bool:
-        """False while less than half of the disk reserve is free. Callers must not write; the engine needs the rest."""
+        """False while the free space is down to what the engine needs for itself. Callers must not write."""
 
     @property
     def syncs(self) -> int:
@@ -77,6 +99,18 @@ class Engine(Protocol):
 
     def stored_bytes(self) -> int:
         """Return the total size of the engine's files in bytes; 0 for the in-memory engine."""
+
+    def footprint(self) -> Footprint:
+        """Return the engine's use of the disk, without blocking."""
+
+    def checkpoint(self, callback: Callable[[], None]) -> None:
+        """Call `callback` once all rows submitted so far are in the files that `compact` rewrites."""
+
+    def compact(self, start: bytes, end: bytes, callback: Callable[[], None]) -> None:
+        """Free the space of replaced and removed rows from `start` to `end` in the background, then call `callback`.
+
+        Only one compaction may be requested at a time.
+        """
 
     async def close(self) -> None:
         """Complete all pending writes, sync them, and release the engine's resources."""

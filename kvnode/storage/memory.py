@@ -16,6 +16,7 @@ from collections.abc import Callable, Generator
 
 from kvnode.core.model.record import KeyState
 from kvnode.storage import row_codec
+from kvnode.storage.engine import Footprint
 from kvnode.storage.group_commit import Callback, Group, GroupCommitter
 
 
@@ -122,6 +123,18 @@ class MemoryEngine:
     def stored_bytes(self) -> int:
         """Return 0, because there are no files."""
         return 0
+
+    def footprint(self) -> Footprint:
+        """Return an empty footprint, because there are no files."""
+        return Footprint()
+
+    def checkpoint(self, callback: Callback) -> None:
+        """Call `callback` soon, because there is no log."""
+        self._call_soon(callback)
+
+    def compact(self, start: bytes, end: bytes, callback: Callback) -> None:
+        """Call `callback` soon, because replaced rows take no space."""
+        self._call_soon(callback)
 
     def crash(self, keep_unsynced: int = 0) -> MemoryDisk:
         """Stop the engine abruptly, and return the disk in the state that a power failure would leave.

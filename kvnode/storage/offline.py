@@ -28,7 +28,7 @@ from tempfile import TemporaryDirectory, TemporaryFile
 from rocksdict import AccessType, Options, Rdict, ReadOptions
 
 from kvnode.core.model.record import KeyState
-from kvnode.storage import data_dir, log_recovery, row_codec
+from kvnode.storage import data_dir, log_recovery, row_codec, row_delta
 from kvnode.storage.errors import DamagedRow, StorageError
 from kvnode.storage.log_files import LogFolder
 from kvnode.storage.log_format import CHECKPOINT_KEY, Checkpoint
@@ -75,10 +75,12 @@ class OfflineRows:
         return OfflineRows(self._db, self._logged, Damage())
 
     def scan(self) -> Iterator[tuple[bytes, KeyState]]:
-        """Yield the intact rows in strictly increasing key order."""
+        """Yield the intact rows in strictly increasing key order, with their deltas applied (R95)."""
+        deltas = {row_delta.key_of(name): delta for name, delta in self.scan_meta(row_delta.PREFIX)}
         for key, row in self._latest(b"", row_codec.META_PREFIX):
             try:
-                yield key, row_codec.decode(key, row)
+                state = row_codec.decode(key, row)
+                yield key, row_delta.apply(key, state, deltas[key]) if key in deltas else state
             except DamagedRow:
                 self.damage.rows += 1
 

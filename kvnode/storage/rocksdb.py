@@ -22,11 +22,13 @@ from kvnode.config import Limits
 from kvnode.core.model.record import KeyState
 from kvnode.storage import row_codec
 from kvnode.storage.database import Database
+from kvnode.storage.engine import Footprint
 from kvnode.storage.errors import REPLACE_NODE_ADVICE, DamagedRow, StorageError
 from kvnode.storage.group_commit import Callback
 from kvnode.storage.log_files import WITNESS, LogFolder
 from kvnode.storage.log_writer import LogWriter
 from kvnode.storage.logged_rows import LoggedRows, open_log
+from kvnode.storage.sizes import fit_to_disk
 from kvnode.storage.space import SpaceMonitor
 from kvnode.storage.wal_check import check_logs
 from kvnode.storage.wal_salvage import cut_torn_tail
@@ -99,6 +101,7 @@ class RocksEngine:
         if not create and not any(path.glob("*.log")) and not (path / WITNESS).exists():
             raise DamagedRow(f"the write-ahead log (*.log) is missing from {path}")
         try:
+            limits = fit_to_disk(limits, path)
             cut_torn_tail(path, may_have_lost=may_have_lost)
             check_logs(path)
         except OSError as error:
@@ -126,7 +129,7 @@ class RocksEngine:
 
     @property
     def has_reserve(self) -> bool:
-        """False while less than half of the disk reserve is free."""
+        """False while the free space is down to what the engine needs for itself."""
         return self.space.has_reserve
 
     def free_bytes(self) -> int:
@@ -165,6 +168,19 @@ class RocksEngine:
         """Call `callback` once all rows that were submitted so far are in RocksDB's table files."""
         self._rows.checkpoint(callback)
 
+    def footprint(self) -> Footprint:
+        """Return the engine's use of the disk, as measured within the last second."""
+        return self.space.footprint()
+
+    def compact(self, start: bytes, end: bytes, callback: Callback) -> None:
+        """Rewrite the table files that hold the keys from `start` to `end` on a thread, then call `callback`."""
+
+        def report() -> None:
+            with contextlib.suppress(RuntimeError):  # The loop is already closed.
+                self._loop.call_soon_threadsafe(callback)
+
+        self.space.compact(start, end, report)
+
     def _begin_scan(self, start: bytes, end: bytes, decode: Decode[T]) -> Generator[T, None, None]:
         scan = self._decoded(start, end, decode)
         self._scans.add(scan)
@@ -193,6 +209,7 @@ class RocksEngine:
 
     def _finish(self) -> None:
         with contextlib.closing(self._database), contextlib.closing(self._rows.log):
+            self.space.close()
             if self.groups.failure is None:
                 self._rows.finish()
 

@@ -34,6 +34,17 @@ class DiskStatus(TypedDict, total=False):
     is_full: bool
 
 
+class CompactionStatus(TypedDict, total=False):
+    """The compactions that free disk space. `done` is the finished fraction of the current pass over all keys."""
+
+    running: bool
+    done: float
+    runs: int
+    freed_bytes: int
+    problem: str
+    """Why the latest compaction could not run, or ""."""
+
+
 class RoundStatus(TypedDict, total=False):
     """The Paxos rounds that this node has coordinated."""
 
@@ -115,7 +126,10 @@ class ProposalStatus(TypedDict, total=False):
 class TombstoneStatus(TypedDict, total=False):
     """Tombstone purge statistics. `waits_for` maps a replica's name to the number of purges that it blocks."""
 
+    count: int | None
+    """The number of tombstones that the node stores, or None until it has counted them after startup."""
     waiting: int
+    """The number of deleted or expiring keys that the node has scheduled in memory."""
     purged: int
     blocked: int
     waits_for: dict[str, int]
@@ -162,8 +176,12 @@ class NodeStatus(TypedDict, total=False):
     # Storage
     keys: int | None
     """The number of live keys on the node, or None until it has counted them after startup."""
+    live_bytes: int | None
+    """The size of those keys and their values, without compression."""
     bytes: int
+    """The size of the node's files, including the log."""
     disk: DiskStatus
+    compaction: CompactionStatus
     syncs: int
 
     # Clients and their requests

@@ -361,13 +361,21 @@ async def test_a_write_that_rocksdb_would_delay_is_rejected_instead(tmp_path: Pa
     database.close()
 
 
+def nearly_full(engine: RocksEngine, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """Give the engine a reserve of 1,000 MiB and one MiB more of free space, which `f_bavail` of the result sets."""
+    free = SimpleNamespace(f_bavail=1001, f_frsize=1 << 20)
+    monkeypatch.setattr(os, "statvfs", lambda path: free)
+    engine.space.configured_bytes = 1000 << 20
+    engine.space._measure()
+    return free
+
+
 async def test_unsynced_writes_also_trigger_the_free_space_check(
     tmp_path: Path, reopened: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """R68, R48."""
     engine = reopened(tmp_path)
-    engine.space.reserve_bytes = 1000
-    monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(f_bavail=0, f_frsize=1))
+    nearly_full(engine, monkeypatch).f_bavail = 0
     for number in range(3):
         engine.put(key(number), image(number, 20_000), sync=False, callback=None)
     await written(engine, sync=False)
@@ -380,10 +388,9 @@ async def test_below_the_reserve_the_disk_counts_as_full_until_there_is_space_ag
 ) -> None:
     """R68: free space is checked while groups are written, and writes are rejected below the reserve."""
     engine = reopened(tmp_path)
-    engine.space.reserve_bytes = 1000
-    free = SimpleNamespace(f_bavail=0, f_frsize=1)
-    monkeypatch.setattr(os, "statvfs", lambda path: free)
+    free = nearly_full(engine, monkeypatch)
     assert engine.writable
+    free.f_bavail = 0
     engine.put(key(1), image(1), sync=True, callback=None)
     await written(engine)
     assert not engine.writable

@@ -1,0 +1,59 @@
+"""Estimate how much of a node's files is garbage, from the size of its live data.
+
+Compression and the overhead of a row are unknown, so the estimate is relative to the last compaction. Garbage is what
+the files have grown beyond the ratio of files to data measured then, or the part of them by which the data has shrunk
+since, whichever is greater. A compaction that frees nothing corrects the ratio, so it is not repeated.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+_MIB: Final = 1 << 20
+_ROW_BYTES: Final = 250
+"""Typical size of a row without its key and value: two ballots, a version, and one deduplication entry."""
+_GARBAGE_BYTES_MIN: Final = 8 * _MIB
+_GARBAGE_PART: Final = 1 / 3
+_FULL_GARBAGE_PART: Final = 1 / 50
+
+
+class GarbageEstimate:
+    """Tracks the size of the data between compactions."""
+
+    def __init__(self) -> None:
+        self._ratio = 1.0
+        self._data_bytes = 0
+        """The latest size of the data, or 0 if it is unknown. One MiB is added, which keeps ratios stable."""
+        self._peak_bytes = 0
+        """The greatest size of the data since the last compaction started."""
+        self._earlier_peak_bytes = 0
+
+    @property
+    def kept_bytes_max(self) -> int:
+        """A generous bound on what a compaction of all files writes."""
+        return round(2 * max(1.0, self._ratio) * self._data_bytes) if self._data_bytes else 1 << 62
+
+    def observe(self, live_bytes: int, rows: int) -> None:
+        """Record the size of the live keys and values, and the number of rows including tombstones."""
+        self._data_bytes = _MIB + live_bytes + _ROW_BYTES * rows
+        self._peak_bytes = max(self._peak_bytes, self._data_bytes)
+
+    def is_worth_compacting(self, files_bytes: int, *, is_full: bool) -> bool:
+        """Return whether files of this size have enough garbage. Call `observe` first."""
+        grown_bytes = files_bytes - self._ratio * self._data_bytes
+        garbage_bytes = max(grown_bytes, files_bytes * (1 - self._data_bytes / self._peak_bytes))
+        if is_full:
+            return garbage_bytes >= max(_MIB, _FULL_GARBAGE_PART * files_bytes)
+        return garbage_bytes >= max(_GARBAGE_BYTES_MIN, _GARBAGE_PART * files_bytes)
+
+    def on_started(self) -> None:
+        """Record that a compaction starts. What is deleted from now on may outlast it."""
+        self._earlier_peak_bytes, self._peak_bytes = self._peak_bytes, self._data_bytes
+
+    def on_compacted(self, files_bytes: int) -> None:
+        """Record the size of the files after a compaction of all of them."""
+        self._ratio = (_MIB + files_bytes) / self._peak_bytes
+
+    def on_abandoned(self) -> None:
+        """Record that a compaction did not finish, so that the garbage from before it still counts."""
+        self._peak_bytes = max(self._peak_bytes, self._earlier_peak_bytes)
