@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import shutil
 import sys
@@ -9,12 +10,15 @@ from pathlib import Path
 
 import pytest
 from rocksdict import Rdict
-from unit.storage.builders import LIMITS, image, key
+from unit.storage.builders import LIMITS, image, key, written
 
 from kvnode.storage import row_codec
 from kvnode.storage.errors import StorageError
+from kvnode.storage.log_files import SEGMENTS
+from kvnode.storage.log_format import BLOCK_BYTES
 from kvnode.storage.offline import Damage, read_stopped
 from kvnode.storage.options import database_options
+from kvnode.storage.rocksdb import RocksEngine
 
 ROWS = 1000
 LARGE = 500
@@ -170,3 +174,24 @@ def test_restarts_and_compactions_leave_no_gap_before_the_log(tmp_path: Path) ->
         database.close()
         assert read(killed) == read(directory) == (320 + restart * 10, Damage())
         directory = killed if restart % 2 else directory
+
+
+@pytest.mark.parametrize(("record", "rows", "lost"), [(None, 19, 0), (3, 18, 1), (10, 20, 0)])
+async def test_the_nodes_own_log_is_read_past_damage_and_overrides_the_tables(
+    tmp_path: Path, record: int | None, rows: int, lost: int
+) -> None:
+    """Ten rows are in a table. Ten records add one each, and the last record, which may be torn, removes one."""
+    loop = asyncio.get_running_loop()
+    for numbers in (range(10), range(10, 20)):
+        engine = RocksEngine.open(tmp_path / "live", LIMITS, pytest.fail, loop)
+        for number in numbers:
+            engine.put(key(number), image(number + 1), sync=True, callback=None)
+            await written(engine)
+        if number == 19:
+            engine.remove(key(0), sync=False, callback=None)
+            await written(engine, sync=False)
+            shutil.copytree(tmp_path / "live", tmp_path / "node" / "rows")
+        await engine.close()
+    if record is not None:
+        overwrite(tmp_path / "node" / "rows" / SEGMENTS[0], record * BLOCK_BYTES + 60)
+    assert read(tmp_path / "node") == (rows, Damage(rows=lost))

@@ -16,6 +16,7 @@ from kvnode.config import Limits
 from kvnode.storage.errors import DamagedRow
 from kvnode.storage.options import database_options
 from kvnode.storage.wal_check import check_logs
+from kvnode.storage.wal_salvage import cut_torn_tail
 
 BLOCK_BYTES = 32 * 1024
 RECORD_BYTES = 7
@@ -192,3 +193,30 @@ def test_a_flipped_bit_in_a_record_header_is_never_taken_for_a_torn_tail(
             (whole / name).write_bytes(damaged)
             with pytest.raises(Exception, match=r"is damaged at byte|Corruption"):
                 checked_and_recovered(whole)
+
+
+@pytest.mark.parametrize(
+    ("holes", "may_have_lost", "rows"),
+    [((9, 10), False, 3), ((9,), False, 3), ((4,), False, None), ((4,), True, 1)],
+    ids=["zeros at the end", "a hole in the last batch", "an earlier hole", "an earlier hole with loss accepted"],
+)
+def test_a_power_cut_may_leave_unwritten_pages_in_the_last_batch(
+    holes: tuple[int, ...], may_have_lost: bool, rows: int | None, fresh: Callable[[], Path]
+) -> None:
+    """R46, R48: RocksDB alone rejects all of these logs."""
+    written = Written(fresh())
+    for number in range(4):
+        written._database[b"%08d" % number] = b"v" * 11_000
+    crash = written.crashed(fresh())
+    log = crash / written.log.name
+    written.close()
+    data = bytearray(log.read_bytes())
+    for page in holes:
+        data[page * 4096 : (page + 1) * 4096] = bytes(min(4096, len(data) - page * 4096))
+    log.write_bytes(data)
+    cut_torn_tail(crash, may_have_lost=may_have_lost)
+    if rows is None:
+        with pytest.raises(Exception, match="Corruption"):
+            checked_and_recovered(crash)
+    else:
+        assert checked_and_recovered(crash) == rows

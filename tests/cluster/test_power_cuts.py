@@ -1,0 +1,91 @@
+"""Real nodes start on the files that a power cut leaves, and refuse files that are damaged (R46-R48)."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import subprocess
+import sys
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from pathlib import Path
+
+import pytest
+from processes import RealCluster
+
+import kvclient.sync
+from kvnode.local import statefile
+from kvnode.storage import data_dir
+from kvnode.storage.log_files import SEGMENTS, WITNESS
+from kvnode.storage.log_format import find_records, record_at
+from kvnode.util import logs
+from scripts.harness.chaos import disks
+
+pytestmark = pytest.mark.slow
+
+NewCluster = Callable[..., AbstractContextManager[RealCluster]]
+
+
+def start_alone(cluster: RealCluster, *flags: str) -> str:
+    """Start n1 without its supervisor, and return its output until it serves or exits. Then kill it."""
+    config = cluster.directory / statefile.CONFIG_FILE
+    command = [sys.executable, "-m", "kvnode", "node", "n1", "--config", str(config), *flags]
+    output = ""
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+        assert process.stdout is not None
+        while serving(cluster) not in output and (line := process.stdout.readline()):
+            output += line
+        process.kill()
+    return output
+
+
+def serving(cluster: RealCluster) -> str:
+    return logs.readiness_line("n1", logs.SERVES, f"on {cluster.addresses[0]}")
+
+
+def zero_sector(segment: Path, at: int) -> None:
+    with segment.open("r+b") as file:
+        file.seek(at)
+        file.write(bytes(512))
+
+
+def test_a_majority_with_half_written_records_starts_with_all_acknowledged_writes(cluster: RealCluster) -> None:
+    with kvclient.sync.connect(cluster.addresses, timeout=60) as kv:
+        for number in range(50):
+            kv.put(f"k{number}", number, consistency="strong")
+    for name in ("n1", "n2", "n3"):
+        cluster.control("kill", name)
+    for seed, name in enumerate(("n2", "n3")):
+        assert "sectors of a record" in disks.tear_tail(cluster.directory / name / "rows", random.Random(seed))
+    for name in ("n1", "n2", "n3"):
+        cluster.control("restart", name)
+    with kvclient.sync.connect(cluster.addresses, timeout=60) as kv:
+        assert [kv.get(f"k{number}", consistency="strong").value for number in range(50)] == list(range(50))
+
+
+def test_accepting_data_loss_covers_unsynced_records_and_no_others(new_cluster: NewCluster) -> None:
+    with new_cluster("one", nodes=1, store={"durability": "os"}) as cluster:
+        with kvclient.sync.connect(cluster.addresses, timeout=60) as kv:
+            for number in range(20):
+                kv.put(f"k{number}", os.urandom(5000))
+        cluster.control("kill", "n1")
+        directory = cluster.directory / "n1"
+        segment = directory / "rows" / SEGMENTS[0]
+        (directory / "rows" / WITNESS).write_bytes(b"")  # It is never synced.
+        intact = segment.read_bytes()
+        first = record_at(intact, 0)
+        records = list(find_records(intact, first.generation, first.salt))
+        identity = json.loads((directory / data_dir.IDENTITY_FILE).read_text())
+        del identity["crc32c"]
+
+        def cut_power(record: int) -> None:
+            segment.write_bytes(intact)
+            zero_sector(segment, records[record].at)
+            data_dir._write(directory, data_dir.IDENTITY_FILE, identity | {"boot_id": "an earlier boot"})
+
+        cut_power(0)
+        assert "`kvnode replace`" in start_alone(cluster, "--accept-data-loss")
+        cut_power(records[-1].synced)  # the first record that is not known to be synced
+        assert "start with --accept-data-loss" in start_alone(cluster)
+        assert serving(cluster) in start_alone(cluster, "--accept-data-loss")
