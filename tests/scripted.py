@@ -169,8 +169,11 @@ class ScriptedCluster:
         for node in self.nodes:
             await node.start()
 
-    async def connect(self, **options: Any) -> kvclient.Kv:
+    async def connect(self, *, hedges: bool = False, **options: Any) -> kvclient.Kv:
+        """Connect a client. Unless it `hedges`, its hedging budget is empty, so a held request stays on its node."""
         kv = await kvclient.connect([node.address for node in self.nodes if node.port], **options)
+        if not hedges:
+            kv._cluster.router.hedging._budget = float("-inf")
         self.clients.append(kv)
         return kv
 

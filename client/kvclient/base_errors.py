@@ -24,6 +24,7 @@ class KvError(Exception):
     code: ClassVar[str] = "error"
     outcome: Outcome = "not applied"
     retryable: bool = False
+    _is_rejection: bool = False  # the message is a node's, about one attempt
 
 
 class InvalidRequest(KvError, ValueError):

@@ -23,11 +23,9 @@ Memory use is one entry per key with an operation in flight, which the connectio
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from kvclient import runtime
 from kvclient.errors import InvalidRequest
 
 SERIES_BYTES = 8
@@ -149,46 +147,6 @@ def check_operation_id(operation: OperationId) -> OperationId:
             f"the times of operation id {operation} must be milliseconds since 1970, and the deadline must be later"
         )
     return operation
-
-
-class Series:
-    """A series of operation ids, which share eight random bytes and have consecutive sequence numbers.
-
-    It assigns the numbers to one client's operations, and tracks for each key those that have no definite outcome yet.
-    """
-
-    def __init__(self) -> None:
-        self.id = runtime.random_bytes(SERIES_BYTES)
-        self._sequence = 0
-        # Wire name -> its only incomplete sequence, or several in ascending order. Unlike a dict, an OrderedDict finds
-        # its first key in O(1) however many keys were removed before it.
-        self._open: dict[bytes, int | OrderedDict[int, None]] = {}
-
-    def begin(self, *names: bytes) -> int:
-        """Assign and return the next sequence number, and mark its operation as incomplete on each key in `names`."""
-        self._sequence = sequence = self._sequence + 1
-        for name in names:
-            held = self._open.setdefault(name, sequence)
-            if held is not sequence:  # identity test: setdefault returned an existing entry
-                if isinstance(held, int):
-                    self._open[name] = held = OrderedDict({held: None})
-                held[sequence] = None
-        return sequence
-
-    def first_incomplete(self, name: bytes) -> int:
-        """Return the lowest sequence number on the key `name` that has no definite outcome yet, or 0 if none."""
-        held = self._open.get(name, 0)
-        return held if isinstance(held, int) else next(iter(held))
-
-    def end(self, sequence: int, *names: bytes) -> None:
-        """Mark an operation with a definite outcome as complete on each of `names`."""
-        for name in names:
-            held = self._open[name]
-            if not isinstance(held, int):
-                del held[sequence]
-                if held:
-                    continue
-            del self._open[name]
 
 
 class _Sent:

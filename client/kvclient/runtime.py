@@ -10,6 +10,9 @@ import random
 import sys
 import time
 
+monotonic_s = time.monotonic
+"""The clock of a sync client's event loop, which its calling threads can read too. The simulator has no such client."""
+
 
 def now_s() -> float:
     """Return seconds since an arbitrary origin, including time in suspend where the system counts it.

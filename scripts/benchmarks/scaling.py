@@ -26,7 +26,8 @@ except ModuleNotFoundError:
     sys.exit("this benchmark needs psutil: pip install psutil")
 
 import kvclient.sync
-from kvclient.net.routing import Router, Table
+from kvclient.net.router import Router
+from kvclient.net.routing import Table
 from kvnode import config as configuration
 from kvnode.admin import output
 from kvnode.cluster.view import View, table_for_clients

@@ -36,7 +36,7 @@ async def dial(
         left_s = max(0.0, deadline_s - asyncio.get_running_loop().time())
         try:
             link = NodeConnection(address, cluster, on_change, credentials.hello_fields)
-            return await _handshake(link, credentials, host, left_s, timeout_s)
+            return await handshake(link, credentials, host, left_s, timeout_s)
         except NotConnected as error:
             return error
 
@@ -90,7 +90,7 @@ async def _race(
     return links[0] if links else outcomes[-1]
 
 
-async def _handshake(
+async def handshake(
     link: NodeConnection, credentials: Credentials, host: str, left_s: float, timeout_s: float
 ) -> NodeConnection:
     """Connect `link` to one IP address within `left_s`. `timeout_s` is the overall limit, for error messages."""

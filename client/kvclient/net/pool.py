@@ -21,12 +21,15 @@ from kvclient.errors import InvalidRequest, NotConnected
 from kvclient.net.addresses import Address, Seeds
 from kvclient.net.connection import TICK_S, NodeConnection, Reply
 from kvclient.net.credentials import ANONYMOUS, Credentials
-from kvclient.net.dial import dial
-from kvclient.net.routing import Router, Table
+from kvclient.net.dial import dial, handshake
+from kvclient.net.direct import DirectPool
+from kvclient.net.router import Router
+from kvclient.net.routing import Table
 from kvclient.net.store_names import StoreNames
-from kvclient.operation_ids import IssuedIds, Series
+from kvclient.operation_ids import IssuedIds
 from kvclient.options import Options
 from kvclient.state.read_cache import ReadCache
+from kvclient.state.series import Series
 from kvclient.state.session import SessionVersions
 from kvclient.wire.messages import Result, Status
 
@@ -62,7 +65,12 @@ class ConnectionPool:
         self.store_names = StoreNames()
         self.options = Options()
         """The client's default options, for stores that do not override them."""
+        self.direct: DirectPool | None = None
+        """For a sync client, the connections on which its calling threads do their own I/O."""
+        self.on_routes: set[Callable[[], None]] = set()
+        """Functions to call whenever the routes have been recomputed."""
         self._router: Router | None = None
+        self._lanes: list[NodeConnection] = []
         self.is_closed = False
         self.idle_closed: dict[str, NodeConnection] = {}
         """Connections that a node closed as idle, by node name. They are reopened when there is a request to send."""
@@ -139,8 +147,10 @@ class ConnectionPool:
 
     async def _end(self) -> None:
         self.is_closed = True
-        for link in list(self.links.values()):
+        for link in [*self.links.values(), *self._lanes]:
             link.close("the client was closed")
+        if self.direct is not None:
+            self.direct.close()
         self.on_change()
         root, self._root = self._root, None
         if root is not None:
@@ -159,6 +169,15 @@ class ConnectionPool:
                 "connect on the loop that uses it, or use kvclient.sync"
             )
 
+    async def enter_loop(self) -> None:
+        """Continue on the event loop. A call that runs on a thread of a sync client moves there when it suspends."""
+        if self.direct is not None and not self.direct.is_on_loop():
+            await asyncio.sleep(0)
+
+    def use_direct_connections(self) -> None:
+        """Let other threads run the first attempts of requests. The loop's clock must be `time.monotonic`."""
+        self.direct = DirectPool(self.table.cluster, self._credentials, self._dial_s)
+
     def start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run `work` as a background task of this client. Raises NotConnected if the client is closed."""
         if self.is_closed or self._group is None:
@@ -175,6 +194,8 @@ class ConnectionPool:
         """Refresh the routes and wake waiters after a connection has opened, closed or changed state."""
         if self._router is not None:
             self._router.refresh()
+            for callback in list(self.on_routes):
+                callback()
         self._notify_waiters()
 
     def _notify_waiters(self) -> None:
@@ -305,8 +326,24 @@ class ConnectionPool:
         if self._router is None:
             self._router = Router(Table(link.welcomed.result()))
         self.links.setdefault(link.name, link)
-        link.on_welcome = self._adopt_table
+        link.on_welcome, link.open_lane, link.hedging = self._adopt_table, self._open_lane, self.router.hedging
         self._adopt_table(link.welcomed.result())
+
+    def _open_lane(self, main: NodeConnection) -> NodeConnection:
+        """Return a second connection to the node of `main`, and complete its handshake in the background."""
+        lane = NodeConnection(main.address, self.table.cluster, lambda: None, self._credentials.hello_fields)
+        host = main.peer[0] if main.peer else main.address.host
+
+        async def connect() -> None:
+            try:
+                await handshake(lane, self._credentials, host, self._dial_s, self._dial_s)
+            except NotConnected as error:  # the lane is closed, so its requests fail over
+                _log.debug("cannot open a connection for large values: %r", str(error))
+
+        self.start(connect())
+        self._lanes.append(lane)
+        lane.lost.add_done_callback(lambda _: self._lanes.remove(lane))
+        return lane
 
     def _adopt_table(self, stats: dict[str, Any]) -> None:
         """Adopt the routing table of a WELCOME unless its epoch is older. Raises NotConnected if it is invalid.
@@ -327,6 +364,12 @@ class ConnectionPool:
         while True:
             await asyncio.sleep(TICK_S)
             ticks += 1
+            if self._router is not None:
+                self._router.tick()
+            if self.direct is not None:
+                self.direct.tick()
+            for lane in list(self._lanes):
+                lane.tick_lane()
             for link in list(self.links.values()):
                 link.tick()
                 if self.idle_closed and link.has_requests:

@@ -1,8 +1,4 @@
-"""Request routing, based on the partition table from the handshake and the connections that are usable.
-
-A request goes to the partition's primary, then to its other replicas in order, and then to any serving node, which
-forwards it. The choice affects only latency, never correctness.
-"""
+"""The routing table: the partitions, replicas, limits and store settings that a node announces in its WELCOME."""
 
 from __future__ import annotations
 
@@ -14,9 +10,7 @@ from xxhash import xxh3_64_intdigest
 
 from kvclient.errors import NotConnected
 from kvclient.net.addresses import Address
-from kvclient.net.connection import NodeConnection
 from kvclient.options import StoreSettings, parse_settings
-from kvclient.wire.messages import VERSION
 
 
 class Table:
@@ -68,63 +62,3 @@ class Table:
     def partition(self, name: bytes) -> int:
         """Return the partition of a wire name (store, NUL, key)."""
         return int(xxh3_64_intdigest(name)) % self.partitions
-
-
-class Router:
-    """Precomputes the best connection for each partition, so that routing costs one hash and one list lookup."""
-
-    def __init__(self, table: Table) -> None:
-        self.table = table
-        self.links: dict[str, NodeConnection] = {}
-        """Open connections by node name."""
-        self.version = 1
-        """The lowest feature version (`messages.VERSION`) among the connected nodes."""
-        self._partitions = table.partitions
-        self._best: list[NodeConnection | None] = [None] * table.partitions
-
-    def refresh(self) -> None:
-        """Recompute the best connections. Call it whenever a connection or the table changes."""
-        table = self.table
-        self.version = min((link.version for link in self.links.values()), default=VERSION)
-        self._partitions = table.partitions
-        by_index = [self._usable(name) for name in table.names]
-        fallback = next(filter(None, by_index), None)
-        self._best = [next(filter(None, map(by_index.__getitem__, order)), fallback) for order in table.preference]
-
-    def check_version(self, version: int) -> None:
-        """Raise NotConnected unless all connected nodes support `version`, since a request may go to any of them."""
-        if version > self.version:
-            old = sorted(link.name for link in self.links.values() if link.version < version)
-            raise NotConnected(
-                f"this operation is not supported by {' and '.join(old)}, so nothing was sent: upgrade all nodes"
-            )
-
-    def pick(self, name: bytes) -> NodeConnection | None:
-        """Return the connection for a request on the wire name `name`, or None if no node is serving."""
-        return self._best[xxh3_64_intdigest(name) % self._partitions]
-
-    def owners(self, partition: int, copies: int | None = None) -> list[NodeConnection]:
-        """Return the usable connections to the first `copies` nodes of a partition's preference list, in order.
-
-        If `copies` is None, the fallback nodes are included.
-        """
-        names = self.table.names
-        order = self.table.preference[partition][:copies]
-        return [link for index in order if (link := self._usable(names[index])) is not None]
-
-    def has_owner(self, name: bytes) -> bool:
-        """Return whether there is a usable connection to a replica of `name`."""
-        return bool(self.owners(self.table.partition(name), self.table.copies(name)))
-
-    def least_loaded(self, name: bytes) -> NodeConnection | None:
-        """Return the connection to the replica of `name` that has the fewest requests from this client in flight."""
-        owners = self.owners(self.table.partition(name), self.table.copies(name))
-        return min(owners, key=lambda link: link.in_flight, default=None)
-
-    def others(self) -> list[NodeConnection]:
-        """Return all usable connections."""
-        return [link for link in self.links.values() if link.is_usable]
-
-    def _usable(self, name: str) -> NodeConnection | None:
-        link = self.links.get(name)
-        return link if link is not None and link.is_usable else None

@@ -1,7 +1,8 @@
-"""Bounded concurrent execution of per-key calls, for `get_many` and `put_many`.
+"""Bounded concurrent execution of per-key calls, for `get_many`, `put_many` and `delete_many`.
 
-A batch runs on a fixed number of worker tasks. A call that fails with Overloaded is retried after another call of the
-same batch finishes, so a batch of any size slows down to what the cluster can handle.
+`pipeline` runs the calls of `call` without tasks or coroutines, except for those that need a retry. `each` runs any
+coroutine function, on a fixed number of worker tasks. In both, a call that fails with Overloaded is repeated after
+another call of the same batch finishes, so a batch of any size slows down to what the cluster can handle.
 """
 
 from __future__ import annotations
@@ -9,11 +10,19 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Iterable
-from typing import Generic, TypeVar
+from contextvars import copy_context
+from typing import Final, Generic, TypeVar, cast
 
 from kvclient.errors import InvalidRequest, KvError, Overloaded
+from kvclient.net.connection import UNSENT, Reply
+from kvclient.ops import write
+from kvclient.ops.call import Call
 
 IN_FLIGHT_MAX = 128
+BYTES_IN_FLIGHT_MAX: Final = 4 * 1024 * 1024
+"""A pipeline starts no further call while this many bytes are in flight, so that a slow link does not make calls time
+out in a queue. A read counts with the size of the last value received.
+"""
 
 Key = TypeVar("Key", bound=Hashable)
 Result = TypeVar("Result")
@@ -24,6 +33,124 @@ def unique_keys(keys: Iterable[Key]) -> list[Key]:
     if isinstance(keys, str | bytes):
         raise InvalidRequest(f"expected several keys, not {keys!r:.80}: pass a list, or call get()")
     return list(dict.fromkeys(keys))
+
+
+async def pipeline(keys: Iterable[Key], prepare: Callable[[Key], Call[Result]]) -> dict[Key, Result | KvError]:
+    """Run the call that `prepare` returns for each key, and return each result or KvError in the order of `keys`.
+
+    The keys must be distinct. `prepare` is called when it is the key's turn, and may raise KvError.
+    """
+    return await _Pipeline(list(keys), prepare).run()
+
+
+class _Pipeline(Generic[Key, Result]):
+    """One run of `pipeline`. Each reply's callback finishes its call and starts the next."""
+
+    def __init__(self, keys: list[Key], prepare: Callable[[Key], Call[Result]]) -> None:
+        self._keys = keys
+        self._prepare = prepare
+        self._todo = deque(keys)
+        self._results: dict[Key, Result | KvError] = {}
+        self._first: dict[asyncio.Future[Reply], tuple[Key, Call[Result], int]] = {}
+        """The first attempts in flight, each with the bytes that it counts for."""
+        self._retries: dict[asyncio.Future[Result], tuple[Key, Call[Result], int]] = {}
+        self._bytes = self._read_bytes = 0
+        self._window = IN_FLIGHT_MAX
+        self._loop = asyncio.get_running_loop()
+        self._context = copy_context()
+        self._ended: asyncio.Future[None] = self._loop.create_future()
+
+    async def run(self) -> dict[Key, Result | KvError]:
+        try:
+            self._fill()
+            await self._ended
+        except BaseException as error:
+            self._ended.cancel()
+            for future, (_, call, _) in self._first.items():
+                future.cancel()
+                call.abandon(error)
+            for task, (_, call, _) in self._retries.items():
+                task.cancel()
+                call.abandon(error)
+            if self._retries:
+                await asyncio.wait(self._retries)
+            raise
+        results = self._results
+        return {key: results[key] for key in self._keys}
+
+    def _fill(self) -> None:
+        """Start calls up to the limits, or end the run if none is left."""
+        todo, first = self._todo, self._first
+        while todo and len(first) + len(self._retries) < self._window and self._bytes < BYTES_IN_FLIGHT_MAX:
+            key = todo.popleft()
+            try:
+                self._start(key, self._prepare(key))
+            except KvError as error:
+                self._fail(key, error)
+        if not first and not self._retries:
+            self._ended.set_result(None)
+
+    def _start(self, key: Key, call: Call[Result]) -> None:
+        try:
+            future = cast("asyncio.Future[Reply] | None", call.start())
+        except BaseException as error:
+            call.abandon(error)
+            raise
+        size = call.size or self._read_bytes
+        self._bytes += size
+        if future is None:
+            self._retry(key, call, size, UNSENT)
+        else:
+            self._first[future] = key, call, size
+            future.add_done_callback(self._on_reply, context=self._context)
+
+    def _retry(self, key: Key, call: Call[Result], size: int, reply: Reply) -> None:
+        task = self._loop.create_task(write.run(call, reply))
+        self._retries[task] = key, call, size
+        task.add_done_callback(self._on_retried, context=self._context)
+
+    def _on_reply(self, future: asyncio.Future[Reply]) -> None:
+        if self._ended.done():
+            return
+        key, call, size = self._first.pop(future)
+        reply = future.result()
+        if call.is_answer(reply):
+            self._end(key, call, size, reply, None)
+        else:
+            self._retry(key, call, size, reply)
+
+    def _on_retried(self, task: asyncio.Future[Result]) -> None:
+        if not self._ended.done():
+            key, call, size = self._retries.pop(task)
+            self._end(key, call, size, UNSENT, task)
+        elif not task.cancelled():
+            task.exception()  # the caller has left, so asyncio must not log it as unretrieved
+
+    def _end(self, key: Key, call: Call[Result], size: int, reply: Reply, task: asyncio.Future[Result] | None) -> None:
+        """Record a call's result, which comes from `task` if it was retried and else from `reply`."""
+        self._bytes -= size
+        try:
+            sent_bytes = call.size
+            try:
+                self._results[key] = call.finish(reply) if task is None else task.result()
+                self._window = min(IN_FLIGHT_MAX, self._window + 1)
+            except KvError as error:
+                self._fail(key, error)
+            if call.size != sent_bytes:
+                self._read_bytes = call.size
+            self._fill()
+        except asyncio.CancelledError:  # every task of the loop is being cancelled
+            self._ended.cancel()
+        except Exception as unexpected:  # for example from the caller's mapping; `run` raises it
+            self._ended.set_exception(unexpected)
+
+    def _fail(self, key: Key, error: KvError) -> None:
+        in_flight = len(self._first) + len(self._retries)
+        if isinstance(error, Overloaded) and in_flight:
+            self._window = in_flight
+            self._todo.appendleft(key)
+        else:
+            self._results[key] = error
 
 
 async def each(

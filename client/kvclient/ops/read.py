@@ -6,6 +6,7 @@ from functools import partial
 
 from kvclient.net.pool import ConnectionPool
 from kvclient.ops import retry
+from kvclient.ops.call import send
 from kvclient.options import SESSION_READ, ReadPlan
 from kvclient.state.session import SessionVersions
 from kvclient.wire.messages import Get, ItemReply, SessionGet
@@ -27,6 +28,9 @@ async def cached_or_session(
         fetch = partial(_for_session, cluster, message, seen, deadline_s)
     if not max_age_s:
         return await fetch()
+    if (reply := cluster.cache.hit(name, plan, seen, max_age_s)) is not None:
+        return reply
+    await cluster.enter_loop()
     return await cluster.cache.read(name, plan, seen, max_age_s, deadline_s, fetch)
 
 
@@ -38,7 +42,7 @@ async def _for_session(cluster: ConnectionPool, message: Get, seen: Version, dea
     link = cluster.router.least_loaded(message.name)
     if link is not None and link.version > 1:
         request = SessionGet(0, message.name, seen, message.timeout_ms, message.explain)
-        reply = await link.send_request(request, deadline_s)
+        reply = await send(cluster, link, request, deadline_s)
         if isinstance(reply, ItemReply):
             return reply
         return await retry.read(cluster, message, deadline_s, link, reply)

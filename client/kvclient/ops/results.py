@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from kvclient.errors import EtagMismatch
 from kvclient.item import Item, item_from_body
-from kvclient.ops.write import Mutation
+from kvclient.ops.mutation import Mutation
 from kvclient.state.session import SessionVersions
 from kvclient.wire.integers import integer_content
-from kvclient.wire.messages import ADD, CHECK_ABSENT, Applied, Conflict
+from kvclient.wire.messages import ADD, CHECK_ABSENT, PUT_KEEP_TTL, Applied, Conflict
 from kvclient.wire.values import Version, body_version
 
 
@@ -19,14 +19,16 @@ def item_applied(
 ) -> Item:
     """Return the item that a strong put or add produced, with the same times that the replicas compute (R63).
 
-    The reply to an add does not include the expiry (R72). Raises EtagMismatch.
+    Raises EtagMismatch.
     """
-    if change.action == ADD and isinstance(reply, Applied):
-        version, total = reply.version_and_sum()
-        reply, change = Applied(0, version, 0), change._replace(content=integer_content(total), ttl_ms=0)
-    version = version_applied(seen, key, change, reply)
+    action, content = change.action, change.content
     expires_ms = issued_at_ms + change.ttl_ms if change.ttl_ms else 0
-    return Item(key, version, change.content, expires_ms, issued_at_ms)
+    if action in (ADD, PUT_KEEP_TTL) and isinstance(reply, Applied):
+        expires_ms = reply.kept_expiry_ms()
+        if action == ADD:
+            version, total = reply.version_and_sum()
+            reply, content = Applied(0, version, 0), integer_content(total)
+    return Item(key, version_applied(seen, key, change, reply), content, expires_ms, issued_at_ms)
 
 
 def version_applied(seen: SessionVersions, key: str, change: Mutation, reply: Applied | Conflict) -> Version:

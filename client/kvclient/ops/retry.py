@@ -14,22 +14,27 @@
 - **A request that crashes nodes** must not spread. It is abandoned once `DEATHS_MAX` connections have broken without a
   GOODBYE while it was pending.
 
-Only one attempt is in flight at a time. The next is sent after the previous one got a reply or its connection was
-closed or suspected, and late replies are dropped. Every reply handled here therefore belongs to the latest attempt
-(R23).
+An attempt ends when it gets a reply, or its connection is closed or suspected; a later reply is dropped. The exception
+is an attempt that is merely overdue. It is *hedged* (R104): the next attempt goes to another replica, and both are
+awaited. A node has at most one attempt of a request at a time. Only the latest attempt's rejection counts (R23), and a
+write may have been applied as long as an earlier attempt has not been rejected (R21).
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from copy import copy
 from dataclasses import KW_ONLY, dataclass, field
-from typing import TypeVar
+from functools import partial
+from typing import Any, NamedTuple, TypeVar, cast
 
 from kvclient import runtime
 from kvclient.errors import (
     BY_CODE,
+    AccessDenied,
     ClockSkew,
     DeadlineExceeded,
     InternalError,
@@ -40,10 +45,11 @@ from kvclient.errors import (
     Overloaded,
     QuorumUnreachable,
 )
-from kvclient.net.connection import EXPIRED, LOST, UNSENT, NodeConnection, Reply
+from kvclient.net.connection import EXPIRED, LOST, UNSENT, Late, NodeConnection, Reply
 from kvclient.net.pool import ConnectionPool
-from kvclient.operation_ids import Series
-from kvclient.wire.messages import Failed, Get, GetTimestamp, ItemReply, Merge, Message, Mutate, Write
+from kvclient.ops.call import can_get_timestamp, send, send_write
+from kvclient.state.series import Series
+from kvclient.wire.messages import ADD, PUT, Applied, Committed, Failed, Get, ItemReply, Merge, Message, Mutate, Write
 
 REFUSALS_MAX = 2
 OVERLOADS_MAX = 5
@@ -52,6 +58,7 @@ PAUSE_S = 0.1
 OVERLOAD_PAUSE_S = 0.01
 OVERLOAD_PAUSE_S_MAX = 1.0
 
+T = TypeVar("T")
 Kind = TypeVar("Kind", bound=Message)
 AnyRequest = TypeVar("AnyRequest", Get, Mutate | Write | Merge)
 
@@ -61,6 +68,7 @@ def make_error(link: NodeConnection | None, reply: Reply) -> KvError:
     if isinstance(reply, Failed):
         error = BY_CODE.get(reply.code, KvError)(reply.text)
         error.outcome = reply.outcome
+        error._is_rejection = reply.outcome == "not applied"
         return error
     if link is None:
         return NotConnected("not connected to any node: check that the cluster is running")
@@ -86,6 +94,8 @@ class Failover:
         """Nodes whose connection broke while the request was pending."""
         self._again: NodeConnection | None = None
         self._last: KvError | None = None
+        self.overdue: dict[NodeConnection, Late] = {}
+        """The earlier attempts that were hedged and have not ended."""
         self.retry_until_deadline = False
         """If True, keep retrying until the deadline regardless of rejections."""
 
@@ -137,7 +147,7 @@ class Failover:
                 continue
             link, refusals = self._best()
             if link is None:
-                await cluster.wait_for_change(left_s)
+                await cluster.wait_for_change(min(left_s, PAUSE_S) if self.overdue else left_s)
             elif refusals == 0 or paused:
                 return link
             elif refusals >= REFUSALS_MAX and not self.retry_until_deadline and self._last is not None:
@@ -157,6 +167,7 @@ class Failover:
     def _best(self) -> tuple[NodeConnection | None, int]:
         router = self._cluster.router
         links = router.owners(router.table.partition(self._name)) or router.others()
+        links = [link for link in links if link not in self.overdue or self.overdue[link].reply.done()]
         if not links:
             return None, 0
         link = min(links, key=lambda link: self._refusals.get(link.name, 0))
@@ -171,11 +182,70 @@ class Failover:
         error.__cause__ = self._last
         return error
 
+    # -- hedging
+
+    def hedge(
+        self, link: NodeConnection, late: Late, attempt: Callable[[NodeConnection], Awaitable[Reply]]
+    ) -> tuple[NodeConnection, Awaitable[Reply]]:
+        """Hedge the attempt that is overdue on `link`, if another replica is suitable, by calling `attempt`.
+
+        Return the node and the result of what is now the latest attempt.
+        """
+        for other in () if late.reply.done() else self._cluster.router.replicas(self._name):
+            if other is link or other in self.overdue or other.name in self._refusals or other.is_avoided:
+                continue
+            with suppress(Overloaded):  # one of the client's own limits, so nothing was sent
+                sending = attempt(other)
+                self.overdue[link] = late
+                return other, sending
+        late.renew()
+        return link, late.reply
+
+    async def race(self, work: Awaitable[T], on_earlier: Callable[[Reply], bool]) -> T | Won:
+        """Await `work`, and pass the replies to earlier attempts to `on_earlier` until it accepts one."""
+        if not self.overdue:
+            return await work
+        latest = asyncio.ensure_future(work)
+        try:
+            while True:
+                for link, late in list(self.overdue.items()):
+                    if late.reply.done() and not late.reply.cancelled():
+                        del self.overdue[link]
+                        if on_earlier(late.reply.result()):
+                            return Won(late.reply.result())
+                if latest.done():
+                    return latest.result()
+                waiting: list[asyncio.Future[Any]] = [latest]
+                waiting += [late.reply for late in self.overdue.values() if not late.reply.done()]
+                await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            _discard(latest)
+
+    def note_answer(self) -> None:
+        """Record that the latest attempt has succeeded, and count that against the nodes that it has overtaken."""
+        cluster = self._cluster
+        for link, late in self.overdue.items():
+            if not late.is_answered and cluster.router.note_overtaken(link, cluster.loop.time()):
+                _log.info("avoiding %s, because other nodes answer the same requests sooner", link.name)
+                cluster.on_change()
+
+
+class Won(NamedTuple):
+    """The answer to an earlier attempt, which arrived while a later one was in progress."""
+
+    reply: Reply
+
+
+def _discard(future: asyncio.Future[Any]) -> None:
+    """Stop waiting for a future, without leaving its exception unretrieved."""
+    if not future.cancel() and not future.cancelled():
+        future.exception()
+
 
 async def get(cluster: ConnectionPool, message: Get, deadline_s: float) -> ItemReply:
     """Read a key from its preferred node, and fail over to others if necessary."""
     link = cluster.router.pick(message.name)
-    reply = UNSENT if link is None else await link.send_request(message, deadline_s)
+    reply = UNSENT if link is None else await send(cluster, link, message, deadline_s)
     return reply if isinstance(reply, ItemReply) else await read(cluster, message, deadline_s, link, reply)
 
 
@@ -183,14 +253,29 @@ async def read(
     cluster: ConnectionPool, message: Get, deadline_s: float, link: NodeConnection | None, reply: Reply
 ) -> ItemReply:
     """Retry a read whose first attempt ended with `reply`, until a node returns an item."""
+    await cluster.enter_loop()
     failover = Failover(cluster, message.name, deadline_s)
+
+    def attempt(link: NodeConnection) -> Awaitable[Reply]:
+        return send(cluster, link, copy_for_retry(message, cluster, deadline_s), deadline_s)
+
+    race = partial(failover.race, on_earlier=lambda earlier: isinstance(earlier, ItemReply))
     while not isinstance(reply, ItemReply):
-        error = failover.note(link, reply)
-        if isinstance(error, InvalidRequest):
-            raise error
-        link = await failover.next()
-        message = copy_for_retry(message, cluster, deadline_s)
-        reply = await link.send_request(message, deadline_s)
+        if link is not None and isinstance(reply, Late):
+            link, sending = failover.hedge(link, reply, attempt)
+        else:
+            error = failover.note(link, reply)
+            if isinstance(error, InvalidRequest):
+                raise error
+            chosen = await race(failover.next())
+            if isinstance(chosen, Won):
+                return cast(ItemReply, chosen.reply)
+            link, sending = chosen, attempt(chosen)
+        result = await race(sending)
+        if isinstance(result, Won):
+            return cast(ItemReply, result.reply)
+        reply = result
+    failover.note_answer()
     return reply
 
 
@@ -200,29 +285,6 @@ def copy_for_retry(message: AnyRequest, cluster: ConnectionPool, deadline_s: flo
     if not isinstance(message, Mutate):
         message.timeout_ms = max(1, int((deadline_s - cluster.loop.time()) * 1000))
     return message
-
-
-def can_get_timestamp(cluster: ConnectionPool, name: bytes, w: int) -> bool:
-    """Return whether an eventual write can obtain its timestamp first; only replicas of the key assign one.
-
-    With w="any" (0) and no reachable replica, the write is sent once without a timestamp.
-    """
-    return w > 0 or cluster.router.has_owner(name)
-
-
-def send(
-    link: NodeConnection, message: Mutate | Write | Merge, deadline_s: float, *, may_repeat: bool
-) -> asyncio.Future[Reply]:
-    """Send one attempt of a write.
-
-    A retryable `Write` without a timestamp requests one first. Until the timestamp is filled in, the write cannot have
-    had any effect, even if the connection fails (R25).
-    """
-    size = len(message.content)
-    if may_repeat and isinstance(message, Write) and not message.stamp:
-        stamp = GetTimestamp(0, message.name, message.timeout_ms, message.token)
-        return link.send_request(stamp, deadline_s, size, write=message)
-    return link.send_request(message, deadline_s, size, wait_for_reply=not may_repeat)
 
 
 @dataclass
@@ -241,29 +303,90 @@ class WriteRetryLoop:
     is_named: bool = False
     """Whether earlier calls may have sent the same operation id."""
     maybe_applied: bool = field(default=False, init=False)
-    """Whether any attempt may have been applied."""
+    """Whether any attempt that has ended may have been applied."""
 
     async def run(self, link: NodeConnection | None, reply: Reply, *expected: type[Kind]) -> Kind:
         """Retry until the reply has one of the `expected` types, and return it.
 
         Raises OutcomeUnknown, or another KvError if the write was definitely not applied.
         """
-        failover = Failover(self.cluster, self.message.name, self.deadline_s)
+        if isinstance(reply, expected):
+            return reply
+        await self.cluster.enter_loop()
+        failover = self._failover
         while not isinstance(reply, expected):
-            error = failover.note(link, reply)
-            self._classify_failure(reply, error)
-            failover.retry_until_deadline = self.maybe_applied
+            if not isinstance(reply, Late):
+                self._classify_failure(reply, failover.note(link, reply))
             try:
-                if isinstance(reply, Failed) and self.maybe_applied:
-                    await asyncio.sleep(PAUSE_S / 5 * runtime.fraction())
-                link = await failover.next()
-                message = self._next_attempt()
-                reply = await send(link, message, self.deadline_s, may_repeat=self.may_repeat)
+                if link is not None and isinstance(reply, Late):
+                    link, sending = self._hedge(link, reply)
+                else:
+                    chosen = await failover.race(self._next_link(reply), self._on_earlier)
+                    if isinstance(chosen, Won):
+                        return cast(Kind, chosen.reply)
+                    link, sending = chosen, self._send(chosen)
+                result = await failover.race(sending, self._on_earlier)
             except KvError as error:
-                if self.maybe_applied or self.is_named:
+                if self._is_in_doubt or self.is_named:
                     raise self.unknown(error) from error
                 raise
+            if isinstance(result, Won):
+                return cast(Kind, result.reply)
+            reply = result
+        failover.note_answer()
+        if failover.overdue and link is not None and isinstance(self.message, Write):
+            self.cluster.router.pin(self.message.name, link)  # so that the caller's next read sees the write
         return reply
+
+    def __post_init__(self) -> None:
+        self._failover = Failover(self.cluster, self.message.name, self.deadline_s)
+
+    @property
+    def _is_in_doubt(self) -> bool:
+        """Whether an attempt may have been applied, or is overdue and may still be (R21)."""
+        return self.maybe_applied or any(not late.reply.cancelled() for late in self._failover.overdue.values())
+
+    async def _next_link(self, reply: Reply) -> NodeConnection:
+        self._failover.retry_until_deadline = self._is_in_doubt
+        if isinstance(reply, Failed) and self._is_in_doubt:
+            await asyncio.sleep(PAUSE_S / 5 * runtime.fraction())
+        return await self._failover.next()
+
+    def _send(self, link: NodeConnection) -> Awaitable[Reply]:
+        """Send the next attempt. If that raises Overloaded, the previous attempt remains the latest."""
+        message, may_repeat = copy_for_retry(self.message, self.cluster, self.deadline_s), self.may_repeat
+        if isinstance(message, Mutate):
+            message.attempt += 1
+            if self.series is not None:
+                message.first_incomplete = self.series.first_incomplete(message.name)
+        elif self._lacks_timestamp():
+            may_repeat = can_get_timestamp(self.cluster, message.name, message.w)
+        sending = send_write(self.cluster, link, message, self.deadline_s, may_repeat)
+        self.message, self.may_repeat = message, may_repeat
+        return sending
+
+    def _hedge(self, link: NodeConnection, late: Late) -> tuple[NodeConnection, Awaitable[Reply]]:
+        lacks_timestamp = self._lacks_timestamp()
+        latest, sending = self._failover.hedge(link, late, self._send)
+        if lacks_timestamp and latest is not link:
+            late.reply.cancel()  # the write must not also be sent with the timestamp that is overdue (R25)
+        return latest, sending
+
+    def _on_earlier(self, reply: Reply) -> bool:
+        """Record the result of an attempt that was hedged, and return whether it is the write's answer (R104).
+
+        It is only if the nodes have recorded it, so that the later attempt can no longer run. They do not record a
+        first attempt that changed nothing, such as a failed condition or the delete of a missing key (R23).
+        """
+        message = self.message
+        if isinstance(reply, Applied) and isinstance(message, Mutate):
+            if message.action in (PUT, ADD) and self.cluster.table.store_type(message.name) == "value":
+                return True
+        elif isinstance(reply, Applied | Committed):
+            return True
+        is_rejected = reply is UNSENT or (isinstance(reply, Failed) and reply.outcome == "not applied")
+        self.maybe_applied = self.maybe_applied or not is_rejected
+        return False
 
     def _classify_failure(self, reply: Reply, error: KvError) -> None:
         """Raise if this failure is final. Otherwise record whether the attempt may have been applied."""
@@ -274,7 +397,7 @@ class WriteRetryLoop:
         is_invalid = isinstance(error, InvalidRequest)
         # A node validates a request against its own limits, so another node may have applied it all the same.
         is_final = (
-            isinstance(reply, Failed) and reply.is_final and not (is_invalid and (self.maybe_applied or self.is_named))
+            isinstance(reply, Failed) and reply.is_final and not (is_invalid and (self._is_in_doubt or self.is_named))
         )
         if is_final:  # the outcome covers all attempts
             if is_unknown:
@@ -283,20 +406,10 @@ class WriteRetryLoop:
         self.maybe_applied = self.maybe_applied or is_unknown
         if self.maybe_applied and not self.may_repeat:
             raise self.unknown(error) from error
-        if is_invalid and not self.maybe_applied:
+        if is_invalid and not self._is_in_doubt:
             if self.is_named:
                 raise self.unknown(error) from error
             raise error
-
-    def _next_attempt(self) -> Mutate | Write | Merge:
-        self.message = message = copy_for_retry(self.message, self.cluster, self.deadline_s)
-        if isinstance(message, Mutate):
-            message.attempt += 1
-            if self.series is not None:
-                message.first_incomplete = self.series.first_incomplete(message.name)
-        elif self._lacks_timestamp():
-            self.may_repeat = can_get_timestamp(self.cluster, message.name, message.w)
-        return message
 
     def _lacks_timestamp(self) -> bool:
         """Return whether the latest attempt got no further than requesting a timestamp."""
@@ -315,10 +428,22 @@ class WriteRetryLoop:
         """Build the OutcomeUnknown to raise when `error` ends a write that may have been applied."""
         remedy = "retry with its operation id" if self.operation_id else "read the key to check"
         is_once = isinstance(self.message, Merge)  # a repeated CRDT operation would be applied twice
-        # A node's no-quorum message says "not applied", which is true only of the attempt that the node rejected.
-        cause = "no quorum to check on an earlier attempt" if isinstance(error, QuorumUnreachable) else error
-        reason = f"the write may or may not be applied ({cause})"
+        reason = f"the write may or may not be applied ({_cause_of_doubt(error)})"
         unknown = OutcomeUnknown(f"{reason}: {remedy}", self.operation_id, retryable=not is_once)
         if self.operation_id:
             unknown.reason = reason
         return unknown
+
+
+def _cause_of_doubt(error: KvError) -> str:
+    """Describe the error that ended a write whose outcome is unknown.
+
+    A node's rejection says that the write was not applied, which is true only of that attempt, so it is not quoted.
+    """
+    if isinstance(error, DeadlineExceeded) and isinstance(error.__cause__, KvError):
+        return f"timed out; {_cause_of_doubt(error.__cause__)}"
+    if isinstance(error, QuorumUnreachable):
+        return "no quorum to check on an earlier attempt"
+    if error._is_rejection and not isinstance(error, InvalidRequest | AccessDenied):
+        return f"a node rejected the last attempt: {error.code}"
+    return str(error)

@@ -9,12 +9,15 @@ Reads in flight are cached too, so concurrent calls for one key share a request.
 
 The cache holds at most `bytes_max` bytes and evicts the least recently used entry. Reads in flight are limited by the
 connections.
+
+The threads of a sync client may call `hit` and `on_written`. Only the event loop calls `read`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import copy
+from _thread import RLock
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from typing import Final
@@ -53,12 +56,21 @@ class ReadCache:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.bytes_max = BYTES_MAX
+        self.is_used = False
+        """False until the first cached read. Until then, writes need not be reported."""
         self._loop = loop
+        self._lock = RLock()
         self._known: OrderedDict[bytes, _Entry] = OrderedDict()
         self._bytes = 0
 
     def __contains__(self, name: bytes) -> bool:
         return name in self._known
+
+    def hit(self, name: bytes, plan: ReadPlan, seen: Version, max_age_s: float) -> ItemReply | None:
+        """Return the reply that `read` would return without waiting, or None."""
+        known = self._find(name, plan, seen, max_age_s)
+        reply = known.reply.result() if known is not None and known.reply.done() else None
+        return reply if isinstance(reply, ItemReply) and body_version(reply.body) >= seen else None
 
     async def read(
         self,
@@ -85,19 +97,22 @@ class ReadCache:
         return await self._fetch(name, _Entry(self._loop.time(), plan, self._loop.create_future()), deadline_s, fetch)
 
     def _find(self, name: bytes, plan: ReadPlan, seen: Version, max_age_s: float) -> _Entry | None:
-        known = self._known.get(name)
-        if known is None or not known.plan.serves(plan):
-            return None
-        if known.began_s < self._loop.time() - max_age_s or known.is_before(seen):
-            return None
-        self._known.move_to_end(name)
-        return known
+        with self._lock:
+            known = self._known.get(name)
+            if known is None or not known.plan.serves(plan):
+                return None
+            if known.began_s < self._loop.time() - max_age_s or known.is_before(seen):
+                return None
+            self._known.move_to_end(name)
+            return known
 
     async def _fetch(
         self, name: bytes, known: _Entry, deadline_s: float, fetch: Callable[[], Awaitable[ItemReply]]
     ) -> ItemReply:
-        self._forget(name)
-        self._known[name] = known
+        with self._lock:
+            self.is_used = True
+            self._forget(name)
+            self._known[name] = known
         outcome: ItemReply | KvError | None = None
         try:
             outcome = reply = await fetch()
@@ -107,23 +122,25 @@ class ReadCache:
                 outcome = error
             raise
         finally:
-            known.reply.set_result(outcome)
-            if self._known.get(name) is known:
-                self._keep(name, known)
+            with self._lock:
+                known.reply.set_result(outcome)
+                if self._known.get(name) is known:
+                    self._keep(name, known)
 
     def on_written(self, name: bytes, began_s: float, plan: ReadPlan, body: bytes) -> None:
         """Update a cached key after a write that started at `began_s`.
 
         `body` is the encoded version and value that the write stored, or empty if they are unknown.
         """
-        before = self._forget(name)
-        if before is None or not body:
-            return
-        made = _Entry(began_s, plan, self._loop.create_future())
-        made.reply.set_result(ItemReply(0, body, {}))
-        is_later = before.reply.done() and not before.is_before(body_version(body))  # a newer write finished first
-        self._known[name] = known = before if is_later else made
-        self._keep(name, known)
+        with self._lock:
+            before = self._forget(name)
+            if before is None or not body:
+                return
+            made = _Entry(began_s, plan, self._loop.create_future())
+            made.reply.set_result(ItemReply(0, body, {}))
+            is_later = before.reply.done() and not before.is_before(body_version(body))  # a newer write finished first
+            self._known[name] = known = before if is_later else made
+            self._keep(name, known)
 
     def _keep(self, name: bytes, known: _Entry) -> None:
         """Account for a completed entry and evict others to make room, or drop it if its read failed."""

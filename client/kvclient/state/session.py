@@ -7,6 +7,7 @@ that uses it: its reads become strong, or it loses its own guarantees.
 
 from __future__ import annotations
 
+from _thread import RLock
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections import OrderedDict
 from itertools import islice
@@ -28,6 +29,7 @@ class SessionVersions:
 
     An eventual write carries this version, so that it is ordered after every value that its client has observed,
     regardless of clock skew (R50). A session read carries it to guarantee monotonic reads (R49).
+    The table is thread-safe.
     """
 
     def __init__(self, token: str | None = None, client: SessionVersions | None = None) -> None:
@@ -36,6 +38,7 @@ class SessionVersions:
         Versions that nodes report later are also recorded in `client`, the client-wide table. The token's are not.
         """
         self._client = client
+        self._lock = RLock()
         known, self._is_partial = _parse(token) if token else ({}, False)
         self._versions = OrderedDict(known)  # a dict finds its first key in O(n)
 
@@ -44,13 +47,17 @@ class SessionVersions:
         if self._client is not None:
             self._client.note(name, version)
         key, versions = xxh3_64_digest(name), self._versions
-        held = versions.get(key)
-        if held is None and len(versions) >= SEEN_KEYS_MAX:
-            versions.popitem(last=False)
-            self._is_partial = True
-        if held is None or held < version:
-            versions[key] = version
-        versions.move_to_end(key)
+        with self._lock:
+            held = versions.get(key)
+            if held is None:
+                versions[key] = version
+                if len(versions) > SEEN_KEYS_MAX:
+                    self._is_partial = True
+                    versions.popitem(False)
+            else:
+                if held < version:
+                    versions[key] = version
+                versions.move_to_end(key)
 
     def version(self, name: bytes) -> Version:
         """Return the highest observed version of `name`, or NO_VERSION."""
@@ -63,9 +70,10 @@ class SessionVersions:
     @property
     def token(self) -> str:
         """The versions of the most recently used keys, encoded as a session token."""
-        latest = islice(reversed(self._versions.items()), TOKEN_KEYS_MAX)
-        is_all = len(self._versions) <= TOKEN_KEYS_MAX and not self._is_partial
-        payload = (_COMPLETE if is_all else _PARTIAL) + b"".join(key + version for key, version in reversed([*latest]))
+        with self._lock:
+            latest = list(islice(reversed(self._versions.items()), TOKEN_KEYS_MAX))
+            is_all = len(self._versions) <= TOKEN_KEYS_MAX and not self._is_partial
+        payload = (_COMPLETE if is_all else _PARTIAL) + b"".join(key + version for key, version in reversed(latest))
         return urlsafe_b64encode(xxh3_64_digest(payload) + payload).rstrip(b"=").decode("ascii")
 
 

@@ -12,9 +12,9 @@ from kvclient.operation_ids import (
     ISSUED_MAX,
     IssuedIds,
     OperationId,
-    Series,
     parse_operation_id,
 )
+from kvclient.state.series import Series
 
 
 class SeriesModel(RuleBasedStateMachine):

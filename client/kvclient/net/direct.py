@@ -1,0 +1,227 @@
+"""Lets the threads of a sync client send requests and wait for replies themselves (decision 0012).
+
+A thread borrows an idle `DirectConnection` for one request. In every other case, its call moves to the event loop:
+
+- If no connection is idle, the request goes over the node's main connection, and the loop may open another.
+- If the reply takes longer than the hedging delay or `WAIT_S_MAX`, the loop takes over the socket, and the main
+  connection adopts the request. Deadlines, hedging and failure detection therefore exist only once.
+
+There are at most `CONNECTIONS_MAX` direct connections to a node. They end with its main connection, or after `IDLE_S`
+without a request. Calling threads only take and return connections, with single atomic operations on a deque.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import select
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from kvclient.errors import ConfigError
+from kvclient.net import threads
+from kvclient.net.connection import UNSENT, ClientRequest, NodeConnection, Pending, Reply
+from kvclient.net.credentials import Credentials
+from kvclient.net.direct_connection import DirectConnection
+from kvclient.net.hedging import READ, WRITE
+from kvclient.runtime import monotonic_s
+from kvclient.wire import messages as m
+
+CONNECTIONS_MAX: Final = 8
+MISSES_MIN: Final = 4
+"""Requests that must find no idle connection before one is opened, so that a short script opens none."""
+CONTENT_BYTES_MAX: Final = 32 * 1024
+"""Larger content might not fit into a socket's buffer, and goes over the main connection."""
+WAIT_S_MAX: Final = 0.05
+IDLE_S: Final = 10.0
+RETRY_S: Final = 2.0
+"""Pause after a direct connection could not be opened."""
+
+
+class _Node:
+    """The direct connections to one node."""
+
+    def __init__(self, link: NodeConnection) -> None:
+        self.link = link
+        self.connections: list[DirectConnection] = []
+        """Those that have completed the handshake, idle or not."""
+        self.idle: deque[DirectConnection] = deque()
+        self.misses = 0
+        self.not_before_s = 0.0
+
+    def borrow(self) -> DirectConnection | None:
+        try:
+            connection = self.idle.pop()
+        except IndexError:
+            return None
+        self.count_borrowed()
+        return connection
+
+    def give_back(self, connection: DirectConnection, now_s: float) -> None:
+        if connection.is_broken:
+            connection.close()
+            return
+        connection.used_s = now_s
+        self.idle.append(connection)
+        self.count_borrowed()
+        if not self.link.is_open:
+            self.close_idle(now_s)
+
+    def count_borrowed(self) -> None:
+        self.link.borrowed = len(self.connections) - len(self.idle)
+
+    def close_idle(self, used_until_s: float) -> None:
+        """Close the idle connections that were last used no later than `used_until_s`."""
+        with suppress(IndexError):
+            while (connection := self.idle.popleft()).used_s <= used_until_s:
+                connection.close()
+            self.idle.appendleft(connection)
+
+
+class DirectPool:
+    """The direct connections of one sync client. Create it on the event loop, which calls `tick` and `close`."""
+
+    def __init__(self, cluster: str, credentials: Credentials, dial_s: float) -> None:
+        self._cluster, self._credentials, self._dial_s = cluster, credentials, dial_s
+        self._loop = asyncio.get_running_loop()
+        self._thread_id: Callable[[], int] = threads.native("_thread", "get_ident")
+        self._loop_thread: int = self._thread_id()
+        self._nodes: dict[NodeConnection, _Node] = {}
+        self._watched: dict[DirectConnection, tuple[NodeConnection, float]] = {}
+        """The connections on which the loop is waiting, each with its main connection and a deadline."""
+
+    def is_on_loop(self) -> bool:
+        """Return whether the caller runs on the event loop's thread."""
+        return self._thread_id() == self._loop_thread
+
+    async def send_request(
+        self,
+        link: NodeConnection,
+        message: ClientRequest,
+        deadline_s: float,
+        size: int,
+        hedge: int,
+        wait_for_reply: bool,
+        write: m.Write | None,
+    ) -> Reply:
+        """Do what `link.send_request` does, from a calling thread. This suspends only in order to move to the loop."""
+        node = self._nodes.get(link)
+        if node is not None and size <= CONTENT_BYTES_MAX and (connection := node.borrow()) is not None:
+            began_s = monotonic_s()
+            until_s = min(deadline_s, began_s + min(WAIT_S_MAX, link.hedging.delays_s[hedge]))
+            try:
+                if wait_for_reply:
+                    connection.receive()  # a request that cannot be repeated must not meet a closed connection
+                reply = connection.wait(until_s) if connection.send(message) else UNSENT
+                if write is not None and isinstance(reply, m.TimestampReply):
+                    write.stamp, write.timeout_ms = reply.stamp, max(1, int((deadline_s - monotonic_s()) * 1000))
+                    message, write = write, None
+                    reply = connection.wait(until_s) if connection.send(message) else UNSENT
+                if reply is None:
+                    await asyncio.sleep(0)
+            except BaseException:  # for example Ctrl-C, possibly in the middle of a frame
+                connection.close()
+                raise
+            if reply is None:
+                entry = Pending(self._loop.create_future(), deadline_s, hedge, wait_for_reply, write)
+                return await self._take_over(node, connection, entry, began_s)
+            now_s = monotonic_s()
+            node.give_back(connection, now_s)
+            if reply is not UNSENT:
+                link.count_request(hedge)
+                if hedge in (READ, WRITE):
+                    link.note_latency(hedge, now_s - began_s)
+                return reply
+        await asyncio.sleep(0)
+        if size <= CONTENT_BYTES_MAX:
+            self._note_miss(link)
+        return await link.send_request(message, deadline_s, size, hedge, wait_for_reply, write)
+
+    def tick(self) -> None:
+        """Close the connections that are idle for too long, past their deadline, or whose main connection has ended."""
+        now_s = monotonic_s()
+        for connection, (link, deadline_s) in list(self._watched.items()):
+            if not link.is_open or deadline_s < now_s:
+                self._unwatch(connection)
+                connection.close()
+        for link, node in list(self._nodes.items()):
+            node.close_idle(now_s - IDLE_S if link.is_open else now_s)
+            node.connections = [connection for connection in node.connections if not connection.is_broken]
+            node.count_borrowed()
+            if not link.is_open:
+                del self._nodes[link]
+
+    def close(self) -> None:
+        """Close all connections, after the main ones. A borrowed connection is closed when it is returned."""
+        self.tick()
+
+    def _take_over(
+        self, node: _Node, connection: DirectConnection, entry: Pending, began_s: float
+    ) -> asyncio.Future[Reply]:
+        """Wait on the loop for the reply that a calling thread has stopped waiting for."""
+        entry.waited_s = monotonic_s() - began_s
+        entry.sent_s = began_s if entry.hedge in (READ, WRITE) else 0.0
+        number = node.link.adopt(entry)
+
+        def on_readable() -> None:
+            if (reply := connection.receive()) is not None:
+                self._unwatch(connection)
+                node.give_back(connection, monotonic_s())
+                node.link.complete(number, reply)
+
+        if node.link.is_open:
+            self._watched[connection] = node.link, entry.deadline_s
+            self._loop.add_reader(connection.descriptor, on_readable)
+        else:
+            connection.close()
+        return entry.future
+
+    def _unwatch(self, connection: DirectConnection) -> None:
+        del self._watched[connection]
+        self._loop.remove_reader(connection.descriptor)
+        self._loop.remove_writer(connection.descriptor)
+
+    def _note_miss(self, link: NodeConnection) -> None:
+        """Count a request that found no idle connection, and open one more if that is due."""
+        if not link.is_open or not hasattr(select, "poll"):
+            return
+        node = self._nodes.get(link) or self._nodes.setdefault(link, _Node(link))
+        node.misses += 1
+        now_s = monotonic_s()
+        if node.misses < MISSES_MIN or len(node.connections) >= CONNECTIONS_MAX or now_s < node.not_before_s:
+            return
+        node.misses, node.not_before_s = 0, now_s + self._dial_s + RETRY_S  # one handshake at a time
+        with suppress(OSError, ConfigError):  # requests keep using the main connection
+            if peer := link.peer:
+                self._open(node, DirectConnection(peer, self._credentials))
+
+    def _open(self, node: _Node, connection: DirectConnection) -> None:
+        link = node.link
+
+        def on_connected() -> None:
+            self._loop.remove_writer(connection.descriptor)
+            connection.greet(link.hello(self._cluster))
+            self._loop.add_reader(connection.descriptor, on_readable)
+
+        def on_readable() -> None:
+            connection.receive()
+            welcome = connection.welcome
+            if welcome is None and not connection.is_broken:
+                return
+            self._unwatch(connection)
+            if welcome is None or any(welcome.get(name) != link.welcomed.result()[name] for name in _IDENTITY):
+                connection.close()
+                node.not_before_s = monotonic_s() + RETRY_S
+                return
+            connection.allow_frames(link.reply_bytes_max)
+            node.connections.append(connection)
+            node.not_before_s = 0.0
+            node.give_back(connection, monotonic_s())
+
+        self._watched[connection] = link, monotonic_s() + self._dial_s
+        self._loop.add_writer(connection.descriptor, on_connected)
+
+
+_IDENTITY: Final = ("protocol", "cluster", "name", "node_id")
+"""The fields of WELCOME which show that a direct connection has reached the same node as the main one."""

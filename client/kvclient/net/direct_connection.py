@@ -1,0 +1,134 @@
+"""A connection that carries one request at a time, on which any thread can wait for the reply without an event loop.
+
+It has one owner at a time, and is closed unless that owner has read the reply. A reply therefore always belongs to the
+latest request. The socket never blocks: a request that does not fit into its buffer closes the connection, and has no
+effect because its frame is incomplete.
+"""
+
+from __future__ import annotations
+
+import _socket
+import asyncio
+import select
+from contextlib import suppress
+from typing import Any, Final, cast
+
+from kvclient.net import threads
+from kvclient.net.connection import LOST, UNSENT, WELCOME_BYTES_MAX, Reply, read_replies
+from kvclient.net.credentials import Credentials
+from kvclient.runtime import monotonic_s
+from kvclient.wire import codes, frames
+from kvclient.wire import messages as m
+
+_RECEIVE_BYTES: Final = 64 * 1024
+_REPLIES: Final = frozenset(m.CLIENT_REPLIES)
+
+
+class _Transport(asyncio.Transport):
+    """A socket with the part of a transport's interface that a protocol and the TLS layer use."""
+
+    def __init__(self, socket: _socket.socket) -> None:
+        super().__init__()
+        self.socket = socket
+        self.is_broken = False
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        try:
+            self.is_broken = self.is_broken or self.socket.send(data) < len(data)
+        except OSError:
+            self.is_broken = True
+
+    def close(self) -> None:
+        self.is_broken = True
+
+
+class DirectConnection(asyncio.Protocol):
+    """A direct connection to one node. When the socket has connected, call `greet`, and `receive` until `welcome`."""
+
+    def __init__(self, peer: tuple[Any, ...], credentials: Credentials) -> None:
+        """Start connecting to the socket address `peer`. Raises OSError or ConfigError."""
+        self.welcome: dict[str, Any] | None = None
+        self.used_s = monotonic_s()
+        self._outer = credentials.wrap_tls(self)
+        self._decoder = frames.Decoder(WELCOME_BYTES_MAX, read_replies)
+        self._reply: Reply | None = None
+        # gevent's sockets belong to the thread that created them, so this is a plain one
+        self._socket = _socket.socket(_socket.AF_INET if len(peer) == 2 else _socket.AF_INET6)
+        self.descriptor = self._socket.fileno()
+        self._raw = _Transport(self._socket)
+        self._transport: asyncio.Transport = self._raw
+        self._poll = threads.native("select", "poll")()
+        self._poll.register(self.descriptor, select.POLLIN)
+        self._socket.setblocking(False)
+        self._socket.setsockopt(_socket.IPPROTO_TCP, _socket.TCP_NODELAY, 1)
+        self._socket.connect_ex(peer)  # a failure shows when HELLO is sent
+
+    @property
+    def is_broken(self) -> bool:
+        """True if the connection can carry no further request."""
+        return self._raw.is_broken
+
+    def close(self) -> None:
+        """Close the socket. Idempotent."""
+        self._raw.close()
+        with suppress(OSError):
+            self._socket.close()
+
+    def greet(self, hello: m.Hello) -> None:
+        """Start the handshake."""
+        self._outer.connection_made(self._raw)
+        self.send(hello)
+
+    def send(self, message: m.Message) -> bool:
+        """Send a message. Return False if it was not sent completely."""
+        packed = frames.pack(message)
+        self._transport.write(frames.join([packed], len(packed)))
+        return not self._raw.is_broken
+
+    def wait(self, until_s: float) -> Reply | None:
+        """Block until the request has a result. Return None if it has none at the `time.monotonic` time `until_s`."""
+        while (left_s := until_s - monotonic_s()) > 0:
+            if threads.is_cooperative():
+                threads.wait_readable_cooperatively(self.descriptor, left_s)
+            else:
+                self._poll.poll(left_s * 1000)
+            if (reply := self.receive()) is not None:
+                return reply
+        return None
+
+    def receive(self) -> Reply | None:
+        """Process what has arrived, without waiting, and return the request's result if there is one."""
+        try:
+            if data := self._socket.recv(_RECEIVE_BYTES):
+                self._outer.data_received(data)
+            else:
+                self._raw.close()
+        except BlockingIOError:
+            pass
+        except (OSError, frames.FrameError):
+            self._raw.close()
+        reply, self._reply = self._reply, None
+        return LOST if reply is None and self._raw.is_broken else reply
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Write to `transport`, which is the TLS layer if there is one."""
+        self._transport = cast(asyncio.Transport, transport)
+
+    def data_received(self, data: bytes) -> None:
+        """Decode the received bytes. Announcements are ignored, because the node's main connection gets them too."""
+        decoder = self._decoder
+        decoder.take(data)
+        while (batch := decoder.next()) is not None:
+            for message in batch:
+                if type(message) in _REPLIES:
+                    self._reply = message
+                elif isinstance(message, m.Goodbye):
+                    self._raw.close()
+                    if self._reply is None and message.code in (codes.IDLE, codes.DRAINED):
+                        self._reply = UNSENT  # R21
+                elif isinstance(message, m.Welcome) and self.welcome is None:
+                    self.welcome = message.fields
+
+    def allow_frames(self, frame_bytes_max: int) -> None:
+        """Set the size limit of incoming frames, once the node has been identified."""
+        self._decoder.frame_bytes_max = frame_bytes_max

@@ -1,0 +1,142 @@
+"""The policies that hide a slow node: hedged requests (R104) and outlier ejection (R105). They do no I/O.
+
+A request is *hedged* when it is repeated on another replica because its reply is overdue (Dean and Barroso, "The Tail
+at Scale"). A hedge that is answered first shows that the other node is faster for the same request, which a latency
+figure cannot: a node with a hot key is slow without being sick. Repeated evidence of this kind *ejects* the node from
+routing until it has answered several probes in time.
+
+Waits are counted in checks and ticks instead of seconds, so that a stall of the client is not blamed on a node.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+NEVER: Final = 0
+"""The hedging class of a request that must not be repeated, or that is expected to wait."""
+READ: Final = 1
+WRITE: Final = 2
+TRANSACTION: Final = 3
+
+CHECK_S: Final = 0.01
+"""Interval at which a connection with pending requests looks for overdue ones."""
+DELAY_S_MIN: Final = 0.02
+DELAY_S_MAX: Final = 1.0
+DELAY_S_INITIAL: Final = 0.5
+"""The delay until a node has `SAMPLES_MIN` latency samples."""
+SAMPLES_MIN: Final = 8
+TRANSACTION_FACTOR: Final = 8
+"""A transaction takes several rounds and may wait for locks, so it gets this many times the delay of a write."""
+BUDGET_SHARE: Final = 0.03
+BUDGET_MAX: Final = 64.0
+"""Each request earns `BUDGET_SHARE` hedges, of which at most this many can be saved."""
+
+STRIKES_MAX: Final = 4
+STRIKE_INTERVAL_S: Final = 0.05
+"""Hedges that win within this time count as one strike, so that one short pause does not eject a node."""
+FORGIVE_REQUESTS: Final = 20
+"""A tick forgives one strike if the node has received this many requests since the last strike or pardon."""
+PROBES_MIN: Final = 4
+EJECTION_TICKS_MIN: Final = 8
+EJECTION_TICKS_MAX: Final = 120
+
+
+class Latency:
+    """The smoothed mean and deviation of one node's latency, as TCP computes them (RFC 6298)."""
+
+    def __init__(self) -> None:
+        self.samples = 0
+        self._mean_s = 0.0
+        self._deviation_s = 0.0
+
+    def note(self, latency_s: float) -> None:
+        """Add a sample."""
+        if not self.samples:
+            self._mean_s = latency_s
+        self.samples += 1
+        self._deviation_s += (abs(latency_s - self._mean_s) - self._deviation_s) / 4
+        self._mean_s += (latency_s - self._mean_s) / 8
+
+    @property
+    def bound_s(self) -> float:
+        """A latency that few requests exceed."""
+        return self._mean_s + 4 * self._deviation_s
+
+
+class Hedging:
+    """One client's hedging delays and budget, shared by its connections."""
+
+    def __init__(self) -> None:
+        self.delays_s = [DELAY_S_INITIAL] * (TRANSACTION + 1)
+        """The time after which a request is overdue, by hedging class."""
+        self.requests = 0
+        """Number of requests that have not been credited to the budget yet."""
+        self.has_healthy_node = False
+        self._budget = BUDGET_MAX
+
+    def adapt(self, reads: list[Latency], writes: list[Latency]) -> None:
+        """Recompute the delays from the latencies of all nodes."""
+        write_s = _delay_s(writes)
+        self.delays_s = [DELAY_S_INITIAL, _delay_s(reads), write_s, min(DELAY_S_MAX, TRANSACTION_FACTOR * write_s)]
+
+    def spend(self) -> bool:
+        """Take one hedge from the budget. Return False if it is used up."""
+        self._budget = min(BUDGET_MAX, self._budget + self.requests * BUDGET_SHARE)
+        self.requests = 0
+        if self._budget < 1:
+            return False
+        self._budget -= 1
+        return True
+
+
+def _delay_s(latencies: list[Latency]) -> float:
+    """Return twice the bound of the median node. One slow node cannot raise it, but a general overload does."""
+    bounds = sorted(latency.bound_s for latency in latencies if latency.samples >= SAMPLES_MIN)
+    if not bounds:
+        return DELAY_S_INITIAL
+    return min(DELAY_S_MAX, max(DELAY_S_MIN, 2 * bounds[(len(bounds) - 1) // 2]))
+
+
+class Outlier:
+    """Decides whether one node is ejected. Each ejection that follows soon after another lasts twice as long."""
+
+    def __init__(self) -> None:
+        self.is_ejected = False
+        self.requests = 0
+        """Number of requests since the last strike or pardon."""
+        self._strikes = 0
+        self._struck_s = -STRIKE_INTERVAL_S
+        self._ejection_ticks = EJECTION_TICKS_MIN
+        self._ticks = 0
+        """Ticks since the node was ejected or readmitted."""
+        self._probes = 0
+        self._has_timely_probe = False
+
+    def strike(self, now_s: float, *, may_eject: bool) -> None:
+        """Record that a hedge on another node was answered before the request on this one."""
+        if self.is_ejected or now_s < self._struck_s + STRIKE_INTERVAL_S:
+            return
+        self._struck_s, self.requests = now_s, 0
+        self._strikes = min(STRIKES_MAX, self._strikes + 1)
+        if self._strikes == STRIKES_MAX and may_eject:
+            self.is_ejected = True
+            self._strikes = self._ticks = self._probes = 0
+
+    def note_probe(self, *, is_timely: bool) -> None:
+        """Record the reply to a probe."""
+        self._has_timely_probe = is_timely
+
+    def tick(self) -> None:
+        """Forgive a strike, or readmit the node. While it is ejected, the caller sends one probe per tick."""
+        self._ticks += 1
+        if self.is_ejected:
+            self._probes = self._probes + 1 if self._has_timely_probe else 0
+            self._has_timely_probe = False
+            if self._ticks >= self._ejection_ticks and self._probes >= PROBES_MIN:
+                self.is_ejected, self._ticks = False, 0
+                self._ejection_ticks = min(EJECTION_TICKS_MAX, 2 * self._ejection_ticks)
+            return
+        if self._strikes and self.requests >= FORGIVE_REQUESTS:
+            self._strikes, self.requests = self._strikes - 1, 0
+        if self._ticks >= EJECTION_TICKS_MAX:
+            self._ejection_ticks = EJECTION_TICKS_MIN

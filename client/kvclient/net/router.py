@@ -1,0 +1,126 @@
+"""Request routing, based on the routing table and the state of each connection (R66, R105).
+
+A request goes to the partition's primary, then to its other replicas in order, and then to any serving node, which
+forwards it. Nodes that are degraded or ejected come last, but are never left out: a client that can reach only such a
+node still gets what that node can serve. The choice affects only latency, never correctness.
+
+The threads of a sync client call `pick`, `owners` and `least_loaded` while the event loop updates the router.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from xxhash import xxh3_64_intdigest
+
+from kvclient.errors import NotConnected
+from kvclient.net.connection import NodeConnection
+from kvclient.net.hedging import Hedging
+from kvclient.net.routing import Table
+from kvclient.wire.messages import VERSION
+
+PINS_MAX: Final = 1024
+PIN_TICKS: Final = 4
+
+
+class Router:
+    """Precomputes the best connection for each partition, so that routing costs one hash and one list lookup."""
+
+    def __init__(self, table: Table) -> None:
+        self.table = table
+        self.links: dict[str, NodeConnection] = {}
+        """Open connections by node name."""
+        self.version = 1
+        """The lowest feature version (`messages.VERSION`) among the connected nodes."""
+        self.hedging = Hedging()
+        self._best: list[NodeConnection | None] = [None] * table.partitions
+        self._pins: dict[bytes, tuple[NodeConnection, int]] = {}
+        """For each pinned key, its connection and the tick at which the pin ends."""
+        self._ticks = 0
+
+    def refresh(self) -> None:
+        """Recompute the best connections. Call it whenever a connection or the table changes."""
+        table = self.table
+        self.version = min((link.version for link in self.links.values()), default=VERSION)
+        usable = [self._usable(name) for name in table.names]
+        healthy = [None if link is None or link.is_avoided else link for link in usable]
+        self.hedging.has_healthy_node = any(healthy)
+        by_index = healthy if self.hedging.has_healthy_node else usable
+        fallback = next(filter(None, by_index), None)
+        self._best = [next(filter(None, map(by_index.__getitem__, order)), fallback) for order in table.preference]
+
+    def tick(self) -> None:
+        """Adapt the hedging delays, and end old pins. Called every `TICK_S`."""
+        self._ticks += 1
+        links = self.links.values()
+        self.hedging.adapt([link.read_latency for link in links], [link.write_latency for link in links])
+        if self._pins:
+            self._pins = {name: pin for name, pin in self._pins.items() if pin[1] > self._ticks}
+
+    def note_overtaken(self, link: NodeConnection, now_s: float) -> bool:
+        """Record that a hedge was answered before the request on `link`. Return True if that ejects the node.
+
+        At most half of the nodes are avoided through ejection, because the cause of more lies elsewhere.
+        """
+        was_ejected = link.outlier.is_ejected
+        avoided = sum(other.is_avoided for other in self.links.values() if other is not link)
+        link.outlier.strike(now_s, may_eject=avoided < len(self.links) // 2)
+        return link.outlier.is_ejected and not was_ejected
+
+    def pin(self, name: bytes, link: NodeConnection) -> None:
+        """Route a key to `link` for a second, because that node has a write which the key's primary may still lack."""
+        if len(self._pins) < PINS_MAX:
+            self._pins[name] = link, self._ticks + PIN_TICKS
+
+    def check_version(self, version: int) -> None:
+        """Raise NotConnected unless all connected nodes support `version`, since a request may go to any of them."""
+        if version > self.version:
+            old = sorted(link.name for link in self.links.values() if link.version < version)
+            raise NotConnected(
+                f"this operation is not supported by {' and '.join(old)}, so nothing was sent: upgrade all nodes"
+            )
+
+    def pick(self, name: bytes) -> NodeConnection | None:
+        """Return the connection for a request on the wire name `name`, or None if no node is serving."""
+        if self._pins and (pin := self._pins.get(name)) is not None and pin[0].is_usable and not pin[0].is_avoided:
+            return pin[0]
+        best = self._best
+        return best[xxh3_64_intdigest(name) % len(best)]
+
+    def owners(self, partition: int, copies: int | None = None) -> list[NodeConnection]:
+        """Return the usable connections to the first `copies` nodes of a partition's preference list, in order.
+
+        Avoided nodes come last. If `copies` is None, the fallback nodes are included.
+        """
+        table = self.table
+        order = table.preference[partition][:copies]
+        links = [link for index in order if (link := self._usable(table.names[index])) is not None]
+        return sorted(links, key=_is_avoided)
+
+    def replicas(self, name: bytes) -> list[NodeConnection]:
+        """Return the usable connections to the replicas of `name`, ordered as by `owners`."""
+        return self.owners(self.table.partition(name), self.table.copies(name))
+
+    def has_owner(self, name: bytes) -> bool:
+        """Return whether there is a usable connection to a replica of `name`."""
+        return bool(self.replicas(name))
+
+    def least_loaded(self, name: bytes) -> NodeConnection | None:
+        """Return the replica of `name` with the fewest of this client's requests in flight, preferring healthy ones."""
+        return min(self.replicas(name), key=_load, default=None)
+
+    def others(self) -> list[NodeConnection]:
+        """Return all usable connections, with avoided nodes last."""
+        return sorted([link for link in self.links.values() if link.is_usable], key=_is_avoided)
+
+    def _usable(self, name: str) -> NodeConnection | None:
+        link = self.links.get(name)
+        return link if link is not None and link.is_usable else None
+
+
+def _is_avoided(link: NodeConnection) -> bool:
+    return link.is_avoided
+
+
+def _load(link: NodeConnection) -> tuple[bool, int]:
+    return link.is_avoided, link.in_flight

@@ -1,0 +1,326 @@
+"""The reads and writes of single keys, as objects that send the first attempt and turn its reply into the result.
+
+Nearly every request succeeds at its first attempt, which therefore needs no coroutine: `write.run` drives one call,
+and `batch.pipeline` drives many. Any other reply goes to `retry`. For each call the driver runs `start`, and then
+exactly one of `finish` and `abandon`.
+
+This code may run on a calling thread of a sync client, so it touches only thread-safe state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Final, Generic, TypeVar, cast
+
+from kvclient.errors import KvError
+from kvclient.item import Item, item_from_body
+from kvclient.net.connection import ClientRequest, NodeConnection, Reply
+from kvclient.net.hedging import NEVER, READ, TRANSACTION, WRITE
+from kvclient.net.pool import ConnectionPool
+from kvclient.net.router import Router
+from kvclient.operation_ids import OperationId
+from kvclient.ops import results
+from kvclient.ops.mutation import Mutation, parts_packed
+from kvclient.options import ReadPlan
+from kvclient.state.series import Series
+from kvclient.state.session import SessionVersions
+from kvclient.wire.messages import (
+    ATOMIC,
+    DELETE,
+    PUT,
+    Applied,
+    Committed,
+    Conflict,
+    ConflictAt,
+    Get,
+    GetTimestamp,
+    ItemReply,
+    Merge,
+    Mutate,
+    Write,
+)
+from kvclient.wire.values import body_pack, body_version, version_stamp_ms
+
+T = TypeVar("T")
+_STRONG: Final = ReadPlan(1, 0)
+
+
+def send(
+    cluster: ConnectionPool,
+    link: NodeConnection,
+    message: ClientRequest,
+    deadline_s: float,
+    size: int = 0,
+    hedge: int = READ,
+    wait_for_reply: bool = False,
+    write: Write | None = None,
+) -> Awaitable[Reply]:
+    """Call `link.send_request`, or its equivalent for a calling thread. On the event loop, the result is a future."""
+    direct = cluster.direct
+    if direct is None or direct.is_on_loop():
+        return link.send_request(message, deadline_s, size, hedge, wait_for_reply, write)
+    return direct.send_request(link, message, deadline_s, size, hedge, wait_for_reply, write)
+
+
+def send_write(
+    cluster: ConnectionPool, link: NodeConnection, message: Mutate | Write | Merge, deadline_s: float, may_repeat: bool
+) -> Awaitable[Reply]:
+    """Send one attempt of a write. Only a write that may be repeated is hedged (R104).
+
+    A retryable `Write` without a timestamp requests one first. Until the timestamp is filled in, the write cannot have
+    had any effect, even if the connection fails (R25).
+    """
+    size = len(message.content)
+    if not may_repeat:
+        return send(cluster, link, message, deadline_s, size, NEVER, True)
+    if isinstance(message, Write) and not message.stamp:
+        stamp = GetTimestamp(0, message.name, message.timeout_ms, message.token)
+        return send(cluster, link, stamp, deadline_s, size, WRITE, False, message)
+    is_transaction = isinstance(message, Mutate) and message.action == ATOMIC
+    return send(cluster, link, message, deadline_s, size, TRANSACTION if is_transaction else WRITE)
+
+
+def can_get_timestamp(cluster: ConnectionPool, name: bytes, w: int) -> bool:
+    """Return whether an eventual write can obtain its timestamp first; only replicas of the key assign one.
+
+    With w="any" (0) and no reachable replica, the write is sent once without a timestamp.
+    """
+    return w > 0 or cluster.router.has_owner(name)
+
+
+class Call(Generic[T]):
+    """One read or write of a key, whose result has the type T."""
+
+    def __init__(self, cluster: ConnectionPool, name: bytes, timeout_s: float, size: int) -> None:
+        self.cluster = cluster
+        self.name = name
+        self.began_s: float = cluster.loop.time()
+        self.deadline_s = self.began_s + timeout_s
+        self.size = size
+        """The bytes that the call sends or, for a finished read, has received."""
+        router: Router = cluster.router
+        self.link = router.pick(name)
+        """The node of the first attempt; None if no node is usable."""
+
+    def start(self) -> Awaitable[Reply] | None:
+        """Send the first attempt, or return None if that has to wait for something. Raises KvError."""
+        raise NotImplementedError
+
+    def is_answer(self, reply: Reply) -> bool:
+        """Return whether `reply` is the request's definite outcome."""
+        raise NotImplementedError
+
+    def finish(self, reply: Reply) -> T:
+        """Record the answer `reply`, and return the call's result. Raises KvError for a conflict."""
+        raise NotImplementedError
+
+    def abandon(self, error: BaseException) -> None:
+        """Record that the call has ended with `error` instead of an answer. Idempotent."""
+
+
+class Read(Call[Item | None]):
+    """A read that is not served by a cache or a session."""
+
+    def __init__(
+        self, cluster: ConnectionPool, seen: SessionVersions, key: str, message: Get, timeout_s: float
+    ) -> None:
+        super().__init__(cluster, message.name, timeout_s, 0)
+        self.seen, self.key, self.message = seen, key, message
+
+    def start(self) -> Awaitable[Reply] | None:
+        """Send the read."""
+        link = self.link
+        return None if link is None else send(self.cluster, link, self.message, self.deadline_s)
+
+    def is_answer(self, reply: Reply) -> bool:
+        """Return whether the node has sent an item."""
+        return type(reply) is ItemReply
+
+    def finish(self, reply: Reply) -> Item | None:
+        """Return the item, or None if the key does not exist."""
+        found = cast(ItemReply, reply)
+        body = found.body
+        self.size = len(body)
+        if body:  # includes tombstones: a later eventual write must be ordered after an observed delete
+            self.seen.note(self.name, body_version(body))
+        return item_from_body(self.key, body, found.explanation or None)
+
+
+class StrongWrite(Call[T]):
+    """A strong write. It stays incomplete in its series unless it gets a definite outcome (see `operation_ids`)."""
+
+    def __init__(
+        self, cluster: ConnectionPool, change: Mutation, timeout_s: float, operation_id: str | OperationId | None
+    ) -> None:
+        super().__init__(cluster, change.name, timeout_s, len(change.content))
+        self.change = change
+        self.operation_id = operation_id
+        """The id that the caller supplied, if any. `write` sends such a call."""
+        self.named: Callable[[OperationId], None] | None = None
+        """Called with the generated id before the request is sent."""
+        self.message: Mutate | None = None
+        self.series: Series | None = None
+        """The series in which the operation is incomplete."""
+        self.issued_at_ms = 0
+        self._sequence = 0
+
+    def start(self) -> Awaitable[Reply] | None:
+        """Give the write an operation id, and send it."""
+        if self.operation_id is not None:
+            return None
+        if self.change.version > 1:
+            self.cluster.router.check_version(self.change.version)
+        link = self.link
+        return None if link is None else self.send_first(link, self.began_s)
+
+    def send_first(self, link: NodeConnection, now_s: float) -> Awaitable[Reply]:
+        """Send the first attempt to `link`, whose clock gives the issue time."""
+        name, action, check, etag, content, ttl_ms, w, _, parts, since_s = self.change
+        series: Series = self.cluster.series
+        self._sequence = sequence = series.begin(*self.change.names) if parts else series.begin(name)
+        self.series = series
+        if parts:
+            content = parts_packed(self.change, series.first_incomplete, link.server_ms(since_s) if since_s else 0)
+        self.issued_at_ms = issued_at_ms = link.server_ms(now_s)
+        deadline_ms = issued_at_ms + max(1, int((self.deadline_s - now_s) * 1000 + 0.5))
+        self.message = message = Mutate(
+            0, name, series.id, sequence, 1, series.first_incomplete(name), issued_at_ms, deadline_ms,
+            action, check, etag, content, ttl_ms, w,
+        )  # fmt: skip
+        if self.named is not None:
+            self.named(OperationId(series.id, sequence, issued_at_ms, deadline_ms))
+        return send(self.cluster, link, message, self.deadline_s, len(content), TRANSACTION if parts else WRITE)
+
+    def is_answer(self, reply: Reply) -> bool:
+        """Return whether the write was applied or its condition failed."""
+        kind = type(reply)
+        if self.change.parts:
+            return kind is Committed or kind is ConflictAt
+        return kind is Applied or kind is Conflict
+
+    def finish(self, reply: Reply) -> T:
+        """Complete the operation, update the cache, and return the result."""
+        cluster = self.cluster
+        # in a retired series another caller may still query this operation (see `update_queue`)
+        if self.series is cluster.series:
+            self._complete()
+        self.series = None
+        if cluster.cache.is_used:
+            self._update_cache(reply)
+        return self._result(reply)
+
+    def abandon(self, error: BaseException) -> None:
+        """Complete an operation that was not applied, and retire the series of any other."""
+        if isinstance(error, KvError) and error.outcome == "not applied":
+            self._complete()
+        elif self.series is not None:
+            self.cluster.retire(self.series)
+        self.series = None
+        self._update_cache(None)
+
+    def _result(self, reply: Reply) -> T:
+        raise NotImplementedError
+
+    def _complete(self) -> None:
+        if self.series is not None:
+            if self.change.parts:
+                self.series.end(self._sequence, *self.change.names)
+            else:
+                self.series.end(self._sequence, self.name)
+
+    def _update_cache(self, reply: Reply | None) -> None:
+        cluster, change, body = self.cluster, self.change, b""
+        is_plain = change.action in (PUT, DELETE) and self.operation_id is None
+        if is_plain and self.name in cluster.cache and cluster.table.store_type(self.name) == "value":
+            body = _written_body(reply, change.content, self.issued_at_ms, change.ttl_ms)
+        for name in change.names:
+            cluster.cache.on_written(name, self.began_s, _STRONG, body)
+
+
+class RawWrite(StrongWrite[Reply]):
+    """A strong write whose result is the node's reply."""
+
+    def _result(self, reply: Reply) -> Reply:
+        return reply
+
+
+class StrongKeyWrite(StrongWrite[Item]):
+    """A strong put or delete. Its result is the item that was written, which has no content after a delete."""
+
+    def __init__(
+        self,
+        cluster: ConnectionPool,
+        seen: SessionVersions,
+        key: str,
+        change: Mutation,
+        timeout_s: float,
+        operation_id: str | OperationId | None,
+    ) -> None:
+        super().__init__(cluster, change, timeout_s, operation_id)
+        self._seen, self._key = seen, key
+
+    def _result(self, reply: Reply) -> Item:
+        answer = cast("Applied | Conflict", reply)
+        return results.item_applied(self._seen, self._key, self.change, answer, self.issued_at_ms)
+
+
+class EventualWrite(Call[Item]):
+    """An eventual put or, with empty content, a delete.
+
+    With `exactly_once`, a node first assigns a timestamp, which every attempt reuses (R25). Otherwise the write is sent
+    once, and a lost reply raises OutcomeUnknown.
+    """
+
+    def __init__(
+        self,
+        cluster: ConnectionPool,
+        seen: SessionVersions,
+        key: str,
+        name: bytes,
+        content: bytes,
+        ttl_ms: int,
+        w: int,
+        timeout_s: float,
+        exactly_once: object,
+    ) -> None:
+        super().__init__(cluster, name, timeout_s, len(content))
+        self._seen, self._key, self._content, self._ttl_ms = seen, key, content, ttl_ms
+        self.may_repeat = bool(exactly_once) and can_get_timestamp(cluster, name, w)
+        token = cluster.seen.version(name)
+        self.message = Write(0, name, w, int(timeout_s * 1000) or 1, content, ttl_ms, token, b"")
+
+    def start(self) -> Awaitable[Reply] | None:
+        """Send the write, or the request for its timestamp."""
+        link = self.link
+        if link is None:
+            return None
+        return send_write(self.cluster, link, self.message, self.deadline_s, self.may_repeat)
+
+    def is_answer(self, reply: Reply) -> bool:
+        """Return whether the write was acknowledged."""
+        return type(reply) is Applied
+
+    def finish(self, reply: Reply) -> Item:
+        """Update the cache, and return the item that was written."""
+        applied = cast(Applied, reply)
+        version, ttl_ms = applied.version, self._ttl_ms
+        stamp_ms = version_stamp_ms(version)
+        if self.cluster.cache.is_used:
+            self._update_cache(_written_body(reply, self._content, stamp_ms, ttl_ms))
+        self._seen.note(self.name, version)
+        explanation = {"superseded": True} if applied.superseded else None
+        return Item(self._key, version, self._content, stamp_ms + ttl_ms if ttl_ms else 0, stamp_ms, explanation)
+
+    def abandon(self, error: BaseException) -> None:
+        """Drop the key from the cache, because the write may have been applied."""
+        self._update_cache(b"")
+
+    def _update_cache(self, body: bytes) -> None:
+        self.cluster.cache.on_written(self.name, self.began_s, ReadPlan(0, self.message.w), body)
+
+
+def _written_body(reply: Reply | None, content: bytes, created_ms: int, ttl_ms: int) -> bytes:
+    """Rebuild the body (version, times and value) that a write stored; empty if the reply does not determine it."""
+    if not isinstance(reply, Applied) or reply.superseded or not reply.version:
+        return b""
+    return body_pack(reply.version, created_ms + ttl_ms if ttl_ms else 0, created_ms, content)

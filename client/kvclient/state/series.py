@@ -1,0 +1,58 @@
+"""The sequence numbers of one client's strong writes, and which of them are incomplete (R23; see `operation_ids`)."""
+
+from __future__ import annotations
+
+from _thread import RLock
+from collections import OrderedDict
+
+from kvclient import runtime
+from kvclient.operation_ids import SERIES_BYTES
+
+
+class Series:
+    """A series of operation ids, which share eight random bytes and have consecutive sequence numbers.
+
+    It assigns the numbers to one client's operations, and tracks for each key those that have no definite outcome yet.
+    It is thread-safe.
+    """
+
+    def __init__(self) -> None:
+        self.id = runtime.random_bytes(SERIES_BYTES)
+        self._lock = RLock()
+        self._sequence = 0
+        # Wire name -> its only incomplete sequence, or several in ascending order. Unlike a dict, an OrderedDict finds
+        # its first key in O(1) however many keys were removed before it.
+        self._open: dict[bytes, int | OrderedDict[int, None]] = {}
+
+    def begin(self, *names: bytes) -> int:
+        """Assign and return the next sequence number, and mark its operation as incomplete on each key in `names`."""
+        with self._lock:
+            self._sequence = sequence = self._sequence + 1
+            for name in names:
+                held = self._open.get(name)
+                if held is None:
+                    self._open[name] = sequence
+                elif isinstance(held, int):
+                    self._open[name] = OrderedDict({held: None, sequence: None})
+                else:
+                    held[sequence] = None
+        return sequence
+
+    def first_incomplete(self, name: bytes) -> int:
+        """Return the lowest sequence number on the key `name` that has no definite outcome yet, or 0 if none."""
+        held = self._open.get(name, 0)
+        if isinstance(held, int):
+            return held
+        with self._lock:
+            return next(iter(held), 0)
+
+    def end(self, sequence: int, *names: bytes) -> None:
+        """Mark an operation with a definite outcome as complete on each of `names`."""
+        with self._lock:
+            for name in names:
+                held = self._open[name]
+                if not isinstance(held, int):
+                    del held[sequence]
+                    if held:
+                        continue
+                del self._open[name]
