@@ -53,7 +53,7 @@ def make(seconds: float, seed: int, faults: tuple[str, ...] = ()) -> Plan:
     A fault is a nemesis name, or several names joined with "+" to run together. Raises ValueError for an unknown name
     or an incompatible combination.
     """
-    calm_s, window_s, recovery_s, quiesce_s = (10.0, 10.0, 6.0, 30.0) if seconds >= 300 else (4.0, 5.0, 3.0, 6.0)
+    calm_s, window_s, recovery_s, quiesce_s = (10.0, 8.0, 5.0, 30.0) if seconds >= 300 else (4.0, 5.0, 3.0, 6.0)
     count = max(1, int((seconds - calm_s - quiesce_s) / (window_s + recovery_s)))
     windows = _windows(count, random.Random(seed), [_together(fault) for fault in faults or _SHORT])
     return Plan(seed, seconds, faults, calm_s, window_s, recovery_s, quiesce_s, tuple(windows))

@@ -17,7 +17,7 @@ from kvclient.wire.values import NO_BALLOT, Ballot, body_version
 from kvnode.cluster.batching import item_number
 from kvnode.core.membership import Epoch
 from kvnode.core.model.operation import APPLIED
-from kvnode.core.model.record import Entry, Record
+from kvnode.core.model.record import Entry, Record, entry_version
 from kvnode.core.paxos.register import visible_body
 from kvnode.simulation.world import SimHost
 from scripts.harness.simulator.oracle import AcceptQuorums, Oracle
@@ -139,7 +139,17 @@ def _observe_entries(host: SimHost, oracle: Oracle) -> None:
             oracle.on_entry(key, Entry(entry))
         store_batch(link, message)
 
+    replication, local = host.node.replication, host.node.view.local_bit
+    acknowledge = replication._acknowledge
+
+    def on_acknowledged(batch: Any) -> None:
+        if (batch.acks.holders | batch.acks.awaited) & local:  # the coordinator's replica has not rejected the batch
+            for write in batch.writes:
+                oracle.on_own_write(host.replica, write.key, entry_version(write.entry))
+        acknowledge(batch)
+
     table[m.Entry], table[m.Entries] = on_entry, on_entries
+    replication._acknowledge = on_acknowledged  # type: ignore[method-assign]
 
 
 def _observe_rings(host: SimHost, oracle: Oracle) -> None:

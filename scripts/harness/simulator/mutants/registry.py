@@ -207,6 +207,7 @@ STAND_INS: Final = Bias(
     horizon_ms=3000.0,
 )
 """Coordinators whose disks hang, and that crash before their copies are durable."""
+STALLED: Final = "one sick node stalls requests"
 OWN_WRITE_MISSED: Final = "a node does not show the write that it acknowledged"
 
 TRANSACTED: Final = Bias(transactions=1.0)
@@ -318,6 +319,10 @@ MUTANTS: Final = (
     Mutant(overlay.fast_read_ignores_overlays, "R15, R20, M8d", STALE),
     Mutant(eventual_writes.entries_are_acknowledged_before_sync, "R29, R99", LOST, 100, WRITE_BURSTS),
     Mutant(eventual_writes.batch_takes_w_of_its_first_write, "R29, R99", LOST, 100, WRITE_BURSTS),
+    Mutant(eventual_writes.unsynced_write_is_read_locally, "R29, R66", OWN_WRITE_MISSED, 100, STAND_INS),
+    Mutant(
+        eventual_writes.coordinator_always_waits_for_its_disk, "R29", STALLED, 10, Bias(sicknesses=("hanging sync",))
+    ),
     Mutant(retries.fold_drops_dedup_table, "R15, R24", TWICE),
     Mutant(retries.write_drops_dedup_table, "R24, R34, C14", TWICE),
     Mutant(retries.dedup_lookup_always_misses, "R18, R23, M1b", TWICE, bias=RETRIED),
