@@ -18,6 +18,7 @@ from typing import Any, Literal, cast, get_args
 from kvclient.errors import ConfigError
 from kvclient.net.files import read_json
 from kvnode.runtime import RealClock
+from kvnode.storage.database import Database
 from kvnode.storage.log_format import Rows
 from kvnode.storage.log_writer import LogWriter
 from kvnode.storage.rocksdb import RocksEngine
@@ -42,6 +43,8 @@ class Faults:
     """
     is_full: bool = False
     """Whether the disk appears full: its free space is below the minimum that a node needs to accept writes."""
+    is_flush_stalled: bool = False
+    """Whether RocksDB's flushes do not finish, so that checkpoints of the write-ahead log fall behind."""
 
 
 HEALTHY = Faults()
@@ -56,6 +59,7 @@ _EXPECTED: dict[str, tuple[str, Callable[[Any], bool]]] = {
         lambda value: value in get_args(SyncFailure),
     ),
     "is_full": ("true or false", lambda value: type(value) is bool),
+    "is_flush_stalled": ("true or false", lambda value: type(value) is bool),
 }
 """For each fault, a description of its valid values and a predicate that checks a value."""
 
@@ -90,8 +94,9 @@ class FaultyEngine(RocksEngine):
 
     faults = HEALTHY
 
-    def __init__(self, log: LogWriter, *arguments: Any) -> None:
-        super().__init__(cast(LogWriter, FaultyLog(log, self)), *arguments)
+    def __init__(self, log: LogWriter, database: Database, *arguments: Any) -> None:
+        faulty = cast(LogWriter, FaultyLog(log, self)), cast(Database, FaultyDatabase(database, self))
+        super().__init__(*faulty, *arguments)
 
     def apply(self, faults: Faults) -> None:
         """Replace the injected faults."""
@@ -127,6 +132,23 @@ class FaultyLog:
         began_s = time.monotonic()
         while (left_s := began_s + min(faults.sync_delay_s, self._engine.faults.sync_delay_s) - time.monotonic()) > 0:
             time.sleep(min(left_s, POLL_S))
+
+
+class FaultyDatabase:
+    """A wrapper of RocksDB that stalls its flushes."""
+
+    def __init__(self, database: Database, engine: FaultyEngine) -> None:
+        self._database = database
+        self._engine = engine
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._database, name)
+
+    def flush(self) -> None:
+        """Flush the database once the fault is cleared."""
+        while self._engine.faults.is_flush_stalled:
+            time.sleep(POLL_S)
+        self._database.flush()
 
 
 class FaultInjector:

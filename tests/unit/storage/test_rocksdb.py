@@ -370,6 +370,22 @@ def nearly_full(engine: RocksEngine, monkeypatch: pytest.MonkeyPatch) -> SimpleN
     return free
 
 
+async def test_the_event_loop_runs_while_rocksdb_flushes(tmp_path: Path) -> None:
+    """R94: if the binding held the GIL, no flush could ever be seen in progress."""
+    database = Database(tmp_path, Limits())
+    is_seen = False
+    for _ in range(50):
+        database.write([(key(number), os.urandom(10_000)) for number in range(300)])
+        flushing = asyncio.ensure_future(asyncio.to_thread(database.flush))
+        while not flushing.done():
+            is_seen |= bool(database.rdict.property_int_value("rocksdb.num-immutable-mem-table"))
+            await asyncio.sleep(0)
+        if is_seen:
+            break
+    database.close()
+    assert is_seen
+
+
 async def test_unsynced_writes_also_trigger_the_free_space_check(
     tmp_path: Path, reopened: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,4 +1,4 @@
-"""Real nodes start on the files that a power cut leaves, and refuse files that are damaged (R46-R48)."""
+"""The write-ahead log of real nodes: power cuts, damage, and a RocksDB that falls behind (R46-R48, R94)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import random
 import subprocess
 import sys
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
 import pytest
@@ -16,10 +16,11 @@ from processes import RealCluster
 
 import kvclient.sync
 from kvnode.local import statefile
+from kvnode.server.process import FAULTS_VARIABLE
 from kvnode.storage import data_dir
 from kvnode.storage.log_files import SEGMENTS, WITNESS
 from kvnode.storage.log_format import find_records, record_at
-from kvnode.util import logs
+from kvnode.util import files, logs
 from scripts.harness.chaos import disks
 
 pytestmark = pytest.mark.slow
@@ -89,3 +90,30 @@ def test_accepting_data_loss_covers_unsynced_records_and_no_others(new_cluster: 
         cut_power(records[-1].synced)  # the first record that is not known to be synced
         assert "start with --accept-data-loss" in start_alone(cluster)
         assert serving(cluster) in start_alone(cluster, "--accept-data-loss")
+
+
+def test_a_node_whose_rocksdb_is_stalled_rejects_writes_and_serves_reads(
+    new_cluster: NewCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    faults = tmp_path / "n1.json"
+    faults.write_text('{"is_flush_stalled": true}')
+    monkeypatch.setenv(FAULTS_VARIABLE, str(tmp_path))
+    with (
+        new_cluster("one", nodes=1, write_buffer_bytes=1 << 20) as cluster,
+        kvclient.sync.connect(cluster.addresses, timeout=60) as kv,
+    ):
+        kv.put("early", "value", consistency="strong")
+        try:
+            with pytest.raises(kvclient.Overloaded):
+                write_until_rejected(kv)
+            for consistency in ("strong", "eventual"):
+                assert kv.get("early", consistency=consistency).value == "value"
+        finally:
+            files.replace(faults, b"{}")
+        assert kv.put("late", "value", consistency="strong").value == "value"
+
+
+def write_until_rejected(kv: kvclient.sync.Kv) -> None:
+    for number in range(200):
+        with suppress(kvclient.OutcomeUnknown):  # This write was accepted and waits for the log.
+            kv.put(f"k{number}", os.urandom(30_000), consistency="strong", timeout=1.5)

@@ -1,0 +1,180 @@
+#!/usr/bin/env python3
+"""Benchmark a restart after SIGKILL with few and with many keys, and the event loop's pauses during checkpoints.
+
+The keys are written straight into the storage engines of three stopped nodes, which is much faster than through a
+client. The longest pause of the event loop is measured meanwhile, and again with large values. The nodes then start and
+verify a sample of the keys. Before each kill, a client overwrites random keys, so that the node has a log to replay.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import gc
+import json
+import os
+import random
+import statistics
+import sys
+import tempfile
+import time
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
+from typing import Any, NoReturn
+
+import uvloop
+from xxhash import xxh3_64_intdigest
+
+sys.path.append(str(Path(__file__).resolve().parents[2]))  # `scripts` is imported from the clone; it is not installed
+
+import kvclient
+from kvnode import config as configuration
+from kvnode.config import Config
+from kvnode.core.model.record import KeyState, Record
+from kvnode.local import daemon, plan, statefile
+from kvnode.server.process import SWITCH_INTERVAL_S
+from kvnode.storage.rocksdb import RocksEngine
+from scripts.benchmarks.common import fill, machine, markdown
+
+VALUE_BYTES = 100
+LARGE_VALUE_BYTES = 10_000
+FEW_KEYS = 10_000
+GROUP_ROWS = 64
+TICK_S = 0.001
+
+
+@dataclass(slots=True)
+class Pauses:
+    """The longest time between two runs of a timer that is due every millisecond."""
+
+    wall_ms: float = 0.0
+    cpu_ms: float = 0.0
+    """The event loop's own CPU time, which other load on the machine does not affect."""
+
+    async def watch(self) -> None:
+        """Measure until cancelled."""
+        while True:
+            wall_s, cpu_s = time.perf_counter(), time.thread_time()
+            await asyncio.sleep(TICK_S)
+            self.wall_ms = max(self.wall_ms, (time.perf_counter() - wall_s) * 1e3)
+            self.cpu_ms = max(self.cpu_ms, (time.thread_time() - cpu_s) * 1e3)
+
+
+def _fail(error: BaseException) -> NoReturn:
+    print(error, file=sys.stderr)
+    os._exit(1)
+
+
+def _key(number: int) -> str:
+    return f"key{number:08}"
+
+
+def _row_key(config: Config, key: str) -> bytes:
+    name = b"default\0" + key.encode()
+    return (xxh3_64_intdigest(name) % config.partitions).to_bytes(2, "big") + name
+
+
+def _rows(config: Config, model: KeyState, keys: int, value_bytes: int) -> Iterator[tuple[bytes, KeyState]]:
+    """Yield copies of the row `model` with new keys, and with values that are random but equal on every node."""
+    rng, header = random.Random(0), model.committed.body[:-VALUE_BYTES]
+    for number in range(keys):
+        record = Record(header + rng.randbytes(value_bytes), model.committed.window)
+        yield _row_key(config, _key(number)), model._replace(committed=record)
+
+
+async def _write(path: Path, config: Config, rows: Iterable[tuple[bytes, KeyState]], pauses: Pauses) -> None:
+    """Write rows to a stopped node's engine in synced groups, as fast as it takes them."""
+    engine = RocksEngine.open(path, config.limits, _fail, asyncio.get_running_loop())
+    watching, left = asyncio.create_task(pauses.watch()), iter(rows)
+    while group := list(islice(left, GROUP_ROWS)):
+        written = asyncio.Event()
+        for key, state in group:
+            engine.put(key, state, sync=True, callback=written.set)
+        await written.wait()
+    watching.cancel()
+    await engine.close()
+
+
+async def _model_row(config: Config) -> KeyState:
+    """Create the cluster, and return the row that a strong put leaves."""
+    with daemon.cluster(config):
+        async with kvclient.connect([node.address for node in config.nodes], timeout=60) as kv:
+            await kv.put(_key(0), os.urandom(VALUE_BYTES), consistency="strong", w=3)
+            await asyncio.sleep(0.5)  # for the commit notification
+    engine = RocksEngine.open(config.data_dir / "n1" / "rows", config.limits, _fail, asyncio.get_running_loop())
+    model = engine.load(_row_key(config, _key(0)))
+    await engine.close()
+    if model is None or not model.committed.body:
+        raise SystemExit("n1 did not store the first key")
+    return model
+
+
+async def _restarts_s(config: Config, keys: int, options: argparse.Namespace) -> list[float]:
+    """Return the seconds from each start of a killed node until it serves."""
+    times_s, rng = [], random.Random(0)
+    with daemon.cluster(config):
+        async with kvclient.connect([node.address for node in config.nodes], consistency="strong", timeout=60) as kv:
+            if not all([await kv.get(_key(rng.randrange(keys))) for _ in range(100)]):
+                raise SystemExit("the nodes do not serve the keys that were written into their directories")
+            for _ in range(options.rounds):
+                written = (_key(rng.randrange(keys)) for _ in range(options.puts))
+                await fill(written, lambda key: kv.put(key, os.urandom(VALUE_BYTES)))
+                await asyncio.to_thread(statefile.send_request, config.data_dir, 60, do="kill", node="n3")
+                started_s = time.perf_counter()
+                await asyncio.to_thread(statefile.send_request, config.data_dir, 600, do="restart", node="n3")
+                times_s.append(time.perf_counter() - started_s)
+    return times_s
+
+
+async def measure(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
+    """Run all measurements in `folder`."""
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
+    gc.freeze()  # as a node does
+    small, large, restarts_s = Pauses(), Pauses(), {}
+    for keys in (FEW_KEYS, options.keys):
+        config = plan.on_free_ports(configuration.local(3, folder / str(keys)))
+        model = await _model_row(config)
+        for node in config.nodes:
+            await _write(config.data_dir / node.id / "rows", config, _rows(config, model, keys, VALUE_BYTES), small)
+        restarts_s[keys] = await _restarts_s(config, keys, options)
+    await _write(folder / "large", config, _rows(config, model, options.keys // 20, LARGE_VALUE_BYTES), large)
+    pauses = {VALUE_BYTES: small, LARGE_VALUE_BYTES: large}
+    return {
+        "machine": machine(),
+        "restarts_s": restarts_s,
+        "restart_ratio": statistics.median(restarts_s[options.keys]) / statistics.median(restarts_s[FEW_KEYS]),
+        "pauses_ms": {size: {"wall": found.wall_ms, "cpu": found.cpu_ms} for size, found in pauses.items()},
+    }
+
+
+def main() -> None:
+    """Run the benchmark and print a table or JSON."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
+    parser.add_argument("--keys", type=int, default=1_000_000, help=f"number of keys to compare with {FEW_KEYS:,}")
+    parser.add_argument("--puts", type=int, default=20_000, help="puts before each kill; the default fills most of a segment")
+    parser.add_argument("--rounds", type=int, default=3, help="restarts for each number of keys")
+    parser.add_argument("--json", action="store_true", help="print JSON")
+    options = parser.parse_args()
+    if options.keys <= FEW_KEYS or min(options.puts, options.rounds) < 1:
+        parser.error(f"keys must be greater than {FEW_KEYS}, and puts and rounds greater than 0")
+    with tempfile.TemporaryDirectory() as folder:
+        stats = uvloop.run(measure(Path(folder), options))
+    if options.json:
+        print(json.dumps(stats))
+        return
+    rows = [
+        [f"Restart with {keys:,} keys", ", ".join(f"{time_s:.2f} s" for time_s in times_s)]
+        for keys, times_s in stats["restarts_s"].items()
+    ]
+    rows.append(["Ratio of the median restarts", f"{stats['restart_ratio']:.2f}"])
+    rows += [
+        [f"Longest pause with {size:,}-byte values", f"{found['wall']:.1f} ms; at most {found['cpu']:.1f} ms of CPU"]
+        for size, found in stats["pauses_ms"].items()
+    ]
+    print(markdown(["measure", "result"], rows))
+
+
+if __name__ == "__main__":
+    main()
