@@ -65,7 +65,7 @@ from kvnode import is_compiled
 from kvnode.admin import output, probe
 from kvnode.local import daemon, plan
 from kvnode.local.statefile import State
-from scripts.benchmarks import cpu_profile, membership, overload, prefix_watch, repair, transactions
+from scripts.benchmarks import cpu_profile, degraded, membership, overload, prefix_watch, repair, transactions
 from scripts.benchmarks.common import (
     WARM_UP_S,
     closed_loop,
@@ -417,6 +417,7 @@ def parse() -> argparse.Namespace:
     )
     repair.add_options(parser)
     membership.add_options(parser)
+    degraded.add_options(parser)
     parser.add_argument("--gateway", action="store_true", help="compare HTTP and gRPC with kvclient and echo servers")
     parser.add_argument("--overload", action="store_true", help="measure behaviour at ten times the sustainable load")
     parser.add_argument("--transactions", action="store_true", help="measure multi-key transactions")
@@ -447,6 +448,14 @@ def main() -> None:
     def print_result(stats: Any, headers: tuple[str, ...], rows: Sequence[tuple[object, ...]]) -> None:
         print(output.as_json(stats) if arguments.json else output.table(headers, rows))
 
+    if arguments.degraded:
+        found = uvloop.run(degraded.measure(arguments))
+        print_result(found, degraded.HEADERS, degraded.rows(found))
+        return
+    if arguments.degraded_soak:
+        found = uvloop.run(degraded.soak(arguments.degraded_soak))
+        print_result(found, ("measure", "value"), [(name, f"{value:,.1f}") for name, value in found.items()])
+        return
     if arguments.healing:
         found = uvloop.run(repair.measure(arguments))
         print_result(found, ("measure", "what", "value"), repair.rows(found))

@@ -48,7 +48,7 @@ Stats = Mapping[str, Any]
     "wait_s",
     type=click.IntRange(1, 86_400),
     metavar="SECONDS",
-    help="First wait up to SECONDS until all nodes are serving, connected and caught up.",
+    help="First wait up to SECONDS until all nodes are serving, connected, not degraded and caught up.",
 )
 def status(cluster: ClusterOptions, as_json: bool, wide: bool, watch: bool, wait_s: int | None) -> None:
     """Show the cluster's health, any problems with their remedies, and a table of nodes.
@@ -63,7 +63,7 @@ def status(cluster: ClusterOptions, as_json: bool, wide: bool, watch: bool, wait
     below the table if they are in use.
 
     The exit code is 0 if every node is serving and every key has a quorum, and 1 otherwise. It is 2 if --wait times
-    out.
+    out. A degraded node is named with the cause, but still counts as serving.
     """
     found = cluster.target
     deadline_s = time.monotonic() + (wait_s or 0)
@@ -106,6 +106,7 @@ class ClusterStatus:
         `state` is the supervisor's state file if the cluster is running under `kvnode up` on this machine. `ring` is
         any node's reply to a membership query.
         """
+        from kvclient.health import degraded_nodes
         from kvnode.admin import diagnosis
 
         self._cluster, self._ring = cluster, ring
@@ -115,6 +116,7 @@ class ClusterStatus:
         self._problems = diagnosis.problems(table, nodes, is_local=state is not None)
         if self._gateway is not None and self._gateway.state != "serving":
             self._problems.append(f"the gateway is {self._gateway.state}: start it with `kvnode restart gateway`")
+        self._degraded = degraded_nodes({str(node["node"]): node for node in nodes})
         self.is_up = diagnosis.is_up(table, nodes)
         self.is_settled = diagnosis.is_settled(table, nodes)
         self._summary = [*self._problems] or ([diagnosis.healthy_summary(table, nodes)] if table else [])
@@ -132,6 +134,7 @@ class ClusterStatus:
         gateway = self._gateway
         value = None if gateway is None else {"state": gateway.state, "pid": gateway.pid, "address": gateway.address}
         stats = {"cluster": self._cluster or None, "problems": self._problems, "nodes": self.nodes, "gateway": value}
+        stats["degraded"] = self._degraded
         if self._ring is not None:
             stats["ring"] = {name: self._ring[name] for name in ("epoch", "is_joint", "what", "waits_for", "differs")}
         return output.as_json(stats)

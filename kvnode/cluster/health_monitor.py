@@ -69,7 +69,7 @@ class HealthMonitor:
         self._slot_ends_s = 0.0
         self._loop_s = self._sync_s = 0.0
         """The longest delays in the current slot."""
-        self._completed = self._sync_ticks = self._requests = 0
+        self._completed = self._sync_ticks = self._requests = self._times_degraded = 0
 
     def handlers(self) -> dict[type[m.Message], Callable[[Any, Any], None]]:
         """Return the handlers for probes and their replies, by message type."""
@@ -139,6 +139,7 @@ class HealthMonitor:
         )
         if health.degraded != before:
             if health.degraded:
+                self._times_degraded += 0 if before else 1
                 _log.warning("this node is degraded: %s", DEGRADED_CAUSES[health.degraded])
             else:
                 _log.warning("this node is no longer degraded")
@@ -163,7 +164,7 @@ class HealthMonitor:
         """Return the STATUS fields for this node's health."""
         causes = self._health.causes
         delays_ms = {cause: round(slowness.delays.median_s * 1e3, 1) for cause, slowness in causes.items()}
-        return {"degraded": self._health.degraded, "delays_ms": delays_ms}
+        return {"degraded": self._health.degraded, "times_degraded": self._times_degraded, "delays_ms": delays_ms}
 
 
 def _probe(probing: _Probing, now_s: float) -> None:

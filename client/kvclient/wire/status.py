@@ -161,6 +161,7 @@ class NodeStatus(TypedDict, total=False):
     is_ready: bool
     degraded: str
     """Why the node is degraded, as a key of `DEGRADED_CAUSES`, or "" if it is healthy."""
+    times_degraded: int
     delays_ms: dict[str, float]
     """The node's recent delay for each cause of slowness."""
     without_quorum: int

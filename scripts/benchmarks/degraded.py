@@ -1,0 +1,293 @@
+"""Measure what applications notice when one of three nodes is impaired: `bench.py --degraded`.
+
+Each impairment gets a new cluster. A short closed loop finds its capacity for an even mix of all kinds of request. An
+open loop then sends a third of that rate, first to the healthy cluster and then with one node impaired. A latency
+counts from the time at which the request was due, and a failed request counts with the time until it failed.
+
+Meanwhile one client writes a key that another watches, and two clients pass a lock back and forth. The watch delay runs
+from the start of a write, and the lock delay from the start of a release. Both are means, and an event that never
+arrives counts until the end of the run.
+
+`--degraded-soak` instead runs a healthy cluster at full load, and counts how often a node reports itself as degraded.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import gc
+import itertools
+import random
+import statistics
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import kvclient
+from kvnode import config as configuration
+from kvnode.local import daemon, plan
+from scripts.benchmarks import degraded_chart, impaired
+from scripts.benchmarks.common import closed_loop, machine, progress, quantile_ms
+from scripts.benchmarks.impaired import COUNTER_ADD, IMPAIRMENTS, Subject
+from scripts.benchmarks.other_stores import COPIES, PEERS, find
+
+HEADERS: Final = (
+    "store", "one node", "rate/s", "failed", "unknown adds", "healthy p99 ms", "p99 ms", "p99 ratio", "watch ratio",
+    "lock ratio", "named after", "targets",
+)  # fmt: skip
+SETTLE_S: Final = 2.0
+"""Time after the onset from which latencies count."""
+_STORES: Final = {"kvnode": impaired.kvnode, "etcd": impaired.etcd}
+_CAPACITY_S, _WARM_UP_S, _HEALTHY_S, _IMPAIRED_S = 1.5, 1.0, 5.0, 7.0
+_IDLE_S: Final = 10.0
+_WORKERS, _KEYS = 64, 10_000
+_EVENT_PAUSE_S: Final = 0.05
+_TARGETS: Final = {"failed": 0, "p99_ratio": 2.0, "watch_ratio": 3.0, "lock_ratio": 3.0, "named_after_s": 5.0}
+now = time.perf_counter
+
+
+class _Span(NamedTuple):
+    """One request, change or hand-over."""
+
+    began_s: float
+    ended_s: float
+    kind: str = ""
+    error: str = ""
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    """Add the command-line options of this benchmark."""
+    add = parser.add_argument
+    add("--degraded", action="store_true", help="impair one node of kvnode, and the leader of etcd if it is installed")
+    add("--impairments", nargs="+", choices=IMPAIRMENTS, default=list(IMPAIRMENTS), help="with --degraded: only these")
+    add("--stores", nargs="+", choices=_STORES, default=list(_STORES), help="with --degraded: only these")
+    add("--picture", type=Path, metavar="FILE", help="with --degraded: draw the results as SVG")
+    add("--degraded-soak", type=float, metavar="SECONDS", help="count the degraded reports at full load; try 600")
+
+
+async def _capacity(requests: Mapping[str, Callable[[str], Awaitable[object]]], seconds: float) -> float:
+    calls = itertools.cycle(requests.values())
+    latencies_s, _ = await closed_loop(lambda rng, key: next(calls)(key), _WORKERS, _KEYS, seconds, Exception)
+    return len(latencies_s) / seconds
+
+
+class _Run:
+    """The open loop, the watch and the lock of one run, with what they have observed."""
+
+    def __init__(self, subject: Subject) -> None:
+        self._subject = subject
+        self.requests: list[_Span] = []
+        self.changes: list[_Span] = []
+        self.handovers: list[_Span] = []
+        self.named: tuple[float, str] | None = None
+        self._unseen: dict[int, float] = {}
+        self._released_s: float | None = None
+
+    async def send(self, rate: float, until_s: float) -> None:
+        """Send requests at `rate` per second, and wait for all of them."""
+        rng, kinds, due_s = random.Random(1), itertools.cycle(self._subject.requests.items()), now()
+        async with asyncio.TaskGroup() as group:
+            while due_s < until_s:
+                if due_s > now():
+                    await asyncio.sleep(max(0.001, due_s - now()))
+                kind, call = next(kinds)
+                group.create_task(self._request(kind, call(f"key{rng.randrange(_KEYS):08}"), due_s))
+                due_s += 1 / rate
+
+    async def _request(self, kind: str, call: Awaitable[object], due_s: float) -> None:
+        error = ""
+        try:
+            await call
+        except Exception as failure:
+            error = type(failure).__name__
+        self.requests.append(_Span(due_s, now(), kind, error))
+
+    async def publish(self, until_s: float) -> None:
+        """Write increasing numbers to the watched key."""
+        for number in itertools.takewhile(lambda _: now() < until_s, itertools.count(1)):
+            self._unseen[number] = now()
+            await self._request("watched put", self._subject.publish(number), now())
+            await asyncio.sleep(_EVENT_PAUSE_S)
+
+    async def watch(self) -> None:
+        """Record when each number, or a later one, is seen."""
+        while True:
+            await self._request("watch", self._follow(), now())
+            await asyncio.sleep(_EVENT_PAUSE_S)
+
+    async def _follow(self) -> None:
+        async for seen in self._subject.watch():
+            for number in [number for number in self._unseen if number <= seen]:
+                self.changes.append(_Span(self._unseen.pop(number), now()))
+
+    async def contend(self, client: int, until_s: float) -> None:
+        """Take the lock again and again."""
+        while now() < until_s:
+            began_s = now()
+            try:
+                async with self._subject.locks[client]():
+                    if self._released_s is not None:
+                        self.handovers.append(_Span(self._released_s, now()))
+                    self._released_s = None
+                    await asyncio.sleep(_EVENT_PAUSE_S)
+                    self._released_s = now()
+            except Exception as failure:
+                self.requests.append(_Span(began_s, now(), "lock", type(failure).__name__))
+            await asyncio.sleep(_EVENT_PAUSE_S / 2)  # lets the other client go first if the lock has no queue
+
+    async def diagnose(self, onset_s: float) -> None:
+        """Run the status command until it names the impaired node."""
+        while self._subject.diagnose is not None and self.named is None:
+            await asyncio.sleep(0.2)
+            if cause := await self._subject.diagnose():
+                self.named = now() - onset_s, cause
+
+    def end(self) -> None:
+        """Count the changes and the hand-over that are still outstanding."""
+        self.changes += [_Span(began_s, now()) for began_s in self._unseen.values()]
+        self.handovers += [] if self._released_s is None else [_Span(self._released_s, now())]
+
+
+async def _measure_one(subject: Subject) -> dict[str, Any]:
+    rate = await _capacity(subject.requests, _CAPACITY_S) / 3
+    if not rate:
+        raise SystemExit("the healthy cluster completed no request; run the benchmark on a quieter machine")
+    run, healthy_s = _Run(subject), now() + _WARM_UP_S
+    until_s = healthy_s + _HEALTHY_S + _IMPAIRED_S
+    async with asyncio.TaskGroup() as group:
+        sending = group.create_task(run.send(rate, until_s))
+        others = [group.create_task(work) for work in (run.publish(until_s), run.watch())]
+        lockers = [group.create_task(run.contend(client, until_s)) for client in (0, 1)]
+        await asyncio.sleep(_WARM_UP_S + _HEALTHY_S)
+        onset_s = now()
+        async with subject.impaired():
+            others.append(group.create_task(run.diagnose(onset_s)))
+            await asyncio.sleep(until_s - now())
+            run.end()
+            changes, handovers = list(run.changes), list(run.handovers)
+            await sending
+        await asyncio.wait(lockers, timeout=1.0)
+        for task in (*others, *lockers):
+            task.cancel()
+    return {"rate": rate, **_figures(run, changes, handovers, healthy_s, onset_s)}
+
+
+def _figures(
+    run: _Run, changes: Sequence[_Span], handovers: Sequence[_Span], healthy_s: float, onset_s: float
+) -> dict[str, Any]:
+    settled_s = onset_s + SETTLE_S
+
+    def before(spans: Sequence[_Span]) -> list[float]:
+        return [span.ended_s - span.began_s for span in spans if healthy_s <= span.began_s and span.ended_s < onset_s]
+
+    def after(spans: Sequence[_Span]) -> list[float]:
+        return [span.ended_s - span.began_s for span in spans if span.began_s >= settled_s]
+
+    def p99s(spans: Sequence[_Span]) -> dict[str, float]:
+        return {"healthy_p99_ms": quantile_ms(before(spans), 0.99), "p99_ms": quantile_ms(after(spans), 0.99)}
+
+    failures = [span for span in run.requests if span.error and span.ended_s >= onset_s]
+    # An add that was sent to the impaired node before it was avoided cannot be repeated, so its outcome is unknown.
+    unknown = [s for s in failures if (s.kind, s.error) == (COUNTER_ADD, "OutcomeUnknown") and s.began_s < settled_s]
+    found: dict[str, Any] = {
+        "requests": sum(span.ended_s >= onset_s for span in run.requests),
+        "failed": len(failures) - len(unknown),
+        "unknown_adds": len(unknown),
+        "errors": dict(Counter(f"{span.kind}: {span.error}" for span in failures)),
+        **p99s(run.requests),
+        "kinds": {
+            kind: p99s([span for span in run.requests if span.kind == kind])
+            for kind in sorted({span.kind for span in run.requests})
+        },
+    }
+    found["p99_ratio"] = found["p99_ms"] / found["healthy_p99_ms"]
+    for name, spans in (("watch", changes), ("lock", handovers)):
+        late_s = [span.ended_s - max(span.began_s, settled_s) for span in spans if span.ended_s > settled_s]
+        usual_ms, late_ms = (1e3 * statistics.fmean(times_s or [_IMPAIRED_S]) for times_s in (before(spans), late_s))
+        found |= {f"healthy_{name}_ms": usual_ms, f"{name}_ms": late_ms, f"{name}_ratio": late_ms / usual_ms}
+    found["named_after_s"], found["cause"] = run.named or (None, "")
+    found["missed"] = [name for name, most in _TARGETS.items() if found[name] is None or found[name] > most]
+    return found
+
+
+def _why_skipped(store: str, impairment: str) -> str:
+    if store == "etcd" and IMPAIRMENTS[impairment].sync_s and not find("strace"):
+        return "Skipping the slow syncs of etcd: strace is not on PATH (apt install strace)."
+    return PEERS[store].missing()
+
+
+async def measure(arguments: argparse.Namespace) -> dict[str, Any]:
+    """Run each selected impairment on each selected store, and draw the picture if one is requested."""
+    found: dict[str, dict[str, Any]] = {}
+    skipped = set()
+    for store, name in itertools.product(arguments.stores, arguments.impairments):
+        if why := _why_skipped(store, name):
+            skipped.add(why)
+            continue
+        progress(f"{store}: {IMPAIRMENTS[name].title}")
+        with tempfile.TemporaryDirectory(prefix="kvnode-bench-") as directory:
+            async with _STORES[store](Path(directory), IMPAIRMENTS[name]) as subject:
+                gc.collect()
+                gc.freeze()  # collections of this process's older objects would show as latency
+                found.setdefault(store, {})[name] = {"title": IMPAIRMENTS[name].title, **await _measure_one(subject)}
+    for why in sorted(skipped):
+        print(why, file=sys.stderr)
+    if arguments.picture and found:
+        arguments.picture.write_text(degraded_chart.draw(found, SETTLE_S), encoding="utf-8")
+    return {"machine": machine(), "stores": found}
+
+
+def rows(found: Mapping[str, Any]) -> list[tuple[object, ...]]:
+    """Return the table rows for `HEADERS`."""
+    return [
+        (
+            store,
+            run["title"],
+            f"{run['rate']:,.0f}",
+            run["failed"],
+            run["unknown_adds"],
+            *(f"{run[name]:,.1f}" for name in ("healthy_p99_ms", "p99_ms", "p99_ratio", "watch_ratio", "lock_ratio")),
+            "-" if run["named_after_s"] is None else f"{run['named_after_s']:.1f} s: {run['cause']}",
+            "-" if store != "kvnode" else f"missed: {', '.join(run['missed'])}" if run["missed"] else "met",
+        )
+        for store, runs in found["stores"].items()
+        for run in runs.values()
+    ]
+
+
+async def soak(seconds: float) -> dict[str, float]:
+    """Measure the cost of health monitoring, and then count the degraded reports of a healthy cluster at full load.
+
+    Monitoring costs the same at any load, so the whole CPU time of a node that serves a trickle of requests, and
+    therefore probes at the full rate, is an upper bound.
+    """
+    with tempfile.TemporaryDirectory(prefix="kvnode-bench-") as directory:
+        config = plan.on_free_ports(configuration.local(COPIES, Path(directory)))
+        with daemon.cluster(config):
+            async with kvclient.connect([node.address for node in config.nodes]) as kv:
+                await asyncio.sleep(_WARM_UP_S)
+                before, began_s = await kv.status(), now()
+                for number in itertools.takewhile(lambda _: now() < began_s + _IDLE_S, itertools.count()):
+                    await asyncio.gather(*(kv.get(f"key{number}-{at}") for at in range(2 * COPIES)))
+                    await asyncio.sleep(0.2)
+                after = await kv.status()
+                idle = max(after[name]["cpu_s"] - before[name]["cpu_s"] for name in after) / (now() - began_s)
+                delays_ms = [0.0]
+                loading = asyncio.create_task(_capacity(impaired.kvnode_requests(kv), seconds))
+                while not loading.done():
+                    await asyncio.wait([loading], timeout=1.0)
+                    with suppress(KeyError):  # a node did not reply in time
+                        delays_ms += [max(node["delays_ms"].values()) for node in (await kv.status()).values()]
+                reports = sum(node["times_degraded"] for node in (await kv.status()).values())
+    return {
+        "cpu_percent_at_most": 100 * idle,
+        "seconds_at_full_load": seconds,
+        "requests_per_s": loading.result(),
+        "longest_delay_ms": max(delays_ms),
+        "degraded_reports": reports,
+    }
