@@ -4,8 +4,10 @@ ARCHITECTURE.md describes the packages. docs/reference/protocol.md defines the r
 """
 
 import sys
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 
 _COMPILED_SAMPLE = "kvnode.core.paxos.register"
 """One of the modules that `hatch_build.py` compiles."""
@@ -15,6 +17,13 @@ def is_compiled() -> bool:
     """Return whether the hot-path modules are compiled extensions (see `hatch_build.py`) instead of plain Python."""
     spec = find_spec(_COMPILED_SAMPLE)
     return spec is not None and not str(spec.origin).endswith(".py")
+
+
+def __getattr__(name: str) -> Any:
+    """Import `LocalCluster` on first use, so that importing a part of this package does not load the supervisor."""
+    if name != "LocalCluster":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return import_module("kvnode.local.embedded").LocalCluster
 
 
 def _import_client() -> str:

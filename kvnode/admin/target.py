@@ -1,19 +1,22 @@
 """Determine which cluster a command addresses, and which credentials it uses.
 
-The cluster comes from `--address`, `--config`, `--data-dir` or the current directory. Conflicting options are rejected.
-A running local cluster is described by the configuration that it was started with, because `up --nodes 5` adds nodes
-that are in no user-edited file.
+The cluster comes from `--address`, `--config`, `--data-dir`, KVNODE_URL or the current directory, in this order.
+Conflicting options are rejected. A running local cluster is described by the configuration that it was started with,
+because `up --nodes 5` adds nodes that are in no user-edited file.
 """
 
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from kvclient.errors import InvalidRequest
 from kvclient.net.addresses import Address, parse_seeds
 from kvclient.net.credentials import VARIABLES
+from kvclient.net.url import Url, from_environment, is_url, parse_url
 from kvnode import config as configuration
 from kvnode.config import Config
 from kvnode.local import plan, saved_config, statefile
@@ -33,6 +36,8 @@ class Target:
     data_dir: Path | None = None
     config: Config | None = None
     """The parsed cluster file, if the cluster was found through one."""
+    options: Mapping[str, Any] = field(default_factory=dict, compare=False)
+    """Further arguments of `kvclient.connect` from a URL. They do not include credentials."""
 
     @property
     def address_texts(self) -> tuple[str, ...]:
@@ -42,16 +47,46 @@ class Target:
 
 def find(addresses: tuple[str, ...] = (), config: Path | None = None, data_dir: Path | None = None) -> Target:
     """Return the cluster that these options select. Raises InvalidRequest, ConfigError or LocalError."""
+    if addresses and (config is not None or data_dir is not None):
+        other = "--config" if config is not None else "--data-dir"
+        raise InvalidRequest(f"--address and {other} both select a cluster; use only one of them")
+    if (url := selected_url(addresses, config, data_dir)) is not None:
+        return _from_url(url)
     if addresses:
-        if config is not None or data_dir is not None:
-            other = "--config" if config is not None else "--data-dir"
-            raise InvalidRequest(f"--address and {other} both select a cluster; use only one of them")
         seeds = parse_seeds(addresses).addresses
         return Target(seeds, tuple(str(seed) for seed in seeds))
     found = from_file(find_config(config, data_dir))
     if found.config is not None:
         use_credentials(found.config, ADMIN)
     return found
+
+
+def selected_url(addresses: tuple[str, ...], config: Path | None, data_dir: Path | None) -> Url | None:
+    """Return the URL that is given as the only --address, or KVNODE_URL if no option selects a cluster.
+
+    Raises InvalidRequest.
+    """
+    if len(addresses) == 1 and is_url(addresses[0]):
+        return parse_url(addresses[0])
+    if addresses or config is not None or data_dir is not None or not (text := from_environment()):
+        return None
+    try:
+        return parse_url(text)
+    except InvalidRequest as error:
+        raise InvalidRequest(f"KVNODE_URL: {error}") from None
+
+
+def _from_url(url: Url) -> Target:
+    """Return the cluster at `url`, and move its credentials to the environment, where every connection finds them."""
+    options = dict(url.options)
+    if options.keys() & {"cert", "key", "token"}:  # the URL's identity replaces that of the environment
+        for name in VARIABLES[1:]:
+            os.environ.pop(name, None)
+    for option, name in zip(("ca", "cert", "key", "token"), VARIABLES, strict=False):
+        if option in options:
+            os.environ[name] = options.pop(option)
+    cluster = options.pop("cluster", "")
+    return Target(url.addresses, tuple(map(str, url.addresses)), cluster, options=options)
 
 
 def use_credentials(config: Config, user: str) -> None:

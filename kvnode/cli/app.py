@@ -25,7 +25,7 @@ import click
 from kvclient.errors import ConfigError, EtagMismatch, InvalidRequest, KvError, OperationRefused
 from kvnode import __version__, is_compiled
 from kvnode.admin import error_text, output, target
-from kvnode.cli import bulk, faults, gateway, keys, ring, security
+from kvnode.cli import bulk, everyday, faults, gateway, keys, ring, security
 from kvnode.cli.base import Command
 from kvnode.cli.hot import hot
 from kvnode.cli.init import NodeCount, init
@@ -51,14 +51,30 @@ _MESSAGE_CHARS_MAX = 1500
 SECTIONS = {
     "Cluster": ("up", "down", "status", "hot", "repair", "init"),
     "Membership": ("ring", "join", "leave", "replace", "plan", "apply", "abort"),
-    "Keys": ("get", "watch", "put", "add", "remove", "delete", "transact", "scan", "lock", "explain"),
+    "Keys": (
+        "get",
+        "watch",
+        "put",
+        "add",
+        "incr",
+        "remove",
+        "touch",
+        "pop",
+        "delete",
+        "transact",
+        "exists",
+        "scan",
+        "count",
+        "lock",
+        "explain",
+    ),
     "Stores": ("stores", "export", "import", "backup", "restore", "salvage"),
     "Security": ("certs", "token", "reload"),
     "Fault injection": ("kill", "pause", "resume", "restart", "partition", "heal"),
     "Learning": ("lab",),
     "Server processes": ("node", "gateway", "component"),
 }
-_SYNONYMS = {"set": "put"}
+_SYNONYMS = {"set": "put", "expire": "touch", "getdel": "pop"}
 """Command names from other stores, and their equivalents here. By spelling alone, `set` would suggest `get`."""
 
 
@@ -101,12 +117,12 @@ def cli() -> None:
 
     \b
     Exit codes: 0 success; 1 not found, or a local cluster or node failed;
-    2 usage or configuration error; 3 ETag mismatch, or a rejected `add`;
+    2 usage or configuration error; 3 ETag mismatch, or a rejected `add` or `incr`;
     4 rejected, nothing was applied; 5 outcome unknown, the write may have been applied.
     """
 
 
-for _commands in (keys, bulk, ring, faults, gateway, security):
+for _commands in (keys, everyday, bulk, ring, faults, gateway, security):
     for _command in _commands.COMMANDS:
         cli.add_command(_command)
 for _command in (transact, lock, status, hot, init, repair, salvage, lab):

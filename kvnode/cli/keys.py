@@ -1,4 +1,4 @@
-"""Commands that read and write keys: get, watch, put, add, remove, delete, scan, explain and stores.
+"""Commands that read and write keys: get, watch, put, add, remove, scan, explain and stores.
 
 VALUE is stored as JSON if it parses as JSON, and as text otherwise: `put k 1` stores a number and `put k hello` a
 string. JSON is stored verbatim. Input from a file or stdin is stored as bytes, so `get` returns the same bytes.
@@ -21,6 +21,7 @@ from kvnode.cli.base import command
 from kvnode.cli.options import (
     NOT_FOUND,
     ClusterOptions,
+    TtlType,
     consistency_option,
     json_option,
     specified,
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
     from kvclient import Item, Kv, Store
 
 
-def _print_value(item: Item, raw: bool) -> None:
+def print_value(item: Item, raw: bool) -> None:
     """Print a value: JSON on one line, or bytes unchanged. With `raw`, strings are printed without quotes.
 
     A terminal receives unescaped bytes only with `raw`, because they may contain control sequences.
@@ -125,7 +126,7 @@ def get(
     if as_json:
         output.echo(JsonText(jsonl.item_json(item)))
     else:
-        _print_value(item, raw)
+        print_value(item, raw)
 
 
 def _print_snapshot(cluster: ClusterOptions, keys: tuple[str, ...], as_json: bool) -> None:
@@ -191,7 +192,12 @@ def _print_change(key: str, item: Item | None, as_json: bool) -> None:
 @click.argument("value", required=False)
 @write_options
 @click.option("--create", is_flag=True, help="Write only if the key does not exist; otherwise exit with code 3.")
-@click.option("--ttl", type=float, metavar="SECONDS", help="Time to live. Default: the store's setting.")
+@click.option(
+    "--ttl",
+    type=TtlType("never", "keep"),
+    metavar="SECONDS|never|keep",
+    help="Time to live; keep leaves the key's current expiry. Default: the store's setting.",
+)
 @click.option("--file", type=click.File("rb"), help="Read the value from this file.")
 @click.option("--as", "kind", type=click.Choice(["json", "text", "bytes"]), help="Store the value as this type.")
 @click.option("--raw", "kind", flag_value="bytes", type=str, help="Same as --as bytes.")
@@ -224,7 +230,7 @@ def put(
     def parsed(bytes_max: int) -> Any:
         return jsonl.parse_value_bytes(stored, kind, bytes_max) if isinstance(stored, bytes) else stored
 
-    given = specified(w=_parse_w(w), **checks)
+    given = specified(w=parse_w(w), **checks)
     item = cluster.use(lambda store: store.put(key, parsed(store.value_bytes_max), **given), writes=True)
     if item.explain and item.explain.get("superseded"):
         output.notice("the write succeeded, but a newer write has already superseded it")
@@ -253,7 +259,7 @@ def add(key: str, what: tuple[str, ...], cluster: ClusterOptions, as_json: bool,
     network partition. In a set store the command adds each ELEMENT and prints the resulting set.
     """
     given = specified(**bounds)
-    _print_updated(cluster.use(lambda store: store.add(key, _operand(store.type, what), **given), writes=True), as_json)
+    print_updated(cluster.use(lambda store: store.add(key, _operand(store.type, what), **given), writes=True), as_json)
 
 
 def _operand(type_: str, what: tuple[str, ...]) -> int | list[str]:
@@ -273,7 +279,8 @@ def _operand(type_: str, what: tuple[str, ...]) -> int | list[str]:
         raise InvalidRequest(f"amount must fit in 64 bits, but has {len(what[0]):,} digits") from error
 
 
-def _print_updated(item: Item, as_json: bool) -> None:
+def print_updated(item: Item, as_json: bool) -> None:
+    """Print the value that an operation produced."""
     if as_json:
         output.echo(output.as_json({"key": item.key, "value": item.value, "etag": item.etag}))
     else:
@@ -287,21 +294,11 @@ def _print_updated(item: Item, as_json: bool) -> None:
 @json_option
 def remove(key: str, elements: tuple[str, ...], cluster: ClusterOptions, as_json: bool) -> None:
     """Remove each ELEMENT from the set under KEY and print the remaining elements. Missing elements are ignored."""
-    _print_updated(cluster.use(lambda store: store.remove(key, elements), writes=True), as_json)
+    print_updated(cluster.use(lambda store: store.remove(key, elements), writes=True), as_json)
 
 
-@command(short_help="Delete a key.")
-@click.argument("key")
-@write_options
-def delete(key: str, cluster: ClusterOptions, w: str | None, as_json: bool, **checks: Any) -> None:
-    """Delete KEY. Deleting a key that does not exist also succeeds."""
-    given = specified(w=_parse_w(w), **checks)
-    cluster.use(lambda store: store.delete(key, **given))
-    if as_json:
-        output.echo(output.as_json({"key": key, "deleted": True}))
-
-
-def _parse_w(text: str | None) -> int | str | None:
+def parse_w(text: str | None) -> int | str | None:
+    """Parse the option -w. Raises InvalidRequest."""
     if text is None or text == "any":
         return text
     try:
@@ -385,7 +382,6 @@ COMMANDS: tuple[click.Command, ...] = (
     put,
     add,
     remove,
-    delete,
     scan,
     stores,
     explain,

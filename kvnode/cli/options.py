@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
+from click.core import ParameterSource
 
 from kvclient import options
 from kvclient.errors import NotConnected
@@ -35,9 +36,30 @@ data_dir_option = click.option(
     help="Data directory of a cluster started by `kvnode up`.",
 )
 address_option = click.option(
-    "--address", multiple=True, metavar="HOST:PORT", help="A node to connect to; may be repeated."
+    "--address",
+    multiple=True,
+    metavar="HOST:PORT",
+    help="A node to connect to; may be repeated. Default: the cluster that KVNODE_URL names, if it is set.",
 )
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+
+
+class TtlType(click.ParamType):
+    """A number of seconds, or one of some words."""
+
+    name = "ttl"
+
+    def __init__(self, *words: str) -> None:
+        self._words = words
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float | str:
+        """Return the word or the number."""
+        if value in self._words:
+            return str(value)
+        try:
+            return float(value)
+        except ValueError:
+            self.fail(f"expected a number of seconds or {' or '.join(self._words)}, not {value!r:.80}", param, ctx)
 
 
 @dataclass
@@ -70,14 +92,11 @@ class ClusterOptions:
     def run(self, work: Callable[[Kv], Awaitable[T]]) -> T:
         """Connect, run `work` on the client, disconnect, and return the result."""
         import kvclient
-        from kvclient.client import CONNECT_TIMEOUT_S
 
         async def connected() -> T:
             where = self.target
-            connect_s = CONNECT_TIMEOUT_S if self.timeout is None else self.timeout
-            connecting = kvclient.connect(
-                where.address_texts, cluster=where.cluster, timeout=self.timeout, connect_timeout=connect_s
-            )
+            given = {**where.options, **specified(timeout=self.timeout, connect_timeout=self.timeout)}
+            connecting: kvclient.Connecting = kvclient.connect(where.address_texts, cluster=where.cluster, **given)
             async with connecting.once() as kv:
                 return await work(kv)
 
@@ -115,7 +134,12 @@ def target_options(command: Callable[..., None]) -> Callable[..., None]:
     @wraps(command)
     def run(**given: Any) -> None:
         where = {field.name: given.pop(field.name) for field in fields(ClusterOptions) if field.name in given}
-        command(cluster=ClusterOptions(**where), **given)
+        cluster = ClusterOptions(**where)
+        source = click.get_current_context().get_parameter_source("store")
+        if cluster.store and source is ParameterSource.DEFAULT:
+            url = target.selected_url(cluster.address, cluster.config, cluster.data_dir)
+            cluster.store = (url and url.store) or cluster.store
+        command(cluster=cluster, **given)
 
     return _options(config_option, address_option, data_dir_option)(run)
 
@@ -129,7 +153,9 @@ timeout_option = click.option(
 )
 store_options = _options(
     target_options,
-    click.option("--store", default="default", show_default=True, help="The store to use."),
+    click.option(
+        "--store", default="default", show_default=True, help="The store to use; a URL can change the default."
+    ),
     timeout_option,
 )
 consistency_option = click.option(

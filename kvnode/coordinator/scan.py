@@ -20,10 +20,12 @@ from typing import Final
 
 from kvclient.wire import codes
 from kvclient.wire import messages as m
+from kvclient.wire.values import body_without_payload
 from kvnode.cluster.error_boundary import ErrorBoundary
 from kvnode.cluster.peers import Link
 from kvnode.cluster.rpc import MOVED_S, NEXT_REPLY, Rpc, RpcTable, Steps, sleep
 from kvnode.config import Limits
+from kvnode.coordinator.count import count_keys
 from kvnode.coordinator.request import Request
 from kvnode.coordinator.slow_requests import SlowRequestQueue
 from kvnode.coordinator.strong.recovery import Recovery
@@ -160,6 +162,9 @@ class Scans:
         """
         if not self._check_serves(request, scan):
             return
+        if scan.options & m.SCAN_COUNT:
+            self._count(request, scan, attempted)
+            return
         with_values = scan.options & m.SCAN_VALUES
         unrecovered: list[bytes] = []
         reading = LiveRows(self._registers)
@@ -195,6 +200,20 @@ class Scans:
                 return
         request.reply(m.Page(request.number, page, more))
 
+    def _count(self, request: Request, scan: m.Scan, attempted: frozenset[bytes]) -> None:
+        """Reply with the number of keys in one batch of work, after recovering keys as `_make_page` does (R107)."""
+        unrecovered: list[bytes] = []
+        has_locks = self._view.of_partition(scan.store, 0).store.type == "value"
+        reading = LiveRows(self._registers)
+        keys, finished, after = count_keys(
+            self._registers, reading, scan, self._clock.wall_ms(), has_locks, unrecovered
+        )
+        reading.finish()
+        if fresh := frozenset(unrecovered) - attempted:
+            self._recover(request, scan, fresh, attempted)
+        else:
+            request.reply(m.Counted(request.number, keys, finished, after))
+
     def _recover(self, request: Request, scan: m.Scan, keys: frozenset[bytes], attempted: frozenset[bytes]) -> None:
         def on_recovered(are_known: bool) -> None:
             if are_known or not scan.options & m.SCAN_COMPLETE:
@@ -228,6 +247,8 @@ class Scans:
                     body: bytes | None = b""
                 else:
                     body = self._registers.visible(row_key, key_state, now_ms) or None
+                if body and scan.options & m.SCAN_HEADERS:
+                    body = body_without_payload(body)
                 yield row_key[len(base) :], body, held_bytes(key_state)
         finally:
             rows.close()

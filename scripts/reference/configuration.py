@@ -20,6 +20,8 @@ TABLES: dict[str, tuple[str, type]] = {
     "limits": ("[limits]", cluster.Limits),
 }
 VARIABLES = {
+    "KVNODE_URL": "Clients and commands: the connection URL to use if no argument or option selects a cluster.",
+    "KVNODE_TRACING": "Clients: `true` creates OpenTelemetry spans, and `keys` also records keys in them.",
     "KVNODE_CA": "Clients and commands: the PEM file of the cluster's CA. Setting it turns TLS on.",
     "KVNODE_CERT": "Clients and commands: the user's certificate.",
     "KVNODE_KEY": "Clients and commands: the private key of that certificate.",

@@ -1,0 +1,52 @@
+"""Counts the keys of this node's replicas, for a scan with SCAN_COUNT (R107).
+
+A count needs no order, so it reads one partition after the other. That saves the seek in every partition and the merge
+that each page of a scan costs.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvclient.ops.lock_keys import TOKENS, is_queue_key
+from kvclient.wire import messages as m
+from kvnode.replica.live_rows import LiveRows
+from kvnode.replica.register_cache import Registers, held_bytes
+
+STEPS: Final = 2048
+"""Work limit for one reply, in the steps of a scan: one for each row, and one for every `_STEP_BYTES` of it."""
+_STEP_BYTES: Final = 16 * 1024
+_SEEK_STEPS: Final = 16
+_TOKENS: Final = TOKENS.encode()
+_QUEUE_MARK: Final = b"\x1f"
+
+
+def count_keys(
+    registers: Registers, reading: LiveRows, scan: m.Scan, now_ms: int, has_locks: bool, unrecovered: list[bytes]
+) -> tuple[int, int, str]:
+    """Return the fields of `Counted` for one batch of work. The keys that locks use internally are not counted.
+
+    Row keys that need recovery are appended to `unrecovered` (R65).
+    """
+    prefix, after = scan.prefix.encode(), scan.after.encode()
+    keys, steps = 0, 0
+    for finished, partition in enumerate(scan.partitions):
+        if steps >= STEPS:
+            return keys, finished, ""
+        base = partition.to_bytes(2, "big") + scan.store.encode() + b"\0"
+        start = after + b"\0" if after and after >= prefix and not finished else prefix
+        tokens = base + _TOKENS if has_locks else b""
+        steps += _SEEK_STEPS
+        rows = reading.rows(base + start, base + prefix + b"\xff" * 8)
+        try:
+            for row_key, key_state in rows:
+                if registers.needs_recovery(row_key, key_state):
+                    unrecovered.append(row_key)
+                if registers.visible(row_key, key_state, now_ms) and row_key != tokens:
+                    keys += 0 if _QUEUE_MARK in row_key and is_queue_key(row_key[len(base) :].decode()) else 1
+                steps += 1 + held_bytes(key_state) // _STEP_BYTES
+                if steps >= STEPS:
+                    return keys, finished, row_key[len(base) :].decode()
+        finally:
+            rows.close()
+    return keys, len(scan.partitions), ""
