@@ -111,6 +111,7 @@ ClientRequest = (
     | m.SessionGet
     | m.Watch
     | m.WatchPrefix
+    | m.ReadVersions
 )
 
 WELCOME_BYTES_MAX: Final = 4 * 1024 * 1024
