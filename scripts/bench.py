@@ -65,7 +65,16 @@ from kvnode import is_compiled
 from kvnode.admin import output, probe
 from kvnode.local import daemon, plan
 from kvnode.local.statefile import State
-from scripts.benchmarks import cpu_profile, degraded, membership, overload, prefix_watch, repair, transactions
+from scripts.benchmarks import (
+    cpu_profile,
+    degraded,
+    membership,
+    overload,
+    prefix_calls,
+    prefix_watch,
+    repair,
+    transactions,
+)
 from scripts.benchmarks.common import (
     WARM_UP_S,
     closed_loop,
@@ -422,6 +431,14 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--overload", action="store_true", help="measure behaviour at ten times the sustainable load")
     parser.add_argument("--transactions", action="store_true", help="measure multi-key transactions")
     parser.add_argument("--prefix-watch", action="store_true", help="measure the delay and the cost of prefix watches")
+    parser.add_argument(
+        "--prefix-calls",
+        type=int,
+        nargs="?",
+        const=prefix_calls.KEYS,
+        metavar="KEYS",
+        help="measure count and delete_prefix (default: 100,000 keys)",
+    )
     parser.add_argument("--parts", action="store_true", help="profile the CPU time of puts and gets with perf")
     parser.add_argument(
         "--before", type=load_json, metavar="FILE", default={}, help="with --parts: compare with earlier --json output"
@@ -474,7 +491,12 @@ def main() -> None:
                 stats, ("memory and speed", "value"), [(name, f"{value:,.2f}") for name, value in stats.items()]
             )
             return
-        for name, module in {"overload": overload, "transactions": transactions, "prefix_watch": prefix_watch}.items():
+        for name, module in {
+            "overload": overload,
+            "transactions": transactions,
+            "prefix_watch": prefix_watch,
+            "prefix_calls": prefix_calls,
+        }.items():
             if getattr(arguments, name):
                 stats = uvloop.run(module.measure(arguments, state))
                 print_result(stats, (name.replace("_", " "), ""), module.rows(stats))

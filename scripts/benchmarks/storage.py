@@ -153,7 +153,9 @@ def main() -> None:
     """Run the benchmark and print a table or JSON."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("--keys", type=int, default=1_000_000, help=f"number of keys to compare with {FEW_KEYS:,}")
-    parser.add_argument("--puts", type=int, default=20_000, help="puts before each kill; the default fills most of a segment")
+    parser.add_argument(
+        "--puts", type=int, default=20_000, help="puts before each kill; the default fills most of a segment"
+    )
     parser.add_argument("--rounds", type=int, default=3, help="restarts for each number of keys")
     parser.add_argument("--json", action="store_true", help="print JSON")
     options = parser.parse_args()

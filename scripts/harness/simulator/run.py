@@ -227,7 +227,7 @@ class Trial:
     def _check_history(self) -> None:
         """Run the history checkers, and raise Violation for the first finding."""
         report = check_history(map(self._unknown_if_lost, self.context.recorder.operations))
-        self.unjudged = len(report.unknown)
+        self.unjudged = len(report.unknown) + (not self.context.calls.check())
         for finding in report.findings:
             fail_check(finding.checker, f"{finding.key}: {finding.message}", map(_line, finding.evidence))
 

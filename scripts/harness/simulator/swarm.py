@@ -16,6 +16,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from scripts.harness.simulator import faults, sick_node
+from scripts.harness.simulator.calls_check import with_calls
 from scripts.harness.simulator.crdt_check import TYPES
 from scripts.harness.simulator.faults import CLOCK_FAULTS, PERMANENT
 from scripts.harness.simulator.lock_check import QUEUE_TTL_MS
@@ -106,6 +107,8 @@ class Bias:
     """Number of membership changes."""
     transactions: float = 0.0
     """Fraction of all calls that are multi-key transactions."""
+    calls: int = 0
+    """Number of everyday calls, such as touch and pop, that each client makes (`calls_check`)."""
     write_bursts: float = 0.0
     """Fraction of the eventual writes that become bursts."""
     sicknesses: tuple[str, ...] = ()
@@ -126,9 +129,13 @@ def draw(seed: int, bias: Bias = NO_BIAS) -> Scenario:
     scenario, share = _draw(seed, bias), rng.choice(WRITE_BURSTS) if bias == NO_BIAS else bias.write_bursts
     keys = [key for key in scenario.keys if key[0] in "me"]
     clients = tuple(tuple(_as_write_burst(rng, act, share, keys) for act in acts) for acts in scenario.clients)
-    return replace(scenario, clients=clients)
+    rng = random.Random(f"everyday calls {seed}")
+    calls = rng.choice(EVERYDAY_CALLS) if bias == NO_BIAS else bias.calls
+    return replace(scenario, clients=tuple(with_calls(rng, acts, calls) for acts in clients))
 
 
+EVERYDAY_CALLS: Final = (0, 0, 0, 0, 5)
+"""Choices for the number of everyday calls that each client makes."""
 SICK_FRACTION: Final = 0.0
 """Fraction of scenarios with a sick node. Each takes as long as several others."""
 _HEALTHY: Final = Bias(

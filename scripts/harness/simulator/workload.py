@@ -25,6 +25,7 @@ from kvnode.simulation.world import SimWorld
 from kvnode.storage.row_codec import meta_key
 from scripts.harness.checkers.history import Recorder
 from scripts.harness.checkers.operation import Function, Value
+from scripts.harness.simulator.calls_check import CallsWorkload
 from scripts.harness.simulator.crdt_check import CrdtWorkload
 from scripts.harness.simulator.lock_check import LockChecker
 from scripts.harness.simulator.oracle import Oracle
@@ -61,6 +62,7 @@ class RunContext:
         self.watchers: list[Watcher] = []
         self.prefix_watchers: list[PrefixWatcher] = []
         self.locks = LockChecker()
+        self.calls = CallsWorkload()
         self.adds: Counter[str] = Counter()
         """Number of adds made to each key so far."""
         self._left: list[tuple[str, str]] = []
@@ -165,6 +167,8 @@ class Worker:
             await _CALLS[act.f](self, act, act.keys[0])
         if act.f == "lock":
             return  # holding and releasing a lock has no time limit while the holder is alive
+        if act.f == "call" and act.option in ("count", "delete prefix"):
+            return  # their timeout applies to each page
         settles = act.option == "settle" or act.f in ("add", "join")
         calls = len(act.keys) + (SETTLE_MAX if settles else 0) + (act.f == "cas")
         took_s = self._loop.time() - begun_s
@@ -358,6 +362,10 @@ class Worker:
         amount, least = 4**number, 4**ADDS_MAX if number % 5 == 4 else None
         await self._mutate(act, key, "incr", amount, lambda options: self._kv.add(key, amount, least=least, **options))
 
+    async def call(self, act: Action, key: str) -> None:
+        """Make one of the everyday calls, such as touch or pop."""
+        await self._context.calls.operate(self._kv, act)
+
     async def join(self, act: Action, key: str) -> None:
         """Run one CRDT operation."""
         await self._context.crdts.operate(self._kv, act, key)
@@ -524,4 +532,5 @@ _CALLS: Final[dict[str, Callable[[Worker, Action, str], Awaitable[None]]]] = {
     "lock": Worker.lock,
     "sum": Worker.sum,
     "join": Worker.join,
+    "call": Worker.call,
 }

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from scripts.harness.simulator.mutants import (
+    calls,
     crdt,
     durability,
     eventual_writes,
@@ -119,6 +120,8 @@ RETRIED: Final = Bias(
 """Retried calls whose first attempts arrive late."""
 
 ADDS: Final = replace(RETRIED, key_kinds=("counter",), fs=(), sums=True)
+EVERYDAY: Final = replace(RETRIED, operations=20, fault_count=6, is_steered=True, calls=8)
+"""Touch, pop and the other everyday calls on one key, with lost replies."""
 SESSIONS: Final = replace(CONTENDED, has_sessions=True, fs=("put", "get", "delete"), limits=SLOW_COMMITS, faults=())
 """Sessions that move between clients, with replicas that receive commit notifications late."""
 
@@ -504,6 +507,11 @@ MUTANTS: Final = (
         100,
         replace(PREFIX_WATCHED, key_kinds=("eventual",), fs=("weak put",), sync_ms=8.0),
     ),
+    Mutant(calls.touch_succeeds_on_missing_key, "R106", "touch reports a key that does not exist", 50, EVERYDAY),
+    Mutant(calls.increment_creates_missing_key, "R106", RESURRECTED, 50, EVERYDAY),
+    Mutant(calls.kept_expiry_is_dropped, "R106", "a key loses its expiry", 50, EVERYDAY),
+    Mutant(calls.pop_deletes_unconditionally, "R106", "a value is popped twice or lost", 100, EVERYDAY),
+    Mutant(calls.complete_count_reads_one_replica, "R107", STALE, 200, EVERYDAY),
     Mutant(sessions.stale_replica_serves_session_read, "R49", SESSION_REGRESSED, 100, SESSIONS),
     Mutant(sessions.session_token_is_single_timestamp, "R51", SESSION_REGRESSED, 100, replace(SESSIONS, keys=3)),
     Mutant(

@@ -1,0 +1,67 @@
+"""`bench.py --prefix-calls`: `count` compared with a scan, and `delete_prefix` with `put_many`.
+
+Each repetition writes new keys under its own prefix, scans, counts and deletes them, all with the default consistency.
+The CPU time is that of the client and all nodes together, until the nodes are idle again.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import statistics
+import time
+from collections.abc import Awaitable
+from typing import Final
+
+import psutil  # type: ignore[import-untyped]
+
+import kvclient
+from kvnode.local.statefile import State
+from scripts.benchmarks.common import cpu_s, progress
+
+KEYS: Final = 100_000
+SETTLE_S: Final = 1.0
+TARGETS: Final = (("count", "scan", 3.0), ("delete_prefix", "put_many", 1.0))
+"""Each call, the call that it is compared with, and the least ratio of their rates."""
+
+
+async def measure(arguments: argparse.Namespace, state: State) -> dict[str, float]:
+    """Return the median rate and CPU time of each call, and the ratios that have a target."""
+    processes = [psutil.Process(), *(psutil.Process(node.pid) for node in state.nodes)]
+    keys, value = arguments.prefix_calls, b"v" * arguments.value_bytes
+    samples: dict[str, list[float]] = {}
+
+    async def timed(name: str, call: Awaitable[int]) -> None:
+        began_s, cpu_before_s = time.perf_counter(), sum(map(cpu_s, processes))
+        handled = await call
+        took_s = time.perf_counter() - began_s
+        if handled != keys:
+            raise SystemExit(f"{name} handled {handled:,} of {keys:,} keys")
+        await asyncio.sleep(SETTLE_S)
+        samples.setdefault(f"{name} keys/s", []).append(keys / took_s)
+        samples.setdefault(f"{name} CPU µs/key", []).append((sum(map(cpu_s, processes)) - cpu_before_s) / keys * 1e6)
+        progress(f"{name}: {keys / took_s:,.0f} keys/s")
+
+    async with kvclient.connect([node.address for node in state.nodes], timeout=30) as kv:
+
+        async def put_many(items: dict[str, bytes]) -> int:
+            return len(await kv.put_many(items, raise_errors=True))
+
+        async def scan(prefix: str) -> int:
+            return sum([1 async for _ in kv.scan(prefix)])
+
+        for repetition in range(arguments.repeat):
+            prefix = f"run{repetition}/"
+            await timed("put_many", put_many({f"{prefix}{number:08}": value for number in range(keys)}))
+            await timed("scan", scan(prefix))
+            await timed("count", kv.count(prefix))
+            await timed("delete_prefix", kv.delete_prefix(prefix))
+    stats = {name: statistics.median(values) for name, values in samples.items()}
+    for call, other, target in TARGETS:
+        stats[f"{call} / {other} (target: {target:g})"] = stats[f"{call} keys/s"] / stats[f"{other} keys/s"]
+    return stats
+
+
+def rows(stats: dict[str, float]) -> list[tuple[object, ...]]:
+    """Return the rows of the result table."""
+    return [(name, f"{value:,.0f}" if value >= 100 else f"{value:.2f}") for name, value in stats.items()]
