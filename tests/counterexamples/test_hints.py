@@ -13,7 +13,7 @@ from kvclient.wire import messages as m
 from kvnode.config import StoreConfig
 from kvnode.core.model.record import entry_make
 from kvnode.core.model.version import version_eventual
-from scripts.harness.simulator.mutants import hints, purge
+from scripts.harness.simulator.mutants import eventual_writes, hints, purge
 
 
 def a_hint_is_not_a_vote() -> None:
@@ -83,11 +83,25 @@ def a_hint_is_kept_until_it_has_arrived() -> None:
     claim(read_local(world, c) == b"v", "a hint was lost")
 
 
+def a_stand_in_returns_the_write_to_its_coordinator() -> None:
+    """R29, R65: the coordinator acknowledges a write while its disk hangs, and crashes before its sync."""
+    world, a, _, _ = trio(old=b"old")
+    world.hold_disk(a)
+    call = world.write("k", b"new", a)
+    world.run(0.3)
+    assert call.kind is m.Applied
+    world.crash(a)
+    world.restart(a)
+    settle(world)
+    claim(world.read("k", a, strong=False) == b"new", "a node does not show the write that it acknowledged")
+
+
 CASES = [
     Case("R28, C10", a_hint_is_not_a_vote, hints.hints_count_toward_accept_quorum),
     Case("R13, C9", a_hint_carries_no_proposal, hints.hints_carry_proposals),
     Case("R37", an_old_hint_does_not_revive_a_deleted_key, purge.stale_writes_are_accepted),
     Case("R32", a_hint_is_kept_until_it_has_arrived, hints.missing_reply_counts_as_hint_delivery),
+    Case("R29, R65", a_stand_in_returns_the_write_to_its_coordinator, eventual_writes.stand_in_stores_no_hints),
 ]
 
 test_the_scenario_passes, test_the_scenario_fails_with_its_mutant = both_ways(CASES)
