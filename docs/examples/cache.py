@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """A shared page cache with stampede protection: each page is rendered once, however many web servers request it.
 
-To invalidate a page, `delete` its key. Other servers may serve the old page for another half second, or for up to a
-minute if it was being rendered at that moment.
+To invalidate a page, `delete` its key; for a whole section, use `delete_prefix`. Other servers may serve the old page
+for another half second, or for up to a minute if it was being rendered at that moment.
 
 Start a cluster with `kvnode up`, then run this.
 """

@@ -27,7 +27,7 @@ async def submit(jobs: kvclient.Store, name: str, work: Any) -> None:
     """Enqueue a job. It is safe to retry, because a name that is already queued counts as the same job."""
     with suppress(kvclient.EtagMismatch):
         await jobs.put(f"job/{name}", {"work": work, "tries": 0}, create=True)
-    await jobs.add("submitted", 1)
+    await jobs.incr("submitted")
 
 
 def count_attempt(job: Any) -> Any:

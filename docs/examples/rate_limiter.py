@@ -14,7 +14,7 @@ import kvclient
 async def is_allowed(requests: kvclient.Store, user: str, limit: int = 100, window_s: float = 60) -> bool:
     """Count a request and return whether it is allowed. Fails open if the cluster is unavailable."""
     try:
-        count = await requests.add(user, 1, ttl=window_s)  # the first request sets the TTL, starting the window
+        count = await requests.incr(user, ttl=window_s)  # the first request sets the TTL, starting the window
     except kvclient.InvalidRequest:
         raise  # a bug in the call above, not an outage
     except kvclient.KvError:

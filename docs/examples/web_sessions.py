@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Login sessions shared by any number of web servers. A session expires one hour after its last change.
+"""Login sessions shared by any number of web servers. A session expires one hour after its last use.
 
 Start a cluster with `kvnode up`, then run this.
 """
@@ -25,6 +25,13 @@ async def log_in(logins: kvclient.Store, user: str) -> str:
     return cookie
 
 
+async def resume(logins: kvclient.Store, cookie: str) -> Any:
+    """Return a session and extend it by an hour, without rewriting it."""
+    if await logins.touch(cookie, HOUR) and (session := await logins.get(cookie)):
+        return session.value
+    raise LoggedOut
+
+
 async def change(logins: kvclient.Store, cookie: str, function: Callable[[Any], Any]) -> Any:
     """Update a session and extend it by an hour. Concurrent updates of one session are all applied."""
 
@@ -46,11 +53,11 @@ async def main() -> None:
         logins = kv.store("logins", consistency="strong")  # a logout takes effect on every server at once
         cookie = await log_in(logins, "ada")
         await asyncio.gather(change(logins, cookie, order("tea", 2)), change(logins, cookie, order("milk", 1)))
-        session = await logins.get(cookie)
-        print(session.value["user"], "has", session.value["cart"])
+        session = await resume(logins, cookie)
+        print(session["user"], "has", session["cart"])
         await logins.delete(cookie)
         try:
-            await change(logins, cookie, lambda it: it)
+            await resume(logins, cookie)
         except LoggedOut:
             print("and is logged out")
 
