@@ -25,6 +25,7 @@ from kvnode.rebalance.streaming import Streaming
 from kvnode.repair.anti_entropy.initiator import AntiEntropy
 from kvnode.repair.anti_entropy.responder import Responder
 from kvnode.repair.anti_entropy.trees import Trees
+from kvnode.repair.compaction import Compaction
 from kvnode.repair.gap_finder import GapFinder
 from kvnode.repair.proposal_resolver import Resolver
 from kvnode.repair.purge import Purge
@@ -59,6 +60,7 @@ class BackgroundTasks:
     ) -> None:
         limits, view, clock = config.limits, rpcs.peers.view, runtime.clock
         self._budget = budget
+        self._engine = engine
         self._registers = registers
         self._acceptor = acceptor
         self.trees = Trees(config, view, registers, engine, budget)
@@ -70,6 +72,7 @@ class BackgroundTasks:
         self.reconfiguration = Reconfiguration(rpcs, epochs, identities, self.streaming, strong, runtime)
         self.txn_recovery = TxnRecovery(view, registers, transactions)
         registers.listeners += [self.trees.on_change, self.purge.on_change, self.txn_recovery.on_change]
+        self.compaction = Compaction(rpcs, engine, self.trees, clock)
         self.gap_finder = GapFinder(registers)
         registers.listeners.append(self.gap_finder.on_change)
         listeners = (self.resolver, self.purge, tombstones, self.txn_recovery)
@@ -97,6 +100,14 @@ class BackgroundTasks:
         """Return the progress of the current or latest manual repair."""
         return self.anti_entropy.repair_progress()
 
+    def compact(self, begin: bool) -> dict[str, Any]:
+        """Return the progress of compaction and the node's use of its disk, after requesting one if `begin` is true."""
+        if begin:
+            self.compaction.request()
+        usage = self.trees.usage()
+        live_bytes = None if usage is None else usage.live_bytes
+        return {**self.compaction.stats(), "bytes": self._engine.stored_bytes(), "live_bytes": live_bytes}
+
     def change(self, request: Request, change: m.ChangeMembership) -> None:
         """Handle a request for a membership change, and reply to it."""
         self.reconfiguration.change(request, change)
@@ -108,6 +119,7 @@ class BackgroundTasks:
             self.anti_entropy.catch_up()
         self._budget.tick(now_s)
         self.anti_entropy.tick(now_s)
+        self.compaction.tick(now_s)
         if is_serving:
             self.resolver.tick(now_s)
             self.purge.tick(now_s)
@@ -118,12 +130,15 @@ class BackgroundTasks:
 
     def stats(self) -> NodeStatus:
         """Return the background tasks' fields of STATUS."""
+        usage = self.trees.usage()
         return {
             "keys": self.trees.values(),
+            "live_bytes": None if usage is None else usage.live_bytes,
+            "compaction": self.compaction.stats(),
             "repair_budget": self._budget.stats(),
             "anti_entropy": self.anti_entropy.stats(),
             "proposals": self.resolver.stats(),
-            "tombstones": self.purge.stats(),
+            "tombstones": {**self.purge.stats(), "count": None if usage is None else usage.tombstones},
             "transactions": self.txn_recovery.stats(),
             "stale": self._acceptor.stale,
         }

@@ -80,7 +80,7 @@ from kvnode.storage.engine import Engine
 _TIME: Final = "time"
 _VOTES: Final[m.Kinds] = (
     m.Prepare, m.Accept, m.Read, m.ReadMany, m.Anchor, m.Settle, m.Remove, m.Prewrite, m.CheckTxnStatus,
-    m.ResolveIntent, m.PrepareBatch, m.AcceptBatch, m.ReadBatch,
+    m.ResolveIntent, m.PrepareBatch, m.AcceptBatch, m.ReadBatch, m.PrepareInReserve,
 )  # fmt: skip
 """Message types that count as votes. A node must not handle them if its data directory may have lost state."""
 
@@ -675,7 +675,7 @@ class Node:
             "bytes": self.engine.stored_bytes(),
             "disk": {
                 "free_bytes": self.engine.free_bytes(),
-                "reserve_bytes": config.limits.disk_reserve_bytes,
+                "reserve_bytes": self.engine.footprint().reserve_bytes or config.limits.disk_reserve_bytes,
                 "is_full": not self.engine.writable,
             },
             "clock_offset_ms": own_ms - middle_ms,

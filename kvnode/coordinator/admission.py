@@ -48,13 +48,16 @@ Callback = Callable[[Result], None]
 
 
 class Maintenance(Protocol):
-    """The administrative operations that clients can request: repair and membership changes."""
+    """The administrative operations that clients can request: repair, compaction and membership changes."""
 
     def repair(self, store: str) -> None:
         """Start anti-entropy for `store`, or for all stores if it is empty, unless a repair is already running."""
 
     def repair_progress(self) -> dict[str, Any]:
         """Return the progress of the requested repair."""
+
+    def compact(self, begin: bool) -> dict[str, Any]:
+        """Return the progress of the node's compaction, after requesting one if `begin` is true."""
 
     def change(self, request: Request, change: m.ChangeMembership) -> None:
         """Apply a membership change, and reply to `request`."""
@@ -201,13 +204,17 @@ class Admission:
             self._rpcs.errors.take(unexpected, request)
 
     def _queue_slow_request(
-        self, request: Request, message: m.Status | m.Scan | m.AntiEntropyRequest | m.ChangeMembership
+        self,
+        request: Request,
+        message: m.Status | m.Scan | m.AntiEntropyRequest | m.ChangeMembership | m.CompactionRequest,
     ) -> None:
         if isinstance(message, m.Status):
             self._slow_requests.submit(request, partial(self._status, request))
         elif isinstance(message, m.Scan):
             request.sample_weight = 1
             self._slow_requests.submit(request, partial(self._scans.scan, request, message))
+        elif isinstance(message, m.CompactionRequest):
+            self._slow_requests.submit(request, partial(self._compact, request, message))
         elif isinstance(message, m.ChangeMembership):
             self._slow_requests.submit(request, partial(self._maintenance.change, request, message))
         else:
@@ -227,6 +234,9 @@ class Admission:
                 store, _, key = name.decode().partition("\0")
                 hot.append({"store": store, "key": key, "per_s": round(per_s, 1)})
         return hot
+
+    def _compact(self, request: Request, message: m.CompactionRequest) -> None:
+        request.reply(m.Result(request.number, self._maintenance.compact(message.begin != 0)))
 
     def _repair(self, request: Request, message: m.AntiEntropyRequest) -> None:
         if message.begin:
@@ -514,6 +524,7 @@ _KINDS: dict[type[Message], str] = {
     m.Status: STATUS,
     m.Explain: "explain",
     m.AntiEntropyRequest: STATUS,
+    m.CompactionRequest: STATUS,
     m.ChangeMembership: STATUS,
     m.Watch: STATUS,
     m.WatchPrefix: STATUS,

@@ -60,6 +60,8 @@ class Authorizer:
     def _note(self, link: ClientLink, permission: str, name: bytes, message: Any) -> None:
         if isinstance(message, m.AntiEntropyRequest):
             self._audit.note("repair", link, store=message.store)
+        elif isinstance(message, m.CompactionRequest):
+            self._audit.note("compact", link)
         elif isinstance(message, m.ChangeMembership) and not message.options & m.CHANGE_DRY_RUN:
             self._audit.note("change", link, what=message.what, of=message.node)
         elif self._audit.logs_writes and permission in (WRITE, COUNT):
@@ -73,7 +75,7 @@ def _needs(message: Any) -> list[tuple[str, bytes]]:
     An empty list means that any user may make it.
     """
     match message:
-        case m.Status() | m.ChangeMembership(what="") | m.AntiEntropyRequest(begin=0):
+        case m.Status() | m.ChangeMembership(what="") | m.AntiEntropyRequest(begin=0) | m.CompactionRequest(begin=0):
             return []
         case m.Scan():  # a scan without a store lists all stores, which requires permission to read everything
             return [(READ, f"{message.store}\0{message.prefix}".encode() if message.store else b"")]

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from itertools import compress
 from typing import Any, Final, cast
 
 from kvclient.wire import codes
@@ -38,12 +39,12 @@ from kvnode.cluster.validation import (
 from kvnode.cluster.view import View
 from kvnode.core.model.crdt import is_crdt
 from kvnode.core.model.hlc import HybridClock, timestamp_from_ms, timestamp_to_ms
-from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Entry, KeyState, Record, entry_version
+from kvnode.core.model.record import ENTRY_BODY_AT, NO_ENTRY, NO_RECORD, Entry, KeyState, Record, entry_version
 from kvnode.core.model.version import ballot_ms, is_body, version_base_ballot, version_is_absent, version_timestamp
 from kvnode.core.paxos.register import Register, Verdict, make_digest, remaining_overlay
 from kvnode.replica.batch_acks import BatchAcks
 from kvnode.replica.disk_space import DiskSpace
-from kvnode.replica.register_cache import CachedRegister, Registers
+from kvnode.replica.register_cache import LARGE_ROW_BYTES, CachedRegister, Registers
 from kvnode.runtime import Clock
 from kvnode.storage.engine import Engine
 
@@ -126,6 +127,7 @@ class Acceptor:
         """Return the replica's handlers, by message type."""
         return {
             m.Prepare: self.on_prepare,
+            m.PrepareInReserve: self.on_prepare_in_reserve,
             m.PrepareBatch: self.on_prepare_batch,
             m.Accept: self.on_accept,
             m.AcceptBatch: self.on_accept_batch,
@@ -143,6 +145,12 @@ class Acceptor:
 
     def on_prepare(self, link: Link, prepare: m.Prepare) -> None:
         """Handle Prepare for one key."""
+        self._prepare(link, prepare.number, prepare.epoch, prepare.key, prepare.ballot, self._clock.wall_ms())
+
+    def on_prepare_in_reserve(self, link: Link, prepare: m.PrepareInReserve) -> None:
+        """Handle Prepare for a round of reads and deletes, which a full disk does not reject (R68)."""
+        check_ballot(prepare.key, prepare.ballot)
+        self.disk.admit_round(prepare.ballot)
         self._prepare(link, prepare.number, prepare.epoch, prepare.key, prepare.ballot, self._clock.wall_ms())
 
     def on_prepare_batch(self, link: Link, batch: m.PrepareBatch) -> None:
@@ -170,7 +178,7 @@ class Acceptor:
         """
         check_ballot(key, ballot)
         if epoch != self._view.epoch or (
-            self.disk.is_write_stalled and not (self._may_purge(key) or self._may_end(key))
+            self.disk.is_write_stalled and not self.disk.may_prepare(self._registers.get(key).latest, ballot, now_ms)
         ):
             self.refuse(link, number, epoch)
             return
@@ -185,7 +193,8 @@ class Acceptor:
         elif register.pins or not self._ceiling.covers(ballot):
             self._ceiling.renew(ballot_ms(ballot))  # in the same group commit, so that later promises need no sync
             register.latest = key_state = register.latest._replace(promised=ballot)
-            self._put(register, link, promise_message(number, key_state, register.floor, before))
+            promise = promise_message(number, key_state, register.floor, before)
+            self._write(register, _DurableReply(register, key_state, link, promise), is_promise=True)
         elif acks is not None and holds_only(register.latest, known):
             acks.ack(b"")
         else:
@@ -226,9 +235,7 @@ class Acceptor:
         body, window = record.body, record.window
         check_ballot(key, ballot)
         if epoch != self._view.epoch or (
-            self.disk.is_write_stalled
-            and not (body_is_absent(body) and self._may_purge(key))
-            and not self._may_end(key, record)
+            self.disk.is_write_stalled and not self.disk.may_accept(self._registers.get(key).latest, ballot, record)
         ):
             self.refuse(link, number, epoch)
             return
@@ -274,13 +281,13 @@ class Acceptor:
         """Handle Commit: record that a ballot was chosen, without a sync, and reply only if that fails (R12).
 
         A Commit that carries a record is a repair that no sender waits for. It is dropped while the disk is
-        write-stalled, and the node catches up once the disk accepts writes again.
+        write-stalled, unless it deletes a key, and the node catches up once the disk accepts writes again.
         """
         key, ballot, body, window = commit.key, commit.ballot, commit.body, commit.window
         check_ballot(key, ballot)
         if commit.epoch != self._view.epoch:
             return
-        if body and self.disk.is_write_stalled:
+        if body and self.disk.is_write_stalled and not self._may_delete(key, body):
             self._registers.has_missed = True
             return
         if body:
@@ -346,7 +353,7 @@ class Acceptor:
     def on_entry(self, link: Link, message: m.Entry | m.Repair) -> None:
         """Handle an eventual write: store it if it is newer, and acknowledge once the result is durable (R29, R30)."""
         number, epoch, key, entry = message.number, message.epoch, message.key, Entry(message.entry)
-        if not self.takes(link, number, epoch):
+        if not self.takes_entries(link, number, epoch, [key], [entry]):
             return
         register = self._registers.get(key)
         verdict = self._take_entry(register, entry, self._clock.wall_ms(), type(message) is m.Entry)
@@ -358,7 +365,7 @@ class Acceptor:
             self.reply_when_durable(register, link, reply, is_changed=verdict is _DONE)
 
     def store_entries(self, link: Link, message: m.Entries, is_standing_in: bool) -> None:
-        """Handle a batch of eventual writes that `takes` has admitted, and acknowledge them together (R99).
+        """Handle a batch of eventual writes that `takes_entries` admits, and acknowledge them together (R99).
 
         With `is_standing_in`, unchanged rows are written too, so that their sync covers the hints written before them.
         """
@@ -401,10 +408,14 @@ class Acceptor:
     def on_hints(self, link: Link, hints: m.Hints) -> None:
         """Handle a batch of hints: apply the records, and send one acknowledgement once all of them are durable."""
         records = check_records(hints.fields)
-        if not self.takes(link, hints.number, hints.epoch):
+        is_full = self.disk.is_write_stalled  # then only deletes are taken, or a node that missed them would stay full
+        are_taken = [not is_full or self._is_delete(record) for record in records]
+        if not self.takes(link, hints.number, hints.epoch, frees_space=is_full and any(are_taken)):
             return
         wait_ms = round(self._budget.charge_incoming(sum(map(len, hints.fields)), len(records)) * 1000)
-        outcomes, _ = self.take(link, records, is_hint=True)
+        records = list(compress(records, are_taken))
+        results = iter(self.take(link, records, is_hint=True)[0])
+        outcomes = bytes([next(results) if is_taken else m.HINT_LATER for is_taken in are_taken])
         reply = m.HintsReply(hints.number, wait_ms, outcomes)
         in_flight = [register for key, *_ in records if (register := self._registers.get(key)).pins]
         if in_flight:
@@ -484,11 +495,22 @@ class Acceptor:
             self.refuse(link, number, epoch)
         return is_taken
 
-    def _may_purge(self, key: bytes) -> bool:
-        return self.disk.may_purge(self._registers.get(key).latest, self._clock.wall_ms())
+    def takes_entries(self, link: Link, number: int, epoch: int, keys: list[bytes], entries: list[bytes]) -> bool:
+        """Like `takes`, for eventual writes. A full disk takes them if all are deletes, and some key is stored."""
+        frees_space = (
+            self.disk.is_write_stalled
+            and all(body_is_absent(entry, ENTRY_BODY_AT) for entry in entries)
+            and any(self._may_delete(key, b"") for key in keys)
+        )
+        return self.takes(link, number, epoch, frees_space=frees_space)
 
-    def _may_end(self, key: bytes, record: Record = NO_RECORD) -> bool:
-        return self.disk.may_end(self._registers.get(key).latest, record)
+    def _may_delete(self, key: bytes, body: bytes) -> bool:
+        return self.disk.may_delete(self._registers.get(key).latest, body)
+
+    def _is_delete(self, record: list[bytes]) -> bool:
+        """Return whether a repair record holds only tombstones, for a key that this replica stores."""
+        key, _, body, _, entry = record
+        return body_is_absent(entry, ENTRY_BODY_AT) and self._may_delete(key, body)
 
     def reply_when_durable(
         self, register: CachedRegister, link: Link, reply: Reply, *, is_changed: bool = False
@@ -523,14 +545,25 @@ class Acceptor:
         acks.await_row(register)
         self._write(register, acks)
 
-    def _write(self, register: CachedRegister, callback: Callable[[], None]) -> None:
+    def _write(self, register: CachedRegister, callback: Callable[[], None], is_promise: bool = False) -> None:
+        """Write the register's state; a promise or a tombstone without the value that the row holds (R95)."""
         key = register.key
-        self._registers.on_put(register)
         if not self._generation.is_noted:
             self._generation.note()
         unsynced = self._view.unsynced
         is_synced = not unsynced or key[2 : key.index(0, 2)] not in unsynced
+        may_be_delta = register.size_bytes >= LARGE_ROW_BYTES and (is_promise or _is_being_deleted(register.latest))
+        if may_be_delta and self._registers.put_delta(register, is_synced, callback):
+            return
+        self._registers.on_put(register)
         self._groups.put(key, register.latest, sync=is_synced, callback=callback)
+
+
+def _is_being_deleted(state: KeyState) -> bool:
+    """Return whether a tombstone is waiting for its commit, as a proposal or as an eventual write."""
+    if state.accepted_ballot and body_is_absent(state.accepted.body):
+        return True
+    return bool(state.overlay) and body_is_absent(state.overlay, ENTRY_BODY_AT)
 
 
 def _send(link: Link, reply: Message) -> None:

@@ -1,27 +1,29 @@
-"""Disk backpressure: determine whether the replica accepts all writes, only writes that free space, or none.
+"""Disk backpressure: determine whether the replica accepts all writes, only those that need no space, or none (R68).
 
-When free space is below the reserve, two kinds of writes are still accepted. The Paxos rounds and purge steps that
-remove a deleted or expired key (R35) are accepted because otherwise no space would ever be freed. Rounds that end a
-multi-key transaction are accepted because readers wait for them.
+When free space is below the reserve, these writes are still accepted:
+
+- A tombstone for a key that the replica stores, and the rounds and steps that purge a deleted or expired key (R35).
+  Without them, no space would ever be freed.
+- A round that its coordinator has declared to be only reads and deletes, with `PrepareInReserve`.
+- A round that ends a multi-key transaction, because readers wait for it.
 
 This is safe, because a replica may reject any message and may accept any that the protocol allows. It also needs little
-space: each such write replaces an existing row with one that is no longer than that row, or than a tombstone with its
-deduplication table. Below half of the reserve these writes are rejected too, because the log and compaction need space
-to finish.
+space: a tombstone is stored without the value that it replaces (R95), and the other writes store no value that a client
+has sent since. Once the free space is down to what the log and compaction need, these writes are rejected too.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from kvclient.wire.values import body_expires_ms, body_is_absent
+from kvclient.wire.values import Ballot, body_expires_ms, body_is_absent
 from kvnode.core.model.dedup import has_txn_state
 from kvnode.core.model.record import NO_RECORD, KeyState, Record
 from kvnode.core.paxos.register import visible_body
 from kvnode.storage.engine import Engine
 
-BACKLOG_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Maximum bytes queued for the disk before writes are rejected. At 100 MB/s this is more than half a second of work."""
+_ROUNDS_MAX: Final = 4096
+"""Number of rounds in the reserve that are remembered. The Accept of a forgotten one is rejected."""
 
 
 class DiskSpace:
@@ -30,6 +32,8 @@ class DiskSpace:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._groups = engine.groups
+        self.backlog_bytes_max = engine.footprint().backlog_bytes_max
+        self._rounds: dict[Ballot, None] = {}
 
     @property
     def is_write_stalled(self) -> bool:
@@ -39,7 +43,7 @@ class DiskSpace:
     @property
     def _is_too_slow(self) -> bool:
         groups = self._groups
-        return groups.is_behind or groups.backlog_bytes > BACKLOG_BYTES_MAX
+        return groups.is_behind or groups.backlog_bytes > self.backlog_bytes_max
 
     @property
     def may_free(self) -> bool:
@@ -47,17 +51,29 @@ class DiskSpace:
         engine = self._engine
         return not self._is_too_slow and (engine.writable or engine.has_reserve)
 
-    def may_purge(self, key_state: KeyState, now_ms: int) -> bool:
-        """Return whether a Paxos round may write to a nearly full disk in order to purge a key.
+    def admit_round(self, ballot: Ballot) -> None:
+        """Let the round with `ballot`, which only reads and deletes, use the reserve."""
+        if len(self._rounds) >= _ROUNDS_MAX:
+            self._rounds = dict.fromkeys(list(self._rounds)[_ROUNDS_MAX // 2 :])
+        self._rounds[ballot] = None
 
-        The key must be deleted or expired on this replica, and the disk must still accept writes that free space.
-        """
-        body = visible_body(key_state)
-        if not body or not self.may_free:
-            return False
-        return body_is_absent(body) or 0 < body_expires_ms(body) <= now_ms
+    def may_prepare(self, key_state: KeyState, ballot: Ballot, now_ms: int) -> bool:
+        """Return whether a nearly full disk accepts a Prepare: of an admitted round, a purge or a transaction's end."""
+        body = key_state.accepted.body or visible_body(key_state)
+        is_dead = bool(body) and (body_is_absent(body) or 0 < body_expires_ms(body) <= now_ms)
+        return ((is_dead or ballot in self._rounds) and self.may_free) or self._may_end(key_state, NO_RECORD)
 
-    def may_end(self, key_state: KeyState, record: Record = NO_RECORD) -> bool:
+    def may_accept(self, key_state: KeyState, ballot: Ballot, record: Record) -> bool:
+        """Return whether a nearly full disk accepts a proposal."""
+        is_admitted = ballot in self._rounds and self.may_free
+        return is_admitted or self.may_delete(key_state, record.body) or self._may_end(key_state, record)
+
+    def may_delete(self, key_state: KeyState, body: bytes) -> bool:
+        """Return whether `body` deletes a stored key, and the disk accepts writes that free space."""
+        is_stored = bool(key_state.accepted_ballot or key_state.committed_ballot or key_state.overlay)
+        return is_stored and body_is_absent(body) and self.may_free
+
+    def _may_end(self, key_state: KeyState, record: Record) -> bool:
         """Return whether a Paxos round may write to a nearly full disk in order to finish a transaction (R54).
 
         The key must have a stored record with transaction state, and the new `record` must be no larger than that one.
@@ -71,7 +87,7 @@ class DiskSpace:
     def reason(self) -> str:
         """Return the message that explains why writes are being rejected."""
         if not self._engine.writable:
-            return "disk full: free space is down to the reserve (disk_reserve_bytes)"
+            return "disk full: free space is down to the reserve; delete keys or add disk space"
         if self._groups.is_behind:
             return "disk too slow: the write-ahead log is full until RocksDB has stored its earlier rows"
-        return f"disk too slow: more than {BACKLOG_BYTES_MAX} bytes are waiting to be written"
+        return f"disk too slow: more than {self.backlog_bytes_max} bytes are waiting to be written"

@@ -71,6 +71,8 @@ _LISTED_BYTES_MAX: Final = 1 << 20
 """Largest write backlog whose keys `unwritten` lists: at most about 5,000."""
 _ROW_OVERHEAD_BYTES: Final = 600
 """Memory overhead of one decoded row, measured with `sys.getsizeof` for an accepted and a committed record."""
+LARGE_ROW_BYTES: Final = _ROW_OVERHEAD_BYTES + SHARED_BYTES_MIN
+"""The `size_bytes` from which a register may hold a value that is worth a delta."""
 
 
 OnChange = Callable[[bytes, KeyState, KeyState], None]

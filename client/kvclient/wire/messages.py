@@ -38,6 +38,8 @@ MIN_VERSION_ATOMIC: Final = 4
 """First version in which nodes support multi-key transactions. All nodes must support them (R58)."""
 MIN_VERSION_UNDECIDED: Final = 5
 """First version in which nodes accept SCAN_UNDECIDED."""
+MIN_VERSION_SPACE: Final = 6
+"""First version in which nodes accept `PrepareInReserve` and `CompactionRequest`."""
 MIN_VERSION_BATCHES: Final = 6
 """First version in which nodes accept `PrepareBatch`, `AcceptBatch` and `ReadBatch` (R97)."""
 MIN_VERSION_ENTRIES: Final = 6
@@ -325,6 +327,14 @@ class AntiEntropyRequest(Message, tag=17):
     store: str
 
 
+class CompactionRequest(Message, tag=101):
+    """Request the progress of the node's compaction, and optionally start one. Reply: `Result`."""
+
+    number: int
+    begin: int
+    """1 to start a compaction."""
+
+
 class Merge(Message, tag=18):
     """An eventual operation on a CRDT, which is never resent. Reply: `ItemReply` or `Conflict`."""
 
@@ -571,6 +581,15 @@ only after a restarted replica has recovered the key (R65).
 
 class Prepare(Message, tag=30):
     """Paxos phase 1. Reply: `Promise` or `Nack`."""
+
+    number: int
+    epoch: int
+    key: bytes
+    ballot: Ballot
+
+
+class PrepareInReserve(Message, tag=100):
+    """Like `Prepare`, for a round of only reads and deletes, which may use the reserve of a full disk (R68)."""
 
     number: int
     epoch: int
@@ -1103,7 +1122,7 @@ HANDSHAKES: Final[Kinds] = (Hello, Welcome, Goodbye)
 HEARTBEATS: Final[Kinds] = (Ping, Pong, HeartbeatReply, HealthUpdate)
 CLIENT_REQUESTS: Final[Kinds] = (
     Get, Mutate, Write, GetTimestamp, Scan, Status, Explain, AntiEntropyRequest, SessionGet, Watch, Merge,
-    ChangeMembership, WatchPrefix, ReadVersions, CancelWatch,
+    ChangeMembership, WatchPrefix, ReadVersions, CancelWatch, CompactionRequest,
 )  # fmt: skip
 CLIENT_REPLIES: Final[Kinds] = (
     ItemReply, Applied, Conflict, Failed, Result, TimestampReply, Page, Committed, ConflictAt, Counted, ChangedKeys,
@@ -1115,6 +1134,7 @@ BETWEEN_NODES: Final[Kinds] = (
     RecordsReply, CheckCommits, CheckCommitsReply, Ring, PartitionStreamed, Progress, ProgressReply, Prewrite,
     PrepareBatch, AcceptBatch, ReadBatch, BatchReply,
     CheckTxnStatus, ResolveIntent, HealthProbe, HealthReply, Chunk, ChunkAck, Entries, EntriesReply,
+    PrepareInReserve,
 )  # fmt: skip
 """Message types that nodes exchange. Client requests and replies travel only inside `Forward` and `ForwardReply`."""
 

@@ -14,13 +14,14 @@ from typing import Final
 
 from kvclient.wire import codes
 from kvclient.wire import messages as m
+from kvclient.wire.values import body_is_absent
 from kvnode.cluster.peers import Link
 from kvnode.cluster.rpc import EXPIRED, MOVED_S, NEXT_REPLY, UNSENT, NoReply, Rpc, RpcTable, Steps, sleep
 from kvnode.cluster.view import Placement
 from kvnode.coordinator.eventual.unsynced import UnsyncedWrites
 from kvnode.coordinator.hints.handoff import Hints
 from kvnode.coordinator.request import Request
-from kvnode.core.model.record import NO_ENTRY, entry_version
+from kvnode.core.model.record import ENTRY_BODY_AT, NO_ENTRY, entry_version
 from kvnode.core.quorum import Voters
 from kvnode.core.write_quorum import WriteAcks
 from kvnode.replica.acceptor import Acceptor
@@ -103,8 +104,8 @@ class Replication:
         self._unsynced = unsynced
         self._clock, self._timers = runtime.clock, runtime.timers
         self._is_sync_overdue = False
-        self.forming: dict[tuple[Voters, int], Batch] = {}
-        """The batches that are still open for more writes, by replicas and W."""
+        self.forming: dict[tuple[Voters, int, bool], Batch] = {}
+        """The batches that are still open for more writes, by replicas, W, and whether they delete (R68)."""
         self._waiting: dict[Rpc, None] = {}
         """The RPCs of the batches in flight, in the order in which they began."""
 
@@ -112,7 +113,10 @@ class Replication:
 
     def submit(self, write: PendingWrite) -> None:
         """Add a write to the next batch. It leaves with `flush`, at the latest in the next event-loop iteration."""
-        group, size_bytes = (write.placement.voters, write.w), len(write.entry)
+        group, size_bytes = (
+            (write.placement.voters, write.w, body_is_absent(write.entry, ENTRY_BODY_AT)),
+            len(write.entry),
+        )
         batch = self.forming.get(group)
         if batch is None:
             if not self.forming:
@@ -293,7 +297,7 @@ class Replication:
 
         A node whose own sync is overdue declines, because the hints would only add to the work of slow disks.
         """
-        if not self._acceptor.takes(link, message.number, message.epoch):
+        if not self._acceptor.takes_entries(link, message.number, message.epoch, message.keys, message.entries):
             return
         is_standing_in = message.stand_in != 0 and self._hints.is_on and not self._is_sync_overdue
         if is_standing_in:

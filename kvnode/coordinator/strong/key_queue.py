@@ -57,7 +57,7 @@ class KeyQueue(KeyRpc):
 
     __slots__ = (
         "attempts", "batch", "endings", "holder", "is_blocked", "is_paused", "is_starting", "key", "known", "placement",
-        "prewrites", "reading", "refusers", "rejection_code", "round", "seen", "since_s", "strong", "until_s",
+        "prewrites", "reading", "refusers", "rejection_code", "round", "seen", "since_s", "strong", "until_s", "uses_reserve",
         "waiting",
     )  # fmt: skip
 
@@ -94,6 +94,8 @@ class KeyQueue(KeyRpc):
         """The highest ballot encountered by the failed rounds."""
         self.rejection_code = ""
         """The code with which a replica rejected the round, or ""."""
+        self.uses_reserve = False
+        """True once full disks have rejected a round of reads and deletes, which is then retried in the reserve."""
         self.refusers = 0
         """Bitmask of the replicas that rejected the round."""
 
@@ -107,6 +109,7 @@ class KeyQueue(KeyRpc):
 
     def forget_failures(self) -> None:
         """Reset the retry state, so that the next round starts afresh."""
+        self.uses_reserve = False
         self.attempts, self.seen, self.rejection_code, self.refusers = 0, NO_BALLOT, "", 0
 
     def on_reply(self, index: int, reply: m.Message | NoReply) -> None:

@@ -38,6 +38,7 @@ from kvnode.coordinator.strong.commits import Commits
 from kvnode.coordinator.strong.key_queue import BATCH_MAX, KeyQueue, QueueOwner, batch_size, fail
 from kvnode.coordinator.strong.promise_cache import PromiseCache
 from kvnode.coordinator.strong.reads import AGAIN, WAIT, Found, Reading, StrongReads
+from kvnode.core.full_disk import is_read_or_delete
 from kvnode.core.model.dedup import decode_txn_state, latest_intent
 from kvnode.core.model.intents import Intent
 from kvnode.core.model.operation import (
@@ -70,6 +71,7 @@ _SLACK: Final = 4.0
 """A round times out no sooner than this multiple of the recent average round duration."""
 
 _PREPARES: Final = RequestKind(lambda number, epoch, item: m.Prepare(number, epoch, item[0], item[1]), m.PrepareBatch)
+_RESERVE_PREPARES: Final = RequestKind(lambda number, epoch, item: m.PrepareInReserve(number, epoch, *item[:2]), None)
 _ACCEPTS: Final = RequestKind(lambda number, epoch, item: m.Accept(number, epoch, *item), m.AcceptBatch)
 _BALLOTS_BYTES: Final = 140
 """Approximate size of the ballots and versions in one request."""
@@ -428,7 +430,8 @@ class Strong(QueueOwner):
         else:
             known = queue.known = committed_only(self._registers.get(queue.key).latest)
             item = (queue.key, round_.ballot, known.committed_ballot)
-            self._batcher.send(queue, placement.owners, _PREPARES, item, len(queue.key) + _BALLOTS_BYTES)
+            kind = _RESERVE_PREPARES if queue.uses_reserve and _add_no_data(queue.batch) else _PREPARES
+            self._batcher.send(queue, placement.owners, kind, item, len(queue.key) + _BALLOTS_BYTES)
         queue.until_s = self._until_s(queue)
         return False
 
@@ -577,6 +580,12 @@ class Strong(QueueOwner):
             # the ballot had outbid one from a clock that is far ahead; return to local time (R5)
             queue.seen = NO_BALLOT
             return ""
+        if queue.rejection_code == codes.OVERLOADED and not queue.uses_reserve and _add_no_data(queue.batch):
+            # the disks may be full, and then still take reads and deletes (R68)
+            versions = [self._peers.nodes[index].version for index in queue.placement.owners]
+            queue.uses_reserve = min(versions) >= m.MIN_VERSION_SPACE
+            if queue.uses_reserve:
+                return ""
         return queue.rejection_code if queue.rejection_code in (codes.OVERLOADED, codes.CLOCK_SKEW) else ""
 
     def _give_up(self, queue: KeyQueue, code: str, *, is_quorum_read: bool = False) -> bool:
@@ -669,6 +678,11 @@ def _has_ended(operations: list[Operation], now_ms: int) -> bool:
         if operation.deadline_ms < now_ms or operation.on_result is None:
             return True
     return False
+
+
+def _add_no_data(operations: list[Operation]) -> bool:
+    """Return whether all operations are reads or deletes that a client is waiting for."""
+    return all(is_read_or_delete(operation) for operation in operations)
 
 
 def _expire(operation: Operation) -> None:

@@ -95,7 +95,7 @@ class _WitnessedBatch:
             if isinstance(message, m.BatchReply):
                 is_yes = message.acks[position] is not None
             else:
-                is_yes = message.number == item_number(self._batch.number, position) and type(message) is self._yes
+                is_yes = type(message) is self._yes and message.number == item_number(self._batch.number, position)
             if is_yes:
                 self._on_yes(*item)
         return bool(self._link.send(message))
@@ -123,6 +123,10 @@ def _observe_votes(host: SimHost, oracle: Oracle) -> None:
         table[many] = lambda link, batch: handle_many(_WitnessedBatch(link, batch, yes, on_yes), batch)
 
     observe(m.Prepare, m.PrepareBatch, m.Promise, promised)
+    in_reserve = table[m.PrepareInReserve]
+    table[m.PrepareInReserve] = lambda link, message: in_reserve(
+        _WitnessedLink(link, m.Promise, lambda reply: promised(message.key, message.ballot)), message
+    )
     observe(m.Accept, m.AcceptBatch, m.Accepted, accepted)
 
 

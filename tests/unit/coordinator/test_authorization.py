@@ -28,11 +28,12 @@ REQUESTS = [
     m.Scan(1, "orders", "", [0], "", 10, 0),
     m.Scan(1, "", "", [0], "", 10, 0),
     m.AntiEntropyRequest(1, 1, ""),
+    m.CompactionRequest(1, 1),
     m.ChangeMembership(1, "leave", "n1", "", 0, b""),
     m.Status(1),
 ]
 WRITES = {m.Mutate, m.Write, m.GetTimestamp, m.Merge}
-ADMINS = {m.AntiEntropyRequest, m.ChangeMembership}
+ADMINS = {m.CompactionRequest, m.AntiEntropyRequest, m.ChangeMembership}
 
 
 def error_code(world: World, user: User | None, request: Any) -> str:

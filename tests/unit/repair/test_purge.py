@@ -80,7 +80,14 @@ def test_live_key_is_not_purged() -> None:
     put(world, b"new", c)
     world.run(3 * GRACE_S)
     assert world.read("k", a) == b"new"
-    assert tombstones(world, a) == {"waiting": 0, "purged": 0, "blocked": 0, "waits_for": {}, "overflowed": 0}
+    assert tombstones(world, a) == {
+        "count": None,
+        "waiting": 0,
+        "purged": 0,
+        "blocked": 0,
+        "waits_for": {},
+        "overflowed": 0,
+    }
 
 
 @pytest.mark.sampled(2)

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import pytest
 from schedule import catch, isolated, put, settle, trio
 from world import World
 
 from kvclient.wire import messages as m
-from kvnode.replica import disk_space
 
 
 def test_every_message_type_that_a_link_accepts_has_a_handler() -> None:
@@ -16,14 +14,13 @@ def test_every_message_type_that_a_link_accepts_has_a_handler() -> None:
     assert handled == {*m.BETWEEN_NODES, *m.CLIENT_REQUESTS}
 
 
-@pytest.mark.patches
-def test_a_repair_is_dropped_while_the_disk_backlog_is_too_long(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_repair_is_dropped_while_the_disk_backlog_is_too_long() -> None:
     """R12: no sender waits for a repair, so queued repairs could fill the memory."""
     world, a, _, c = trio()
     with isolated(world, c):
         put(world, bytes(2000), a)
         settle(world)
-    monkeypatch.setattr(disk_space, "BACKLOG_BYTES_MAX", 1000)
+    world.hosts[c].node.acceptor.disk.backlog_bytes_max = 1000
     world.hold_disk(c)
     world.hosts[c].engine.put_meta("filler", bytes(2000), sync=True, callback=None)
     backlog_bytes = world.hosts[c].engine.groups.backlog_bytes

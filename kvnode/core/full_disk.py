@@ -1,0 +1,22 @@
+"""Which strong operations may use the reserve of a full disk (R68)."""
+
+from __future__ import annotations
+
+from kvnode.core.model.crdt import DELETES
+from kvnode.core.model.operation import Edit, Operation
+
+
+def is_read_or_delete(operation: Operation) -> bool:
+    """Return whether an operation is a client's read, or deletes its key outside of a multi-key transaction.
+
+    Background rounds do not count. They would complete the proposals of writes that the full disks have rejected.
+    """
+    if operation.is_read:
+        return not operation.identity
+    return operation.part is None and all(_deletes(step) for step in operation.steps)
+
+
+def _deletes(step: Edit) -> bool:
+    if step.crdt_op is not None:
+        return step.crdt_op in DELETES.values()
+    return not step.content and step.amount is None and not step.keeps_content
