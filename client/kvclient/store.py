@@ -20,15 +20,17 @@ from typing import Any, Generic, NoReturn, TypeVar, overload
 
 from kvclient import content as contents
 from kvclient.errors import DeadlineExceeded, InvalidRequest, KvError
-from kvclient.item import Item, V, item_from_body
+from kvclient.item import Item, V
+from kvclient.net.connection import BULK_BYTES, BYTES_PER_S_MIN
 from kvclient.net.pool import ConnectionPool
 from kvclient.net.routing import Table
 from kvclient.operation_ids import OperationId
-from kvclient.ops import add, keep_alive, lock, pop, results, retry, transact, update, watch, write
+from kvclient.ops import add, keep_alive, lock, pop, results, transact, update, watch, write
 from kvclient.ops import keys as key_ops
 from kvclient.ops import scan as scans
 from kvclient.ops.atomically import Transaction, TxnRetryLoop, note_write, note_writes
-from kvclient.ops.batch import each, unique_keys
+from kvclient.ops.batch import each, pipeline, unique_keys
+from kvclient.ops.call import Call, EventualWrite, Read, StrongKeyWrite
 from kvclient.ops.explain import explain_key
 from kvclient.ops.first_error import raise_first_error
 from kvclient.ops.lock import Lease, LockRequest
@@ -71,14 +73,14 @@ from kvclient.wire.messages import (
     CHECK_NONE,
     CHECK_PRESENT,
     DELETE,
+    GET_EXPLAIN,
     MIN_VERSION_EXPIRY,
     PUT,
     PUT_KEEP_TTL,
     TOUCH,
     Conflict,
-    Get,
 )
-from kvclient.wire.values import KEY_BYTES_MAX, body_version, version_stamp_ms
+from kvclient.wire.values import KEY_BYTES_MAX
 
 TOTAL_TIMEOUT_S_MAX = 86_400.0
 NOT_PICKLED = "a client cannot be copied or pickled: connect separately in each process"
@@ -103,7 +105,8 @@ class Store(Generic[V]):
     - `ttl`: seconds until the key expires, greater than 0, or "never". **A write replaces the key's expiry**, so a
       `put` or `update` without a `ttl` makes a key permanent unless the store has a default. Pass `ttl="keep"` to these
       calls to keep the expiry.
-    - `timeout`: seconds until the call gives up. The deadline is propagated to the replicas.
+    - `timeout`: seconds until the call gives up. The deadline is propagated to the replicas. If no timeout is set, a
+      `put` of more than 256 KiB gets one more second for each MiB.
     - `exactly_once`: if True (the default), an eventual write is retried, on other nodes if necessary, until it is
       acknowledged, and takes effect once. False saves a round trip, but a node failure during the write then raises
       `OutcomeUnknown`.
@@ -207,21 +210,15 @@ class Store(Generic[V]):
             InvalidRequest: An argument is invalid.
             KvError: The read failed, for example with `QuorumUnreachable` or `DeadlineExceeded`.
         """
-        name = self._row_name(key)
-        plan = self._plans.read if consistency is None and r is None else self._plans.for_read(consistency, r)
-        timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
-        deadline_s = self._loop.time() + timeout_s
-        message = Get(0, name, plan.strong, plan.r, int(timeout_s * 1000) or 1, 1 if explain else 0)
+        call = self._read_call(key, consistency, r, timeout, explain)
         max_age_s = self._max_age_s if max_age is None else parse_max_age_s(max_age)
-        if max_age_s or plan is SESSION_READ:
+        if max_age_s or call.plan is SESSION_READ:
             max_age_s = 0.0 if explain else max_age_s
-            reply = await cached_or_session(self._cluster, self._seen, message, plan, max_age_s, deadline_s)
-        else:
-            reply = await retry.get(self._cluster, message, deadline_s)
-        body = reply.body
-        if body:  # includes tombstones: a later eventual write must be ordered after an observed delete
-            self._seen.note(name, body_version(body))
-        return item_from_body(key, body, reply.explanation if explain else None)
+            reply = await cached_or_session(
+                self._cluster, self._seen, call.message, call.plan, max_age_s, call.deadline_s
+            )
+            return call.finish(reply)
+        return await write.run(call)
 
     async def get_many(
         self,
@@ -261,7 +258,13 @@ class Store(Generic[V]):
         async def one(key: str) -> Item | None:
             return await self.get(key, consistency=consistency, r=r, timeout=next_timeout(), max_age=max_age)
 
-        found = await each(unique_keys(keys), one)
+        listed = unique_keys(keys)
+        is_session = (consistency or self._options.consistency or self._settings.consistency) == "session"
+        is_cached = self._max_age_s if max_age is None else max_age != 0
+        if is_session or is_cached or not self._is_inherited("get"):
+            found = await each(listed, one)
+        else:
+            found = await pipeline(listed, lambda key: self._read_call(key, consistency, r, next_timeout(), False))
         if raise_errors:
             raise_first_error(found)
         return found
@@ -507,29 +510,12 @@ class Store(Generic[V]):
             OutcomeUnknown: The write may or may not have been applied.
             KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
         """
-        name = self._row_name(key)
-        content = self._encode(value)
-        ttl_ms, keeps_ttl = (self._ttl_ms, False) if ttl is None else self._put_ttl(ttl)
-        timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
-        self._plans.check_r(r)
-        plan = self._plans.for_write(consistency, concurrency, w)
-        once = plan.exactly_once if exactly_once is None else exactly_once
-        if plan.strong or create or keeps_ttl or etag is not None or operation_id is not None:
-            check = select_check(plan, etag, create)
-            change = Mutation(name, PUT, check, etag_on_wire(etag), content, ttl_ms, plan.strong_w)
-            if keeps_ttl:
-                change = change._replace(action=PUT_KEEP_TTL, version=MIN_VERSION_EXPIRY)
-            reply, issued_at_ms = await write.mutate(self._cluster, change, timeout_s, operation_id)
-            item = results.item_applied(self._seen, key, change, reply, issued_at_ms)
-            note_write(self._cluster, name)
-            return item
-        reply = await write.write(self._cluster, name, plan.w, content, ttl_ms, timeout_s, exactly_once=once)
-        note_write(self._cluster, name)
-        version = reply.version
-        self._seen.note(name, version)
-        stamp_ms = version_stamp_ms(version)
-        explanation = {"superseded": True} if reply.superseded else None
-        return Item(key, version, content, stamp_ms + ttl_ms if ttl_ms else 0, stamp_ms, explanation)
+        call = self._put_call(
+            key, value, etag, create, consistency, concurrency, r, w, ttl, timeout, exactly_once, operation_id
+        )
+        item = await write.run(call)
+        note_write(self._cluster, call.name)
+        return item
 
     async def put_many(
         self,
@@ -591,7 +577,12 @@ class Store(Generic[V]):
                 exactly_once=exactly_once,
             )
 
-        written = await each(items, one)
+        def prepare(key: str) -> Call[Item]:
+            return self._put_call(
+                key, items[key], None, create, consistency, concurrency, r, w, ttl, next_timeout(), exactly_once, None
+            )
+
+        written = await (self._write_many(items, prepare) if self._is_inherited("put") else each(items, one))
         if raise_errors:
             raise_first_error(written)
         return written
@@ -631,23 +622,9 @@ class Store(Generic[V]):
             OutcomeUnknown: The write may or may not have been applied.
             KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
         """
-        name = self._row_name(key)
-        timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
-        self._plans.check_r(r)
-        plan = self._plans.for_write(consistency, concurrency, w)
-        once = plan.exactly_once if exactly_once is None else exactly_once
-        if concurrency == "first-write" and etag is None:
-            raise invalid_argument("etag", "is required to delete with first-write concurrency")
-        if not plan.strong and etag is None and operation_id is None:
-            applied = await write.write(self._cluster, name, plan.w, b"", 0, timeout_s, exactly_once=once)
-            self._seen.note(name, applied.version)
-            note_write(self._cluster, name)
-            return
-        check = CHECK_NONE if etag is None else select_check(plan, etag, create=False)
-        change = Mutation(name, DELETE, check, etag_on_wire(etag), b"", 0, plan.strong_w)
-        reply, _ = await write.mutate(self._cluster, change, timeout_s, operation_id)
-        results.version_applied(self._seen, key, change, reply)
-        note_write(self._cluster, name)
+        call = self._delete_call(key, etag, consistency, concurrency, r, w, timeout, exactly_once, operation_id)
+        await write.run(call)
+        note_write(self._cluster, call.name)
 
     async def delete_many(
         self,
@@ -672,7 +649,14 @@ class Store(Generic[V]):
             KvError: The error of the first key whose delete failed. All keys have been tried.
         """
         listed = [key for key in unique_keys(keys) if not self._is_internal(key)]
-        raise_first_error(await each(listed, partial(self.delete, consistency=consistency, w=w, timeout=timeout)))
+        if not self._is_inherited("delete"):
+            raise_first_error(await each(listed, partial(self.delete, consistency=consistency, w=w, timeout=timeout)))
+            return
+
+        def prepare(key: str) -> Call[Item]:
+            return self._delete_call(key, None, consistency, None, None, w, timeout, None, None)
+
+        raise_first_error(await self._write_many(listed, prepare))
 
     async def delete_prefix(
         self,
@@ -1184,6 +1168,84 @@ class Store(Generic[V]):
         listed = unique_keys(keys)
         return await self.atomically(lambda transaction: transaction.get_many(listed), timeout=timeout)
 
+    # -- the calls behind get, put and delete, which take those methods' arguments and raise InvalidRequest
+
+    def _read_call(
+        self, key: str, consistency: Consistency | None, r: int | None, timeout: Seconds | None, explain: bool
+    ) -> Read:
+        name = self._row_name(key)
+        plan = self._plans.read if consistency is None and r is None else self._plans.for_read(consistency, r)
+        timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
+        return Read(self._cluster, self._seen, key, name, plan, timeout_s, GET_EXPLAIN if explain else 0)
+
+    def _put_call(
+        self,
+        key: str,
+        value: Any,
+        etag: str | None,
+        create: bool,
+        consistency: Consistency | None,
+        concurrency: Concurrency | None,
+        r: int | None,
+        w: Copies | None,
+        ttl: PutTtl | None,
+        timeout: Seconds | None,
+        exactly_once: bool | None,
+        operation_id: str | OperationId | None,
+    ) -> Call[Item]:
+        name = self._row_name(key)
+        content = self._encode(value)
+        ttl_ms, keeps_ttl = (self._ttl_ms, False) if ttl is None else self._put_ttl(ttl)
+        timeout_s = self._timeout_s if timeout is None else self._checked_timeout(timeout)
+        if len(content) > BULK_BYTES and timeout is None and self._options.timeout is None:
+            timeout_s = min(self._table.timeout_s_max, timeout_s + len(content) / BYTES_PER_S_MIN)
+        if r is not None:
+            self._plans.check_r(r)
+        plan = self._plans.for_write(consistency, concurrency, w)
+        if plan.strong or create or keeps_ttl or etag is not None or operation_id is not None:
+            check = select_check(plan, etag, create)
+            action, version = (PUT_KEEP_TTL, MIN_VERSION_EXPIRY) if keeps_ttl else (PUT, 1)
+            change = Mutation(name, action, check, etag_on_wire(etag), content, ttl_ms, plan.strong_w, version)
+            return StrongKeyWrite(self._cluster, self._seen, key, change, timeout_s, operation_id)
+        once = plan.exactly_once if exactly_once is None else exactly_once
+        return EventualWrite(self._cluster, self._seen, key, name, content, ttl_ms, plan.w, timeout_s, once)
+
+    def _delete_call(
+        self,
+        key: str,
+        etag: str | None,
+        consistency: Consistency | None,
+        concurrency: Concurrency | None,
+        r: int | None,
+        w: Copies | None,
+        timeout: Seconds | None,
+        exactly_once: bool | None,
+        operation_id: str | OperationId | None,
+    ) -> Call[Item]:
+        name = self._row_name(key)
+        timeout_s = self._timeout_or_default(timeout)
+        self._plans.check_r(r)
+        plan = self._plans.for_write(consistency, concurrency, w)
+        if concurrency == "first-write" and etag is None:
+            raise invalid_argument("etag", "is required to delete with first-write concurrency")
+        if not plan.strong and etag is None and operation_id is None:
+            once = plan.exactly_once if exactly_once is None else exactly_once
+            return EventualWrite(self._cluster, self._seen, key, name, b"", 0, plan.w, timeout_s, once)
+        check = CHECK_NONE if etag is None else select_check(plan, etag, create=False)
+        change = Mutation(name, DELETE, check, etag_on_wire(etag), b"", 0, plan.strong_w)
+        return StrongKeyWrite(self._cluster, self._seen, key, change, timeout_s, operation_id)
+
+    def _is_inherited(self, method: str) -> bool:
+        """Return whether a batch may bypass `method`, because neither a subclass nor tracing has replaced it."""
+        return getattr(getattr(self, method), "__func__", None) is vars(Store)[method]
+
+    async def _write_many(self, keys: Iterable[str], prepare: Callable[[str], Call[Item]]) -> dict[str, Item | KvError]:
+        written = await pipeline(keys, prepare)
+        for key, result in written.items():
+            if isinstance(result, Item):
+                note_write(self._cluster, self._prefix + str.encode(key))
+        return written
+
     # -- helpers
 
     def _txn_retry_loop(self, timeout: Seconds | None) -> TxnRetryLoop:
@@ -1235,7 +1297,7 @@ class Store(Generic[V]):
         return self._timeout_s if timeout is None else self._checked_timeout(timeout)
 
     def _row_name(self, key: str) -> bytes:
-        if get_running_loop() is not self._loop:
+        if self._cluster.direct is None and get_running_loop() is not self._loop:
             self._cluster.check_loop()
         if self._table is not self._router.table:
             self._refresh()

@@ -1,7 +1,9 @@
 """The blocking interface: `with kvclient.sync.connect("127.0.0.1:7401") as kv: kv.put("k", 1)`.
 
 Calls, options and errors are the same as in `kvclient`, except that `connect` connects immediately unless it is
-`lazy`. The work runs on an event loop in a background thread.
+`lazy`. A call on one key sends its request and waits for the reply on the calling thread. Retries, other calls and
+background work run on an event loop in a separate thread. Under gevent's monkey patching, a waiting call blocks only
+its own greenlet.
 
 Any number of threads may share a client. So may processes created by `os.fork` (multiprocessing, or the workers of a
 web server or a task queue); each opens its own connections on its first call.
@@ -102,8 +104,8 @@ def connect(
 
     Raises:
         InvalidRequest: An argument is invalid.
-        ConfigError: The cluster file, a certificate file or the token file is unreadable or invalid, or gevent or
-            eventlet has patched threads.
+        ConfigError: The cluster file, a certificate file or the token file is unreadable or invalid, or eventlet
+            has patched threads.
         NotConnected: No node could be reached. The message has a reason for each address.
     """
     connecting = aio.connect(
@@ -129,14 +131,20 @@ def connect(
 
 
 def _blocking(
-    call: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]], *, has_effect: bool = False
+    call: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]], *, has_effect: bool = False, direct: bool = False
 ) -> Callable[Concatenate[Any, P], T]:
-    """Return a blocking method that wraps the async method `call`, and has its signature and docstring."""
+    """Return a blocking method that wraps the async method `call`, and has its signature and docstring.
+
+    A `direct` method starts on the calling thread; see `Thread.run_here` for what it may do.
+    """
+    name = call.__name__
 
     @wraps(call, assigned=("__name__", "__qualname__", "__annotations__", "__doc__"))
     def wait(self: Store, /, *arguments: P.args, **options: P.kwargs) -> T:
         thread, store = self._here()
-        work: Coroutine[Any, Any, T] = getattr(store, call.__name__)(*arguments, **options)  # respects overrides
+        work: Coroutine[Any, Any, T] = getattr(store, name)(*arguments, **options)  # respects overrides
+        if direct:
+            return thread.run_here(work, options.get("timeout"), has_effect=has_effect)
         return thread.run(work, options.get("timeout"), has_effect=has_effect)
 
     return wait
@@ -180,8 +188,8 @@ class Store(Generic[V]):
         """The longest `timeout` that the cluster accepts, in seconds."""
         return self._here()[1].timeout_max
 
-    get = _blocking(AsyncStore[V].get)
-    exists = _blocking(AsyncStore.exists)
+    get = _blocking(AsyncStore[V].get, direct=True)
+    exists = _blocking(AsyncStore.exists, direct=True)
     count = _blocking(AsyncStore.count)
 
     def get_many(
@@ -342,14 +350,14 @@ class Store(Generic[V]):
             yield from chunk
 
     explain = _blocking(AsyncStore.explain)
-    put = _blocking(AsyncStore[V].put, has_effect=True)
+    put = _blocking(AsyncStore[V].put, has_effect=True, direct=True)
     put_many = _blocking(AsyncStore[V].put_many, has_effect=True)
-    delete = _blocking(AsyncStore.delete, has_effect=True)
-    add = _blocking(AsyncStore.add, has_effect=True)
-    remove = _blocking(AsyncStore.remove, has_effect=True)
+    delete = _blocking(AsyncStore.delete, has_effect=True, direct=True)
+    add = _blocking(AsyncStore.add, has_effect=True, direct=True)
+    remove = _blocking(AsyncStore.remove, has_effect=True, direct=True)
     update = _blocking(AsyncStore[V].update, has_effect=True)
-    incr = _blocking(AsyncStore.incr, has_effect=True)
-    touch = _blocking(AsyncStore.touch, has_effect=True)
+    incr = _blocking(AsyncStore.incr, has_effect=True, direct=True)
+    touch = _blocking(AsyncStore.touch, has_effect=True, direct=True)
     pop = _blocking(AsyncStore[V].pop, has_effect=True)
     delete_prefix = _blocking(AsyncStore.delete_prefix, has_effect=True)
 
@@ -750,8 +758,8 @@ class Session(Store):
             exactly_once: Whether eventual writes are retried safely after a failure. True if not set.
             max_age: Default maximum age of cached items, in seconds. If not set, reads bypass the cache.
             merge: For a siblings store, a function that reduces concurrently written values (latest last) to one.
-                Without it, `Item.value` is the latest sibling. The function runs on the client's background thread and
-                must not block.
+                Without it, `Item.value` is the latest sibling. The function may run on the client's background thread
+                and must not block.
             model: A dataclass, attrs class, `TypedDict`, msgspec struct or pydantic model. Values are then instances of
                 it, which are stored as plain JSON and validated when they are written and when `Item.value` is read.
 

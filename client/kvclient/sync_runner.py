@@ -1,5 +1,7 @@
 """Runs the async client for `kvclient.sync` on an event loop in a background thread, one per process.
 
+- A call on one key starts on the calling thread, which does its own I/O, and moves to the loop only if it has to wait
+  for anything else (decision 0012). It is the same coroutine in both places.
 - Timeouts are enforced on the loop, so the caller keeps waiting as long as the loop is responsive. It gives up only if
   the loop is blocked or gone for `HELD_S` after the call's timeout.
 - After `os.fork`, the child has the parent's client but not its thread, so it starts its own thread and connections on
@@ -12,24 +14,79 @@
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
-import contextlib
+import contextvars
 import copy
 import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeVar
+from _thread import RLock
+from collections.abc import Callable, Coroutine, Generator
+from contextlib import suppress
+from typing import Any, Final, Generic, TypeVar
 
+from kvclient import runtime
 from kvclient.client import Connecting, Kv
-from kvclient.errors import ConfigError, DeadlineExceeded, InvalidRequest, NotConnected, OutcomeUnknown
+from kvclient.errors import ConfigError, DeadlineExceeded, InvalidRequest, KvError, NotConnected, OutcomeUnknown
+from kvclient.net import threads
 
 DEFAULT_WAIT_S: Final = 5.0
 HELD_S: Final = 1.0
 CLOSE_S: Final = 5.0
+_HELD: Final = "the client's background thread is not responding: a function passed to update() must not block"
+_JOIN_PAUSE_S: Final = 0.005
+_CLOSED_DURING_CALL: Final = "the client was closed during the call, which may or may not be applied"
 
 T = TypeVar("T")
+
+
+class _Job(Generic[T]):
+    """A coroutine that a caller has passed to the loop, and its outcome."""
+
+    def __init__(
+        self, work: Coroutine[Any, Any, T], context: contextvars.Context | None, ended: threads.Signal
+    ) -> None:
+        self._work, self._context = work, context
+        self.ended = ended
+        self._task: asyncio.Task[None] | None = None
+        self._result: T
+        self._error: BaseException | None = None
+        self._has_outcome = False
+
+    def __await__(self) -> Generator[Any, None, T]:
+        return self._work.__await__()  # unlike `await work`, this also continues a coroutine that has started
+
+    def start(self) -> None:
+        self._task = asyncio.get_running_loop().create_task(self._run(), context=self._context)
+        self._task.add_done_callback(self._end)
+
+    def cancel(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    def result(self) -> T:
+        """Return the coroutine's result or raise its exception, once `ended` is set."""
+        if not self._has_outcome:
+            raise OutcomeUnknown(_CLOSED_DURING_CALL)
+        if self._error is None:
+            return self._result
+        try:
+            raise self._error
+        finally:
+            self._error = None  # its traceback refers to this job
+
+    async def _run(self) -> None:
+        try:
+            self._result = await self
+        except asyncio.CancelledError:
+            raise
+        except BaseException as error:  # including SystemExit, which would otherwise stop the loop
+            self._error = error
+        self._has_outcome = True
+
+    def _end(self, _: object) -> None:
+        self._work.close()  # in case the task was cancelled before it ran
+        self.ended.set()
 
 
 class Thread:
@@ -38,18 +95,19 @@ class Thread:
     def __init__(self, connecting: Connecting) -> None:
         _check_threads()
         self._process = os.getpid()
-        self._loop = _new_loop()
-        self._lock = threading.Lock()
-        self._is_stopped = False
-        self._thread = threading.Thread(target=self._serve, name="kvclient", daemon=True)
-        try:
-            self._thread.start()
-        except RuntimeError as error:  # too many threads, or the interpreter is shutting down
-            self._loop.close()
-            raise NotConnected(f"cannot start the client's background thread: {error}") from error
+        self._lock = RLock()
+        self._new_lock = threads.native("_thread", "allocate_lock")
+        self._current_thread: Callable[[], int] = threads.native("_thread", "get_ident")
+        self._is_stopped = self._has_ended = False
+        self._thread: threading.Thread | None = None
+        self._loop: asyncio.AbstractEventLoop
+        self._loop_thread = 0
+        self._start()
 
         async def connected() -> Kv:
-            return await connecting
+            kv = await connecting
+            kv._cluster.use_direct_connections()
+            return kv
 
         self.kv: Kv
         try:
@@ -58,28 +116,35 @@ class Thread:
             self.stop()
             raise
 
+    def run_here(self, work: Coroutine[Any, Any, T], timeout: object = None, *, has_effect: bool = False) -> T:
+        """Like `run`, but start `work` on the calling thread. It moves to the loop if and when it first suspends.
+
+        Until then it may touch only thread-safe state. It must send requests through `ops.call.send`, and must await
+        `ConnectionPool.enter_loop` before it uses anything else of asyncio.
+        """
+        if self._is_stopped or self._current_thread() == self._loop_thread or sys.is_finalizing():
+            return self.run(work)  # raises the reason
+        context = contextvars.copy_context()  # both parts share it, so that a span can end where it began
+        try:
+            context.run(work.send, None)
+        except StopIteration as finished:
+            result: T = finished.value
+            return result
+        try:
+            job = self._submit(work, context)
+        except NotConnected as error:
+            if has_effect:
+                raise OutcomeUnknown(_CLOSED_DURING_CALL) from error
+            raise
+        return self._wait(job, timeout, has_effect=has_effect)
+
     def run(self, work: Coroutine[Any, Any, T], timeout: object = None, *, has_effect: bool = False) -> T:
         """Run `work` on the loop and return its result. Interrupting the caller cancels the work.
 
         `timeout` is the time within which `work` should end by itself. If the loop is unresponsive after that, this
         raises OutcomeUnknown if `has_effect` is set, and DeadlineExceeded otherwise.
         """
-        try:
-            self._check_caller()
-            with self._lock:
-                if self._is_stopped:
-                    raise NotConnected("the client is closed: connect again")
-                future = asyncio.run_coroutine_threadsafe(work, self._loop)
-        except BaseException:
-            work.close()
-            raise
-        try:
-            return self._wait(future, timeout, has_effect=has_effect)
-        except concurrent.futures.CancelledError as error:
-            raise OutcomeUnknown("the client was closed during the call, which may or may not be applied") from error
-        except BaseException:
-            future.cancel()
-            raise
+        return self._wait(self._submit(work, None), timeout, has_effect=has_effect)
 
     def call(self, function: Callable[[], T]) -> T:
         """Run a plain function on the loop's thread and return its result."""
@@ -95,7 +160,12 @@ class Thread:
             return  # the thread no longer runs, and the operating system closes the connections
         self._check_caller()
         self.leave()
-        self._thread.join(CLOSE_S)
+        if self._thread is not None:
+            self._thread.join(CLOSE_S)
+            return
+        until_s = runtime.monotonic_s() + CLOSE_S
+        while not self._has_ended and runtime.monotonic_s() < until_s:
+            threads.Signal(self._new_lock).wait(_JOIN_PAUSE_S)
 
     def leave(self) -> None:
         """Signal the thread to close the client and exit, without waiting for it."""
@@ -104,10 +174,45 @@ class Thread:
         with self._lock:
             was_stopped, self._is_stopped = self._is_stopped, True
         if not was_stopped:
-            asyncio.run_coroutine_threadsafe(self._end(), self._loop)
+            self._loop.call_soon_threadsafe(self._begin_end)
+
+    def _begin_end(self) -> None:
+        self._ending = self._loop.create_task(self._end())
+
+    def _start(self) -> None:
+        """Start an operating system thread, and wait until it has created its loop. Raises NotConnected."""
+        started, errors = threads.Signal(self._new_lock), list[Exception]()
+        try:
+            if threads.is_cooperative():
+                threads.native("_thread", "start_new_thread")(self._serve, (started, errors))
+            else:
+                self._thread = threading.Thread(
+                    target=self._serve, args=(started, errors), name="kvclient", daemon=True
+                )
+                self._thread.start()
+        except RuntimeError as error:  # too many threads, or the interpreter is shutting down
+            errors.append(error)
+        else:
+            while not started.wait(HELD_S):
+                pass
+        if errors:
+            raise NotConnected(f"cannot start the client's background thread: {errors[0]}") from errors[0]
+
+    def _submit(self, work: Coroutine[Any, Any, T], context: contextvars.Context | None) -> _Job[T]:
+        try:
+            self._check_caller()
+            job = _Job(work, context, threads.Signal(self._new_lock))
+            with self._lock:
+                if self._is_stopped:
+                    raise NotConnected("the client is closed: connect again")
+                self._loop.call_soon_threadsafe(job.start)
+        except KvError:
+            (context or contextvars.copy_context()).run(work.close)
+            raise
+        return job
 
     def _check_caller(self) -> None:
-        if threading.get_ident() == self._thread.ident:
+        if self._current_thread() == self._loop_thread and self._process == os.getpid():
             raise InvalidRequest(
                 "a function passed to update() or as merge= called the client, which would deadlock: "
                 "read what it needs before the call"
@@ -117,20 +222,23 @@ class Thread:
         if sys.is_finalizing():
             raise NotConnected("the interpreter is shutting down and the client's thread has stopped: call it earlier")
 
-    def _wait(self, future: concurrent.futures.Future[T], timeout: object, *, has_effect: bool) -> T:
+    def _wait(self, job: _Job[T], timeout: object, *, has_effect: bool) -> T:
         wait_s = timeout if isinstance(timeout, int | float) and 0 < timeout < threading.TIMEOUT_MAX else DEFAULT_WAIT_S
-        while True:
-            try:
-                return future.result(wait_s + HELD_S)
-            except TimeoutError:
-                if future.done():  # the work itself raised TimeoutError, or has just finished
-                    return future.result()
-            responsive = threading.Event()
-            self._loop.call_soon_threadsafe(responsive.set)
-            if not responsive.wait(HELD_S) and not future.done():
-                text = "the client's background thread is not responding: a function passed to update() must not block"
-                raise OutcomeUnknown(text) if has_effect else DeadlineExceeded(text)
-            wait_s = 0
+        try:
+            while not job.ended.wait(wait_s + HELD_S) and not self._has_ended:
+                responsive = threads.Signal(self._new_lock)
+                self._post(responsive.set)
+                if not responsive.wait(HELD_S) and not job.ended.is_set and not self._has_ended:
+                    raise OutcomeUnknown(_HELD) if has_effect else DeadlineExceeded(_HELD)
+                wait_s = 0
+        except BaseException:
+            self._post(job.cancel)
+            raise
+        return job.result()
+
+    def _post(self, callback: Callable[[], None]) -> None:
+        with suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(callback)
 
     async def _end(self) -> None:
         if hasattr(self, "kv"):
@@ -143,12 +251,21 @@ class Thread:
         await self._loop.shutdown_asyncgens()
         self._loop.stop()
 
-    def _serve(self) -> None:
+    def _serve(self, started: threads.Signal, errors: list[Exception]) -> None:
+        try:
+            self._loop = _new_loop()  # here, because gevent ties a loop's sockets to the thread that creates them
+            self._loop_thread = self._current_thread()
+        except OSError as error:
+            errors.append(error)
+            return
+        finally:
+            started.set()
         asyncio.set_event_loop(self._loop)
         try:
             self._loop.run_forever()
         finally:
             self._loop.close()
+            self._loop_thread, self._has_ended = 0, True  # the system may give the id to another thread
 
 
 class Shared:
@@ -202,20 +319,23 @@ class Shared:
 
 
 def _check_threads() -> None:
-    """Raise ConfigError if threads are patched to be greenlets, where an event loop would block all the others."""
-    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
-    if (gevent and any(map(gevent.is_module_patched, ("threading", "select")))) or (
-        eventlet and any(map(eventlet.is_monkey_patched, ("thread", "select")))
-    ):
+    """Raise ConfigError if eventlet has made threads greenlets, where an event loop would block all the others."""
+    eventlet = sys.modules.get("eventlet.patcher")
+    if eventlet and any(map(eventlet.is_monkey_patched, ("thread", "select"))):
         raise ConfigError(
-            "kvclient.sync needs real threads, but gevent or eventlet has patched them: patch with thread=False and "
-            "select=False (calls then block the other greenlets), or use another worker type"
+            "kvclient.sync needs real threads, but eventlet has patched them: patch with thread=False and "
+            "select=False (calls then block the other greenlets), or use gevent"
         )
 
 
 def _new_loop() -> asyncio.AbstractEventLoop:
-    with contextlib.suppress(ImportError):  # uvloop is faster, but optional
-        import uvloop
+    """Return a new event loop whose clock, like that of asyncio's own loop, any thread can read."""
+    try:
+        import uvloop  # faster, but optional
+    except ImportError:
+        return asyncio.new_event_loop()
 
-        return uvloop.new_event_loop()
-    return asyncio.new_event_loop()
+    class Loop(uvloop.Loop):
+        time = staticmethod(runtime.monotonic_s)  # uvloop's own clock stands still while the loop waits
+
+    return Loop()

@@ -119,13 +119,22 @@ class Call(Generic[T]):
 
 
 class Read(Call[Item | None]):
-    """A read that is not served by a cache or a session."""
+    """A read. If a cache or a session serves it, only `finish` is used."""
 
     def __init__(
-        self, cluster: ConnectionPool, seen: SessionVersions, key: str, message: Get, timeout_s: float
+        self,
+        cluster: ConnectionPool,
+        seen: SessionVersions,
+        key: str,
+        name: bytes,
+        plan: ReadPlan,
+        timeout_s: float,
+        flags: int,
     ) -> None:
-        super().__init__(cluster, message.name, timeout_s, 0)
-        self.seen, self.key, self.message = seen, key, message
+        super().__init__(cluster, name, timeout_s, 0)
+        self._seen, self._key, self._flags = seen, key, flags
+        self.plan = plan
+        self.message = Get(0, name, plan.strong, plan.r, int(timeout_s * 1000) or 1, flags)
 
     def start(self) -> Awaitable[Reply] | None:
         """Send the read."""
@@ -142,8 +151,8 @@ class Read(Call[Item | None]):
         body = found.body
         self.size = len(body)
         if body:  # includes tombstones: a later eventual write must be ordered after an observed delete
-            self.seen.note(self.name, body_version(body))
-        return item_from_body(self.key, body, found.explanation or None)
+            self._seen.note(self.name, body_version(body))
+        return item_from_body(self._key, body, found.explanation if self._flags else None)
 
 
 class StrongWrite(Call[T]):

@@ -165,11 +165,3 @@ async def merge(cluster: ConnectionPool, message: Merge, timeout_s: float) -> It
         )
     finally:  # the new value includes concurrent operations, so drop the cache entry
         cluster.cache.on_written(message.name, began_s, ReadPlan(0, message.w), b"")
-
-
-async def write(
-    cluster: ConnectionPool, name: bytes, w: int, content: bytes, ttl_ms: int, timeout_s: float, *, exactly_once: bool
-) -> Applied:
-    """Run one eventual write; empty content deletes the key."""
-    item = await run(EventualWrite(cluster, cluster.seen, "", name, content, ttl_ms, w, timeout_s, exactly_once))
-    return Applied(0, item.version, int(item.explain is not None))

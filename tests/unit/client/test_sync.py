@@ -300,9 +300,8 @@ def test_an_unreferenced_client_closes_itself(served: Any) -> None:
     assert not thread.is_alive()
 
 
-def test_gevent_patched_threads_are_rejected_with_a_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(
-        sys.modules, "gevent.monkey", SimpleNamespace(is_module_patched=lambda name: name == "threading")
-    )
+def test_threads_patched_by_eventlet_are_rejected_with_a_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
+    patcher = SimpleNamespace(is_monkey_patched=lambda name: name == "thread")
+    monkeypatch.setitem(sys.modules, "eventlet.patcher", patcher)
     with pytest.raises(kvclient.ConfigError, match="thread=False"):
         kvclient.sync.connect("127.0.0.1:1")

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvclient import store
-from kvclient.ops import results
+from kvclient.ops import call, results
 from kvclient.state import session
 from kvclient.state.read_cache import ReadCache
 from kvclient.state.session import SessionVersions
@@ -66,7 +65,7 @@ def session_ignores_deletes(patch: Patcher) -> None:
         return applied(SessionVersions() if not change.content else seen, key, change, original)
 
     patch.setattr(results, "version_applied", except_deletes)
-    patch.setattr(store, "body_version", lambda body: body_version(body) if len(body) > 60 else NO_VERSION)
+    patch.setattr(call, "body_version", lambda body: body_version(body) if len(body) > 60 else NO_VERSION)
     patch.setattr(SessionVersions, "note", lambda seen, name, version: note(seen, name, version) if version else None)
 
 
