@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import cast
 
 import kvclient
-from kvclient.health import evaluate
+from kvclient.health import degraded_nodes, describe_cause, evaluate
 from kvclient.net.routing import Table
 from kvclient.wire.messages import ChangeMembership
 from kvclient.wire.status import NodeStatus
@@ -42,6 +42,11 @@ class DashboardBackend:
         self._is_admin: bool | None = None if config.security.clients == "users" else True
         self._fault_lock = asyncio.Lock()
 
+    @property
+    def has_users(self) -> bool:
+        """Whether the nodes require their clients to authenticate."""
+        return self._config.security.clients == "users"
+
     async def describe(self, kv: kvclient.Kv, nodes: Sequence[Stats]) -> Stats:
         """Return the data for the live page, given the STATUS reply of each node."""
         statuses = cast("Sequence[NodeStatus]", nodes)
@@ -52,13 +57,19 @@ class DashboardBackend:
         known = {node.id: node.state for node in state.nodes if node.state != "serving"} if state else {}
         statuses = [{**node, "state": known.get(node["node"], node["state"])} for node in statuses]
         roles = {node["name"]: node["state"] for node in self._ring.get("nodes", ())}
+        degraded = degraded_nodes({node["node"]: node for node in statuses})
+        causes = {name: describe_cause(cause) for name, cause in degraded.items()}
         change = [f"{self._ring['what']}; run `kvnode ring` to see the progress"] if self._ring.get("is_joint") else []
         return {
             "cluster": self._config.cluster_name,
             # The diagnosis is quadratic in the number of nodes, so it must not block the event loop.
             **await asyncio.to_thread(_diagnose, table, statuses, is_local=state is not None),
             "ring": table and {"epoch": table.epoch, "partitions": table.partitions, "arcs": _arcs(table)},
-            "nodes": [{name: status.with_role(node, roles).get(name) for name in _NODE_FIELDS} for node in statuses],
+            "nodes": [
+                {name: status.with_role(node, roles).get(name) for name in _NODE_FIELDS}
+                | {"degraded": causes.get(node["node"], "")}
+                for node in statuses
+            ],
             "healing": [
                 *change,
                 *(line for node in statuses for line in status.hint_lines(node)),

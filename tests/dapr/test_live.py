@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import shutil
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager, suppress
@@ -21,7 +22,7 @@ from kvnode import config as configuration
 from kvnode.cli.dashboard import DashboardBackend
 from kvnode.config.security import Rule, SecurityConfig, UserConfig
 from kvnode.dapr import gateway as process
-from kvnode.dapr.settings import Bounds, GatewaySettings
+from kvnode.dapr.settings import Bounds, DaprStore, GatewaySettings
 from kvnode.local import daemon, plan
 
 with suppress(ImportError):  # The `page` fixture skips the tests that need Playwright.
@@ -29,6 +30,7 @@ with suppress(ImportError):  # The `page` fixture skips the tests that need Play
 
 TOKEN = "sesame"
 MARKUP = "<img src=x onerror=alert(1)>"
+ANY_TEXT = re.compile(".")
 ADMIN = UserConfig(may=(Rule("admin"),))
 CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 
@@ -61,7 +63,13 @@ def read_state(http: httpx.Client) -> Any:
 
 
 @pytest.mark.parametrize(
-    ("method", "path"), [("GET", "/"), ("GET", "/live/events"), ("GET", "/live/explain"), ("POST", "/live/faults/heal")]
+    ("method", "path"),
+    [
+        *(("GET", path) for path in ("/", "/live/events", "/live/explain", "/live/stores", "/live/keys", "/live/key")),
+        ("PUT", "/live/key"),
+        ("DELETE", "/live/key"),
+        ("POST", "/live/faults/heal"),
+    ],
 )
 def test_nothing_is_served_without_the_token_or_to_other_sites(playground: RealCluster, method: str, path: str) -> None:
     with caller(playground) as http:
@@ -75,6 +83,15 @@ def test_nothing_is_served_without_the_token_or_to_other_sites(playground: RealC
         ("GET", "explain?store=secret&key=k", 400, "secret is not found"),
         ("GET", "explain?store=default&key=other||k", 400, "||"),
         ("GET", "explain?store=default", 400, "required"),
+        ("GET", "keys?store=secret", 400, "secret is not found"),
+        ("GET", "keys?store=default&token=*", 400, "invalid page_token"),
+        ("GET", "key?store=default&key=other||k", 400, "||"),
+        ("DELETE", "key?store=default&key=k", 400, "needs the key's ETag"),
+        ("DELETE", "key?store=default&key=k&etag=old", 409, "has changed"),
+        ("PUT", "key?store=default&key=k&etag=old&kind=json", 400, "not valid JSON"),
+        ("PUT", "key?store=default&key=k&etag=old&kind=text&ttl=soon", 400, "number of seconds"),
+        ("PUT", "key?store=default&key=k&etag=old&kind=text&ttl=nan", 400, "ttl"),
+        ("PUT", "key?store=counters&key=k&etag=old&kind=json", 400, "with a client"),
         ("GET", "faults/kill?node=n1", 404, ""),  # A GET must have no side effects.
         ("POST", "faults/down?node=n1", 400, "unknown fault 'down'"),
         ("POST", "faults/kill?node=gateway", 400, "the nodes are n1, n2, n3"),
@@ -97,6 +114,9 @@ def test_the_page_has_the_permissions_of_the_gateways_user(tmp_path: Path, is_ad
         assert read_state(http)["has_faults"] is is_admin
         assert http.get("/live/explain?store=default&key=a").status_code == 200
         assert http.get("/live/explain?store=default&key=b").status_code == (200 if is_admin else 403)
+        assert http.get("/live/keys?store=default&prefix=a").status_code == 200
+        assert http.get("/live/keys?store=default").status_code == (200 if is_admin else 403)
+        assert http.delete("/live/key?store=default&key=b&etag=old").status_code == (409 if is_admin else 403)
         assert http.post("/live/faults/kill?node=n1").status_code == (204 if is_admin else 403)
         assert read_state(http)["nodes"][0]["state"] == ("down" if is_admin else "serving")
         # Also when no node is left to check the permission.
@@ -131,6 +151,29 @@ async def test_streams_are_limited_and_do_not_delay_a_drain(
         stopped.set()
     writer.close()
     assert "timeout graceful shutdown exceeded" not in caplog.text
+
+
+async def test_an_unrestricted_gateway_shows_every_store_and_edits_only_text(
+    real_cluster: RealCluster, settings: GatewaySettings
+) -> None:
+    values = {"binary": b"\xff\0", "large": b"x" * 300_000, "lines": b"a\r\nb", "other||text": "é".encode()}
+    settings = replace(settings, stores={"default": DaprStore("default", "default")})
+    stopped, served = asyncio.Event(), asyncio.Queue[str]()
+    async with asyncio.TaskGroup() as group, kvclient.connect(real_cluster.addresses) as kv:
+        await kv.store("undeclared").put_many(values, consistency="strong")
+        console = DashboardBackend(real_cluster.config)
+        group.create_task(process.serve(settings, stopped, lambda at, _: served.put_nowait(at), console))
+        async with httpx.AsyncClient(base_url=f"http://{await served.get()}/live", timeout=30) as http:
+            stores = (await http.get("/stores")).json()
+            shown = [(await http.get("/key", params={"store": "undeclared", "key": key})).json() for key in values]
+        stopped.set()
+    assert {"default", "undeclared"} <= set(stores)
+    assert [(item["kind"], item["value"][:5], not item["read_only"]) for item in shown] == [
+        ("binary", "ff 00", False),
+        ("text", "xxxxx", False),
+        ("binary", "61 0d", False),
+        ("text", "é", True),
+    ]
 
 
 # -- in a browser
@@ -174,6 +217,45 @@ async def test_a_hot_key_links_to_its_replicas_and_markup_is_escaped(page: Page,
 
 
 @pytest.mark.extras
+async def test_keys_can_be_found_edited_and_deleted_by_their_etags(page: Page, playground: RealCluster) -> None:
+    rows, note, value = page.locator("#keys tbody tr"), page.locator("#key-note"), page.locator("#value")
+    async with kvclient.connect(playground.addresses, consistency="strong") as kv:
+        await kv.put_many({f"app||page:{number:02}": number for number in range(21)} | {"other||page:": 0})
+        name = f"app||page:{MARKUP}"
+        first = await kv.put(name, MARKUP, ttl=1000)
+        await page.get_by_label("Prefix or key").fill("page:")
+        await page.get_by_label("Prefix or key").press("Enter")
+        await expect(rows.last).to_contain_text("page:19")
+        await page.get_by_role("button", name="Next").click()
+        await expect(rows.locator("button")).to_have_text(["page:20", f"page:{MARKUP}"])
+        await expect(rows.last.locator("td")).to_have_text([f"page:{MARKUP}", f'"{MARKUP}"', "16 min", ANY_TEXT])
+        await expect(rows.last.locator(".etag")).to_have_attribute("title", first.etag)
+        await rows.last.locator("button").press("Enter")
+        await expect(value).to_have_value(f'"{MARKUP}"')
+        await expect(page.locator("img")).to_have_count(0)
+
+        async def save(text: str, expected: str) -> None:
+            await value.fill(text)
+            await page.get_by_role("button", name="Save").click()
+            await expect(note).to_contain_text(expected)
+
+        await save("{oops", "not valid JSON")
+        await save("[1]", "Saved")
+        saved = await kv.get(name)
+        assert (saved.value, saved.expires_at) == ([1], first.expires_at)
+        await expect(page.locator("#ttl")).to_have_value(ANY_TEXT)
+        await kv.put(name, "concurrent")
+        await save("[2]", "has changed")
+        await expect(value).to_have_value("[2]")
+        await page.get_by_role("button", name="Reload").click()
+        await expect(value).to_have_value('"concurrent"')
+        page.once("dialog", lambda dialog: asyncio.ensure_future(dialog.accept()))
+        await page.get_by_role("button", name="Delete").click()
+        await expect(rows).to_have_count(1)
+        assert await kv.get(name) is None
+
+
+@pytest.mark.extras
 async def test_faults_can_be_injected_and_removed_by_keyboard(page: Page, playground: RealCluster) -> None:
     headline = page.locator("#headline")
     await page.get_by_label("Kill n3").press("Enter")
@@ -184,6 +266,9 @@ async def test_faults_can_be_injected_and_removed_by_keyboard(page: Page, playgr
     await page.keyboard.press("Enter")
     await expect(headline).to_have_text("Quorum lost")
     await expect(page.locator("#ring line.broken")).to_have_count(1)
+    await expect(page.locator("#nodes .cause").nth(1)).to_contain_text("majority")
+    await expect(page.locator("#events")).to_contain_text("n3 is unreachable")
+    await expect(page.locator("#errors .marker.bad").first).to_be_attached()
     for name in ("Heal the network", "Restart n3", "Pause n1", "Resume n1"):
         await page.get_by_role("button", name=name).press("Enter")
         await expect(page.locator("#outcome")).to_contain_text(f"{name}: done")

@@ -1,6 +1,6 @@
 """The back end of the live page: a stream of cluster state, the replicas of a key, and fault injection.
 
-The page shows only keys that the gateway's callers can access, under the names that those callers use (S15).
+`key_browser` decides which keys the page shows, and under which names (S15).
 
 One task polls the nodes over the gateway's existing connections, however many pages are open. A stream has no queue: a
 slow reader skips to the latest state.
@@ -23,10 +23,11 @@ from starlette.types import Receive, Scope, Send
 
 import kvclient
 from kvnode.dapr import errors
-from kvnode.dapr.admission import Admission, Reservation
+from kvnode.dapr.admission import Admission
 from kvnode.dapr.http.connection_limits import IS_STREAM
-from kvnode.dapr.options import check_key
-from kvnode.dapr.settings import SEPARATOR, GatewaySettings
+from kvnode.dapr.http.key_browser import PRIVATE, KeyBrowser, Visibility
+from kvnode.dapr.http.node_events import NodeEvent, node_events
+from kvnode.dapr.settings import GatewaySettings
 from kvnode.util.sanitize import sanitize_line
 
 STATUS_TIMEOUT_S = 1.0
@@ -43,7 +44,10 @@ STREAM_S = 300
 disappeared.
 """
 HOT_MAX = 8
-_PRIVATE = {"cache-control": "no-store", "x-content-type-options": "nosniff", "x-accel-buffering": "no"}
+EVENTS_MAX = 50
+EVENT_S = 300
+"""Seconds for which the page shows a node event."""
+_PRIVATE = {**PRIVATE, "x-accel-buffering": "no"}
 
 Stats = Mapping[str, Any]
 Buckets = Counter[tuple[float, float]]
@@ -53,6 +57,10 @@ _log = logging.getLogger("kvnode.dapr")
 
 class Console(Protocol):
     """The CLI features that the live page needs. They are injected because the gateway may not import `kvnode.cli`."""
+
+    @property
+    def has_users(self) -> bool:
+        """Whether the nodes require their clients to authenticate."""
 
     async def describe(self, kv: kvclient.Kv, nodes: Sequence[Stats]) -> Stats:
         """Summarize the nodes' status reports for the page. The result contains no key or store names."""
@@ -68,9 +76,12 @@ class Dashboard:
     """The request handlers of the live page. The object itself is the ASGI application of the event stream."""
 
     def __init__(self, settings: GatewaySettings, console: Console, admission: Admission) -> None:
-        self._settings, self._console, self._admission = settings, console, admission
+        self._settings, self._console = settings, console
+        self._visibility = Visibility(settings, has_users=console.has_users)
+        self.browser = KeyBrowser(self._visibility, admission, self._connected)
         self._kv: kvclient.Kv | None = None
-        self._history: deque[tuple[float, float, float | None]] = deque(maxlen=POINTS_MAX)
+        self._history: deque[tuple[float, float, float | None, float]] = deque(maxlen=POINTS_MAX)
+        self._node_events: deque[NodeEvent] = deque(maxlen=EVENTS_MAX)
         self._statuses: Mapping[str, Stats] = {}
         self._state = b""
         self._streams: set[asyncio.Event] = set()
@@ -107,11 +118,16 @@ class Dashboard:
         latencies = {name: latency_delta(before.get(name, {}), node) for name, node in self._statuses.items()}
         nodes = [{**node, "p99_ms": p99_ms(latencies[name])} for name, node in self._statuses.items()]
         per_s = round(sum(node.get("ops_per_s", 0) for node in self._statuses.values()), 1)
-        self._history.append(point := (round(time.time(), 1), per_s, p99_ms(sum(latencies.values(), Buckets()))))
+        errors_per_s = sum(error_rate(before.get(name, {}), node) for name, node in self._statuses.items())
+        now_s = round(time.time(), 1)
+        point = (now_s, per_s, p99_ms(sum(latencies.values(), Buckets())), round(errors_per_s, 2))
+        self._history.append(point)
+        self._node_events.extend(node_events(before, self._statuses, now_s))
         if self._streams:
             own = {
                 "point": point,
-                "hot": visible_hot_keys(nodes, self._settings),
+                "hot": visible_hot_keys(nodes, self._visibility),
+                "events": [event for event in self._node_events if event.at_s > now_s - EVENT_S],
                 "stores": list(self._settings.stores),
             }
             self._publish(_event("state", {**await self._console.describe(kv, nodes), **own}))
@@ -145,17 +161,11 @@ class Dashboard:
 
     async def explain(self, request: Request) -> Response:
         """Return each replica's copy of the query's `key` in `store`. Raises StateError or kvclient.KvError."""
-        name, key = request.query_params.get("store", ""), request.query_params.get("key", "")
-        if (store := self._settings.stores.get(name)) is None:
-            raise errors.no_store(name, self._settings.app_id, has_stores=bool(self._settings.stores))
-        reservation = Reservation(self._admission)
-        reservation.admit(0, None)
-        try:
-            explanation = await self._connected().store(store.store).explain(check_key(name, store.key_prefix, key))
-        finally:
-            reservation.release()
+        store, key, name = self.browser.locate(request)
+        with self.browser.admitted():
+            explanation = await store.explain(name)
         # Omit the transaction fields. They name other keys, which the caller may not be allowed to see.
-        redacted = {**explanation, "store": name, "key": key, "held_by": None, "owes": None}
+        redacted = {**explanation, "store": request.query_params["store"], "key": key, "held_by": None, "owes": None}
         return JSONResponse(self._console.explain(redacted), headers=_PRIVATE)
 
     async def inject_fault(self, request: Request) -> Response:
@@ -180,6 +190,19 @@ def latency_delta(before: Stats, now: Stats) -> Buckets:
     return Counter({(low_s, high_s): count - old for (*_, old), (low_s, high_s, count) in pairs if count > old})
 
 
+def error_rate(before: Stats, now: Stats) -> float:
+    """Return the requests per second that a node failed between two status reports; 0 if it restarted or was silent."""
+    elapsed_s: float = now.get("uptime_s", 0) - before.get("uptime_s", 0)
+    if elapsed_s <= 0 or now.get("incarnation") != before.get("incarnation"):
+        return 0.0
+    return (_errors(now) - _errors(before)) / elapsed_s
+
+
+def _errors(node: Stats) -> int:
+    """Return a node's count of failed requests. Release 0.2 reports only those that were not applied."""
+    return int(node.get("errors", sum(node.get("refusals", {}).values())))
+
+
 def p99_ms(buckets: Buckets) -> float | None:
     """Return the 99th percentile in milliseconds, interpolated linearly within its bucket, or None without requests."""
     left = 0.99 * buckets.total()
@@ -190,18 +213,15 @@ def p99_ms(buckets: Buckets) -> float | None:
     return None
 
 
-def visible_hot_keys(nodes: Sequence[Stats], settings: GatewaySettings) -> list[Stats]:
-    """Return the hottest keys that the gateway's callers can access, under their Dapr store names and without prefixes.
+def visible_hot_keys(nodes: Sequence[Stats], visibility: Visibility) -> list[Stats]:
+    """Return the hottest keys that the viewer may read, under the names that the page uses.
 
     Each entry has the fields `store`, `key`, `label` and `per_s`.
     """
     rates: Counter[tuple[str, str]] = Counter()
     for hot in (hot for node in nodes for hot in node.get("hot", ())):
-        for name, store in settings.stores.items():
-            key = hot["key"].removeprefix(store.key_prefix)
-            if hot["store"] == store.store and hot["key"].startswith(store.key_prefix) and SEPARATOR not in key:
-                rates[name, key] += hot["per_s"]
-                break
+        if shown := visibility.shown_as(hot["store"], hot["key"]):
+            rates[shown] += hot["per_s"]
     return [
         {"store": name, "key": key, "label": sanitize_line(key), "per_s": per_s}
         for (name, key), per_s in rates.most_common(HOT_MAX)

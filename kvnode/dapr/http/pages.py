@@ -15,7 +15,7 @@ from starlette.requests import Request
 from starlette.responses import FileResponse, HTMLResponse, JSONResponse, RedirectResponse, Response
 from starlette.routing import Route
 
-from kvclient import AccessDenied, InvalidRequest, KvError
+from kvclient import AccessDenied, EtagMismatch, InvalidRequest, KvError
 from kvnode.dapr.errors import StateError
 from kvnode.dapr.http.dashboard import Dashboard
 from kvnode.dapr.http.responses import HttpResponse, error_response, json_response
@@ -49,6 +49,8 @@ _LIVE_FILES = {
     "/": ("live.html", "text/html"),
     "/live/live.css": ("live.css", "text/css"),
     "/live/live.js": ("live.js", "text/javascript"),
+    "/live/keys.js": ("keys.js", "text/javascript"),
+    "/live/common.js": ("common.js", "text/javascript"),
 }
 _LIVE_POLICY = (
     "default-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none';"
@@ -101,6 +103,11 @@ def _live_routes(dashboard: Dashboard) -> list[Route]:
         *(Route(path, partial(file, *which)) for path, which in _LIVE_FILES.items()),
         Route("/live/events", dashboard, methods=["GET"]),
         Route("/live/explain", dashboard.explain),
+        Route("/live/stores", dashboard.browser.stores),
+        Route("/live/keys", dashboard.browser.keys),
+        Route("/live/key", dashboard.browser.read),
+        Route("/live/key", dashboard.browser.write, methods=["PUT"]),
+        Route("/live/key", dashboard.browser.delete, methods=["DELETE"]),
         Route("/live/faults/{what}", dashboard.inject_fault, methods=["POST"]),
     ]
 
@@ -108,6 +115,8 @@ def _live_routes(dashboard: Dashboard) -> list[Route]:
 async def _handle_error(request: Request, error: Exception) -> Response:
     if isinstance(error, StateError):
         return _response(error_response(error))
+    if isinstance(error, EtagMismatch):
+        return _response(json_response(409, {"message": "the key has changed since it was read: reload it first"}))
     status = 403 if isinstance(error, AccessDenied) else 400 if isinstance(error, InvalidRequest) else 503
     return _response(json_response(status, {"message": str(error)}))
 

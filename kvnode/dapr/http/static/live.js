@@ -1,58 +1,29 @@
-// Renders the events from dashboard.py. Keys and values are untrusted, so they become text nodes, never markup.
+// Renders the events from dashboard.py.
 // Buttons are updated in place, so that keyboard focus survives an update.
+
+import { $, fill, html, number, request, show, showEach, size, svg, url } from "./common.js";
+import { offerStores, openKey } from "./keys.js";
 
 const HISTORY_MIN = 5;
 const RETRY_MS = 3000;
 const EVENT_TIMEOUT_MS = 10000;
+const EVENTS_SHOWN = 6;
 const MESH_NODES_MAX = 12; // with more nodes, only broken links are drawn
 const LABELS = { kill: "Kill", restart: "Restart", pause: "Pause", resume: "Resume", cut: "Isolate", heal: "Heal" };
 
-let points = []; // [Unix seconds, requests per second, p99 in milliseconds or null]
+let points = []; // [Unix seconds, requests per second, p99 in milliseconds or null, errors per second]
+let events = []; // [Unix seconds, tone, description]
 let source, timer;
 
-// -- DOM and formatting helpers
+// -- formatting helpers
 
-const $ = (id) => document.getElementById(id);
-const html = (tag, ...rest) => fill(document.createElement(tag), ...rest);
-const svg = (tag, ...rest) => fill(document.createElementNS($("ring").namespaceURI, tag), ...rest);
-// Built from the origin, because fetch() rejects a URL with credentials, which the page's own URL may contain.
-const url = (path, query) => new URL(`live/${path}?${new URLSearchParams(query)}`, location.origin + location.pathname);
-
-function fill(element, attributes, ...children) {
-  for (const [name, value] of Object.entries(attributes)) {
-    if (name.startsWith("--")) element.style.setProperty(name, value);
-    else element.setAttribute(name, value);
-  }
-  element.append(...children);
-  return element;
-}
-
-/** Replace the children only if they changed, which preserves a selection and avoids screen reader repeats. */
-function show(element, ...children) {
-  const next = fill(element.cloneNode(), {}, ...children);
-  if (!next.isEqualNode(element)) element.replaceChildren(...next.childNodes);
-}
-
-/** Give `list` one child per item, reusing its existing children. */
-function showEach(list, items, make, update) {
-  while (list.children.length > items.length) list.lastElementChild.remove();
-  while (list.children.length < items.length) list.append(make());
-  items.forEach((item, at) => update(list.children[at], item, at));
-}
-
-const number = (value) => value?.toLocaleString("en", { maximumFractionDigits: value < 1 ? 2 : value < 100 ? 1 : 0 }) ?? "–";
 const short = (value) => value.toLocaleString("en", { notation: "compact" });
 const listItem = (text) => html("li", {}, ...text.split("`").map((part, at) => (at % 2 ? html("code", {}, part) : part)));
 const figures = (named) => Object.entries(named).map(([name, value]) => html("div", {}, html("dt", {}, name), html("dd", {}, value)));
 // Node colours range from teal to violet, because red, amber and green indicate health.
 const colour = (at, count) => `oklch(var(--lightness) 0.13 ${190 + (135 * at) / Math.max(1, count - 1)})`;
-const tone = ({ state }) => (state === "serving" ? "good" : ["down", "unreachable"].includes(state) ? "bad" : "warn");
-
-function size(bytes) {
-  if (bytes === null) return "–";
-  const power = Math.min(4, Math.floor(Math.log2(Math.max(1, bytes)) / 10));
-  return `${number(bytes / 1024 ** power)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
-}
+const stateOf = ({ state, degraded }) => (degraded && state === "serving" ? "degraded" : state);
+const tone = (node) => ({ serving: "good", down: "bad", unreachable: "bad" })[stateOf(node)] ?? "warn";
 
 // -- the cards
 
@@ -103,7 +74,7 @@ function drawRing({ ring, nodes }) {
   const discs = nodes.map((node, at) => {
     const transform = `translate(${places[at]}) scale(${scale})`;
     const attributes = { transform, class: `${tone(node)} ${node.peers ? "" : "offline"}`, "--node": colour(at, nodes.length) };
-    return svg("g", attributes, svg("circle", { r: 35 }), label(node.node, -1, 17), label(node.state, 15, 12));
+    return svg("g", attributes, svg("circle", { r: 35 }), label(node.node, -1, 17), label(stateOf(node), 15, 12));
   });
   show($("ring"), ...(ring ? arcs(ring, nodes) : []), ...links(nodes, places), ...discs);
   show($("ring-summary"), ring ? `${number(ring.partitions)} partitions, epoch ${ring.epoch}` : "");
@@ -113,6 +84,7 @@ function drawChart(id, column) {
   const now = points.at(-1)[0];
   const minutes = Math.max(1, Math.ceil((now - points[0][0]) / 60));
   const peak = Math.max(...points.map((point) => point[column]));
+  const every = $(id).clientWidth / minutes < 64 ? 2 : 1; // minutes between labels
   const unit = 10 ** Math.floor(Math.log10(peak || 1));
   const top = unit * [1, 2, 4, 6, 8, 10].find((factor) => factor * unit >= peak);
   const [left, right, bottom] = [36, $(id).clientWidth, $(id).clientHeight - 18];
@@ -122,7 +94,7 @@ function drawChart(id, column) {
     svg("line", { x1: left, x2: right, y1: y(value), y2: y(value) }),
     svg("text", { x: left - 6, y: y(value) + 4, "text-anchor": "end" }, short(value)),
   ]);
-  for (let ago = 0; ago <= minutes; ago++) {
+  for (let ago = 0; ago <= minutes; ago += every) {
     parts.push(svg("text", { x: x(60 * ago), y: bottom + 17, "text-anchor": ago ? "middle" : "end" }, ago ? `−${ago} min` : "now"));
   }
   const runs = [[]]; // without requests there is no latency, and the line has a gap
@@ -133,6 +105,10 @@ function drawChart(id, column) {
   for (const run of runs.filter((found) => found.length)) {
     parts.push(svg("polygon", { points: [run[0][0], bottom, run, run.at(-1)[0], bottom] }), svg("polyline", { points: [run[0], run] }));
   }
+  for (const [at, kind, text] of events.filter(([at]) => now - at <= 60 * minutes)) {
+    const marker = [svg("title", {}, text), svg("line", { y1: 4, y2: bottom }), svg("circle", { cy: 2, r: 4 })];
+    parts.push(svg("g", { class: `marker ${kind}`, transform: `translate(${x(now - at)})` }, ...marker));
+  }
   $(id).setAttribute("aria-label", `At most ${number(peak)} in the last ${minutes} min`);
   show($(id), ...parts);
   show($(`${id}-now`), number(points.at(-1)[column]));
@@ -142,6 +118,13 @@ function drawCharts() {
   if (!points.length) return;
   drawChart("rate", 1);
   drawChart("p99", 2);
+  drawChart("errors", 3);
+}
+
+function drawEvents() {
+  const line = ([at, kind, text]) => html("li", { class: kind }, html("time", {}, new Date(1000 * at).toLocaleTimeString()), text);
+  show($("events"), ...events.slice(-EVENTS_SHOWN).reverse().map(line));
+  $("no-events").hidden = events.length > 0;
 }
 
 function drawNodes({ nodes, has_faults }) {
@@ -149,7 +132,8 @@ function drawNodes({ nodes, has_faults }) {
   showEach($("nodes"), nodes, () => $("node").content.firstElementChild.cloneNode(true), (row, node, at) => {
     fill(row, { class: tone(node), "--node": colour(at, nodes.length) });
     show(row.querySelector("b"), node.node);
-    show(row.querySelector(".state"), node.state);
+    show(row.querySelector(".state"), stateOf(node));
+    show(row.querySelector(".cause"), node.degraded);
     show(row.querySelector(".address"), node.address);
     const p99 = number(node.p99_ms);
     show(row.querySelector("dl"), ...figures({ keys: number(node.keys), data: size(node.bytes), "requests/s": number(node.ops_per_s), "p99 ms": p99 }));
@@ -171,28 +155,26 @@ function drawRepair({ nodes, healing, tombstones }) {
 }
 
 function drawHot({ hot, stores }) {
-  showEach($("store"), stores, () => html("option", {}), (option, name) => show(fill(option, { value: name }), name));
+  offerStores([...stores, ...hot.map(({ store }) => store)]);
   if ($("hot").querySelector(":focus-visible")) return; // do not reorder the list while a key has keyboard focus
   $("no-hot").hidden = hot.length > 0;
   showEach($("hot"), hot, () => html("li", {}, html("button", {})), ({ firstChild: button }, { store, key, label, per_s }) => {
     fill(button, { title: label, "--share": `${(100 * per_s) / hot[0].per_s}%` });
     show(button, html("bdi", {}, label), html("span", { class: "quiet" }, store), html("b", {}, number(per_s)));
-    button.onclick = () => {
-      [$("store").value, $("key").value] = [store, key];
-      explain(store, key);
-    };
+    button.onclick = () => openKey(store, key);
   });
 }
 
 function draw(state) {
   points = [...points, state.point].filter(([at]) => at <= state.point[0] && at > state.point[0] - 60 * HISTORY_MIN);
+  events = state.events;
   Object.assign(document.querySelector("main"), { hidden: false, className: "" });
   show($("cluster"), state.cluster);
   show($("updated"), `as of ${new Date().toLocaleTimeString()}`);
   if (state.well) drawStatus("good", "Healthy", [state.well]);
   else if (state.has_quorum) drawStatus("warn", "Needs attention", state.problems);
   else drawStatus("bad", state.ring ? "Quorum lost" : "Ring unavailable", state.problems);
-  for (const card of [drawRing, drawCharts, drawNodes, drawRepair, drawHot]) card(state);
+  for (const card of [drawRing, drawCharts, drawNodes, drawRepair, drawEvents, drawHot]) card(state);
   reconnectAfter(EVENT_TIMEOUT_MS + 250 * state.nodes.length); // a large cluster is polled less often
 }
 
@@ -202,27 +184,6 @@ function drawError(reason) {
 }
 
 // -- the gateway
-
-/** Send a request to the gateway and return the response. On failure, throw an Error with the gateway's message. */
-async function request(path, query, options) {
-  const response = await fetch(url(path, query), options).catch(() => null);
-  if (!response) throw new Error("the gateway is not responding");
-  if (response.ok) return response;
-  throw new Error((await response.json().catch(() => ({}))).message ?? `the gateway returned ${response.status} ${response.statusText}`);
-}
-
-async function explain(store, key) {
-  const waiting = html("p", { class: "quiet" }, "Querying the replicas…");
-  const row = (tag, cells) => html("tr", {}, ...cells.map((cell) => html(tag, {}, cell)));
-  $("copies").replaceChildren(waiting); // a later query removes this placeholder, so a late response is discarded
-  try {
-    const { title, headers, rows, notes } = await (await request("explain", { store, key })).json();
-    const table = html("table", {}, row("th", headers), ...rows.map((cells) => row("td", cells)));
-    waiting.replaceWith(html("p", {}, title), table, html("ul", { class: "quiet" }, ...notes.map((note) => html("li", {}, note))));
-  } catch (error) {
-    waiting.replaceWith(html("p", { class: "bad" }, error.message));
-  }
-}
 
 async function injectFault(what, node = "") {
   const report = (kind, text) => show(fill($("outcome"), { class: kind }), `${LABELS[what]} ${node || "the network"}: ${text}`);
@@ -263,10 +224,6 @@ function listen() {
 }
 
 $("heal").onclick = () => injectFault("heal");
-$("explain").onsubmit = (event) => {
-  event.preventDefault();
-  explain($("store").value, $("key").value);
-};
 addEventListener("resize", drawCharts);
 document.addEventListener("visibilitychange", listen);
 listen();

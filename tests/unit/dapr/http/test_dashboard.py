@@ -1,8 +1,17 @@
-"""The hot keys and latency figures that the live page derives from the nodes' status reports."""
+"""The hot keys, latency, errors and events that the live page derives from the nodes' status reports."""
 
 from __future__ import annotations
 
-from kvnode.dapr.http.dashboard import latency_delta, p99_ms, visible_hot_keys
+from dataclasses import replace
+from itertools import pairwise
+from typing import Any
+
+import pytest
+
+from kvnode.dapr.errors import StateError
+from kvnode.dapr.http.dashboard import error_rate, latency_delta, p99_ms, visible_hot_keys
+from kvnode.dapr.http.key_browser import Visibility
+from kvnode.dapr.http.node_events import node_events
 from kvnode.dapr.settings import DaprStore, GatewaySettings
 
 SETTINGS = GatewaySettings((), "c", {"shop": DaprStore("shop", "a", "app||"), "bare": DaprStore("bare", "b")})
@@ -11,7 +20,7 @@ SETTINGS = GatewaySettings((), "c", {"shop": DaprStore("shop", "a", "app||"), "b
 def test_hot_keys_are_limited_to_accessible_keys_and_summed_over_nodes() -> None:
     hidden = [("a", "k"), ("a", "other||k"), ("a", "app||actor||k"), ("b", "app||k"), ("shop", "app||k")]
     node = {"hot": [{"store": s, "key": key, "per_s": 2} for s, key in [*hidden, ("a", "app||k"), ("b", "\u202ek")]]}
-    assert visible_hot_keys([node, node, {"state": "unreachable"}], SETTINGS) == [
+    assert visible_hot_keys([node, node, {"state": "unreachable"}], Visibility(SETTINGS, has_users=False)) == [
         {"store": "shop", "key": "k", "label": "k", "per_s": 4},
         {"store": "bare", "key": "\u202ek", "label": "\\u202ek", "per_s": 4},
     ]
@@ -23,3 +32,51 @@ def test_the_p99_covers_the_requests_between_two_polls() -> None:
     assert p99_ms(latency_delta(before, now)) == 2
     for idle_restarted_or_silent in ((now, now), (now, before), ({}, now), (now, {})):
         assert p99_ms(latency_delta(*idle_restarted_or_silent)) is None
+
+
+@pytest.mark.parametrize(
+    "restriction",
+    [
+        {"token": "secret"},
+        {"is_local": False},
+        {"allowed_hosts": ("proxy.example",)},
+        {"stores": {"a": DaprStore("a", "a", "app||")}},
+        {"stores": {"a": DaprStore("a", "b")}},
+        {},
+    ],
+)
+def test_undeclared_stores_are_visible_only_if_nothing_restricts_the_viewer(restriction: dict[str, Any]) -> None:
+    """S15. The empty restriction stands for a cluster with users."""
+    plain = GatewaySettings((), "c", {"a": DaprStore("a", "a")})
+    whole = Visibility(plain, has_users=False)
+    assert whole.shown_as("users", "app||k") == ("users", "app||k")
+    assert whole.cluster_key(whole.store("users"), "app||k") == "app||k"
+    restricted = Visibility(replace(plain, **restriction), has_users=not restriction)
+    assert restricted.shown_as("users", "k") is None
+    with pytest.raises(StateError):
+        restricted.store("users")
+    with pytest.raises(StateError):
+        restricted.cluster_key(restricted.store("a"), "other||k")
+
+
+def test_the_error_rate_covers_the_time_between_two_reports_of_one_process() -> None:
+    before, now = {"incarnation": 1, "uptime_s": 10, "errors": 4}, {"incarnation": 1, "uptime_s": 12, "errors": 10}
+    assert error_rate(before, now) == 3
+    for silent_or_restarted in (({}, now), (before, {}), (before, {**now, "incarnation": 2})):
+        assert error_rate(*silent_or_restarted) == 0
+    assert error_rate({"uptime_s": 1, "refusals": {"a": 1}}, {"uptime_s": 2, "refusals": {"a": 2, "b": 1}}) == 2
+
+
+def test_each_change_of_a_node_is_one_event() -> None:
+    well = {"state": "serving", "incarnation": 1, "epoch": 1}
+    slow, restarted = {**well, "degraded": "slow-disk"}, {**well, "incarnation": 2}
+    polls = [well, well, slow, slow, well, {"state": "unreachable"}, well, restarted, {**restarted, "epoch": 2}]
+    statuses = [{}, *({"n1": node} for node in polls)]
+    assert [event[1:] for pair in pairwise(statuses) for event in node_events(*pair, 0)] == [
+        ("warn", "n1 is degraded: its disk syncs are overdue"),
+        ("good", "n1 has recovered"),
+        ("bad", "n1 is unreachable"),
+        ("good", "n1 is serving"),
+        ("warn", "n1 has restarted"),
+        ("warn", "the ring has changed to epoch 2"),
+    ]

@@ -1,0 +1,225 @@
+"""The key browser of the live page: list, read, edit and delete keys, within what the page's viewer may access (S15).
+
+The nodes check the permissions of the gateway's user on every request. An edit or a delete always carries the ETag that
+the viewer saw, so it never overwrites a concurrent change.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
+from typing import Any, Final
+
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+
+import kvclient
+from kvclient.content import checked_json
+from kvclient.ops.batch import each
+from kvnode.dapr import errors
+from kvnode.dapr.admission import Admission, Reservation
+from kvnode.dapr.http import request as api
+from kvnode.dapr.options import check_key
+from kvnode.dapr.settings import SEPARATOR, DaprStore, GatewaySettings
+from kvnode.dapr.state import StateStore
+from kvnode.util.sanitize import sanitize_line
+
+PAGE_KEYS: Final = 20
+PREVIEW_BYTES: Final = 120
+SHOWN_BYTES_MAX: Final = 256 * 1024
+"""A longer value is shown truncated and cannot be edited."""
+STORES_MAX: Final = 1000
+PRIVATE: Final = {"cache-control": "no-store", "x-content-type-options": "nosniff"}
+_READS_MAX: Final = 4
+"""Concurrent reads for one page of keys, which bounds the values that the gateway holds for it."""
+
+
+class Visibility:
+    """Decides which stores and keys the live page shows, and under which names.
+
+    Normally those are the ones that the gateway's callers can access. The page shows the whole cluster only if its
+    viewer could connect to the nodes directly: the gateway is local and restricts nothing, and the nodes have no users.
+    """
+
+    def __init__(self, settings: GatewaySettings, *, has_users: bool) -> None:
+        self._settings = settings
+        is_local = settings.is_local and not settings.allowed_hosts and not settings.token
+        is_mapped = any(store.key_prefix or store.store != name for name, store in settings.stores.items())
+        self.is_whole_cluster = is_local and not is_mapped and not has_users
+
+    @property
+    def served(self) -> list[str]:
+        """The names of the stores that the gateway serves."""
+        return list(self._settings.stores)
+
+    def store(self, name: str) -> DaprStore:
+        """Return the store that the page calls `name`. Raises StateError if the viewer may not access it."""
+        settings = self._settings
+        if name in settings.stores:
+            return settings.stores[name]
+        if not self.is_whole_cluster:
+            raise errors.no_store(name, settings.app_id, has_stores=bool(settings.stores))
+        return DaprStore(name, name)
+
+    def cluster_key(self, store: DaprStore, key: str) -> str:
+        """Return the cluster's name for a key. Raises StateError if it is invalid or belongs to another application."""
+        return check_key(store.name, store.key_prefix, key, has_prefix=self.is_whole_cluster)
+
+    def shown_as(self, store: str, key: str) -> tuple[str, str] | None:
+        """Return the store and key under which the page shows a key of the cluster, or None if it is hidden."""
+        if self.is_whole_cluster:
+            return store, key
+        for name, served in self._settings.stores.items():
+            own = key.removeprefix(served.key_prefix)
+            if store == served.store and key.startswith(served.key_prefix) and SEPARATOR not in own:
+                return name, own
+        return None
+
+
+class KeyBrowser:
+    """The request handlers of the key browser. They raise StateError or kvclient.KvError."""
+
+    def __init__(self, visibility: Visibility, admission: Admission, connected: Callable[[], kvclient.Kv]) -> None:
+        self._visibility, self._admission, self._connected = visibility, admission, connected
+
+    async def stores(self, request: Request) -> Response:
+        """Return the names of the stores that the viewer may read."""
+        names = self._visibility.served
+        if self._visibility.is_whole_cluster:
+            with self.admitted():
+                names += [name for name in await self._connected().stores() if name not in names]
+        return JSONResponse(names[:STORES_MAX], headers=PRIVATE)
+
+    async def keys(self, request: Request) -> Response:
+        """Return one page of the keys in the query's `store` that start with `prefix`, and the next page's `token`."""
+        query, kv = request.query_params, self._connected()
+        served = self._visibility.store(query.get("store", ""))
+        store = kv.store(served.store)
+
+        async def row(key: str) -> dict[str, Any] | None:
+            item = await store.get(served.key_prefix + key, consistency="eventual")
+            return None if item is None else _describe(key, item)
+
+        with self.admitted():
+            lister = StateStore(kv, served, has_prefixed_keys=self._visibility.is_whole_cluster)
+            keys, token = await lister.keys(query.get("prefix", ""), PAGE_KEYS, query.get("token", ""))
+            rows = (await each(keys, row, _READS_MAX)).values()
+        for found in rows:
+            if isinstance(found, kvclient.KvError):
+                raise found
+        return JSONResponse({"keys": [found for found in rows if found], "token": token}, headers=PRIVATE)
+
+    async def read(self, request: Request) -> Response:
+        """Return the query's `key` in `store`, or null. The read is strong, so that its ETag is the current one."""
+        store, key, name = self.locate(request)
+        with self.admitted():
+            item = await store.get(name, consistency="strong")
+        return JSONResponse(item and _describe_in_full(key, item, store), headers=PRIVATE)
+
+    async def write(self, request: Request) -> Response:
+        """Replace the key's value with the body if it still has the query's `etag`.
+
+        `kind` is "json" or "text". `ttl` is a number of seconds, "never", or "keep".
+        """
+        store, key, name = self.locate(request)
+        etag, ttl = _etag(request), _parse_ttl(request.query_params.get("ttl", "keep"))
+        if store.type != "value":
+            raise kvclient.InvalidRequest(f"this store has the type {store.type!r}: change its keys with a client")
+        incoming = api.Request(request.scope, request.receive, self._admission)
+        incoming.reservation.admit(0, None)
+        try:
+            value = _parse_value(await incoming.body(), request.query_params.get("kind", ""))
+            item = await store.put(name, value, etag=etag, ttl=ttl)
+        except api.TooLarge:
+            raise kvclient.InvalidRequest(f"the value exceeds the limit of {store.value_bytes_max} bytes") from None
+        except api.ClientGone:
+            return Response(status_code=400)
+        finally:
+            incoming.reservation.release()
+        return JSONResponse(_describe_in_full(key, item, store), headers=PRIVATE)
+
+    async def delete(self, request: Request) -> Response:
+        """Delete the key if it still has the query's `etag`."""
+        store, _, name = self.locate(request)
+        with self.admitted():
+            await store.delete(name, etag=_etag(request))
+        return Response(status_code=204)
+
+    def locate(self, request: Request) -> tuple[kvclient.Store, str, str]:
+        """Return the cluster's store for the query's `store`, the query's `key`, and that key's name in the cluster."""
+        served, key = self._visibility.store(request.query_params.get("store", "")), request.query_params.get("key", "")
+        return self._connected().store(served.store), key, self._visibility.cluster_key(served, key)
+
+    @contextlib.contextmanager
+    def admitted(self) -> Iterator[None]:
+        """Count the block as one of the gateway's requests in flight. Raises StateError at their limit."""
+        reservation = Reservation(self._admission)
+        reservation.admit(0, None)
+        try:
+            yield
+        finally:
+            reservation.release()
+
+
+def _etag(request: Request) -> str:
+    if etag := request.query_params.get("etag", ""):
+        return etag
+    raise kvclient.InvalidRequest("a change needs the key's ETag: read the key first")
+
+
+def _parse_ttl(text: str) -> Any:
+    if text in ("keep", "never"):
+        return text
+    try:
+        return float(text)
+    except ValueError:
+        raise kvclient.InvalidRequest(f"the TTL must be a number of seconds, not {text!r:.80}") from None
+
+
+def _parse_value(body: bytes, kind: str) -> bytes | kvclient.RawJson:
+    if kind == "text":
+        return body
+    if kind != "json":
+        raise kvclient.InvalidRequest(f'kind must be "json" or "text", not {kind!r:.80}')
+    if (value := checked_json(body)) is None:
+        raise kvclient.InvalidRequest('the value is not valid JSON: check its syntax, and put text in "double quotes"')
+    return value
+
+
+def _describe(key: str, item: kvclient.Item) -> dict[str, Any]:
+    """Return a key's row in the list."""
+    raw, expires_at = item.raw, item.expires_at
+    return {
+        "key": key,
+        "label": sanitize_line(key),
+        "preview": sanitize_line(raw[:PREVIEW_BYTES].decode(errors="backslashreplace")),
+        "bytes": len(raw),
+        "etag": item.etag,
+        "ttl_s": expires_at and max(1, math.ceil((expires_at - datetime.now(UTC)).total_seconds())),
+    }
+
+
+def _describe_in_full(key: str, item: kvclient.Item, store: kvclient.Store) -> dict[str, Any]:
+    """Return a key's row with its value as text, its `kind`, and in `read_only` why it cannot be edited, if so."""
+    raw, read_only = item.raw, ""
+    kind = "json" if item.is_json else "text" if _is_text(raw) else "binary"
+    if kind == "binary":
+        read_only = "A binary value is shown in hexadecimal and cannot be edited here."
+    if store.type != "value":
+        read_only = f"A value of the type {store.type} cannot be edited here."
+    if len(raw) > SHOWN_BYTES_MAX:
+        read_only = f"Only the first {SHOWN_BYTES_MAX // 1024} KiB are shown, so the value cannot be edited here."
+    shown = raw[:SHOWN_BYTES_MAX]
+    value = shown.hex(" ") if kind == "binary" else shown.decode(errors="replace")
+    return {**_describe(key, item), "value": value, "kind": kind, "read_only": read_only}
+
+
+def _is_text(raw: bytes) -> bool:
+    """Return whether bytes are UTF-8 that a browser's text area preserves. It would change carriage returns."""
+    try:
+        raw.decode()
+    except UnicodeDecodeError:
+        return False
+    return b"\r" not in raw and b"\0" not in raw

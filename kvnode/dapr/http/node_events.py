@@ -1,0 +1,42 @@
+"""Derives the events that the live page marks in its charts, by comparing two consecutive status reports."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Literal, NamedTuple
+
+from kvclient.health import degraded_nodes, describe_cause
+
+Statuses = Mapping[str, Any]
+
+
+class NodeEvent(NamedTuple):
+    """A change in the cluster: its Unix time, its severity and a description."""
+
+    at_s: float
+    tone: Literal["good", "warn", "bad"]
+    text: str
+
+
+def node_events(before: Statuses, now: Statuses, at_s: float) -> Iterator[NodeEvent]:
+    """Yield the events between two polls, given each node's status by name. The first poll has none."""
+    if not before:
+        return
+    was_degraded, degraded = degraded_nodes(before), degraded_nodes(now)
+    for name, node in now.items():
+        old, state = before.get(name, {}), node["state"]
+        if state != old.get("state"):
+            tone: Any = "good" if state == "serving" else "bad" if state == "unreachable" else "warn"
+            yield NodeEvent(at_s, tone, f"{name} is {state}")
+        elif node.get("incarnation") != old.get("incarnation"):
+            yield NodeEvent(at_s, "warn", f"{name} has restarted")
+        if state == "serving" and name in degraded and degraded[name] != was_degraded.get(name):
+            yield NodeEvent(at_s, "warn", f"{name} is degraded: {describe_cause(degraded[name])}")
+        elif state == old.get("state") == "serving" and name in was_degraded and name not in degraded:
+            yield NodeEvent(at_s, "good", f"{name} has recovered")
+    if -1 < _epoch(before) < _epoch(now):
+        yield NodeEvent(at_s, "warn", f"the ring has changed to epoch {_epoch(now)}")
+
+
+def _epoch(statuses: Statuses) -> int:
+    return max((node.get("epoch", -1) for node in statuses.values()), default=-1)
