@@ -58,6 +58,13 @@ def test_each_request_type_needs_its_permission_and_status_needs_none(request_: 
         assert error_code(world, unrestricted, request_) != m.DENIED
 
 
+@pytest.mark.parametrize(("action", "content"), [(m.TOUCH, b""), (m.PUT_KEEP_TTL, b"\0x")])
+def test_partial_updates_need_the_write_permission(action: int, content: bytes) -> None:
+    world, request = World(), m.Mutate(1, NAME, b"session1", 1, 1, 1, 1, 5001, action, 0, "", content, 0, 0)
+    assert error_code(world, make_user("reader", [("read", "orders", "")]), request) == m.DENIED
+    assert error_code(world, make_user("writer", [("write", "orders", "")]), request) != m.DENIED
+
+
 def atomic(*parts: tuple[bytes, int]) -> m.Mutate:
     """Return a multi-key transaction with one (name, action) pair per key."""
     packed = [[name, 1, msgpack.packb([[action, 0, "", b"\0x", 0]])] for name, action in parts]

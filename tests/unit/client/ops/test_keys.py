@@ -1,0 +1,84 @@
+"""What the everyday calls put on the wire, and how they treat old and failing nodes (R106, R107)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+import kvclient
+from kvclient.wire import frames
+from kvclient.wire import messages as m
+
+VALUE = b"precious" * 100
+
+
+async def test_no_value_is_transferred(cluster: Any, kv: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    from scripted import Peer
+
+    await kv.put_many({"k1": VALUE, "k2": VALUE}, consistency="strong")
+    replies, send, before = [], Peer.send, len(cluster.requests(m.Mutate))
+    monkeypatch.setattr(Peer, "send", lambda peer, message: (replies.append(message), send(peer, message)))
+    assert all([await kv.exists("k1", consistency=level) for level in ("eventual", "quorum", "session", "strong")])
+    assert await kv.touch("k1", 60)
+    assert len(cluster.requests(m.Mutate)) == before + 1
+    assert await kv.count() == await kv.count(complete=True) == await kv.delete_prefix("k", consistency="strong") == 2
+    assert {m.ItemReply, m.Counted, m.Page} <= set(map(type, replies))
+    assert not any(b"precious" in frames.pack(reply) for reply in replies)
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("steps", [17, 18, 40])
+async def test_a_count_in_small_batches_equals_a_scan(
+    cluster: Any, kv: Any, steps: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvnode.coordinator.count.STEPS", steps)
+    await kv.put_many({f"{start}{number}": 1 for start in "abé" for number in range(30)}, w=3)
+    await kv.delete_many([f"b{number}" for number in range(20)], w=3)
+    counts = [await kv.count(prefix) for prefix in ("", "a", "b", "é", "a1", "c")]
+    assert counts == [70, 30, 10, 30, 11, 0]
+    assert all(request.options == m.SCAN_COUNT for request in cluster.requests(m.Scan)), "it never fell back to a scan"
+
+
+@pytest.mark.parametrize("reply", ["drop", "no progress"])
+async def test_a_count_starts_again_if_a_node_fails(cluster: Any, kv: Any, reply: str) -> None:
+    await kv.put_many({f"k{number}": 1 for number in range(20)}, w=3)
+    cluster.nodes[0].rule = lambda request: (
+        None if request.options != m.SCAN_COUNT else "drop" if reply == "drop" else m.Counted(request.number, 5, 0, "")
+    )
+    assert await kv.count() == 20
+
+
+async def test_with_an_old_node_new_writes_are_refused_and_the_other_calls_work(cluster: Any) -> None:
+    cluster.nodes[1].welcome_changes = {"version": 5}
+    async with await cluster.connect(consistency="strong") as kv:
+        await kv.put("k", 1)
+        for call in (
+            kv.touch("k", 1),
+            kv.put("k", 1, ttl="keep"),
+            kv.update("k", lambda n: n, ttl="keep"),
+            kv.transact({"k": kvclient.Put(1, ttl="keep"), "other": kvclient.Put(1)}),
+            kv.incr("k", max=5),
+            kv.incr("k", create=False),
+        ):
+            with pytest.raises(kvclient.NotConnected, match="not supported by n2, so nothing was sent: upgrade"):
+                await call
+        assert len(cluster.requests(m.Mutate)) == 1
+        assert ((await kv.incr("k", min=0)).value, await kv.exists("k"), await kv.count()) == (2, True, 1)
+        assert not any(request.explain for request in cluster.requests(m.Get))
+        assert not any(request.options & m.SCAN_COUNT for request in cluster.nodes[1].kinds(m.Scan))
+
+
+async def test_delete_prefix_reports_a_failed_delete_with_its_key(cluster: Any, kv: Any) -> None:
+    await kv.put_many({"k1": 1, "k2": 2}, consistency="strong")
+    cluster.everywhere(
+        lambda request: (
+            m.Failed(request.number, m.DENIED, "not applied", 1, "no")
+            if isinstance(request, m.Mutate) and request.name.endswith(b"k1")
+            else None
+        )
+    )
+    with pytest.raises(kvclient.AccessDenied) as denied:
+        await kv.delete_prefix("k", consistency="strong")
+    assert denied.value.__notes__ == ["the call failed for 1 of 2 keys; this is the error of 'k1'"]
+    assert [await kv.exists(key, consistency="strong") for key in ("k1", "k2")] == [True, False]
