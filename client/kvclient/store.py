@@ -437,7 +437,7 @@ class Store(Generic[V]):
             self._name,
             prefix,
             lambda after: self.scan(prefix, after=after, complete=True, timeout=timeout_s),
-            lambda keys: self._strong_reader(timeout_s)(keys),
+            self.get_many,
             timeout_s,
         )
 

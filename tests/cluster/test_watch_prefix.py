@@ -18,7 +18,6 @@ def test_the_command_and_the_blocking_client_report_keys_a_marker_and_changes(re
         changes = kv.watch_prefix("watched/")
         assert [next(changes), next(changes)] == [("watched/a", item), ("", None)]
         text, as_json = (real_cluster.start("watch", "--prefix", "watched/", *flags) for flags in ((), ("--json",)))
-        assert text.stdout and as_json.stdout
         assert text.stdout.readline() == "watched/a\t1\n"
         assert json.loads(as_json.stdout.readline())["etag"] == item.etag
         assert json.loads(as_json.stdout.readline()) == {"synced": True}

@@ -67,6 +67,18 @@ def test_existing_keys_and_a_marker_are_followed_by_every_kind_of_change(nodes: 
     simulate(scenario, nodes)
 
 
+def test_an_eventual_write_is_delivered_without_a_paxos_round() -> None:
+    async def scenario(simulation: Simulation, kv: kvclient.Kv) -> None:
+        changes = kv.watch_prefix()
+        await anext(changes)
+        for number in range(5):
+            await kv.put("k", number, consistency="eventual")
+            assert await take(changes) == {"k": number}
+        assert total(simulation, lambda node: node.statistics.done.get("strong get", 0)) == 0
+
+    simulate(scenario)
+
+
 def test_crdts_are_merged_and_the_internal_keys_of_locks_are_hidden() -> None:
     async def scenario(simulation: Simulation, kv: kvclient.Kv) -> None:
         carts = kv.store("siblings", merge=sum, consistency="eventual")
@@ -174,6 +186,8 @@ def test_invalid_requests_are_rejected_and_a_subscription_is_bound_to_its_prefix
         number = (await send(b"default\0a")).subscription
         assert isinstance(await send(b"default\0b", number), m.Failed)
         assert (await send(b"default\0a", number)).changes == []
+        outside = m.ReadVersions(0, b"default\0a", pool.table.epoch, ["a1", "b1"])
+        assert (await pool.links["n1"].send_request(outside, float("inf"))).code == kvclient.InvalidRequest.code
 
     simulate(scenario)
 

@@ -19,7 +19,7 @@ from kvclient.errors import Overloaded
 from kvclient.net.connection import NodeConnection, Reply
 from kvclient.net.pool import ConnectionPool
 from kvclient.ops.scan import read_quorum
-from kvclient.wire.messages import MIN_VERSION_WATCH_PREFIX, ChangedKeys, WatchPrefix
+from kvclient.wire.messages import MIN_VERSION_WATCH_PREFIX, ChangedKeys, ReadVersions, WatchPrefix
 
 WAIT_S: Final = 10.0
 """Duration of one poll."""
@@ -50,13 +50,14 @@ class Subscriptions:
         self.changed = asyncio.Event()
         """Set when there is a new hint, or when a subscription has begun, overflowed or ended."""
         self.is_closed = False
+        self.quorum = 0
+        """The number of each partition's replicas whose subscriptions must count."""
         self._cluster = cluster
         self._store = store
         self._name = f"{store}\0{prefix}".encode()
         self._by_node: dict[str, _Subscription] = {}
         self._epoch = -1
         self._replica_sets: set[frozenset[str]] = set()
-        self._quorum = 0
         self._timer: asyncio.TimerHandle | None = None
 
     @property
@@ -77,7 +78,7 @@ class Subscriptions:
     def _covers(self, nodes: set[str]) -> bool:
         if self._epoch != self._cluster.table.epoch:
             return False
-        return all(len(replicas & nodes) >= min(self._quorum, len(replicas)) for replicas in self._replica_sets)
+        return all(len(replicas & nodes) >= min(self.quorum, len(replicas)) for replicas in self._replica_sets)
 
     def on_scan(self) -> None:
         """Count the confirmed subscriptions, because a scan begins that finds everything that they have missed."""
@@ -104,6 +105,14 @@ class Subscriptions:
                 self._by_node[name] = subscription = _Subscription(link)
                 self._poll(subscription)
 
+    def request_versions(self, keys: list[str], deadline_s: float) -> list[asyncio.Future[Reply]]:
+        """Ask each subscribed node for its versions of `keys`, and return the pending replies."""
+        replies = []
+        for link in [each.link for each in self._by_node.values() if each.number]:
+            with suppress(Overloaded):
+                replies.append(link.send_request(ReadVersions(0, self._name, self._epoch, keys), deadline_s))
+        return replies
+
     def close(self) -> None:
         """Cancel all subscriptions."""
         self.is_closed = True
@@ -118,7 +127,7 @@ class Subscriptions:
         self._replica_sets = {frozenset(table.names[index] for index in order) for order in orders}
         # A read quorum has a replica that accepted each chosen write. A majority also intersects the watch's own reads,
         # which therefore see an eventual write once the last of these replicas has reported it.
-        self._quorum = max(read_quorum(self._cluster, self._store), settings.majority)
+        self.quorum = max(read_quorum(self._cluster, self._store), settings.majority)
 
     def _poll(self, subscription: _Subscription) -> None:
         link, wait_s = subscription.link, min(WAIT_S, self._cluster.table.timeout_s_max)

@@ -1,8 +1,8 @@
 """Watches a prefix by list and watch: subscribe, scan, and then read each key that a node reports as changed (R108).
 
 The watch keeps the version of every existing key under its prefix, and yields what differs from that table. A node's
-notification is only a hint; every item comes from a complete scan or a strong read. Scans and reads never overlap, so
-a key's states are yielded in order.
+notification is only a hint; every item comes from a complete scan, a strong read, or a read that a quorum confirms
+(`confirm`). Scans and reads never overlap, so a key's states are yielded in order.
 
 All progress is kept in attributes, so a step that fails or is cancelled loses nothing.
 """
@@ -15,16 +15,19 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
-from itertools import islice
+from functools import partial
+from itertools import accumulate, islice
 from math import inf
 from typing import Final, NamedTuple, Self
 
 from kvclient.errors import KvError, NotConnected
 from kvclient.item import Item
 from kvclient.net.pool import ConnectionPool
+from kvclient.ops.confirm import read_confirmed
 from kvclient.ops.lock_keys import TOKENS, is_queue_key
+from kvclient.ops.scan import read_quorum
 from kvclient.ops.subscriptions import Subscriptions
-from kvclient.wire.values import NO_VERSION, Version
+from kvclient.wire.values import NO_VERSION, Version, version_stamp_ms
 
 BATCH_KEYS: Final = 256
 """Keys that one step scans or reads. This bounds the changes that wait for the program."""
@@ -38,6 +41,8 @@ SCAN_PAUSE_S_MAX: Final = 10.0
 """A scan is followed by a pause as long as it took, up to this limit, so that scans leave time for other work."""
 RETRY_S: Final = 0.2
 """Pause before a failed step is repeated, and before a key that is due to expire is read again."""
+_CONFIRM_BYTES_MAX: Final = 32 * 1024
+"""Bytes of keys in one request for versions, which must fit into the smallest frame that a node accepts."""
 _CLOCK_S: Final = 1.0
 """Longest wait while a key has an expiry time, because the cluster's time may jump."""
 
@@ -75,20 +80,21 @@ class PrefixWatch:
         store: str,
         prefix: str,
         scan: Callable[[str], AsyncIterator[Item]],
-        read: Callable[[list[str]], Awaitable[Mapping[str, Item | KvError | None]]],
+        read: Callable[..., Awaitable[Mapping[str, Item | KvError | None]]],
         timeout_s: float,
     ) -> None:
-        """Create the watch. `scan` starts a complete scan after a key, and `read` reads keys strongly."""
+        """Create the watch. `scan` starts a complete scan after a key, and `read` is the store's `get_many`."""
         self._cluster, self._loop = cluster, cluster.loop
         self._subscriptions = Subscriptions(cluster, store, prefix)
-        self._start_scan, self._read, self._timeout_s = scan, read, timeout_s
+        self._store, self._start_scan, self._timeout_s = store, scan, timeout_s
+        self._read = partial(read, timeout=timeout_s, max_age=0)
         self._hidden = TOKENS if cluster.table.settings(store).type == "value" else ""
         self._versions: dict[str, Version] = {}
         self._expiries = _Expiries()
         self._ready: deque[KeyChange] = deque()
-        self._unread: dict[str, None] = {}
-        """The keys that need a strong read, oldest first."""
-        self._postponed: dict[str, None] = {}
+        self._unread: dict[str, bool] = {}
+        """The keys to read, oldest first, and whether their hint named an eventual write."""
+        self._postponed: dict[str, bool] = {}
         """The keys to read again at `_retry_s`."""
         self._scan: _Scan | None = None
         self._scanned_s = self._retry_s = -inf
@@ -198,12 +204,12 @@ class PrefixWatch:
             if item.version >= self._versions.get(item.key, NO_VERSION):
                 self._update(item.key, item)
             else:  # only a strong read may return a smaller version (R80)
-                self._unread[item.key] = None
+                self._unread[item.key] = False
         scan.items = items
 
     def _end_scan(self, scan: _Scan) -> None:
         # A scan omits a key that has expired by the replicas' clocks, but only a strong read makes that final (R63).
-        self._unread.update(dict.fromkeys(sorted(scan.unseen)))
+        self._unread.update(dict.fromkeys(sorted(scan.unseen), False))
         now_s = self._loop.time()
         self._scan, self._scanned_s = None, now_s + min(max(now_s - scan.started_s, RETRY_S), SCAN_PAUSE_S_MAX)
         if not self._is_synced:
@@ -219,23 +225,38 @@ class PrefixWatch:
             unread.update(self._postponed)
             self._postponed.clear()
         if self._expiries:
-            unread.update(dict.fromkeys(self._expiries.pop_due(self._now_ms())))
+            unread.update(dict.fromkeys(self._expiries.pop_due(self._now_ms()), False))
         # Hints are compared only now, because a read that was in flight when they arrived may have changed the table.
         for key in list(islice(hints, BATCH_KEYS if len(unread) < BATCH_KEYS else 0)):
             hint = hints.pop(key)
             is_news = hint != self._versions.get(key, NO_VERSION)
             if is_news and key != self._hidden and not is_queue_key(key):
-                unread[key] = None
+                unread[key] = key not in unread and version_stamp_ms(Version(hint)) != 0
         return list(islice(unread, BATCH_KEYS))
 
     async def _read_keys(self, keys: list[str]) -> None:
-        """Read keys strongly, and queue their changes. Raises the error of a key that could not be read."""
-        failure = None
-        for key, found in (await self._read(keys)).items():
+        """Read keys, and queue their changes. Raises the error of a key that could not be read."""
+        eventual = [key for key in keys if self._unread[key]]
+        sizes = accumulate(len(key.encode()) for key in eventual)
+        if eventual := [key for key, size in zip(eventual, sizes, strict=True) if size <= _CONFIRM_BYTES_MAX]:
+            await self._confirm(eventual)
+        if keys := [key for key in keys if key in self._unread]:
+            await self._read_strongly(keys)
+
+    async def _confirm(self, keys: list[str]) -> None:
+        read = partial(self._read, consistency="eventual", r=1)
+        for key, item in (await read_confirmed(self._subscriptions, read, keys)).items():
+            if item.version > self._versions.get(key, NO_VERSION):
+                del self._unread[key]
+                self._update(key, item)
+
+    async def _read_strongly(self, keys: list[str]) -> None:
+        failure, copies = None, read_quorum(self._cluster, self._store)
+        for key, found in (await self._read(keys, consistency="strong", r=copies)).items():
             del self._unread[key]
             if isinstance(found, KvError):
                 failure = found
-                self._unread[key] = None
+                self._unread[key] = False
             else:
                 self._update(key, found)
         if failure is not None:
@@ -254,7 +275,7 @@ class PrefixWatch:
         elif item is not None and item.expires_at is not None and key not in self._expiries:
             if not self._postponed:  # it is due by this client's estimate of the time, but not by the cluster's
                 self._retry_s = self._loop.time() + RETRY_S
-            self._postponed[key] = None
+            self._postponed[key] = False
 
 
 class _Expiries:

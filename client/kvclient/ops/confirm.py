@@ -1,0 +1,54 @@
+"""Reads eventual writes for a prefix watch without the Paxos round that a strong read of them needs (R108).
+
+If a quorum of a key's replicas expose the same version and hold nothing undecided, that version includes every chosen
+write, and every later quorum read sees it. This is the evidence that a complete scan accepts (R71). The value comes
+from an eventual read, which counts only if it has that version.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final
+
+from kvclient.errors import KvError
+from kvclient.item import Item
+from kvclient.net.connection import Reply
+from kvclient.ops.subscriptions import Subscriptions
+from kvclient.wire.messages import ChangedKeys
+
+WAIT_S: Final = 0.05
+"""How long the replicas have to agree. The keys on which they do not are read strongly."""
+
+Read = Callable[[list[str]], Awaitable[Mapping[str, Item | KvError | None]]]
+
+
+async def read_confirmed(subscriptions: Subscriptions, read: Read, keys: list[str]) -> dict[str, Item]:
+    """Return the items of those keys on whose version a quorum agrees. `read` makes eventual reads."""
+    until_s = asyncio.get_running_loop().time() + WAIT_S
+    replies = subscriptions.request_versions(keys, until_s)
+    found = await read(keys)
+    agreed = await _agreed_versions(replies, subscriptions.quorum, len(keys))
+    items = _matching(found, agreed)
+    if early := [key for key in agreed if key not in items]:  # the read may have preceded its replica's sync
+        items |= _matching(await read(early), agreed)
+    return items
+
+
+async def _agreed_versions(replies: list[asyncio.Future[Reply]], quorum: int, count: int) -> dict[str, bytes]:
+    """Collect replies until all `count` keys have a version that `quorum` nodes report, or none is outstanding."""
+    votes: Counter[tuple[str, bytes]] = Counter()
+    while True:
+        for reply in [future.result() for future in replies if future.done()]:
+            if isinstance(reply, ChangedKeys):
+                votes.update(reply.changes)
+        replies = [future for future in replies if not future.done()]
+        agreed = {key: version for (key, version), nodes in votes.items() if nodes >= quorum}
+        if len(agreed) == count or not replies:
+            return agreed
+        await asyncio.wait(replies, return_when=asyncio.FIRST_COMPLETED)
+
+
+def _matching(found: Mapping[str, Item | KvError | None], agreed: Mapping[str, bytes]) -> dict[str, Item]:
+    return {key: item for key, item in found.items() if isinstance(item, Item) and item.version == agreed.get(key)}
