@@ -12,12 +12,12 @@ import kvclient.sync
 
 
 @pytest.mark.slow
-def test_the_command_and_the_blocking_client_report_keys_a_marker_and_changes(real_cluster: RealCluster) -> None:
-    with kvclient.sync.connect(real_cluster.addresses, consistency="strong") as kv:
+def test_the_command_and_the_blocking_client_report_keys_a_marker_and_changes(shared_cluster: RealCluster) -> None:
+    with kvclient.sync.connect(shared_cluster.addresses, consistency="strong") as kv:
         item = kv.put("watched/a", 1)
         changes = kv.watch_prefix("watched/")
         assert [next(changes), next(changes)] == [("watched/a", item), ("", None)]
-        text, as_json = (real_cluster.start("watch", "--prefix", "watched/", *flags) for flags in ((), ("--json",)))
+        text, as_json = (shared_cluster.start("watch", "--prefix", "watched/", *flags) for flags in ((), ("--json",)))
         assert text.stdout.readline() == "watched/a\t1\n"
         assert json.loads(as_json.stdout.readline())["etag"] == item.etag
         assert json.loads(as_json.stdout.readline()) == {"synced": True}
