@@ -73,6 +73,7 @@ from scripts.benchmarks import (
     prefix_calls,
     prefix_watch,
     repair,
+    space,
     transactions,
 )
 from scripts.benchmarks.common import (
@@ -427,6 +428,7 @@ def parse() -> argparse.Namespace:
     repair.add_options(parser)
     membership.add_options(parser)
     degraded.add_options(parser)
+    space.add_options(parser)
     parser.add_argument("--gateway", action="store_true", help="compare HTTP and gRPC with kvclient and echo servers")
     parser.add_argument("--overload", action="store_true", help="measure behaviour at ten times the sustainable load")
     parser.add_argument("--transactions", action="store_true", help="measure multi-key transactions")
@@ -472,6 +474,10 @@ def main() -> None:
     if arguments.degraded_soak:
         found = uvloop.run(degraded.soak(arguments.degraded_soak))
         print_result(found, ("measure", "value"), [(name, f"{value:,.1f}") for name, value in found.items()])
+        return
+    if arguments.space:
+        samples = space.measure(arguments)
+        print_result(samples, *space.table(samples))
         return
     if arguments.healing:
         found = uvloop.run(repair.measure(arguments))

@@ -73,6 +73,13 @@ async def repair(host: str, port: int, cluster: str, begin: int, store: str, tim
     return dict((await request(host, port, cluster, m.AntiEntropyRequest(1, begin, store), timeout_s)).message.stats)
 
 
+async def compact(host: str, port: int, cluster: str, begin: int, timeout_s: float = TIMEOUT_S) -> Stats:
+    """Return the progress of a node's compaction, after starting one if `begin` is 1. Raises ProbeError."""
+    if begin and (await welcome(host, port, cluster, timeout_s)).get("version", 1) < m.MIN_VERSION_SPACE:
+        raise ProbeError(f"the node at {host}:{port} runs a release without compaction; upgrade it")
+    return dict((await request(host, port, cluster, m.CompactionRequest(1, begin), timeout_s)).message.stats)
+
+
 async def change(addresses: Iterable[tuple[str, int]], cluster: str, change_request: m.ChangeMembership) -> Stats:
     """Send a membership change or query to the first of these nodes that is serving. Raises ProbeError."""
     errors = []

@@ -27,6 +27,7 @@ from kvnode import __version__, is_compiled
 from kvnode.admin import error_text, output, target
 from kvnode.cli import bulk, everyday, faults, gateway, keys, ring, security
 from kvnode.cli.base import Command
+from kvnode.cli.compact import compact
 from kvnode.cli.hot import hot
 from kvnode.cli.init import NodeCount, init
 from kvnode.cli.lab import lab
@@ -49,7 +50,7 @@ _MESSAGE_CHARS_MAX = 1500
 
 
 SECTIONS = {
-    "Cluster": ("up", "down", "status", "hot", "repair", "init"),
+    "Cluster": ("up", "down", "status", "hot", "repair", "compact", "init"),
     "Membership": ("ring", "join", "leave", "replace", "plan", "apply", "abort"),
     "Keys": (
         "get",
@@ -125,7 +126,7 @@ def cli() -> None:
 for _commands in (keys, everyday, bulk, ring, faults, gateway, security):
     for _command in _commands.COMMANDS:
         cli.add_command(_command)
-for _command in (transact, lock, status, hot, init, repair, salvage, lab):
+for _command in (transact, lock, status, hot, init, repair, compact, salvage, lab):
     cli.add_command(_command)
 
 

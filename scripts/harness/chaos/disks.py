@@ -56,10 +56,10 @@ class SmallDisk:
     path: Path
 
     @classmethod
-    def mount(cls, path: Path) -> SmallDisk | None:
+    def mount(cls, path: Path, size_bytes: int = SMALL_DISK_BYTES) -> SmallDisk | None:
         """Mount a tmpfs at `path`. Return None if mounting is not permitted."""
         path.mkdir(parents=True, exist_ok=True)
-        command = ["mount", "-t", "tmpfs", "-o", f"size={SMALL_DISK_BYTES}", "tmpfs", str(path)]
+        command = ["mount", "-t", "tmpfs", "-o", f"size={size_bytes}", "tmpfs", str(path)]
         done = subprocess.run(command, check=False, capture_output=True)
         return None if done.returncode else cls(path)
 
