@@ -164,7 +164,7 @@ async def _reclaim(directory: Path, options: argparse.Namespace) -> list[Row]:
 
 
 async def _steady(directory: Path, options: argparse.Namespace) -> list[Row]:
-    async with _cluster(directory, gc_grace=60) as cluster:
+    async with _cluster(directory, gc_grace_s=60) as cluster:
         began_s, written, rows = time.monotonic(), 0, []
 
         async def put(key: str) -> None:

@@ -19,7 +19,7 @@ def _fill(ctx: FaultContext, name: str) -> None:
     disk = ctx.cluster.small_disk
     if disk is not None and name == ctx.cluster.tmpfs_node:
         ctx.log(f"the disk of {name} is filled beyond its reserve")
-        disk.fill(ctx.cluster.config.limits.disk_reserve_bytes // 2)
+        disk.fill(disks.SMALL_DISK_BYTES // 8)  # below the reserve, but enough for a flush that is due
     else:
         ctx.log(f"the disk of {name} is full (simulated)")
         ctx.cluster.set_disk(name, is_full=True)
