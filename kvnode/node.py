@@ -264,7 +264,7 @@ class Node:
         registers.listeners.append(self.epochs.on_change)
 
         since = writer_id(identity.node_id, since or identity.incarnation)
-        self.crdts = crdts = CrdtWrites(rpcs, registers, hlc, since, strong, recovery, replication, runtime)
+        self.crdts = crdts = CrdtWrites(rpcs, registers, disk, hlc, since, strong, recovery, replication, runtime)
         errors = rpcs.errors
         slow_requests = SlowRequestQueue(runtime, errors)
         scans = Scans(rpcs, registers, recovery, slow_requests, runtime, limits, self._send_ring)
@@ -436,6 +436,7 @@ class Node:
         self.strong.tick(now_s)
         self.rpcs.tick(now_s)
         self.recovery.tick(now_s)
+        self.eventual.tick(now_s)
         self.registers.tick(now_s)
         self.repair.tick(now_s, is_serving=self.admission.is_serving)
         self.hints.tick(now_s)

@@ -366,7 +366,9 @@ class Admission:
         if merge.action in (m.PUT, m.DELETE) and crdt_op.tag == TAG_COUNTER:
             raise BadField("setting or deleting a counter requires strong consistency")
         request.weigh(merge.content)
-        self._crdts.merge(request, placement.prefix + merge.name, placement, max(1, w), deadline_s, crdt_op)
+        key = placement.prefix + merge.name
+        if not (self._crdts.is_stuck and self._unsynced.merge_elsewhere(request, key, placement, merge)):
+            self._crdts.merge(request, key, placement, max(1, w), deadline_s, crdt_op)
 
     def _get_timestamp(self, request: Request, placement: Placement, message: m.GetTimestamp) -> None:
         self._eventual.get_timestamp(self._eventual_write(request, placement, message, 1))

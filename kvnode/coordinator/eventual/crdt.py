@@ -25,6 +25,7 @@ from kvnode.core.model.hlc import HybridClock
 from kvnode.core.model.record import entry_body, entry_version
 from kvnode.core.model.version import version_timestamp
 from kvnode.core.paxos.register import visible_body
+from kvnode.replica.disk_space import DiskSpace
 from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
 
@@ -48,6 +49,7 @@ class CrdtWrites:
         self,
         rpcs: RpcTable,
         registers: Registers,
+        disk: DiskSpace,
         hlc: HybridClock,
         since: int,
         strong: Strong,
@@ -63,6 +65,7 @@ class CrdtWrites:
         self._rpcs = rpcs
         self._peers = rpcs.peers
         self._registers = registers
+        self._disk = disk
         self._hlc = hlc
         self._since = since
         self._strong = strong
@@ -72,6 +75,11 @@ class CrdtWrites:
         self.bytes_max = 0
         """Size of the largest CRDT state produced here, including its causal metadata."""
         self.siblings_max = 0
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether the local replica rejects operations because its sync has been overdue for too long."""
+        return self._peers.health.sync_overdue and self._disk.is_write_stalled
 
     def merge(
         self, request: Request, key: bytes, placement: Placement, w: int, deadline_s: float, crdt_op: CrdtOp

@@ -35,12 +35,14 @@ from kvclient.wire.values import (
 from kvnode.cluster.rpc import EXPIRED, MOVED_S, NEXT_REPLY, Inbox, Rpc, RpcTable, Steps, Waiting, sleep
 from kvnode.cluster.validation import parse_promise, spread_version, to_key_state
 from kvnode.cluster.view import Placement
+from kvnode.coordinator.eventual.digest_reads import DigestRead
 from kvnode.coordinator.eventual.replication import PendingWrite, Replication
 from kvnode.coordinator.eventual.unsynced import UnsyncedWrites
 from kvnode.coordinator.eventual.watches import Watches
 from kvnode.coordinator.hints.handoff import Hints
 from kvnode.coordinator.request import Request, error_text
 from kvnode.coordinator.strong.commits import Commits
+from kvnode.coordinator.strong.reads import DIGESTS
 from kvnode.coordinator.strong.recovery import Recovery
 from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.model.crdt import is_crdt, join, make_overlay_entry
@@ -124,6 +126,7 @@ class Eventual:
         self._clock = runtime.clock
         self.watches = Watches(registers, runtime.timers)
         self._states_bytes = 0
+        self._digest_reads: dict[DigestRead, None] = {}
 
     # -- writes
 
@@ -338,8 +341,41 @@ class Eventual:
         elif not placement.voters.includes_at_least(self._peers.up, r):
             request.fail_no_quorum(self._peers, placement, r, is_write=False)
         else:
-            rpc = self._rpcs.begin(request)
-            rpc.run(self._read(rpc, request, key, placement, r, deadline_s))
+            self._compare_digests(request, key, placement, r, deadline_s)
+
+    def _compare_digests(self, request: Request, key: bytes, placement: Placement, r: int, deadline_s: float) -> None:
+        """Ask the other replicas for digests, unless the local state could not be the result even if they agreed."""
+        register, view = self._registers.get(key), self._peers.view
+        key_state = register.durable
+        is_unsettled = bool(register.needs_recovery or key_state.accepted_ballot) or has_write_intent(key_state)
+        if is_unsettled or placement.epoch != view.epoch or not placement.others:
+            self._read_states(request, key, placement, r, deadline_s)
+            return
+        digest = self._registers.digest(register)
+        read = DigestRead(request, key, placement, r, deadline_s, digest, view.local, self._on_digests)
+        self._digest_reads[read] = None
+        self._rpcs.batcher.send(read, placement.others, DIGESTS, (key,), len(key))
+
+    def _on_digests(self, read: DigestRead, is_agreed: bool) -> None:
+        del self._digest_reads[read]
+        register = self._registers.get(read.key)
+        if is_agreed and self._registers.digest(register) == read.digest:
+            responders = tuple([index for index in read.placement.owners if read.agreeing >> index & 1])
+            self._reply(read.request, visible_body(register.durable), responders, ())
+        else:
+            self._read_states(read.request, read.key, read.placement, read.r, read.deadline_s)
+
+    def tick(self, now_s: float) -> None:
+        """Fail the reads that are still waiting for digests at their deadline."""
+        for read in [late for late in self._digest_reads if late.deadline_s < now_s]:
+            del self._digest_reads[read]
+            read.end()
+            read.request.fail(codes.DEADLINE_EXCEEDED)
+
+    def _read_states(self, request: Request, key: bytes, placement: Placement, r: int, deadline_s: float) -> None:
+        rpc = self._rpcs.begin(request)
+        rpc.epoch = placement.epoch
+        rpc.run(self._read(rpc, request, key, placement, r, deadline_s))
 
     def watch(self, request: Request, key: bytes, placement: Placement, seen: Version, wait_s: float) -> None:
         """Reply like a local `read` once the key has a version newer than `seen`, or after `wait_s` seconds (R80).

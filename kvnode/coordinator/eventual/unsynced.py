@@ -4,6 +4,9 @@ A replica exposes only durable state (R6), so until its disk catches up it would
 previous value. The read is therefore forwarded to a replica that acknowledged the write. If none replies, or if the
 read was itself forwarded, it waits for the local disk until its deadline.
 
+A disk that hangs for long enough fills its backlog, and the replica then rejects writes. A CRDT operation needs a
+replica that accepts it (R88), so it is forwarded too.
+
 At most `KEYS_MAX` keys are tracked. Beyond that, the key that was written longest ago is read locally again.
 """
 
@@ -16,8 +19,9 @@ from typing import Final, NamedTuple
 
 from kvclient.wire import codes
 from kvclient.wire import messages as m
-from kvclient.wire.values import Version
-from kvnode.cluster.rpc import NEXT_REPLY, Rpc, RpcTable, Steps, sleep
+from kvclient.wire.values import Version, body_version
+from kvnode.cluster.rpc import NEXT_REPLY, UNSENT, Rpc, RpcTable, Steps, sleep
+from kvnode.cluster.view import Placement
 from kvnode.coordinator.request import Request
 from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Clock
@@ -100,6 +104,29 @@ class UnsyncedWrites:
                 return
         read_locally()
 
+    def merge_elsewhere(self, request: Request, key: bytes, placement: Placement, merge: m.Merge) -> bool:
+        """Forward a CRDT operation that the local replica would reject. Return False if no other one is healthy."""
+        healthy = placement.voters.members & self._peers.up & ~self._peers.avoided & ~self._peers.view.local_bit
+        if request.is_forwarded or not healthy:
+            return False
+        rpc = self._rpcs.begin(request)
+        rpc.run(self._merge(rpc, request, key, healthy.bit_length() - 1, merge))
+        return True
 
-def _forward(number: int, epoch: int, get: m.Get) -> m.Forward:
-    return m.Forward(number, get)
+    def _merge(self, rpc: Rpc, request: Request, key: bytes, target: int, merge: m.Merge) -> Steps:
+        request.may_have_effect = True
+        rpc.send((target,), request.started_s + merge.timeout_ms / 1000, _forward, merge)
+        _, reply = yield NEXT_REPLY
+        if isinstance(reply, m.ForwardReply):
+            if isinstance(reply.answer, m.ItemReply):
+                self.add(key, body_version(reply.answer.body), 1 << target)
+            reply.answer.number = request.number
+            request.reply(reply.answer)
+        elif reply is UNSENT:
+            request.fail(codes.OVERLOADED)
+        else:
+            request.reply_unknown(codes.NOT_RETRYABLE)
+
+
+def _forward(number: int, epoch: int, request: m.Get | m.Merge) -> m.Forward:
+    return m.Forward(number, request)

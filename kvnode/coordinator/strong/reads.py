@@ -60,7 +60,7 @@ _STALLED: Final = NoReply.STALLED
 Found = Result | str | Step
 """The result of a read, its error code, or its next step."""
 
-_DIGESTS: Final = RequestKind(lambda number, epoch, item: m.Read(number, epoch, item[0], m.READ_DIGEST), m.ReadBatch)
+DIGESTS: Final = RequestKind(lambda number, epoch, item: m.Read(number, epoch, item[0], m.READ_DIGEST), m.ReadBatch)
 _STATES: Final = RequestKind(lambda number, epoch, item: m.Read(number, epoch, item[0], m.READ_STATE), None)
 
 
@@ -204,7 +204,7 @@ class StrongReads:
         """Request digests from up to `count` more replicas, fastest first. Return the number of requests sent."""
         sent, others = 0, reading.placement.others
         for index in self._order(reading.placement) if count < len(others) else others:
-            if sent < count and not reading.queried >> index & 1 and self._send(reading, index, _DIGESTS):
+            if sent < count and not reading.queried >> index & 1 and self._send(reading, index, DIGESTS):
                 sent += 1
         return sent
 

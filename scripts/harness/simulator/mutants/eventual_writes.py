@@ -27,7 +27,7 @@ def batch_takes_w_of_its_first_write(patch: Patcher) -> None:
     submit = Replication.submit
 
     def mutated(replication: Replication, write: Any) -> None:
-        write.w = next((w for _, w in replication.forming), write.w)
+        write.w = next((batch.w for batch in replication.forming.values()), write.w)
         submit(replication, write)
 
     patch.setattr(Replication, "submit", mutated)

@@ -345,8 +345,8 @@ def test_reads_waiting_for_a_silent_replica_use_bounded_memory(monkeypatch: pyte
     """Otherwise many reads of one large value could fill the memory until their deadline, an hour later."""
     monkeypatch.setattr(lww, "_STATES_BYTES_MAX", 100_000)
     world = World(3)
-    put(world, bytes(10_000), 0)
-    settle(world)
+    catch(world, m.Entry)  # the digests differ, so the reads fetch the values
+    write(world, bytes(10_000), 0)
     with world.silenced(2):
         calls = [world.get("k", 0, strong=False, r=3, timeout_ms=3_600_000) for _ in range(50)]
         world.run()

@@ -9,6 +9,7 @@ from world import Call, World, name_of, received
 from kvclient.item import item_from_body
 from kvclient.wire import messages as m
 from kvnode.coordinator.eventual import unsynced
+from kvnode.storage.engine import BACKLOG_BYTES_MAX
 
 OVERDUE_S = 0.3
 
@@ -87,6 +88,27 @@ def test_a_lost_batch_stays_unknown_although_its_writes_are_then_rejected() -> N
     assert [call.outcome for call in calls] == ["unknown"] * 2
 
 
+def test_the_quorum_reads_of_a_frame_share_one_message_and_fetch_no_values() -> None:
+    """R31, R97."""
+    world = World(3)
+    burst(world, 0, [5000] * 3)
+    sent, calls = watch(world, m.Read, m.ReadBatch, m.Promise), [Call(number) for number in range(3)]
+    for call in calls:
+        world.hosts[0].node.admission.on_request(call, m.Get(call.number, name_of(f"k{call.number}"), 0, 2, 5000, 0))
+    world.run()
+    assert [call.value for call in calls] == [b"v"] * 3
+    assert [type(message) for *_, message in sent] == [m.ReadBatch] * 2
+
+
+def test_a_quorum_read_of_silent_replicas_fails_at_its_deadline() -> None:
+    world = World(3)
+    with world.silenced(1, 2):
+        call = world.get("k", 0, strong=False, r=2, timeout_ms=100)
+        world.run(0.3)
+        assert call.code == "deadline-exceeded"
+    world.run()
+
+
 # -- stand-ins
 
 
@@ -132,10 +154,14 @@ def test_no_replica_stands_in_while_all_disks_are_slow() -> None:
     assert [host.node.hints.queues.total for host in world.hosts] == [0, 0, 0]
 
 
-def test_a_counter_add_is_applied_once_while_its_coordinator_has_a_hanging_disk() -> None:
+@pytest.mark.parametrize("is_backlog_full", [False, True])
+def test_a_counter_add_is_applied_once_while_its_coordinator_has_a_hanging_disk(is_backlog_full: bool) -> None:
     """R88."""
     world = World(3, merging=("counter",))
     world.hold_disk(0)
+    if is_backlog_full:
+        acknowledged_by_stand_ins(world, 0)
+        world.hosts[0].engine.groups.backlog_bytes += BACKLOG_BYTES_MAX
     adds = [world.request(0, m.Merge, name_of("k", "counter"), 1, 5000, m.ADD, b"\x011", 0, b"") for _ in range(3)]
     world.run(OVERDUE_S)
     assert [add.kind for add in adds] == [m.ItemReply] * 3
