@@ -31,8 +31,10 @@ from kvnode.storage.pending_rows import Item, PendingRows, overlay
 from kvnode.storage.row_codec import with_checksum
 from kvnode.storage.worker import Worker
 
-SEGMENT_ROWS_MAX: Final = 65536
-"""A segment with this many distinct keys is full, because each takes about 150 bytes of memory besides its row."""
+SEGMENT_ROWS_MAX: Final = 40_000
+"""A segment with this many distinct keys is full. Each takes about 150 bytes of memory besides its row, and a step
+of sorting them pauses the event loop for up to 8 ms.
+"""
 SLICE_ROWS: Final = 256
 _SLICE_BYTES: Final = 512 * 1024
 """With `SLICE_ROWS`, this limits a slice of a checkpoint to about half a millisecond."""

@@ -24,6 +24,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, NoReturn
 
+import psutil  # type: ignore[import-untyped]
 import uvloop
 from xxhash import xxh3_64_intdigest
 
@@ -36,7 +37,7 @@ from kvnode.core.model.record import KeyState, Record
 from kvnode.local import daemon, plan, statefile
 from kvnode.server.process import SWITCH_INTERVAL_S
 from kvnode.storage.rocksdb import RocksEngine
-from scripts.benchmarks.common import fill, machine, markdown
+from scripts.benchmarks.common import cpu_s, fill, machine, markdown
 
 VALUE_BYTES = 100
 LARGE_VALUE_BYTES = 10_000
@@ -111,9 +112,10 @@ async def _model_row(config: Config) -> KeyState:
     return model
 
 
-async def _restarts_s(config: Config, keys: int, options: argparse.Namespace) -> list[float]:
-    """Return the seconds from each start of a killed node until it serves."""
-    times_s, rng = [], random.Random(0)
+async def _restarts_s(config: Config, keys: int, options: argparse.Namespace) -> dict[str, list[float]]:
+    """Return the wall and CPU seconds from each start of a killed node until it serves."""
+    times_s: dict[str, list[float]] = {"wall": [], "cpu": []}
+    rng = random.Random(0)
     with daemon.cluster(config):
         async with kvclient.connect([node.address for node in config.nodes], consistency="strong", timeout=60) as kv:
             if not all([await kv.get(_key(rng.randrange(keys))) for _ in range(100)]):
@@ -124,7 +126,8 @@ async def _restarts_s(config: Config, keys: int, options: argparse.Namespace) ->
                 await asyncio.to_thread(statefile.send_request, config.data_dir, 60, do="kill", node="n3")
                 started_s = time.perf_counter()
                 await asyncio.to_thread(statefile.send_request, config.data_dir, 600, do="restart", node="n3")
-                times_s.append(time.perf_counter() - started_s)
+                times_s["wall"].append(time.perf_counter() - started_s)
+                times_s["cpu"].append(cpu_s(psutil.Process(statefile.running(config.data_dir).nodes[-1].pid)))
     return times_s
 
 
@@ -144,7 +147,10 @@ async def measure(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
     return {
         "machine": machine(),
         "restarts_s": restarts_s,
-        "restart_ratio": statistics.median(restarts_s[options.keys]) / statistics.median(restarts_s[FEW_KEYS]),
+        "restart_ratio": {
+            clock: statistics.median(restarts_s[options.keys][clock]) / statistics.median(few_s)
+            for clock, few_s in restarts_s[FEW_KEYS].items()
+        },
         "pauses_ms": {size: {"wall": found.wall_ms, "cpu": found.cpu_ms} for size, found in pauses.items()},
     }
 
@@ -167,10 +173,11 @@ def main() -> None:
         print(json.dumps(stats))
         return
     rows = [
-        [f"Restart with {keys:,} keys", ", ".join(f"{time_s:.2f} s" for time_s in times_s)]
-        for keys, times_s in stats["restarts_s"].items()
+        [f"Restart with {keys:,} keys, {clock} time", ", ".join(f"{time_s:.2f} s" for time_s in times_s)]
+        for keys, clocks in stats["restarts_s"].items()
+        for clock, times_s in clocks.items()
     ]
-    rows.append(["Ratio of the median restarts", f"{stats['restart_ratio']:.2f}"])
+    rows += [[f"Ratio of the medians, {clock} time", f"{ratio:.2f}"] for clock, ratio in stats["restart_ratio"].items()]
     rows += [
         [f"Longest pause with {size:,}-byte values", f"{found['wall']:.1f} ms; at most {found['cpu']:.1f} ms of CPU"]
         for size, found in stats["pauses_ms"].items()
