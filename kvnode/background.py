@@ -71,10 +71,11 @@ class BackgroundTasks:
         self.streaming = Streaming(rpcs, engine, registers, acceptor, self.responder, strong, clock)
         self.reconfiguration = Reconfiguration(rpcs, epochs, identities, self.streaming, strong, runtime)
         self.txn_recovery = TxnRecovery(view, registers, transactions)
-        registers.listeners += [self.trees.on_change, self.purge.on_change, self.txn_recovery.on_change]
+        registers.listeners.append(self.trees.on_change)
+        registers.special_listeners += [self.purge.on_change, self.txn_recovery.on_change]
         self.compaction = Compaction(rpcs, engine, self.trees, clock)
         self.gap_finder = GapFinder(registers)
-        registers.listeners.append(self.gap_finder.on_change)
+        registers.special_listeners.append(self.gap_finder.on_change)
         listeners = (self.resolver, self.purge, tombstones, self.txn_recovery)
         self.rows = RowScanner(registers, runtime.rng, limits.scan_pause_s, listeners, clock.monotonic_s())
 
@@ -118,6 +119,7 @@ class BackgroundTasks:
             self._registers.has_missed = False
             self.anti_entropy.catch_up()
         self._budget.tick(now_s)
+        self.trees.tick()
         self.anti_entropy.tick(now_s)
         self.compaction.tick(now_s)
         if is_serving:

@@ -34,6 +34,7 @@ class Edits:
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
+        self._value_bytes_max: int = limits.value_bytes_max
 
     def parse(self, placement: Placement, mutate: m.Mutate) -> tuple[Edit, ...]:
         """Return the steps of a single-key mutation. Raises BadField."""
@@ -61,11 +62,12 @@ class Edits:
             raise BadField(f"unknown check {check}")
         version = _checked_version(check, etag)
         expires_at_ms = issued_at_ms + ttl_ms if ttl_ms else 0
-        if placement.store.type in TYPES and (check == CHECK_PRESENT or action in (m.TOUCH, m.PUT_KEEP_TTL)):
+        is_crdt = placement.store.type in TYPES
+        if is_crdt and (check == CHECK_PRESENT or action in (m.TOUCH, m.PUT_KEEP_TTL)):
             raise BadField(f"store {placement.store.name!r} holds CRDTs, which do not support this operation")
         if action == m.KEEP:
             return Edit(check, version, b"", 0, only_checks=True)
-        if placement.store.type in TYPES:
+        if is_crdt:
             crdt_op = self.parse_crdt_op(placement, action, content, ttl_ms, expires_at_ms)
             return Edit(check, version, b"", 0, crdt_op=crdt_op)
         if action not in (m.PUT, m.DELETE, m.ADD, m.TOUCH, m.PUT_KEEP_TTL):
@@ -103,7 +105,7 @@ class Edits:
 
     def check_content(self, content: bytes, ttl_ms: int) -> None:
         """Raise BadField unless the value's size, its content tag and the TTL are valid."""
-        if len(content) > self._limits.value_bytes_max + 1:
+        if len(content) > self._value_bytes_max + 1:
             raise BadField(f"value is too large: {len(content) - 1} bytes, limit {self._limits.value_bytes_max}")
         if content_tag(content) > TAG_JSON:
             raise BadField(f"unknown content tag {content_tag(content)}; expected 0 (bytes) or 1 (JSON)")

@@ -21,7 +21,7 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-from kvclient.wire.values import BODY_HEADER_BYTES, body_is_absent, body_version
+from kvclient.wire.values import BODY_HEADER_BYTES, Version, body_is_absent, body_version
 from kvnode.core.model.record import ENTRY_BODY_AT, KeyState, entry_version
 from kvnode.core.paxos.register import visible_body
 
@@ -57,8 +57,13 @@ def item_hash(key: bytes, state: KeyState) -> int:
     elif settled or not body:
         return 0
     else:
-        item = xxh3_64_intdigest(key + body_version(body))
-        has_value = not body_is_absent(body)
+        return record_hash(key, body_version(body), not body_is_absent(body))
+    return item | 1 if has_value else item & ~1
+
+
+def record_hash(key: bytes, version: Version, has_value: bool) -> int:
+    """Return the `item_hash` of a key that has an unsettled committed record with `version`, and no overlay entry."""
+    item = xxh3_64_intdigest(key + version)
     return item | 1 if has_value else item & ~1
 
 

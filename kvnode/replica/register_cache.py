@@ -14,13 +14,15 @@ algorithm, and skips registers with writes in flight. Eviction loses no state th
 from __future__ import annotations
 
 import heapq
-from collections import OrderedDict
+from collections import deque
 from collections.abc import Callable, Generator
 from contextlib import closing
 from itertools import islice
 from math import inf
 from operator import itemgetter
 from typing import Final
+
+from mypy_extensions import mypyc_attr
 
 from kvclient.wire.messages import MessageError
 from kvclient.wire.values import (
@@ -32,8 +34,9 @@ from kvclient.wire.values import (
     body_is_absent,
     body_tag,
 )
+from kvnode.cluster.view import RING_PREFIX
 from kvnode.config import Limits
-from kvnode.core.model.dedup import has_write_intent
+from kvnode.core.model.dedup import has_txn_state, has_write_intent
 from kvnode.core.model.record import EMPTY_KEY_STATE, ENTRY_BODY_AT, KeyState, Record
 from kvnode.core.paxos.register import Register, Verdict, make_digest, visible_body
 from kvnode.replica.deltas import Deltas
@@ -132,10 +135,11 @@ class Undecided:
         return old
 
 
+@mypyc_attr(acyclic=True)
 class CachedRegister(Register):
     """A register with the cache's bookkeeping fields."""
 
-    __slots__ = ("dirty_s", "is_dirty", "is_used", "key", "needs_recovery", "size_bytes")
+    __slots__ = ("dirty_s", "is_dirty", "is_listed", "is_used", "key", "needs_recovery", "size_bytes")
 
     def __init__(self, key: bytes, key_state: KeyState, promised: Ballot, floor: Ballot) -> None:
         Register.__init__(self, key_state, promised, floor)
@@ -143,8 +147,10 @@ class CachedRegister(Register):
         self.is_used = False
         self.is_dirty = False
         """True while the register has a commit that has not been written to disk."""
+        self.is_listed = False
+        """True while the register is in the cache's list of those that may be dirty."""
         self.dirty_s = 0.0
-        """Monotonic time at which the register became dirty."""
+        """Monotonic time at which the register entered that list."""
         self.needs_recovery = key_state.accepted_ballot
         """Non-empty if this node may have missed a chosen value, and must ask other replicas for the key (R65).
 
@@ -175,11 +181,16 @@ class Registers:
         self.owns = owns
         self._registers_max = limits.registers_max
         self._register_bytes_max = limits.register_bytes_max
-        # a plain dict can take O(n) to find its first key
-        self._cache: OrderedDict[bytes, CachedRegister] = OrderedDict()
+        self._cache: dict[bytes, CachedRegister] = {}
+        self._clock_order: deque[bytes] = deque()
+        """The cached keys in the order in which eviction examines them. Dropped keys are removed lazily."""
+        self._dropped = 0
         self._total_bytes = 0
-        self._dirty: OrderedDict[bytes, CachedRegister] = OrderedDict()
-        """The registers with an unwritten commit, oldest commit first."""
+        self._dirty: dict[bytes, CachedRegister] = {}
+        """The registers that may have an unwritten commit, oldest first.
+
+        A register stays listed when a row carries its commit, because the next commit usually follows at once.
+        """
         self._rowless: dict[bytes, set[bytes]] = {}
         """By partition, the keys that were committed before their first row reached the local disk."""
         self._restart_promise = restart_promise
@@ -190,6 +201,8 @@ class Registers:
         They are called synchronously, possibly before the row is on disk. The removal of a purged key is not a change
         (R38).
         """
+        self.special_listeners: list[OnChange] = []
+        """Like `listeners`, but not called if a change leaves a plain value; see `is_plain` (R98)."""
         self.floors = {_parse_floor_name(name): Ballot(floor) for name, floor in engine.scan_meta(_FLOORS)}
         """The purge floor of each partition that has one (R36), including floors that are still being written.
 
@@ -319,6 +332,7 @@ class Registers:
         self._total_bytes += register.size_bytes
         self._evict()  # before inserting the new register, which the caller is about to use
         self._cache[key] = register
+        self._clock_order.append(key)
         return register
 
     def commit(self, key: bytes, ballot: Ballot, record: Record) -> tuple[Register, Verdict]:
@@ -339,11 +353,12 @@ class Registers:
             self.undecided.forget(key)
             if register.needs_recovery and register.needs_recovery <= ballot:
                 register.needs_recovery = NO_BALLOT
-            if not register.is_dirty:
-                register.is_dirty = True
+            register.is_dirty = True
+            if not register.is_listed:
+                register.is_listed = True
                 register.dirty_s = self.undecided.now_s
                 self._dirty[key] = register
-            if not was_held or key in self.deltas.held:  # until the row is replaced, the old value takes space
+            if not was_held or (self.deltas.held and key in self.deltas.held):  # the old value still takes space
                 self._write(register)
             elif len(self._dirty) > _UNWRITTEN_MAX:
                 self._write_oldest(_WRITTEN_TOGETHER)
@@ -355,6 +370,9 @@ class Registers:
         """Call the change listeners."""
         for listener in self.listeners:
             listener(key, before, after)
+        if not is_plain(key, after):
+            for listener in self.special_listeners:
+                listener(key, before, after)
 
     def digest(self, register: Register) -> bytes:
         """Return the digest of a register's durable state, and cache it in the register."""
@@ -369,9 +387,7 @@ class Registers:
             self.deltas.supersede(register.key)
         if self.gaps.count:
             self.gaps.on_put(register.key, register.latest)
-        if register.is_dirty:
-            register.is_dirty = False
-            del self._dirty[register.key]
+        register.is_dirty = False
         size_bytes = _size_bytes(register.latest)
         self._total_bytes += size_bytes - register.size_bytes
         register.size_bytes = size_bytes
@@ -411,8 +427,10 @@ class Registers:
         register = self._cache.pop(key, None)
         if register is not None:
             self._total_bytes -= register.size_bytes
-            if register.is_dirty:
-                del self._dirty[key]
+            self._unlist(register)
+            self._dropped += 1
+            if self._dropped > len(self._cache):
+                self._clock_order, self._dropped = deque(self._cache), 0
         self.undecided.forget(key)
         self.deltas.supersede(key)
         self.gaps.exclude(key)  # the caller may write the row again without the cache
@@ -442,11 +460,14 @@ class Registers:
         for key in self.deltas.tick(now_s):
             self._merge_delta(key)
         before_s, left_bytes = now_s - _UNWRITTEN_S, _BYTES_PER_TICK
-        for register in list(islice(self._dirty.values(), _WRITES_PER_TICK)):
-            if register.dirty_s > before_s or left_bytes < 0:
-                return
-            left_bytes -= register.size_bytes
-            self._write(register)
+        left = _WRITES_PER_TICK
+        for register in list(islice(self._dirty.values(), _WRITTEN_TOGETHER)):
+            if register.is_dirty:
+                if register.dirty_s > before_s or left_bytes < 0 or not left:
+                    return
+                left, left_bytes = left - 1, left_bytes - register.size_bytes
+                self._write(register)
+            self._unlist(register)
 
     def _forget_rowless(self) -> None:
         """Remove the keys whose rows have reached the disk from `_rowless`. Rows are written in submission order."""
@@ -469,7 +490,14 @@ class Registers:
 
     def _write_oldest(self, count: int) -> None:
         for register in list(islice(self._dirty.values(), count)):
-            self._write(register)
+            if register.is_dirty:
+                self._write(register)
+            self._unlist(register)
+
+    def _unlist(self, register: CachedRegister) -> None:
+        if register.is_listed:
+            register.is_listed = False
+            del self._dirty[register.key]
 
     def _write(self, register: CachedRegister) -> None:
         key_state = register.latest
@@ -481,9 +509,12 @@ class Registers:
         for _ in range(_EVICT_STEPS_MAX):
             if not cache or (len(cache) < self._registers_max and self._total_bytes <= self._register_bytes_max):
                 return
-            key, register = cache.popitem(last=False)
+            key = self._clock_order.popleft()
+            register = cache.get(key)
+            if register is None:
+                continue
             if register.pins or register.is_used or register.is_dirty:
-                cache[key] = register  # second chance: move it to the back
+                self._clock_order.append(key)  # second chance: move it to the back
                 register.is_used = False
                 if register.is_dirty:
                     self._write(register)
@@ -492,6 +523,8 @@ class Registers:
                 self._forget(key, register)
 
     def _forget(self, key: bytes, register: CachedRegister) -> None:
+        del self._cache[key]
+        self._unlist(register)
         self._total_bytes -= register.size_bytes
         if register.promised > register.latest.promised:
             partition = key[:2]
@@ -510,6 +543,13 @@ def _with(
             last = key
     finally:
         scan.close()
+
+
+def is_plain(key: bytes, key_state: KeyState) -> bool:
+    """Return whether a key of a client has a committed value without an expiry, transaction state or overlay entry."""
+    committed = key_state.committed
+    is_special = key_state.overlay or is_expiring(committed.body) or has_txn_state(committed.window)
+    return not is_special and not key.startswith(RING_PREFIX)
 
 
 def is_expiring(body: bytes, at: int = 0) -> bool:

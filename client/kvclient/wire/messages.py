@@ -186,13 +186,24 @@ optionally `version` (see VERSION) and `degraded` (see `HealthUpdate`).
 
 # -- client requests, which a node may also forward
 
-PUT, DELETE, TRANSACT, ADD, REMOVE, ATOMIC, KEEP = 0, 1, 2, 3, 4, 5, 6
-TOUCH, PUT_KEEP_TTL = 7, 8
+PUT: Final = 0
+DELETE: Final = 1
+TRANSACT: Final = 2
+ADD: Final = 3
+REMOVE: Final = 4
+ATOMIC: Final = 5
+KEEP: Final = 6
+TOUCH: Final = 7
+PUT_KEEP_TTL: Final = 8
 """TOUCH changes only the expiry of an existing value. PUT_KEEP_TTL changes only the value of an existing key, and uses
 its TTL only if it creates the key (R106).
 """
-CHECK_NONE, CHECK_ETAG, CHECK_ABSENT, CHECK_PRESENT = 0, 1, 2, 3
-GET_EXPLAIN, GET_HEADER = 1, 2
+CHECK_NONE: Final = 0
+CHECK_ETAG: Final = 1
+CHECK_ABSENT: Final = 2
+CHECK_PRESENT: Final = 3
+GET_EXPLAIN: Final = 1
+GET_HEADER: Final = 2
 """Flags in the `explain` field of a read. GET_HEADER cuts the reply's body off after the content tag (R107)."""
 SCAN_VALUES, SCAN_COMPLETE, SCAN_STEPS = 1, 2, 4
 """Scan options.

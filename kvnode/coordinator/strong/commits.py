@@ -9,7 +9,6 @@ immediately.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from itertools import islice
 from typing import Final
 
@@ -41,7 +40,7 @@ class Commits:
         self._budget = budget
         self._timers = timers
         self._delay_s = limits.commit_delay_s
-        self._pending: OrderedDict[bytes, tuple[Ballot, Placement]] = OrderedDict()
+        self._pending: dict[bytes, tuple[Ballot, Placement]] = {}
         self._is_armed = False
 
     def add(self, key: bytes, ballot: Ballot, placement: Placement) -> None:
@@ -61,7 +60,7 @@ class Commits:
     def take(self, key: bytes) -> Ballot:
         """Remove and return the key's pending commit ballot to piggyback on an Accept, or NO_BALLOT."""
         pending = self._pending.pop(key, None)
-        return pending[0] if pending else NO_BALLOT
+        return NO_BALLOT if pending is None else pending[0]
 
     def flush(self) -> None:
         """Send all pending notifications now."""
@@ -112,7 +111,9 @@ class Commits:
                 placement = view.of_key(key)
             self._hints.on_send(key, placement.members)
             for index in placement.others:
-                notifications.setdefault(index, []).extend((key, ballot))
+                pairs = notifications.setdefault(index, [])
+                pairs.append(key)
+                pairs.append(ballot)
         for index, pairs in notifications.items():
             link = self._peers.nodes[index].link
             if link is not None:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from itertools import islice
 from typing import Final
 
 from kvnode.core.paxos.proposer import CachedPromise
 
 _PROMISE_BYTES: Final = 300
 """Estimated memory overhead of one cached promise, excluding its record."""
+_EVICTED_SHARE: Final = 64
+"""One in this many promises is evicted at once, because a dictionary can take O(n) to find its first key."""
 
 
 class PromiseCache:
@@ -22,17 +24,15 @@ class PromiseCache:
     def __init__(self, promises_max: int, bytes_max: int) -> None:
         self._promises_max = promises_max
         self._bytes_max = bytes_max
-        # a plain dict can take O(n) to find its first key
-        self._held: OrderedDict[bytes, tuple[CachedPromise, int]] = OrderedDict()
+        self._held: dict[bytes, CachedPromise] = {}
         self._bytes = 0
 
     def take(self, key: bytes) -> CachedPromise | None:
         """Remove and return the key's promise, or None. A promise may be used only once."""
-        held = self._held.pop(key, None)
-        if held is None:
-            return None
-        self._bytes -= held[1]
-        return held[0]
+        cached = self._held.pop(key, None)
+        if cached is not None:
+            self._bytes -= cached.size_bytes + _PROMISE_BYTES
+        return cached
 
     def clear(self) -> None:
         """Discard all promises."""
@@ -42,9 +42,8 @@ class PromiseCache:
     def keep(self, key: bytes, cached: CachedPromise) -> None:
         """Store the promise from a successful round, evicting the least recently used ones if necessary."""
         self.take(key)
-        record = cached.record
-        size_bytes = len(record.body) + len(record.window) + len(cached.overlay) + _PROMISE_BYTES
-        self._held[key] = (cached, size_bytes)
-        self._bytes += size_bytes
+        self._held[key] = cached
+        self._bytes += cached.size_bytes + _PROMISE_BYTES
         while self._held and (len(self._held) > self._promises_max or self._bytes > self._bytes_max):
-            self.take(next(iter(self._held)))
+            for oldest in list(islice(self._held, 1 + len(self._held) // _EVICTED_SHARE)):
+                self.take(oldest)

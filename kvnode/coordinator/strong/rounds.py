@@ -76,7 +76,6 @@ _ACCEPTS: Final = RequestKind(lambda number, epoch, item: m.Accept(number, epoch
 _BALLOTS_BYTES: Final = 140
 """Approximate size of the ballots and versions in one request."""
 
-# Compiled, a constant is much faster to read than a member of its enumeration.
 _WAIT: Final = Next.WAIT
 _PROPOSE: Final = Next.PROPOSE
 _CHOSEN: Final = Next.CHOSEN

@@ -22,6 +22,8 @@ from __future__ import annotations
 import struct
 from typing import ClassVar, Final
 
+from mypy_extensions import mypyc_attr
+
 from kvclient.wire.values import BALLOT_BYTES, VERSION_BYTES, Version
 from kvnode.core.model.intents import (
     CommitRecord,
@@ -75,10 +77,13 @@ The outcome records a run (try) number. No run of the transaction up to that num
 """
 
 _ENTRY: Final = struct.Struct(f">8sQQBQ{VERSION_BYTES}s")
-ENTRY_BYTES: Final = _ENTRY.size
+_pack_entry: Final = _ENTRY.pack
+_unpack_entry: Final = _ENTRY.unpack_from
+ENTRY_BYTES: Final[int] = _ENTRY.size
 NO_VERSION_PADDED: Final = Version(bytes(VERSION_BYTES))
 _ISSUED_AT: Final = BALLOT_BYTES
 _ISSUED_END: Final = BALLOT_BYTES + 8
+_unpack_issued: Final = struct.Struct(">Q").unpack_from
 _SPARE_AT: Final = BALLOT_BYTES - 8
 _SPARE_END: Final = BALLOT_BYTES - 6
 """The two high bytes of a ballot's issue number, where an ADDED outcome stores part of its sum.
@@ -89,6 +94,7 @@ _NO_TIMESTAMP: Final = bytes(8)
 _NO_SERIES: Final = bytes(8)
 
 
+@mypyc_attr(acyclic=True)
 class Completed(ValueObject):
     """The recorded outcome of an operation: APPLIED, ADDED, UNCHANGED, REFUSED or FENCED, with its
     version and times.
@@ -126,7 +132,8 @@ class Completed(ValueObject):
     @property
     def issued_ms(self) -> int:
         """When the operation was issued. For old-format entries without an issue time, this is the deadline."""
-        return int.from_bytes(self.stamped[_ISSUED_AT:_ISSUED_END], "big") or self.deadline_ms
+        issued_ms: int = _unpack_issued(self.stamped, _ISSUED_AT)[0]
+        return issued_ms or self.deadline_ms
 
 
 def completed(result: int, issued_ms: int, deadline_ms: int, version: Version = NO_VERSION_PADDED) -> Completed:
@@ -143,6 +150,7 @@ def fenced(run: int, issued_ms: int, deadline_ms: int) -> Completed:
     return completed(FENCED, issued_ms, deadline_ms, version)
 
 
+@mypyc_attr(acyclic=True)
 class DedupTable:
     """The decoded deduplication table of one record. Modify it only while building a new record, then call `encode`."""
 
@@ -169,13 +177,17 @@ class DedupTable:
         self.commit_records: dict[TxnId, CommitRecord] = {}
         """Transactions that committed with this key as primary, and whose secondaries may be unresolved (R55)."""
 
-    @classmethod
-    def decode(cls, encoded: bytes) -> DedupTable:
+    @staticmethod
+    def decode(encoded: bytes) -> DedupTable:
         """Decode the output of `encode`. Raises ValueError if it is malformed."""
-        table = cls()
+        table = DedupTable()
         if has_txn_state(encoded):
             encoded, (table.intent, table.commit_records) = split_txn_state(encoded)
-        for series, first_incomplete, sequence, result, deadline_ms, stamped in _ENTRY.iter_unpack(encoded):
+        if len(encoded) % ENTRY_BYTES:
+            raise ValueError(f"a deduplication table of {len(encoded)} bytes has an incomplete entry")
+        for at in range(len(encoded) // ENTRY_BYTES):
+            entry: tuple[bytes, int, int, int, int, bytes] = _unpack_entry(encoded, at * ENTRY_BYTES)
+            series, first_incomplete, sequence, result, deadline_ms, stamped = entry
             if result == FORGOTTEN:
                 table.forgot_until_ms, table.forgot_issued_ms = deadline_ms, sequence
                 continue
@@ -186,7 +198,7 @@ class DedupTable:
 
     def encode(self) -> bytes:
         """Encode the table as fixed-size entries, followed by any transaction state."""
-        pack, first_incomplete = _ENTRY.pack, self._first_incomplete
+        pack, first_incomplete = _pack_entry, self._first_incomplete
         entries = [
             pack(series, first_incomplete[series], sequence, entry.result, entry.deadline_ms, entry.stamped)
             for series, entries in self._series.items()
@@ -287,10 +299,14 @@ class DedupTable:
     def expire(self, ballot_ms: int) -> None:
         """Drop the outcomes whose deadline, plus any retention for late retries, is before the ballot time (R24)."""
         before_ms = ballot_ms if self.size > KEPT_LATE_MAX else ballot_ms - KEEP_AFTER_DEADLINE_MS + 1
-        for series in list(self._series):
-            for sequence, entry in list(self._series[series].items()):
-                if entry.deadline_ms < before_ms:
-                    self._forget(series, sequence)
+        expired = [
+            (series, sequence)
+            for series, entries in self._series.items()
+            for sequence, entry in entries.items()
+            if entry.deadline_ms < before_ms
+        ]
+        for series, sequence in expired:
+            self._forget(series, sequence)
         # Retries this late are reported as UNKNOWN anyway.
         if ballot_ms >= self.forgot_until_ms + KEEP_AFTER_DEADLINE_MS:
             self.forgot_until_ms = self.forgot_issued_ms = 0
@@ -352,7 +368,8 @@ def latest_intent(state: KeyState) -> Intent | None:
 
     That record may be a proposal that was not chosen.
     """
-    return decode_txn_state((state.accepted if state.accepted_ballot else state.committed).window).intent
+    encoded = (state.accepted if state.accepted_ballot else state.committed).window
+    return split_txn_state(encoded)[1].intent if has_txn_state(encoded) else None
 
 
 def has_write_intent(state: KeyState) -> bool:
@@ -360,6 +377,9 @@ def has_write_intent(state: KeyState) -> bool:
     (R56).
     """
     # The record that resolves the intent may only be accepted here.
-    tables = state.accepted.window, state.committed.window
-    intents = [split_txn_state(encoded)[1].intent for encoded in tables if has_txn_state(encoded)]
-    return any(intent is not None and intent.body for intent in intents)
+    return _has_write_intent(state.accepted.window) or _has_write_intent(state.committed.window)
+
+
+def _has_write_intent(encoded: bytes) -> bool:
+    intent = split_txn_state(encoded)[1].intent if has_txn_state(encoded) else None
+    return intent is not None and bool(intent.body)

@@ -23,7 +23,9 @@ Sources: Rystsov, "CASPaxos" (2018), sections 2.2 and 3.1 (one round trip); prot
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import ClassVar, NamedTuple
+from typing import ClassVar
+
+from mypy_extensions import mypyc_attr
 
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, body_expires_ms
 from kvnode.core.model.crdt import combine_entries
@@ -36,16 +38,32 @@ from kvnode.core.paxos import change
 from kvnode.core.quorum import Voters
 
 
-class ReplicaState(NamedTuple):
+@mypyc_attr(acyclic=True)
+class ReplicaState(ValueObject):
     """A replica's durable state of one key, as returned in a promise or by a full-state read."""
 
-    accepted_ballot: Ballot
-    accepted: Record
-    committed_ballot: Ballot
-    committed: Record
-    overlay: Entry
-    settled: bool
-    floor: Ballot
+    __slots__ = ("accepted", "accepted_ballot", "committed", "committed_ballot", "floor", "overlay", "settled")
+    __match_args__: ClassVar[tuple[str, ...]] = (
+        "accepted_ballot", "accepted", "committed_ballot", "committed", "overlay", "settled", "floor",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        accepted_ballot: Ballot,
+        accepted: Record,
+        committed_ballot: Ballot,
+        committed: Record,
+        overlay: Entry,
+        settled: bool,
+        floor: Ballot,
+    ) -> None:
+        self.accepted_ballot = accepted_ballot
+        self.accepted = accepted
+        self.committed_ballot = committed_ballot
+        self.committed = committed
+        self.overlay = overlay
+        self.settled = settled
+        self.floor = floor
 
     @property
     def greatest(self) -> tuple[Ballot, Record]:
@@ -65,6 +83,7 @@ class Next(IntEnum):
     RETRY = 4
 
 
+@mypyc_attr(acyclic=True)
 class CachedPromise(ValueObject):
     """A quorum of promises that lets a key's next round skip the prepare. It is valid once, at exactly `ballot` (R19).
 
@@ -72,7 +91,7 @@ class CachedPromise(ValueObject):
     round's acknowledgements.
     """
 
-    __slots__ = ("ballot", "overlay", "record", "record_ballot")
+    __slots__ = ("ballot", "overlay", "record", "record_ballot", "size_bytes")
     __match_args__: ClassVar[tuple[str, ...]] = ("ballot", "record", "record_ballot", "overlay")
 
     def __init__(self, ballot: Ballot, record: Record, record_ballot: Ballot, overlay: Entry) -> None:
@@ -80,6 +99,7 @@ class CachedPromise(ValueObject):
         self.record = record
         self.record_ballot = record_ballot
         self.overlay = overlay
+        self.size_bytes = len(record.body) + len(record.window) + len(overlay)
 
 
 class Round:
@@ -190,8 +210,8 @@ class Round:
                 entry = combine_entries(base.body, entry, candidate)
             elif entry_is_above(candidate, base.version):
                 return Next.RETRY
-        if base.expires_at_ms or (entry and body_expires_ms(entry_body(entry))):
-            return Next.RETRY  # The cached ballot's time is too old to evaluate expiry (R63).
+        if 0 < base.expires_at_ms <= now_ms or (entry and 0 < body_expires_ms(entry_body(entry)) <= now_ms):
+            return Next.RETRY  # The cached ballot's time may be too old to apply the expiry (R63).
         # A locked key folds no overlay entry, so acceptors need not check for unseen ones.
         if not has_txn_state(base.window):
             self.base_version = entry_version(entry) if entry else base.version
@@ -201,12 +221,14 @@ class Round:
     def _propose(self, outcome: change.Change) -> Next:
         self.record, self.results = outcome.record, outcome.results
         self.sent = True
-        self.tally = self.voters.to_accept(max([0, *[operation.min_replies for operation in self.operations]]))
+        min_replies = 0
         for operation in self.operations:
+            min_replies = max(min_replies, operation.min_replies)
             operation.was_proposed = True
             if not operation.may_be_chosen:
                 operation.may_be_chosen = True
                 self._newly_proposed.append(operation)
+        self.tally = self.voters.to_accept(min_replies)
         return Next.PROPOSE
 
     def on_accepted(self, replica: int, overlay: Entry) -> Next:
@@ -274,7 +296,11 @@ class Round:
 
 def select_base(promises: dict[int, ReplicaState]) -> tuple[Ballot, Record, bool]:
     """Return the greatest ballot in `promises`, its record, and whether that is a settled tombstone (R15)."""
-    ballot, base = max((p.greatest for p in promises.values()), key=lambda pair: pair[0])
+    ballot, base = NO_BALLOT, NO_RECORD
+    for promise in promises.values():
+        greatest, record = promise.greatest
+        if greatest > ballot:
+            ballot, base = greatest, record
     return ballot, base, any(p.settled and p.committed_ballot == ballot for p in promises.values())
 
 

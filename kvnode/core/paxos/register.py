@@ -23,6 +23,8 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
+from mypy_extensions import mypyc_attr
+
 from kvclient.wire.values import NO_BALLOT, Ballot, Version, body_version
 from kvnode.core.model import crdt
 from kvnode.core.model.dedup import has_write_intent
@@ -80,6 +82,7 @@ class Verdict(IntEnum):
     """The eventual write is older than gc_grace, and may predate a purged delete (R37)."""
 
 
+@mypyc_attr(acyclic=True)
 class Register:
     """The acceptor state of one key at one replica. Methods update `latest` and `promised`, and never do I/O."""
 
@@ -421,25 +424,22 @@ class Digest(NamedTuple):
 
 def make_digest(state: KeyState, floor: Ballot) -> bytes:
     """Encode the digest of a key's state. A flag byte selects the fields, so an idle key takes 73 bytes."""
-    flags, parts = 0, []
+    flags, fields = 0, b""
     if state.accepted_ballot:
         flags |= _ACCEPTED
-        parts += [state.accepted_ballot, state.accepted.version]
+        fields += state.accepted_ballot + state.accepted.version
     if state.committed_ballot:
         flags |= _COMMITTED | (_SETTLED if state.settled else 0)
-        parts += [state.committed_ballot, state.committed.version]
+        fields += state.committed_ballot + state.committed.version
     if state.overlay:
         flags |= _OVERLAY | entry_flags(state.overlay) << _ENTRY_SHIFT
-        parts.append(entry_version(state.overlay))
+        fields += entry_version(state.overlay)
     if floor and not flags & (_ACCEPTED | _COMMITTED):
         flags |= _FLOOR
-        parts.append(floor)
+        fields += floor
     if has_write_intent(state):
         flags |= _LOCKED
-    return bytes([flags]) + b"".join(parts)
-
-
-_PLAIN: Final = frozenset({_ACCEPTED, _COMMITTED, _ACCEPTED | _COMMITTED})
+    return flags.to_bytes(1, "big") + fields
 
 
 def digests_agree(local: bytes, other: bytes) -> bool:
@@ -449,7 +449,8 @@ def digests_agree(local: bytes, other: bytes) -> bool:
     no eventual write (overlay entry) and no purge floor. The check needs no parsing, because the greatest ballot comes
     first in a digest. It is 4 times as fast as `FastRead`, and a property test checks that the two agree.
     """
-    return local[0] == _COMMITTED and other[0] in _PLAIN and other[1:29] == local[1:29]
+    is_plain = 0 < other[0] <= _ACCEPTED | _COMMITTED
+    return local[0] == _COMMITTED and is_plain and (other == local or other[1:29] == local[1:29])
 
 
 def digest_greatest(encoded: bytes) -> Ballot:

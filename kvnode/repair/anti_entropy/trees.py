@@ -3,6 +3,11 @@
 A range is one partition of all stores with the same replication factor, so a node replicates either all of it or none.
 A node keeps trees only for its own ranges. `kvnode.core.merkle` defines the tree itself.
 
+Updates are lazy where that saves work (R98). When a commit replaces one value with another, only the two versions are
+noted, so a key that is written repeatedly is hashed once. A tree catches up before it is read or rebuilt, and while
+the node is idle. The counts of keys do not change in such a commit, and the size is updated at once. Beyond
+`LAGGING_MAX` noted keys, changes of further keys are applied immediately.
+
 A build reads a partition in slices, one per loop iteration, with pauses between them. A slice uses the cached register
 of a key if there is one, and otherwise its row. A change to a key behind the cursor is applied to the new tree too. A
 change ahead of the cursor is recorded separately, because its row may not be on disk when its slice is read; recorded
@@ -19,11 +24,14 @@ from __future__ import annotations
 import logging
 from typing import Final, NamedTuple
 
+from mypy_extensions import mypyc_attr
+
+from kvclient.wire.values import Version, body_is_absent
 from kvnode.cluster.repair_budget import RepairBudget
 from kvnode.cluster.rpc import Steps, Waiting, sleep
 from kvnode.cluster.view import View
 from kvnode.config import Config
-from kvnode.core.merkle import BITS_MAX, LEVELS, MerkleTree, item_hash, key_position, live_size
+from kvnode.core.merkle import BITS_MAX, LEVELS, MerkleTree, item_hash, key_position, live_size, record_hash
 from kvnode.core.model.record import KeyState
 from kvnode.replica.register_cache import Registers
 from kvnode.storage.engine import Engine
@@ -37,6 +45,10 @@ PAUSE_S: Final = 0.002
 
 The pause grows while client latency is raised or this node is receiving hints.
 """
+LAGGING_MAX: Final = 16_384
+"""Maximum number of keys whose latest change is not in a tree yet. Each takes about 250 bytes."""
+_IDLE_CATCH_UP: Final = 512
+"""Lagging keys that a tick applies if no change was noted since the previous tick."""
 _BARRIER_S: Final = 0.005
 _CHANGES_MAX: Final = 65_536
 _BARRIER_META: Final = "trees/barrier"
@@ -52,6 +64,17 @@ class Usage(NamedTuple):
     live_bytes: int
     """Total size of the live keys and their values."""
     tombstones: int
+
+
+@mypyc_attr(acyclic=True)
+class _Lag:
+    """The version of a key's value that its tree contains, and the current one."""
+
+    __slots__ = ("current", "in_tree")
+
+    def __init__(self, in_tree: Version, current: Version) -> None:
+        self.in_tree = in_tree
+        self.current = current
 
 
 class _Building:
@@ -96,6 +119,11 @@ class Trees:
         self.bits = max(LEVELS[0], min(BITS_MAX, per_partition.bit_length() - 1))
         self._trees: list[dict[int, MerkleTree] | None] = [None] * config.partitions
         self._building: _Building | None = None
+        self._lags: list[dict[bytes, _Lag]] = [{} for _ in self._trees]
+        """By partition, the keys whose latest change is not in its tree yet."""
+        self.lagging = 0
+        self._has_deferred = False
+        self._next_partition = 0
         self.drifted = 0
         """Number of trees that a rebuild found to differ from their rows, which indicates corruption or a bug."""
         self._owned: list[list[int]] = [[] for _ in self._trees]
@@ -104,6 +132,7 @@ class Trees:
 
     def on_epoch(self) -> None:
         """Adapt to a new ring: discard the trees of each partition whose locally replicated ranges changed."""
+        self._catch_up_all()  # while the replication factors are those under which the changes were noted
         view = self._view
         self._copies = {name.encode(): store.replicas for name, store in view.stores.items()}
         self._copies_default = self._copies[b"default"]
@@ -135,7 +164,10 @@ class Trees:
     def get(self, copies: int, partition: int) -> MerkleTree | None:
         """Return the tree of a range, or None if this node does not replicate the range or has not built the tree."""
         trees = self._trees[partition] if 0 <= partition < len(self._trees) else None
-        return trees.get(copies) if trees is not None else None
+        if trees is None:
+            return None
+        self._catch_up(partition)
+        return trees.get(copies)
 
     def values(self) -> int | None:
         """Return the number of local keys that have a value, or None until all trees are built."""
@@ -153,6 +185,7 @@ class Trees:
 
     def roots(self) -> dict[str, str]:
         """Return a combined root hash per replication factor. Nodes with the same ranges and data have equal hashes."""
+        self._catch_up_all()
         roots = dict.fromkeys(self.all_copies, 0)
         for trees in self._trees:
             for copies, tree in (trees or {}).items():
@@ -168,7 +201,7 @@ class Trees:
     # -- incremental updates
 
     def on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
-        """Apply a key's change to its tree in O(1) time (R32). Does nothing until the build of that tree starts."""
+        """Apply a key's change to its tree, now or lazily (R32). Does nothing until the build of that tree starts."""
         partition = key[0] << 8 | key[1]
         if partition >= len(self._trees):
             return  # a key that decides the next ring, which belongs to no partition
@@ -176,8 +209,10 @@ class Trees:
         is_building = building is not None and building.partition == partition
         if trees is None and not is_building:
             return
-        old, new = item_hash(key, before), item_hash(key, after)
         copies = self.replication_factor(key)
+        if trees is not None and not is_building and self._defer(trees.get(copies), partition, key, before, after):
+            return
+        old, new = item_hash(key, before), item_hash(key, after)
         if old == new or copies not in self._owned[partition]:
             return
         position, size = key_position(key), live_size(key, after)
@@ -186,6 +221,51 @@ class Trees:
             trees[copies].replace(position, old, new, grown)
         if building is not None and is_building:
             building.on_change(key, copies, position, old, new, size, grown)
+
+    def _defer(self, tree: MerkleTree | None, partition: int, key: bytes, before: KeyState, after: KeyState) -> bool:
+        """Note a change for later if it only replaces a value, and return whether it was noted.
+
+        An earlier noted change needs no attention otherwise, because the updates of a tree commute.
+        """
+        if tree is None or not (_is_plain(before) and _is_plain(after)):
+            return False
+        lags = self._lags[partition]
+        lag = lags.get(key)
+        if lag is not None and before.committed.body.startswith(lag.current):
+            lag.current = after.committed.version
+        elif lag is None and self.lagging < LAGGING_MAX:
+            lags[key] = _Lag(before.committed.version, after.committed.version)
+            self.lagging += 1
+        else:
+            return False
+        tree.live_bytes += len(after.committed.body) - len(before.committed.body)
+        self._has_deferred = True
+        return True
+
+    def tick(self) -> None:
+        """Apply some noted changes, so that the trees of an idle node are soon up to date."""
+        left = 0 if self._has_deferred else _IDLE_CATCH_UP
+        self._has_deferred = False
+        while self.lagging and left > 0:
+            self._next_partition = (self._next_partition + 1) % len(self._lags)
+            left -= self._catch_up(self._next_partition)
+
+    def _catch_up_all(self) -> None:
+        if self.lagging:
+            for partition in range(len(self._lags)):
+                self._catch_up(partition)
+
+    def _catch_up(self, partition: int) -> int:
+        """Apply the noted changes of a partition, and return their number."""
+        trees, lags = self._trees[partition], self._lags[partition]
+        if trees is None or not lags:
+            return 0
+        self._lags[partition] = {}
+        self.lagging -= len(lags)
+        for key, lag in lags.items():
+            old, new = record_hash(key, lag.in_tree, True), record_hash(key, lag.current, True)
+            trees[self.replication_factor(key)].replace(key_position(key), old, new)
+        return len(lags)
 
     # -- building from the rows
 
@@ -239,6 +319,7 @@ class Trees:
                 yield from sleep(1.0)
 
     def _replace(self, partition: int, trees: dict[int, MerkleTree]) -> None:
+        self._catch_up(partition)
         known = self._trees[partition]
         if known is not None:
             for copies, tree in trees.items():
@@ -260,3 +341,8 @@ class Trees:
     def pause_s(self) -> float:
         """Return the pause between two batches of scanned rows, which grows when the repair budget is throttled."""
         return PAUSE_S * self._budget.slowness
+
+
+def _is_plain(state: KeyState) -> bool:
+    """Return whether a key has a committed value and no overlay entry."""
+    return not state.overlay and not body_is_absent(state.committed.body)

@@ -440,12 +440,14 @@ def test_a_cached_promise_is_not_used_if_an_entry_is_based_on_a_later_change(loc
 
 @pytest.mark.parametrize(
     ("base", "local"),
-    [(record(3, expires_at_ms=MS + 10**9), NO_ENTRY), (record(3), entry(3, 1, expires_at_ms=MS + 10**9))],
+    [(record(3, expires_at_ms=MS + 1000), NO_ENTRY), (record(3), entry(3, 1, expires_at_ms=MS + 1000))],
+    ids=("record", "entry"),
 )
-def test_a_cached_promise_is_not_used_on_a_record_with_an_expiry(base: Record, local: Entry) -> None:
-    """R63: the cached ballot's time is too old to evaluate expiry."""
+def test_a_cached_promise_is_used_only_until_the_value_expires(base: Record, local: Entry) -> None:
+    """R19, R63: from then on, the cached ballot's time is too old to apply the expiry."""
+    assert make_round(operation(put())).begin_cached(cached(base=base), local, MS + 999) is PROPOSE
     round_ = make_round(operation(put()))
-    assert round_.begin_cached(cached(base=base), local, MS) is RETRY
+    assert round_.begin_cached(cached(base=base), local, MS + 1000) is RETRY
     assert not round_.sent
 
 
