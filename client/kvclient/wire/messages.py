@@ -47,7 +47,7 @@ MIN_VERSION_ENTRIES: Final = 6
 MIN_VERSION_EXPIRY: Final = 6
 """First version in which nodes accept TOUCH, PUT_KEEP_TTL, CHECK_PRESENT and an ADD with a maximum (R106)."""
 MIN_VERSION_NO_VALUES: Final = 6
-"""First version in which nodes support GET_HEADER, SCAN_HEADERS and SCAN_COUNT (R107)."""
+"""First version in which nodes support GET_HEADER, SCAN_HEADERS, SCAN_TIMESTAMPS and SCAN_COUNT (R107)."""
 MIN_VERSION_HEALTH: Final = 6
 """First version in which nodes answer `HealthProbe`, and clients accept `HealthUpdate`."""
 MIN_VERSION_CANCEL_WATCH: Final = 6
@@ -218,6 +218,8 @@ A listing of stores then also includes the stores of such keys.
 """
 SCAN_HEADERS: Final = 64
 """Scan option: with SCAN_VALUES, cut each body off after its content tag (R107)."""
+SCAN_TIMESTAMPS: Final = 256
+"""Scan option, instead of SCAN_VALUES: give each key a timestamp as in `TimestampReply`, or an empty body (R107)."""
 SCAN_COUNT: Final = 128
 """Scan option: count the keys of one partition after the other, and reply with `Counted` (R107).
 
