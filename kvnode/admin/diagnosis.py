@@ -159,6 +159,8 @@ def _disk(node: NodeStatus) -> Iterator[str]:
             f"the disk of {node['node']} is full: {size(free)} free, with a reserve of {size(reserve)}; it"
             " rejects writes until you free some space or delete keys"
         )
+        if problem := node.get("compaction", {}).get("problem"):
+            yield f"{node['node']} cannot free disk space: {problem}"
     elif 0 <= free < DISK_WARN_RESERVES * reserve:
         yield f"the disk of {node['node']} is nearly full: {size(free)} free; it rejects writes below {size(reserve)}"
 

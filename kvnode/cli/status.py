@@ -210,6 +210,8 @@ WIDE: tuple[Column, ...] = (
     ("peers", _peers),
     ("lag ms", lambda node: f"{(node.get('load') or {}).get('loop_ms', 0):.1f}"),
     ("hints", lambda node: node.get("hints", 0)),
+    ("live", lambda node: None if (live := node.get("live_bytes")) is None else size(live)),
+    ("tombstones", lambda node: None if (count := node.get("tombstones", {}).get("count")) is None else f"{count:,}"),
     ("repairs", lambda node: node.get("repairs", 0)),
     ("compared", lambda node: (node.get("anti_entropy") or {}).get("comparisons", 0)),
     ("budget", lambda node: f"{(node.get('repair_budget') or {}).get('used', 0):.0%}"),

@@ -1,9 +1,9 @@
 """Disk space of the on-disk engine: the reserve, the sizes of its files, and manual compaction (R68, R95).
 
-There are two thresholds of free space. The *floor* is what the engine's own flush and compaction may need; below it,
-nothing is written. The *reserve* lies above the floor; below it, only writes that free space are accepted. Both follow
+There are two thresholds of free space. The *working space* is what a flush and compaction may need; below it,
+nothing is written. The *reserve* is larger; below it, only writes that free space are accepted. Both follow
 the sizes of the files, which a thread measures periodically. The output of a running compaction counts as free space,
-because the floor already provides for it.
+because the working space provides for it.
 
 rocksdict releases the GIL in `compact_range`, which therefore runs on a thread without stalling the event loop. It
 keeps the GIL in `set_options`, which syncs a file, and in `live_files`, which grows with the database. Neither is used.
@@ -45,7 +45,7 @@ class SpaceMonitor:
 
     def __init__(self, path: Path, limits: Limits, groups: GroupCommitter, database: Rdict) -> None:
         self.configured_bytes = limits.disk_reserve_bytes
-        """The smallest reserve. Half of it is the smallest floor."""
+        """The smallest reserve. Half of it is the least working space."""
         self.appears_full = False
         """Set by fault injection to reject writes although there is space."""
         self._path = path
@@ -71,7 +71,7 @@ class SpaceMonitor:
         return max(self.configured_bytes, self._needs_bytes + self._sizes.margin_bytes)
 
     @property
-    def floor_bytes(self) -> int:
+    def working_bytes(self) -> int:
         """The free space below which deletes are rejected too."""
         return max(self.configured_bytes // 2, self._needs_bytes)
 
@@ -88,8 +88,8 @@ class SpaceMonitor:
 
     @property
     def has_reserve(self) -> bool:
-        """False while free disk space is below the floor."""
-        return self._groups.has_space or self._usable_bytes() >= self.floor_bytes
+        """False while free disk space is below the working space."""
+        return self._groups.has_space or self._usable_bytes() >= self.working_bytes
 
     def check(self) -> None:
         """Check the free space, unless there is plenty. The sync thread calls this for each write."""

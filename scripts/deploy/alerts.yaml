@@ -46,7 +46,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The disk of {{ $labels.instance }} is nearly full, or will be full within four hours"
-          description: Enlarge the disk, or add a node with `kvnode join`.
+          description: Delete keys, enlarge the disk, or add a node with `kvnode join`.
           runbook: docs/how-to/monitor.md#kvnodediskfilling
       - alert: KvnodeHealingStuck
         expr: kvnode_hints > 0 or kvnode_tombstones_blocked > 0 or kvnode_ring_changing == 1
