@@ -267,7 +267,7 @@ class Node:
         self.crdts = crdts = CrdtWrites(rpcs, registers, disk, hlc, since, strong, recovery, replication, runtime)
         errors = rpcs.errors
         slow_requests = SlowRequestQueue(runtime, errors)
-        scans = Scans(rpcs, registers, recovery, slow_requests, runtime, limits, self._send_ring)
+        scans = Scans(rpcs, registers, recovery, slow_requests, runtime, limits, self._send_ring, eventual)
         self.prefix_watches = PrefixWatches(rpcs, registers, runtime, limits, self._send_ring)
         self.admission = Admission(
             rpcs, strong, eventual, crdts, self.transactions, scans, Explanations(rpcs, clock),

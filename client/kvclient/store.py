@@ -648,13 +648,24 @@ class Store(Generic[V]):
             InvalidRequest: `keys` is a single string, or an argument is invalid.
             KvError: The error of the first key whose delete failed. All keys have been tried.
         """
-        listed = [key for key in unique_keys(keys) if not self._is_internal(key)]
+        listed = {key: b"" for key in unique_keys(keys) if not self._is_internal(key)}
+        await self._delete_page(consistency, w, timeout, listed)
+
+    async def _delete_page(
+        self,
+        consistency: Consistency | None,
+        w: Copies | None,
+        timeout: Seconds | None,
+        listed: key_ops.Page,
+    ) -> None:
         if not self._is_inherited("delete"):
             raise_first_error(await each(listed, partial(self.delete, consistency=consistency, w=w, timeout=timeout)))
             return
 
         def prepare(key: str) -> Call[Item]:
-            return self._delete_call(key, None, consistency, None, None, w, timeout, None, None)
+            call = self._delete_call(key, None, consistency, None, None, w, timeout, None, None)
+            key_ops.use_timestamp(call, listed[key])
+            return call
 
         raise_first_error(await self._write_many(listed, prepare))
 
@@ -690,14 +701,12 @@ class Store(Generic[V]):
         self._cluster.check_loop()
         check_prefix("a prefix", prefix)
         key_ops.check_deletable(prefix, everything=everything)
-        self._plans.for_write(consistency, None, w)
+        timestamps = not self._plans.for_write(consistency, None, w).strong and self._is_inherited("delete")
         timeout_s = self._timeout_or_default(timeout)
         is_eventual = (consistency or self._options.consistency or self._settings.consistency) == "eventual"
         check = None if is_eventual else self._strong_check(timeout_s)
-        listed = key_ops.pages(self._cluster, self._name, prefix, timeout_s, check)
-        return await key_ops.delete_pages(
-            listed, partial(self.delete_many, consistency=consistency, w=w, timeout=timeout)
-        )
+        listed = key_ops.pages(self._cluster, self._name, prefix, timeout_s, check, timestamps=timestamps)
+        return await key_ops.delete_pages(listed, partial(self._delete_page, consistency, w, timeout))
 
     async def pop(self, key: str, *, timeout: Seconds | None = None) -> Item[V] | None:  # noqa: ASYNC109
         """Delete `key` and return the item that it had. Of several concurrent callers, exactly one gets the item.

@@ -20,12 +20,13 @@ from typing import Final
 
 from kvclient.wire import codes
 from kvclient.wire import messages as m
-from kvclient.wire.values import body_without_payload
+from kvclient.wire.values import NO_VERSION, body_without_payload
 from kvnode.cluster.error_boundary import ErrorBoundary
 from kvnode.cluster.peers import Link
 from kvnode.cluster.rpc import MOVED_S, NEXT_REPLY, Rpc, RpcTable, Steps, sleep
 from kvnode.config import Limits
 from kvnode.coordinator.count import count_keys
+from kvnode.coordinator.eventual.lww import Eventual, EventualWrite
 from kvnode.coordinator.request import Request
 from kvnode.coordinator.slow_requests import SlowRequestQueue
 from kvnode.coordinator.strong.recovery import Recovery
@@ -67,13 +68,14 @@ class Scans:
 
     def __init__(
         self, rpcs: RpcTable, registers: Registers, recovery: Recovery, slow_requests: SlowRequestQueue,
-        runtime: Runtime, limits: Limits, send_ring: Callable[[Link], bool],
+        runtime: Runtime, limits: Limits, send_ring: Callable[[Link], bool], eventual: Eventual,
     ) -> None:  # fmt: skip
         """Connect the collaborators.
 
         `send_ring` sends a client the current ring unless it has it already, and returns False if that fails.
         """
         self._send_ring = send_ring
+        self._eventual = eventual
         self._rpcs = rpcs
         self._view = rpcs.peers.view
         self._registers = registers
@@ -142,7 +144,7 @@ class Scans:
 
     def _dispatch(self, request: Request, scan: m.Scan) -> None:
         if scan.store:
-            self._make_page(request, scan, frozenset())
+            self._read(request, scan, frozenset())
         elif self._check_serves(request, scan):
             self._stores.submit(request, scan)
 
@@ -154,6 +156,12 @@ class Scans:
         request.fail(codes.QUORUM_UNREACHABLE, _ELSEWHERE)
         return False
 
+    def _read(self, request: Request, scan: m.Scan, attempted: frozenset[bytes]) -> None:
+        if not scan.options & m.SCAN_COUNT:
+            self._make_page(request, scan, attempted)
+        elif self._check_serves(request, scan):
+            self._count(request, scan, attempted)
+
     def _make_page(self, request: Request, scan: m.Scan, attempted: frozenset[bytes]) -> None:
         """Build a page and reply with it.
 
@@ -161,9 +169,6 @@ class Scans:
         already been through recovery, and are not retried (R65).
         """
         if not self._check_serves(request, scan):
-            return
-        if scan.options & m.SCAN_COUNT:
-            self._count(request, scan, attempted)
             return
         with_values = scan.options & m.SCAN_VALUES
         unrecovered: list[bytes] = []
@@ -189,6 +194,8 @@ class Scans:
         if fresh := frozenset(unrecovered) - attempted:
             self._recover(request, scan, fresh, attempted)
             return
+        if scan.options & m.SCAN_TIMESTAMPS:
+            page = [(listed, self._timestamp(request, f"{scan.store}\0{listed}".encode())) for listed, _ in page]
         if more == m.MORE_AFTER_CURSOR:
             if scan.options & m.SCAN_STEPS:
                 page.append((reached.decode(), b""))
@@ -199,6 +206,12 @@ class Scans:
                 self._slow_requests.submit(request, partial(self._make_page, request, scan, attempted))
                 return
         request.reply(m.Page(request.number, page, more))
+
+    def _timestamp(self, request: Request, name: bytes) -> bytes:
+        """Return a timestamp for an eventual write of the key `name`, or empty bytes if none can be issued now."""
+        placement = self._view.of(name)
+        write = EventualWrite(request, placement.prefix + name, placement, request.started_s, 1, NO_VERSION)
+        return self._eventual.timestamp_if_clear(write)
 
     def _count(self, request: Request, scan: m.Scan, attempted: frozenset[bytes]) -> None:
         """Reply with the number of keys in one batch of work, after recovering keys as `_make_page` does (R107)."""
@@ -218,7 +231,7 @@ class Scans:
         def on_recovered(are_known: bool) -> None:
             if are_known or not scan.options & m.SCAN_COMPLETE:
                 again = partial(
-                    self._slow_requests.submit, request, partial(self._make_page, request, scan, attempted | keys)
+                    self._slow_requests.submit, request, partial(self._read, request, scan, attempted | keys)
                 )
                 self._errors.run(request, again)
             else:

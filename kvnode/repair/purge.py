@@ -13,7 +13,8 @@ any node costs only messages. A tombstone whose deduplication table may still be
 those entries expire.
 
 Before that, an ordinary round replaces an expired value with a tombstone (R63), or folds an eventual delete. It frees
-the value's space and needs only a quorum, so these keys have their own queue, which goes first.
+the value's space and needs only a quorum, so these keys have their own queue, which goes first. The other
+queue and the sweep pause during a bulk delete (`kvnode.repair.delete_bursts`).
 
 At most `purge_keys_max` keys are tracked, and at most half of them are tombstones. The others are left to
 `kvnode.repair.purge_sweep`, and after a restart the row scanner finds them again. At most `_RUNNING_MAX` are processed
@@ -39,6 +40,7 @@ from kvnode.core.model.dedup import DedupTable
 from kvnode.core.model.operation import ANCHOR, RESOLVE, Result
 from kvnode.core.model.record import ENTRY_BODY_AT, KeyState
 from kvnode.core.paxos.register import visible_body
+from kvnode.repair.delete_bursts import DeleteBursts
 from kvnode.repair.purge_sweep import INTERVAL_S, Sweep
 from kvnode.replica.register_cache import Registers, held_bytes, is_expiring
 from kvnode.runtime import Runtime
@@ -99,6 +101,7 @@ class Purge:
         self._due_values: list[tuple[float, bytes]] = []
         """Heap of the keys that hold an expiring or deleted value."""
         self._sweep = Sweep(registers, self._offer)
+        self._bursts = DeleteBursts()
         self._running_bytes = 0
         self._running = 0
         """Number of keys for which a Paxos round or an exchange of purge messages is in progress."""
@@ -119,6 +122,8 @@ class Purge:
             return  # already being purged
         if not ((committed and is_expiring(committed)) or (overlay and is_expiring(overlay, ENTRY_BODY_AT))):
             return
+        if overlay and overlay != before.overlay and body_is_absent(overlay, ENTRY_BODY_AT):
+            self._bursts.deletes += 1
         if self.has_room:
             self._noticed[key] = _holds_value(after)
         elif key not in self._known:
@@ -168,7 +173,7 @@ class Purge:
             if key not in self._known and self._is_primary(key):
                 self._known.add(key)
                 self._schedule(key, _QUIET_S, holds_value=holds_value)
-        if self.has_room:
+        if self.has_room and not self._bursts.is_in_burst(now_s):
             self._sweep.tick(now_s)
         self._go_on(now_s)
 
@@ -188,13 +193,13 @@ class Purge:
 
     def _go_on(self, now_s: float) -> None:
         """Start the purges that are due, as far as the concurrency limit and the repair budget allow."""
-        values = self._due_values
+        values, is_in_burst = self._due_values, self._bursts.is_in_burst(now_s)
         if self._view.membership.is_joint or self._view.membership.dead:
             return  # streamed data may predate the delete (R42), and a purge needs all N replicas (R35)
         for _ in range(_CHECKED_MAX):
             is_value = bool(values) and values[0][0] <= now_s and self._running_bytes < _RUNNING_BYTES_MAX
             due = values if is_value else self._due
-            if not due or due[0][0] > now_s or self._running >= _RUNNING_MAX:
+            if not due or due[0][0] > now_s or self._running >= _RUNNING_MAX or (is_in_burst and not is_value):
                 break
             key = due[0][1]
             placement = self._view.of_key(key)

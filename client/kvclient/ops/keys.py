@@ -7,21 +7,28 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Final
 
 from kvclient.errors import InvalidRequest, KvError
+from kvclient.item import Item
 from kvclient.net.connection import NodeConnection
 from kvclient.net.pool import ConnectionPool
 from kvclient.ops import scan as scans
 from kvclient.ops.batch import each
+from kvclient.ops.call import Call
 from kvclient.ops.first_error import raise_first_error
 from kvclient.ops.read import cached_or_session
 from kvclient.options import ReadPlan
 from kvclient.state.session import SessionVersions
-from kvclient.wire.messages import GET_HEADER, MIN_VERSION_NO_VALUES, SCAN_COUNT, Counted, Get, Scan
-from kvclient.wire.values import body_is_absent, body_version
+from kvclient.wire.messages import GET_HEADER, MIN_VERSION_NO_VALUES, SCAN_COUNT, Counted, Get, Scan, Write
+from kvclient.wire.values import STAMP_BYTES, body_is_absent, body_version, stamp_unpack, version_stamp_ms
 
 Exists = Callable[[str], Awaitable[bool]]
 """A strong test of whether a key exists."""
+Page = dict[str, bytes]
+"""Keys, each with a timestamp for an eventual write, or with empty bytes."""
+TIMESTAMP_AGE_MS_MAX: Final = 10_000
+"""A listed timestamp is not used beyond this age, which is well below the least gc_grace that nodes enforce (R37)."""
 
 
 async def exists(cluster: ConnectionPool, seen: SessionVersions, name: bytes, plan: ReadPlan, timeout_s: float) -> bool:
@@ -35,15 +42,26 @@ async def exists(cluster: ConnectionPool, seen: SessionVersions, name: bytes, pl
 
 
 async def pages(
-    cluster: ConnectionPool, store: str, prefix: str, timeout_s: float, check: Exists | None
-) -> AsyncIterator[list[str]]:
-    """Yield the keys under `prefix` in pages, except internal ones. With `check`, the scan is complete (R71)."""
-    async for rows in scans.headers(cluster, store, prefix, timeout_s, complete=check is not None):
+    cluster: ConnectionPool,
+    store: str,
+    prefix: str,
+    timeout_s: float,
+    check: Exists | None,
+    *,
+    timestamps: bool = False,
+) -> AsyncIterator[Page]:
+    """Yield the keys under `prefix` in pages, except internal ones. With `check`, the scan is complete (R71).
+
+    Without it, `timestamps` asks for the timestamp of each key's delete, which saves the delete one round trip.
+    """
+    async for rows in scans.headers(
+        cluster, store, prefix, timeout_s, complete=check is not None, timestamps=timestamps
+    ):
         if check is None:
-            yield [key for key, _ in rows]
+            yield dict(rows)
             continue
         found = raise_first_error(await each([key for key, header in rows if not header], check))
-        yield [key for key, header in rows if header or found[key]]
+        yield {key: b"" for key, header in rows if header or found[key]}
 
 
 async def count(cluster: ConnectionPool, store: str, prefix: str, timeout_s: float, check: Exists | None) -> int:
@@ -93,7 +111,19 @@ def check_deletable(prefix: str, *, everything: bool) -> None:
         raise InvalidRequest("an empty prefix would delete every key of the store: pass everything=True to confirm")
 
 
-async def delete_pages(listed: AsyncIterator[list[str]], delete: Callable[[list[str]], Awaitable[None]]) -> int:
+def use_timestamp(call: Call[Item], stamp: bytes) -> None:
+    """Give an eventual delete that has not been sent its timestamp from the listing, if that is still suitable.
+
+    The replica issued it without the client's token, so it must be above all that the client has seen of the key (R50).
+    """
+    message, link = call.message, call.link
+    if len(stamp) == STAMP_BYTES and isinstance(message, Write) and link is not None:
+        version, _ = stamp_unpack(stamp)
+        if version > message.token and link.server_ms(call.began_s) - version_stamp_ms(version) < TIMESTAMP_AGE_MS_MAX:
+            message.stamp = stamp
+
+
+async def delete_pages(listed: AsyncIterator[Page], delete: Callable[[Page], Awaitable[None]]) -> int:
     """Delete each page of keys while the next one is being listed, and return the number of keys."""
     total = 0
     page = await anext(listed, None)

@@ -35,6 +35,7 @@ from kvclient.wire.messages import (
     SCAN_COMPLETE,
     SCAN_HEADERS,
     SCAN_STEPS,
+    SCAN_TIMESTAMPS,
     SCAN_UNDECIDED,
     SCAN_VALUES,
     Failed,
@@ -94,13 +95,14 @@ async def pages(
 
 
 async def headers(
-    cluster: ConnectionPool, store: str, prefix: str, timeout_s: float, *, complete: bool
+    cluster: ConnectionPool, store: str, prefix: str, timeout_s: float, *, complete: bool, timestamps: bool = False
 ) -> AsyncIterator[list[_Row]]:
     """Yield pages of the keys under `prefix` without their values, leaving out internal keys (R107).
 
-    In a complete scan, a key with an empty header needs a strong read. Otherwise all headers are empty.
+    In a complete scan, a key with an empty header needs a strong read. Otherwise all headers are empty, except
+    that with `timestamps` a node may put a timestamp for an eventual write in their place.
     """
-    options = SCAN_VALUES | SCAN_HEADERS | SCAN_COMPLETE if complete else 0
+    options = SCAN_VALUES | SCAN_HEADERS | SCAN_COMPLETE if complete else SCAN_TIMESTAMPS if timestamps else 0
     listing = _Scan(cluster, store, prefix, options, None, timeout_s, cluster.table.settings(store).type != "value")
     async for rows in listing.rows(""):
         yield listing.listed(rows)

@@ -163,6 +163,13 @@ class Eventual:
             rpc = self._rpcs.begin(write.request)
             rpc.run(self._when_clear(rpc, write, self._reply_timestamp))
 
+    def timestamp_if_clear(self, write: EventualWrite) -> bytes:
+        """Return what `get_timestamp` would reply with, or empty bytes if it would have to wait (R107)."""
+        if not self._is_clear(write.key, write.token):
+            return b""
+        version, is_absent = self._stamp(write, self._registers.get(write.key).latest)
+        return stamp_pack(version, is_absent)
+
     def _stamp_and_submit(self, write: EventualWrite) -> None:
         version, is_absent = self._stamp(write, self._registers.get(write.key).latest)
         write.assign(version, is_absent)
