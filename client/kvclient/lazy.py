@@ -20,7 +20,8 @@ from typing import Any, NoReturn, Self
 from kvclient.errors import KvError, NotConnected
 from kvclient.ops.lock_handle import Lock
 from kvclient.options import store_prefix
-from kvclient.store import NOT_PICKLED, Store
+from kvclient.store import Store
+from kvclient.store_base import NOT_PICKLED
 
 _CLOSED = "the client is closed: connect again"
 
