@@ -142,7 +142,7 @@ async def measure(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
         for node in config.nodes:
             await _write(config.data_dir / node.id / "rows", config, _rows(config, model, keys, VALUE_BYTES), small)
         restarts_s[keys] = await _restarts_s(config, keys, options)
-    await _write(folder / "large", config, _rows(config, model, options.keys // 20, LARGE_VALUE_BYTES), large)
+        await _write(folder / f"large-{keys}", config, _rows(config, model, keys // 20, LARGE_VALUE_BYTES), large)
     pauses = {VALUE_BYTES: small, LARGE_VALUE_BYTES: large}
     return {
         "machine": machine(),

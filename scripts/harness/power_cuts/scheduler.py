@@ -21,6 +21,7 @@ class Timer:
         self.callback = None
 
     def __call__(self) -> None:
+        """Run the callback, unless it was cancelled."""
         if self.callback is not None:
             self.callback()
 
