@@ -5,11 +5,11 @@
 A line that names a store goes to that store, and other lines go to the job's store. Values keep their original expiry
 time (to within milliseconds for siblings and other eventual writes). Lines that have already expired are skipped.
 
-Lines are read in file order, with up to `concurrency` writes in flight. Lines with the same key are written one after
-another, so the last one wins. A write that fails with a transient error, such as a node dying, is retried with the same
-operation id until `timeout`, or for only `NO_QUORUM_RETRY_S` if there is definitely no quorum. The line then counts as
-rejected or unknown, and the import stops unless `keep_going` is set. The checkpoint does not advance past that line, so
-the next run retries it.
+Lines are read in file order, by `concurrency` workers that have about `BYTES_IN_FLIGHT_MAX` in flight at most. Lines
+with the same key are written one after another, so the last one wins. A write that fails with a transient error, such
+as a node dying, is retried until `timeout`, or for only `NO_QUORUM_RETRY_S` if there is definitely no quorum. A strong
+write that may have been applied keeps its operation id. The line then counts as rejected or unknown, and the import
+stops unless `keep_going` is set. The checkpoint does not advance past that line, so the next run retries it.
 """
 
 from __future__ import annotations
@@ -25,12 +25,15 @@ from functools import lru_cache, partial
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
+import uvloop
 import xxhash
 
 import kvclient
 from kvclient import Consistency, Kv, OperationId, Store, Ttl
 from kvclient.client import CONNECT_TIMEOUT_S
 from kvclient.errors import InvalidRequest, KvError, OutcomeUnknown, QuorumUnreachable
+from kvclient.operation_ids import parse_operation_id
+from kvclient.ops.batch import BYTES_IN_FLIGHT_MAX
 from kvnode.admin import error_text, output, probe
 from kvnode.admin.advice import warn_if_unknown_store
 from kvnode.admin.target import Target
@@ -145,7 +148,7 @@ class Report:
 def run_import(job: ImportJob, target: Target) -> Report:
     """Import a file and return the report. Raises InvalidRequest, ConfigError or NotConnected if it cannot start."""
     with opened(job.file) as file:
-        return asyncio.run(_import(job, target, file))
+        return uvloop.run(_import(job, target, file))
 
 
 @contextmanager
@@ -240,7 +243,7 @@ class Importer:
         source = source if isinstance(source, Input) else formats.backup_lines(source, LINE_BYTES_MAX)
         self._job = job
         self._kv = kv
-        self._store = lru_cache(STORES_MAX)(partial(kv.store, consistency=job.consistency))
+        self._store = lru_cache(STORES_MAX)(partial(kv.store, consistency=job.consistency, timeout=job.timeout))
         self._checkpoint = progress
         self._is_strong = job.consistency == "strong"
         self._entries = source.entries
@@ -254,7 +257,10 @@ class Importer:
         """What to do about the invalid entry at `_bad_at`."""
         self._failed_at = 0
         self._bad_at = 0
-        self._last_of_key: dict[tuple[str, str], asyncio.Event] = {}
+        self._turns: dict[tuple[str, str], list[asyncio.Future[None]]] = {}
+        """For each key that is being written, the later lines with that key that wait for their turn."""
+        self._bytes = 0
+        self._has_room = asyncio.Event()
         self._is_stopping = False
         self.report = Report(job.store, before=-progress.bad, bad=progress.bad, format=source.format, unit=source.unit)
 
@@ -289,7 +295,12 @@ class Importer:
             self.report.remedy = "run the same command again to resume"
 
     async def _work(self) -> None:
-        while not self._is_stopping and (entry := self._next()) is not None:
+        while True:
+            while self._bytes >= BYTES_IN_FLIGHT_MAX:
+                self._has_room.clear()
+                await self._has_room.wait()
+            if self._is_stopping or (entry := self._next()) is None:
+                return
             previous, self._last_read = self._last_read, entry.number
             try:
                 line = self._parse(entry)
@@ -325,28 +336,56 @@ class Importer:
     async def _write_in_order(self, line: jsonl.Line) -> None:
         """Write a line after the previous line with the same key has finished."""
         name = line.store or self._job.store, line.key
-        before, mine = self._last_of_key.get(name), asyncio.Event()
-        self._last_of_key[name] = mine
+        size = len(line.value) + sum(map(len, line.older))
+        self._bytes += size
+        turns = self._turns.get(name)
+        if turns is None:
+            self._turns[name] = turns = []
+        else:
+            turns.append(asyncio.get_running_loop().create_future())
+            await turns[-1]  # only the end of the whole import cancels this
         try:
-            if before is not None:
-                await before.wait()
             await self._write(line)
         finally:
-            mine.set()
-            if self._last_of_key[name] is mine:
-                del self._last_of_key[name]
+            if not turns:
+                del self._turns[name]
+            elif not (turn := turns.pop(0)).done():
+                turn.set_result(None)
+            self._bytes -= size
+            if self._bytes < BYTES_IN_FLIGHT_MAX:
+                self._has_room.set()
 
     async def _write(self, line: jsonl.Line) -> None:
         store = self._store(line.store or self._job.store)
         if line.older and store.type != "siblings":
             raise InvalidRequest(f"store {store.name!r} does not support siblings; set its type in the cluster file")
-        # Resending a sibling would duplicate it, so each attempt uses new operation ids and replaces the existing
-        # value.
-        shared_id = None if line.older else self._kv.new_operation_id(timeout=self._job.timeout)
-        if await self._retry(partial(self._try, store, line, shared_id)):
-            self.report.stores[store.name] = self.report.stores.get(store.name, 0) + 1
+        began, failure = time.monotonic(), None
+        # The usual line needs no operation id in advance, because no expiry depends on its issue time.
+        if not line.older and not line.expires_ms:
+            try:
+                await self._put(store, line, line.value, {"ttl": _ttl(line, 0)})
+            except KvError as error:
+                failure = error
+            else:
+                self._count_written(store)
+                return
+        shared_id: OperationId | None = None
+        if isinstance(failure, OutcomeUnknown) and failure.operation_id:
+            shared_id = parse_operation_id(failure.operation_id)
+        elif not line.older:
+            # Resending a sibling would duplicate it, so each attempt at siblings has new ids and replaces the value.
+            try:
+                shared_id = self._kv.new_operation_id(timeout=self._job.timeout)
+            except KvError as error:  # no node is connected
+                raise (failure or error) from None
+        if await self._retry(partial(self._try, store, line, shared_id), began, failure):
+            self._count_written(store)
         else:
             self.report.expired += 1
+
+    def _count_written(self, store: Store) -> None:
+        stores, name = self.report.stores, store.name
+        stores[name] = stores.get(name, 0) + 1
 
     async def _try(self, store: Store, line: jsonl.Line, shared_id: OperationId | None, left_s: float) -> bool:
         """Make one attempt to write a line's values. Return False if the line has expired.
@@ -368,26 +407,30 @@ class Importer:
             await self._put(store, line, value, options)
         return True
 
-    async def _put(self, store: Store, line: jsonl.Line, value: Any, options: dict[str, Any]) -> None:
-        await store.put(line.key, value, **options)
+    def _put(self, store: Store, line: jsonl.Line, value: Any, options: dict[str, Any]) -> Awaitable[object]:
+        return store.put(line.key, value, **options)
 
-    async def _retry(self, operation: Callable[[float], Awaitable[Any]]) -> Any:
-        """Retry `operation` until it succeeds or time runs out. Raises OutcomeUnknown if an attempt may
-        have applied.
+    async def _retry(
+        self, operation: Callable[[float], Awaitable[Any]], began: float, failure: KvError | None = None
+    ) -> Any:
+        """Retry `operation` until it succeeds or time runs out. Raises OutcomeUnknown if an attempt may have applied.
+
+        The time counts from `began`. If an attempt has already been made, `failure` is its error.
         """
-        began = time.monotonic()
         give_up = began + self._job.timeout
         unknown: KvError | None = None
         while True:
+            if failure is not None:
+                unknown = failure if failure.outcome == "unknown" else unknown
+                if unknown is None and isinstance(failure, QuorumUnreachable):
+                    give_up = min(give_up, began + NO_QUORUM_RETRY_S)
+                if not failure.retryable or time.monotonic() + PAUSE_S >= give_up:
+                    raise (unknown or failure) from None
+                await asyncio.sleep(PAUSE_S)
             try:
                 return await operation(max(PAUSE_S, give_up - time.monotonic()))
             except KvError as error:
-                unknown = error if error.outcome == "unknown" else unknown
-                if unknown is None and isinstance(error, QuorumUnreachable):
-                    give_up = min(give_up, began + NO_QUORUM_RETRY_S)
-                if not error.retryable or time.monotonic() + PAUSE_S >= give_up:
-                    raise (unknown or error) from None
-            await asyncio.sleep(PAUSE_S)
+                failure = error
 
     # -- recording the result of a line
 

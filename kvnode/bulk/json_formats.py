@@ -93,6 +93,8 @@ class JsonReader:
 
     def _parse_line(self, raw: bytes) -> Line | None:
         json_stream.check_line_size(raw, self._value_bytes_max)
+        if usual := jsonl.parse_usual(raw):
+            return usual
         fields, text = jsonl.parse_fields(raw)
         line = jsonl.parse_line(fields, text)
         if "etag" in fields:

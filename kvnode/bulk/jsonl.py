@@ -40,6 +40,9 @@ VALUE_BYTES_MAX = 64 << 20
 _NAMES_SHOWN_MAX = 8
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
+_PLAIN_TEXT = r'"([^"\\\x00-\x1f]*+)"'
+_usual_head = re.compile(rf'\{{(?:"store": ?{_PLAIN_TEXT}, ?)?"key": ?{_PLAIN_TEXT}, ?"(value|base64)": ?').match
+_usual_tail = re.compile(rf'(, ?"expires_at": ?null)?(?:,"created_at":{_PLAIN_TEXT})?\}}\r?\n?').fullmatch
 _space = re.compile(r"[ \t\n\r]*").match
 
 
@@ -106,7 +109,26 @@ def _reject_constant(name: str) -> None:
 
 def parse(raw: bytes) -> Line | None:
     """Parse one import line. Return None for a blank line or a backup's header or summary. Raises InvalidRequest."""
-    return parse_line(*parse_fields(raw)) if raw.strip() else None
+    return parse_usual(raw) or (parse_line(*parse_fields(raw)) if raw.strip() else None)
+
+
+def parse_usual(raw: bytes) -> Line | None:
+    """Parse a valid line that is laid out like those of an export or a backup and has no expiry time, in one pass.
+
+    Return None for any other line. This takes a fraction of the time of `parse_fields` and `parse_line`.
+    """
+    try:
+        text = raw.decode()
+        if (head := _usual_head(text)) is None:
+            return None
+        store, key, field = head.groups("")
+        written, end = raw_json_at(text, head.end())
+        if (tail := _usual_tail(text, end)) is None or (field == "base64" and written[0] != '"'):
+            return None
+        value = written if field == "value" else base64.b64decode(written[1:-1], validate=True)
+    except ValueError:  # includes InvalidRequest; the general parser reports the error
+        return None
+    return Line(key, value, store, NEVER if tail[1] else None)
 
 
 def parse_line(fields: dict[str, Any], text: str) -> Line | None:

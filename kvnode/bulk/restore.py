@@ -8,6 +8,7 @@ own.
 from __future__ import annotations
 
 import os
+import time
 from contextlib import closing, suppress
 from itertools import islice
 from pathlib import Path
@@ -128,14 +129,16 @@ class _Restorer(Importer):
         # Siblings take several writes, so replace a partial set of them, but never another client's value.
         if line.older:
             store = self._store(line.store)
-            found = await self._retry(lambda left_s: store.get(line.key, timeout=left_s))
+            found = await self._retry(lambda left_s: store.get(line.key, timeout=left_s), time.monotonic())
             if found is not None and not set(_item_values(found)) <= set(_line_values(line)):
                 return
         await super()._write(line)
 
     async def _put(self, store: Store, line: Line, value: Any, options: dict[str, Any]) -> None:
-        with suppress(EtagMismatch):
+        try:
             await store.put(line.key, value, create=not line.older, **options)
+        except EtagMismatch:
+            return
 
 
 def _item_values(item: Item) -> list[bytes]:
