@@ -8,8 +8,9 @@ None (reply normally). The nodes' clocks are frozen, except for changes to `cloc
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
 import pytest
@@ -252,3 +253,26 @@ async def kv(cluster: ScriptedCluster) -> kvclient.Kv:
 @pytest.fixture
 def make_cluster() -> type[ScriptedCluster]:
     return ScriptedCluster
+
+
+@pytest.fixture
+def served(make_cluster: Any) -> Iterator[Any]:
+    """A scripted cluster that runs on its own thread."""
+    loop = asyncio.new_event_loop()
+    thread = threading.Thread(target=loop.run_forever)
+    thread.start()
+
+    def run(work: Any) -> Any:
+        return asyncio.run_coroutine_threadsafe(work, loop).result()
+
+    async def made() -> Any:
+        return make_cluster()
+
+    cluster = run(made())
+    cluster.loop = loop
+    run(cluster.start())
+    yield cluster
+    run(cluster.close())
+    loop.call_soon_threadsafe(loop.stop)
+    thread.join()
+    loop.close()

@@ -178,3 +178,25 @@ def test_an_invalid_line_is_rejected_with_the_reason(raw: bytes, message: str) -
 
 def test_a_utf8_byte_order_mark_is_ignored() -> None:
     assert jsonl.parse(b'\xef\xbb\xbf{"key": "k", "value": 1}') == jsonl.Line("k", RawJson("1"))
+
+
+@given(
+    st.sampled_from(["", '"store":"s",', '"store": "", ', '"store":"\\u0041",', '"store":1,']),
+    st.sampled_from(['"k"', '"é"', '"a\\"b"', '"\t"', "1"]),
+    st.sampled_from(["value", "base64", "json"]),
+    st.sampled_from(['"QQ=="', '"Q\\u0051=="', '"é"', "[1, {}]", "1.50", "1234", " 1", "NaN", '"\\ud800"', ""]),
+    st.sampled_from(["", ',"expires_at":null', ', "expires_at": null,"created_at":"x"', ',"value":2', ',"x":1']),
+    st.sampled_from(["}", "}\n", "}\r\n", "}}", ""]),
+)
+def test_the_one_pass_parser_agrees_with_the_general_one(
+    store: str, key: str, field: str, value: str, more: str, end: str
+) -> None:
+    raw = f'{{{store}"key":{key},"{field}":{value}{more}{end}'.encode()
+    assert jsonl.parse_usual(raw) is None or jsonl.parse_usual(raw) == jsonl.parse_line(*jsonl.parse_fields(raw))
+
+
+@pytest.mark.parametrize("value", [b"\xff", {"a": [1]}])
+def test_an_exported_line_is_parsed_in_one_pass(value: object) -> None:
+    found = item("k", value)
+    raw = jsonl.dump(found, jsonl.json_text(found), store="s", explicit_expiry=True).encode()
+    assert jsonl.parse_usual(raw) == jsonl.parse_line(*jsonl.parse_fields(raw)) is not None

@@ -10,7 +10,7 @@ import os
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any
@@ -20,28 +20,6 @@ import pytest
 import kvclient
 import kvclient.sync
 from kvclient.wire import messages as m
-
-
-@pytest.fixture
-def served(make_cluster: Any) -> Iterator[Any]:
-    """A scripted cluster that runs on its own thread."""
-    loop = asyncio.new_event_loop()
-    thread = threading.Thread(target=loop.run_forever)
-    thread.start()
-
-    def run(work: Any) -> Any:
-        return asyncio.run_coroutine_threadsafe(work, loop).result()
-
-    async def made() -> Any:
-        return make_cluster()
-
-    cluster = run(made())
-    run(cluster.start())
-    yield cluster
-    run(cluster.close())
-    loop.call_soon_threadsafe(loop.stop)
-    thread.join()
-    loop.close()
 
 
 def test_every_call_has_a_working_blocking_form(served: Any) -> None:

@@ -1,0 +1,54 @@
+"""Batches of single-key calls: their limits, failures and cancellation."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import kvclient
+from kvclient.ops import batch
+from kvclient.wire import messages as m
+
+
+async def held(cluster: Any, kv: kvclient.Kv, call: Any) -> asyncio.Future[Any]:
+    """Start a batch whose writes get no reply, and wait until the nodes have all that it sends."""
+    cluster.everywhere(lambda message: cluster.nodes[0].HOLD if type(message) is m.Mutate else None)
+    task = asyncio.ensure_future(call)
+    await asyncio.sleep(0)
+    await kv.status()
+    return task
+
+
+async def test_a_batch_starts_no_task_and_limits_its_requests(cluster: Any, kv: kvclient.Kv) -> None:
+    before = asyncio.all_tasks()
+    task = await held(cluster, kv, kv.put_many({f"k{n}": n for n in range(200)}, consistency="strong"))
+    assert len(cluster.requests(m.Mutate)) == batch.IN_FLIGHT_MAX
+    assert asyncio.all_tasks() - before == {task}
+    series = kv._cluster.series
+    task.cancel()
+    await asyncio.wait((task,))
+    assert kv._cluster.series is not series, "the cancelled writes stay incomplete (R23)"
+    cluster.nodes[0].release()
+    await kv.status()
+    assert len(cluster.requests(m.Mutate)) == batch.IN_FLIGHT_MAX
+
+
+async def test_a_batch_limits_its_bytes_in_flight(cluster: Any, kv: kvclient.Kv) -> None:
+    value = bytes(128 * 1024)
+    task = await held(cluster, kv, kv.put_many({f"k{n}": value for n in range(40)}, consistency="strong"))
+    assert len(cluster.requests(m.Mutate)) == batch.BYTES_IN_FLIGHT_MAX // len(value)
+    for node in cluster.nodes:
+        node.release()
+    assert all(item.value == value for item in (await task).values())
+
+
+async def test_each_key_of_a_batch_has_its_own_outcome_and_retries(cluster: Any, kv: kvclient.Kv) -> None:
+    await kv.put("taken", 0, consistency="strong")
+    node = cluster.primary("k")
+    node.rule = lambda message: node.DROP if message.name == b"default\0k" else None
+    written = await kv.put_many({"k": 1, "": 2, "taken": 3, "j": {4}, "i": 5}, create=True)
+    kinds = [kvclient.Item, kvclient.InvalidRequest, kvclient.EtagMismatch, kvclient.InvalidRequest, kvclient.Item]
+    assert [type(result) for result in written.values()] == kinds
+    found = await kv.get_many(["i", "k", "j"], consistency="strong")
+    assert list(found.items()) == [("i", written["i"]), ("k", written["k"]), ("j", None)]
+    assert not kv._cluster.series._open

@@ -1,0 +1,204 @@
+"""Hedged requests and routing around a sick node (R104, R105)."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+import kvclient
+from kvclient.net import connection, hedging
+from kvclient.wire import messages as m
+
+
+@pytest.fixture
+async def hedger(cluster: Any) -> kvclient.Kv:
+    """A client that hedges after the shortest delay."""
+    kv: kvclient.Kv = await cluster.connect(hedges=True)
+    for link in kv._cluster.links.values():
+        for _ in range(hedging.SAMPLES_MIN):
+            link.read_latency.note(0.0)
+            link.write_latency.note(0.0)
+    kv._cluster.router.tick()
+    return kv
+
+
+def hold(node: Any, *kinds: type[m.Message]) -> None:
+    node.rule = lambda message: node.HOLD if type(message) in kinds else None
+
+
+def others(cluster: Any, key: str = "k") -> list[Any]:
+    return [node for node in cluster.nodes if node is not cluster.primary(key)]
+
+
+async def everywhere_held(cluster: Any, call: Any) -> asyncio.Future[Any]:
+    """Start a strong write, and wait until each node holds an attempt of it."""
+    for node in cluster.nodes:
+        hold(node, m.Mutate)
+    task = asyncio.ensure_future(call)
+    for node in cluster.nodes:
+        await node.received(1, m.Mutate)
+    return task
+
+
+async def report(kv: kvclient.Kv, node: Any, cause: str) -> None:
+    for peer in node.peers:
+        peer.send(m.HealthUpdate(cause))
+    while kv._cluster.links[node.name].degraded != cause:
+        await kv._cluster.wait_for_change(5)
+
+
+async def test_an_overdue_strong_write_is_repeated_under_its_id_and_applied_once(
+    cluster: Any, hedger: kvclient.Kv
+) -> None:
+    hold(cluster.primary("k"), m.Mutate, m.Get)
+    assert (await hedger.add("k", 1)).value == 1
+    assert len({(request.series, request.sequence) for request in cluster.requests(m.Mutate)}) == 1
+    assert (await hedger.get("k", consistency="strong")).value == 1
+    cluster.primary("k").release()
+    assert (await hedger.get("k", consistency="strong")).value == 1
+
+
+@pytest.mark.parametrize("overdue", [m.GetTimestamp, m.Write])
+async def test_a_hedged_eventual_write_has_one_version_and_is_read_back(
+    cluster: Any, hedger: kvclient.Kv, overdue: type[m.Message]
+) -> None:
+    primary = cluster.primary("k")
+    hold(primary, overdue)
+    item = await hedger.put("k", 1)
+    assert hedger._cluster.router.pick(b"default\0k").name != primary.name
+    primary.release()
+    await hedger.status()
+    assert len({request.stamp for request in cluster.requests(m.Write)}) == 1
+    assert await hedger.get("k") == item
+
+
+async def test_a_write_that_cannot_be_repeated_is_not_hedged(make_cluster: Any) -> None:
+    cluster = make_cluster(merging=("counter",))
+    await cluster.start()
+    try:
+        kv = await cluster.connect(hedges=True)
+        for node in cluster.nodes:
+            hold(node, m.Write, m.Merge)
+        calls = asyncio.gather(kv.put("k", 1, exactly_once=False), kv.store("counter").add("k", 1))
+        while len(cluster.requests(m.Write, m.Merge)) < 2:
+            await asyncio.sleep(0.001)
+        for link in kv._cluster.links.values():
+            for _ in range(200):
+                link._check_overdue()
+        await kv.status()
+        assert len(cluster.requests(m.Write, m.Merge)) == 2
+        for node in cluster.nodes:
+            node.release()
+        await calls
+    finally:
+        await cluster.close()
+
+
+async def test_an_earlier_attempt_that_was_applied_ends_the_call(cluster: Any, hedger: kvclient.Kv) -> None:
+    task = await everywhere_held(cluster, hedger.put("k", 1, consistency="strong"))
+    cluster.primary("k").release()
+    assert (await task).value == 1
+
+
+@pytest.mark.parametrize("call", ["conflict", "delete"])
+async def test_an_earlier_attempt_that_changed_nothing_does_not_end_the_call(
+    cluster: Any, hedger: kvclient.Kv, call: str
+) -> None:
+    """R23: the nodes have not recorded it, so a later attempt could take effect after the call has returned."""
+    work = hedger.delete("k", consistency="strong") if call == "delete" else hedger.put("k", 1, etag="AAAA")
+    task = await everywhere_held(cluster, work)
+    cluster.primary("k").release()
+    await hedger.status()
+    await asyncio.wait((task,), timeout=0.02)
+    assert not task.done()
+    for node in others(cluster):
+        node.release()
+    (outcome,) = await asyncio.gather(task, return_exceptions=True)
+    assert outcome is None if call == "delete" else isinstance(outcome, kvclient.EtagMismatch)
+
+
+async def test_rejected_hedges_leave_the_outcome_unknown_while_an_attempt_is_overdue(
+    cluster: Any, hedger: kvclient.Kv
+) -> None:
+    """R21. The error must not quote the rejection either."""
+    hold(cluster.primary("k"), m.Mutate)
+    for node in others(cluster):
+        node.rule = lambda message, node=node: node.failed(message, "clock-skew", text="the write was not applied")
+    with pytest.raises(kvclient.OutcomeUnknown) as unknown:
+        await hedger.put("k", 1, consistency="strong", timeout=0.3)
+    assert "not applied" not in str(unknown.value)
+
+
+@pytest.mark.parametrize("code", ["overloaded", "quorum-unreachable", "deadline-exceeded", "not-connected"])
+async def test_an_unknown_outcome_never_quotes_the_rejection_of_one_attempt(
+    cluster: Any, kv: kvclient.Kv, code: str
+) -> None:
+    def rule(message: Any) -> Any:
+        if type(message) is not m.Mutate:
+            return None
+        if message.attempt == 1:
+            return cluster.nodes[0].failed(message, "outcome-unknown", "unknown")
+        return cluster.nodes[0].failed(message, code, text="the write was not applied")
+
+    cluster.everywhere(rule)
+    with pytest.raises(kvclient.OutcomeUnknown) as unknown:
+        await kv.put("k", 1, consistency="strong", timeout=0.15)
+    assert "not applied" not in str(unknown.value)
+
+
+async def test_a_node_that_hedges_keep_overtaking_is_avoided(cluster: Any, hedger: kvclient.Kv) -> None:
+    primary = cluster.primary("k")
+    hold(primary, m.Get)
+    async with asyncio.timeout(20):
+        while not hedger._cluster.links[primary.name].is_avoided:
+            assert await hedger.get("k") is None
+    assert hedger._cluster.router.pick(b"default\0k").name != primary.name
+
+
+async def test_requests_leave_a_degraded_node_without_any_budget_and_return_when_it_recovers(
+    cluster: Any, kv: kvclient.Kv
+) -> None:
+    primary = cluster.primary("k")
+    hold(primary, m.Mutate)
+    transaction = asyncio.ensure_future(kv.transact({"k": kvclient.Put(1), "j": kvclient.Put(2)}, timeout=30))
+    await primary.received(1, m.Mutate)
+    await report(kv, primary, "slow-disk")
+    assert (await transaction)["j"].value == 2
+    await kv.get("k")
+    assert not primary.kinds(m.Get)
+    await report(kv, primary, "")
+    await kv.get("k")
+    assert primary.kinds(m.Get)
+
+
+async def test_a_degraded_node_is_used_if_it_is_the_only_one(cluster: Any, kv: kvclient.Kv) -> None:
+    await report(kv, cluster.primary("k"), "no-quorum")
+    for node in others(cluster):
+        await node.stop()
+    assert await kv.put("k", 1) == await kv.get("k")
+
+
+async def test_small_requests_do_not_wait_behind_a_large_value_which_is_sent_once(
+    cluster: Any, hedger: kvclient.Kv
+) -> None:
+    primary, value = cluster.primary("k"), bytes(connection.BULK_BYTES + 1)
+    (main,) = primary.peers
+    hold(primary, m.Mutate)
+    large = asyncio.ensure_future(hedger.put("k", value, consistency="strong"))
+    await primary.received(1, m.Mutate)
+    assert primary.held[0][0] is not main
+    link = hedger._cluster.links[primary.name]
+    for _ in range(200):
+        link.lane._check_overdue()
+        link.lane.tick_lane()
+    await hedger.status()
+    (sent,) = cluster.requests(m.Mutate)
+    assert sent.deadline_ms - sent.issued_at_ms > 1000 * cluster.limits["timeout_s"]
+    primary.release()
+    assert (await large).value == value
+    for _ in range(200):
+        link.lane.tick_lane()
+    assert not link.lane.is_open
+    assert link.is_open

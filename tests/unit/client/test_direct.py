@@ -1,0 +1,170 @@
+"""The sync client's calling threads do their own I/O, and so do greenlets under gevent (decision 0012)."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+import kvclient
+import kvclient.sync
+from kvclient.net import direct
+from kvclient.net.direct_connection import DirectConnection
+from kvclient.wire import messages as m
+
+
+def idle(kv: kvclient.sync.Kv) -> list[DirectConnection]:
+    return [each for node in list(kv._shared.here().kv._cluster.direct._nodes.values()) for each in list(node.idle)]
+
+
+@pytest.fixture
+def warm(served: Any) -> Iterator[kvclient.sync.Kv]:
+    """A client that does not hedge, with a direct connection to the primary of the key "k"."""
+    with kvclient.sync.connect(served.nodes[0].address) as kv:
+        kv._shared.here().kv._cluster.router.hedging._budget = float("-inf")
+        while not idle(kv):
+            kv.get("k")
+        yield kv
+
+
+def test_calls_on_one_key_do_not_need_the_event_loop(warm: kvclient.sync.Kv, monkeypatch: pytest.MonkeyPatch) -> None:
+    thread, release = warm._shared.here(), threading.Event()
+    monkeypatch.setattr(direct, "WAIT_S_MAX", 60.0)
+    blocked = threading.Event()
+    thread._loop.call_soon_threadsafe(lambda: (blocked.set(), release.wait(60)))
+    assert blocked.wait(10)
+    thread.kv._cluster.router.hedging.delays_s = [60.0] * 4
+    try:
+        first = warm.put("k", 1)
+        assert warm.put("k", 2, etag=first.etag) == warm.get("k", consistency="strong")
+        assert warm.add("k", 1).value == 3
+        with pytest.raises(kvclient.EtagMismatch):
+            warm.put("k", 1, create=True)
+        warm.delete("k", consistency="strong")
+        assert warm.get("k", consistency="session") is None
+    finally:
+        release.set()
+
+
+def test_an_eventual_write_follows_what_another_thread_has_read(served: Any, warm: kvclient.sync.Kv) -> None:
+    """R50."""
+    with ThreadPoolExecutor(1) as pool:
+        item = pool.submit(warm.put, "k", 1, consistency="strong").result()
+    warm.put("k", 2)
+    assert served.requests(m.Write)[-1].token == item.version
+
+
+def test_a_write_whose_direct_connection_breaks_is_retried_and_applied_once(
+    served: Any, warm: kvclient.sync.Kv
+) -> None:
+    node = served.primary("k")
+    node.rule = lambda message: (served.answer(message), node.DROP)[1] if type(message) is m.Mutate else None
+    assert warm.add("k", 1).value == 1
+    assert sorted(request.attempt for request in served.requests(m.Mutate)) == [1, 2]
+
+
+@pytest.mark.parametrize("overdue", [m.GetTimestamp, m.Write])
+def test_a_late_reply_is_received_on_the_loop_without_sending_again(
+    served: Any, warm: kvclient.sync.Kv, overdue: type[m.Message]
+) -> None:
+    node, pool_of_direct = served.primary("k"), warm._shared.here().kv._cluster.direct
+    node.rule = lambda message: node.HOLD if type(message) is overdue else None
+    with ThreadPoolExecutor(1) as pool:
+        call = pool.submit(warm.put, "k", 1, timeout=30)
+        while not (node.held and pool_of_direct._watched):
+            time.sleep(0.005)
+        served.loop.call_soon_threadsafe(node.release)
+        assert call.result() == warm.get("k")
+    assert (len(served.requests(m.GetTimestamp)), len(served.requests(m.Write))) == (1, 1)
+    assert idle(warm)
+
+
+def test_a_direct_request_is_hedged(served: Any, warm: kvclient.sync.Kv) -> None:
+    warm._shared.here().kv._cluster.router.hedging._budget = 1.0
+    node = served.primary("k")
+    node.rule = lambda message: node.HOLD
+    assert warm.add("k", 1, timeout=30).value == 1
+
+
+def test_an_interrupted_call_closes_its_connection_and_stays_incomplete(
+    warm: kvclient.sync.Kv, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    connection, cluster = idle(warm)[-1], warm._shared.here().kv._cluster
+    series = cluster.series
+    monkeypatch.setattr(connection, "wait", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        warm.put("k", 1, consistency="strong")
+    assert connection.is_broken
+    assert cluster.series is not series
+    assert warm.get("other") is None
+
+
+def test_threads_share_a_bounded_number_of_connections_which_close_with_the_client(
+    served: Any, warm: kvclient.sync.Kv
+) -> None:
+    with ThreadPoolExecutor(3 * direct.CONNECTIONS_MAX) as pool:
+        sums = list(pool.map(lambda _: warm.add("k", 1, timeout=30).value, range(200)))
+    assert sorted(sums) == list(range(1, 201))
+    assert len(served.primary("k").peers) <= 1 + direct.CONNECTIONS_MAX
+    connections = idle(warm)
+    warm.close()
+    assert connections
+    assert all(connection.is_broken for connection in connections)
+
+
+UNDER_GEVENT = """
+import os, sys
+address, mode = sys.argv[1:]
+if mode == "asyncio":
+    sys.modules["uvloop"] = None
+if mode == "preload":
+    import kvclient.sync
+    kv = kvclient.sync.connect(address)
+    if child := os.fork():
+        sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+from gevent import monkey
+monkey.patch_all()
+import asyncio, gevent, kvclient.sync
+if mode != "preload":
+    kv = kvclient.sync.connect(address)
+
+def count():
+    for _ in range(3):
+        with kv.lock("lock", ttl=30):
+            assert asyncio._get_running_loop() is None
+            item = kv.get("n", consistency="strong")
+            kv.put("n", item.value + 1 if item else 1, consistency="strong")
+
+watcher = gevent.spawn(lambda: next(item.value for item in kv.watch("done") if item))
+gevent.joinall([gevent.spawn(count) for _ in range(3)], raise_error=True)
+while not any(node.idle for node in list(kv._shared.here().kv._cluster.direct._nodes.values())):
+    kv.get("held", r=1)
+with gevent.Timeout(0.01, False):  # it can fire only if the waiting call yields
+    kv.get("held", r=3, timeout=60)
+    sys.exit("the read was answered")
+kv.put("done", kv.get("n", consistency="strong").value, consistency="strong")
+print(watcher.get())
+kv.close()
+"""
+
+
+@pytest.mark.extras
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["uvloop", "asyncio", "preload"])
+def test_under_gevent_a_waiting_call_blocks_only_its_greenlet(served: Any, mode: str) -> None:
+    pytest.importorskip("gevent")
+    served.everywhere(lambda message: "hold" if type(message) is m.Get and message.r == 3 else None)
+    address = f"localhost:{served.nodes[0].port}"
+    ended = subprocess.run(
+        [sys.executable, "-c", UNDER_GEVENT, address, mode], capture_output=True, text=True, timeout=100
+    )
+    assert (ended.stdout, ended.stderr, ended.returncode) == ("9\n", "", 0)
