@@ -158,13 +158,11 @@ class Read(Call[Item | None]):
 class StrongWrite(Call[T]):
     """A strong write. It stays incomplete in its series unless it gets a definite outcome (see `operation_ids`)."""
 
-    def __init__(
-        self, cluster: ConnectionPool, change: Mutation, timeout_s: float, operation_id: str | OperationId | None
-    ) -> None:
+    def __init__(self, cluster: ConnectionPool, change: Mutation, timeout_s: float, operation_id: object) -> None:
         super().__init__(cluster, change.name, timeout_s, len(change.content))
         self.change = change
         self.operation_id = operation_id
-        """The id that the caller supplied, if any. `write` sends such a call."""
+        """The id that the caller supplied, if any. `write` validates it and sends the call."""
         self.named: Callable[[OperationId], None] | None = None
         """Called with the generated id before the request is sent."""
         self.message: Mutate | None = None
@@ -263,7 +261,7 @@ class StrongKeyWrite(StrongWrite[Item]):
         key: str,
         change: Mutation,
         timeout_s: float,
-        operation_id: str | OperationId | None,
+        operation_id: object,
     ) -> None:
         super().__init__(cluster, change, timeout_s, operation_id)
         self._seen, self._key = seen, key

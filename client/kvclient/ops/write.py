@@ -50,7 +50,7 @@ async def _retry(call: Call[Any], reply: Reply) -> Reply:
     assert isinstance(call, StrongWrite)
     expected: tuple[type[Any], ...] = (Committed, ConflictAt) if call.change.parts else (Applied, Conflict)
     if call.operation_id is not None:
-        operation = parse_operation_id(call.operation_id)
+        operation = parse_operation_id(cast("str | OperationId", call.operation_id))
         call.issued_at_ms, is_text = operation.issued_at_ms, isinstance(call.operation_id, str)
         return cast(Reply, await _mutate_named(cluster, call.change, deadline_s, operation, *expected, is_text=is_text))
     if link is None:

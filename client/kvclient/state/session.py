@@ -32,7 +32,7 @@ class SessionVersions:
     The table is thread-safe.
     """
 
-    def __init__(self, token: str | None = None, client: SessionVersions | None = None) -> None:
+    def __init__(self, token: object = None, client: SessionVersions | None = None) -> None:
         """Start with the versions in `token`, if it is given.
 
         Versions that nodes report later are also recorded in `client`, the client-wide table. The token's are not.
@@ -77,7 +77,7 @@ class SessionVersions:
         return urlsafe_b64encode(xxh3_64_digest(payload) + payload).rstrip(b"=").decode("ascii")
 
 
-def _parse(token: str) -> tuple[dict[bytes, Version], bool]:
+def _parse(token: object) -> tuple[dict[bytes, Version], bool]:
     """Return a token's versions, and whether it omits some that its session observed.
 
     An invalid token is treated as one that omits all of them.
