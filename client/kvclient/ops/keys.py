@@ -15,12 +15,12 @@ from kvclient.net.connection import NodeConnection
 from kvclient.net.pool import ConnectionPool
 from kvclient.ops import scan as scans
 from kvclient.ops.batch import each
-from kvclient.ops.call import Call
+from kvclient.ops.call import Call, EventualWrite
 from kvclient.ops.first_error import raise_first_error
 from kvclient.ops.read import cached_or_session
 from kvclient.options import ReadPlan
 from kvclient.state.session import SessionVersions
-from kvclient.wire.messages import GET_HEADER, MIN_VERSION_NO_VALUES, SCAN_COUNT, Counted, Get, Scan, Write
+from kvclient.wire.messages import GET_HEADER, MIN_VERSION_NO_VALUES, SCAN_COUNT, Counted, Get, Scan
 from kvclient.wire.values import STAMP_BYTES, body_is_absent, body_version, stamp_unpack, version_stamp_ms
 
 Exists = Callable[[str], Awaitable[bool]]
@@ -116,9 +116,8 @@ def use_timestamp(call: Call[Item], stamp: bytes) -> None:
 
     The replica issued it without the client's token, so it must be above all that the client has seen of the key (R50).
     """
-    message, link = call.message, call.link
-    if len(stamp) == STAMP_BYTES and isinstance(message, Write) and link is not None:
-        version, _ = stamp_unpack(stamp)
+    if len(stamp) == STAMP_BYTES and isinstance(call, EventualWrite) and (link := call.link) is not None:
+        message, version = call.message, stamp_unpack(stamp)[0]
         if version > message.token and link.server_ms(call.began_s) - version_stamp_ms(version) < TIMESTAMP_AGE_MS_MAX:
             message.stamp = stamp
 

@@ -129,7 +129,7 @@ def _start(store: kvclient.Store, call: Call) -> Awaitable[Any]:
         "exists": lambda: store.exists(KEY),
         "count": lambda: store.count(KEY, complete=True),
         "delete prefix": lambda: store.delete_prefix(KEY),
-    }[call.name]()  # type: ignore[no-untyped-call,no-any-return]
+    }[call.name]()  # type: ignore[no-untyped-call]
 
 
 def _observed(name: str, result: Any) -> object:
