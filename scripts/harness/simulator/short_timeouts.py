@@ -14,7 +14,8 @@ from typing import Any, Final
 from kvclient.ops import watch
 from kvnode.core.model import dedup
 from kvnode.rebalance import reconfiguration
-from kvnode.repair import purge, row_scanner
+from kvnode.repair import gap_finder, purge, row_scanner
+from kvnode.replica import live_rows
 from scripts.harness.simulator.patching import Patcher
 from scripts.harness.simulator.watchers import WAIT_S
 
@@ -38,6 +39,7 @@ def short_timeouts(*, is_purged: bool, outcomes: int = 0) -> Iterator[None]:
     half of which may be past their deadlines; 0 keeps the default.
     """
     smaller = [(watch, "WAIT_S", WAIT_S), (reconfiguration, "_STEP_S", 0.05), *(_WAITS if is_purged else ())]
+    smaller += [(live_rows, "RUN_MIN", 1), (gap_finder, "RUN_MIN", 1), (gap_finder, "_GATHER_S", 0.05)]
     if outcomes:
         smaller += [(dedup, "ENTRIES_MAX", outcomes), (dedup, "KEPT_LATE_MAX", outcomes // 2)]
         smaller += [(dedup, "EVICT_AFTER_MS", EVICT_AFTER_MS)]

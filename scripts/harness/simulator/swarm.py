@@ -79,6 +79,8 @@ class Bias:
     offsets_ms: tuple[int, ...] = ()
     """Choices for each node's clock error."""
     horizon_ms: float | None = None
+    value_bytes: tuple[int, ...] = ()
+    """Choices for the length to which values are padded."""
     has_anti_entropy: bool = True
     """If false, anti-entropy is disabled and hints alone must repair replicas."""
     copies: tuple[int, ...] = ()
@@ -208,7 +210,7 @@ def _draw(seed: int, bias: Bias) -> Scenario:
     wrong = _draw_faults(rng, bias, cluster, len(clients), horizon_ms)
     if not compares and chance.random() < 0.5:
         wrong = (_long_partition(chance, cluster, horizon_ms), *wrong)
-    return Scenario(seed, cluster, clients, wrong, rng.choice((0, 0, 0, 0, 300, 20_000)), changes)
+    return Scenario(seed, cluster, clients, wrong, rng.choice(bias.value_bytes or (0, 0, 0, 0, 600, 20_000)), changes)
 
 
 CHANGES: Final = (0, 0, 0, 0, 1, 2, 3)

@@ -30,6 +30,7 @@ from scripts.harness.simulator.mutants import (
     retries,
     rounds,
     sessions,
+    space,
     transactions,
     watches,
 )
@@ -352,6 +353,12 @@ MUTANTS: Final = (
         "R2, R4",
         REFUSED,
         bias=replace(MIXED, fs=("weak put", "put", "get"), is_steered=True, faults=("clock",), fault_count=1),
+    ),
+    Mutant(
+        space.restart_forgets_deltas,
+        "R95",
+        "an acknowledged delete is lost",
+        bias=replace(CRASHES, fs=("put", "delete", "get"), limits=SLOW_COMMITS, value_bytes=(600,)),
     ),
     Mutant(recovery.write_stall_never_ends, "R29", REFUSED, bias=Bias(faults=("full disk",), fault_count=1)),
     Mutant(
