@@ -261,7 +261,7 @@ class Node:
             config, rpcs, self.epochs, self.identities, engine, registers, acceptor, self.tombstones, hints,
             strong, recovery, self.transactions, budget, runtime,
         )  # fmt: skip
-        registers.listeners.append(self.epochs.on_change)
+        registers.special_listeners.append(self.epochs.on_change)
 
         since = writer_id(identity.node_id, since or identity.incarnation)
         self.crdts = crdts = CrdtWrites(rpcs, registers, disk, hlc, since, strong, recovery, replication, runtime)

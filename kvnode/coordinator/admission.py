@@ -103,6 +103,9 @@ class Admission:
         self._statistics = statistics
         self._clock, self._rng = runtime.clock, runtime.rng
         self._limits = limits
+        self._batcher = rpcs.batcher
+        self._in_flight_max: int = limits.requests_in_flight_max
+        self._link_requests_max: int = limits.link_requests_max
         self._timeout_ms_max = int(limits.timeout_s_max * 1000)
         self._value_bytes_in_flight_max = limits.outbox_bytes_max // 4
         self._edits = Edits(limits)
@@ -153,19 +156,19 @@ class Admission:
         request = Request(link, number, _KINDS[kind], self._clock.monotonic_s(), statistics, is_forwarded)
         if not self.is_serving:
             request.fail(codes.NOT_CONNECTED, "this node is starting or shutting down; try another node")
-        elif statistics.in_flight > self._limits.requests_in_flight_max:
+        elif statistics.in_flight > self._in_flight_max:
             request.fail(
                 codes.OVERLOADED,
-                f"node limit of {self._limits.requests_in_flight_max} requests in flight reached; retry later",
+                f"node limit of {self._in_flight_max} requests in flight reached; retry later",
             )
         elif statistics.value_bytes_in_flight > self._value_bytes_in_flight_max:
             request.fail(
                 codes.OVERLOADED, f"{statistics.value_bytes_in_flight} bytes of large values are in flight; retry later"
             )
-        elif link.requests > self._limits.link_requests_max:
+        elif link.requests > self._link_requests_max:
             request.fail(
                 codes.OVERLOADED,
-                f"connection limit of {self._limits.link_requests_max} requests in flight reached; retry later",
+                f"connection limit of {self._link_requests_max} requests in flight reached; retry later",
             )
         elif request.started_s < self._backlog.until_s or kind not in _PATHS:
             self._begin(request, message)
@@ -254,7 +257,7 @@ class Admission:
             return
         if get.strong:
             request.kind = "strong get"
-            min_replies = r if r > placement.quorums.read else 0
+            min_replies = r if r > placement.voters.read_quorum else 0
             self._read_strongly(request, key, placement, timeout_ms, request.reply_read_result, min_replies)
             return
         self._eventual.read(request, key, placement, r, request.started_s + timeout_ms / 1000)
@@ -277,7 +280,7 @@ class Admission:
         callback: Callback,
         min_replies: int = 0,
     ) -> None:
-        operation = read_operation(self._clock.wall_ms(), timeout_ms, callback, min_replies)
+        operation = read_operation(self._batcher.now_ms(), timeout_ms, callback, min_replies)
         operation.is_explained = request.is_explained
         self._strong.submit(key, placement, operation)
 
@@ -306,7 +309,7 @@ class Admission:
             self._transactions.begin(request, mutate)
             return
         steps = self._edits.parse(placement, mutate)
-        if not 0 <= w <= placement.store.replicas:
+        if w and not 0 < w <= placement.store.replicas:
             raise BadField(f"invalid w={w}: this store has {placement.store.replicas} replicas")
         operation = Operation(
             steps, mutate.series, mutate.sequence, mutate.attempt, mutate.first_incomplete,
@@ -324,10 +327,11 @@ class Admission:
                 "malformed operation id: expected an 8-byte series, a positive sequence and attempt,"
                 " and a first incomplete sequence that is not above the sequence"
             )
-        timeout_ms, longest_s = mutate.deadline_ms - issued_at_ms, self._limits.timeout_s_max
-        if not 0 < timeout_ms <= longest_s * 1000 or not 0 < issued_at_ms < 1 << 47:
+        timeout_ms = mutate.deadline_ms - issued_at_ms
+        if not 0 < timeout_ms <= self._timeout_ms_max or not 0 < issued_at_ms < 1 << 47:
+            longest_s = self._limits.timeout_s_max
             raise BadField(f"deadline must be 1 ms to {longest_s:g} s after a valid issue time, got {timeout_ms} ms")
-        if issued_at_ms > self._clock.wall_ms() + _FUTURE_MS:
+        if issued_at_ms > self._batcher.now_ms() + _FUTURE_MS:
             raise SkewedRequest("the operation's issue time is over an hour ahead of this node; try another node")
 
     def _write(self, request: Request, placement: Placement, message: m.Write) -> None:
@@ -515,7 +519,7 @@ _FUTURE_MS: Final = 3_600_000
 """How far ahead an operation's issue time may be. The client may have taken it from another node, and strong operations
 must keep working when clocks differ (R4).
 """
-_KINDS: dict[type[Message], str] = {
+_KINDS: Final[dict[type[Message], str]] = {
     m.Get: "eventual get",
     m.SessionGet: "session get",
     m.Mutate: "strong put",
@@ -533,7 +537,7 @@ _KINDS: dict[type[Message], str] = {
     m.ReadVersions: STATUS,
 }
 _ACTIONS: Final = {m.DELETE: "strong delete", m.TRANSACT: "transact", m.ADD: "add", m.ATOMIC: "transact"}
-_PATHS: dict[type[Message], Callable[[Admission, Request, Placement, Any], None]] = {
+_PATHS: Final[dict[type[Message], Callable[[Admission, Request, Placement, Any], None]]] = {
     m.Get: Admission._get,
     m.SessionGet: Admission._get_for_session,
     m.Mutate: Admission._mutate,

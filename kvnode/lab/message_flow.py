@@ -14,6 +14,7 @@ from kvclient.item import item_from_body
 from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
 from kvclient.wire.integers import OPERAND_BYTES, operand_unpack
+from kvnode.cluster.batching import item_number
 from kvnode.server.message_trace import TraceRecord
 
 CLIENT_REQUESTS: m.Kinds = (m.Get, m.SessionGet, m.Write, m.Mutate, m.Merge)
@@ -25,6 +26,9 @@ DEFAULT_KINDS: m.Kinds = (
     m.Entries,
     m.Prepare,
     m.Accept,
+    m.PrepareBatch,
+    m.AcceptBatch,
+    m.ReadBatch,
     m.Prewrite,
     m.CheckTxnStatus,
     m.ResolveIntent,
@@ -33,7 +37,7 @@ DEFAULT_KINDS: m.Kinds = (
 _REPLIES: m.Kinds = (
     *m.CLIENT_REPLIES, m.Promise, m.Accepted, m.Nack, m.UnseenOverlay, m.Refused, m.Digest, m.Digests, m.Written,
     m.ForwardReply, m.PurgeReply, m.HintsReply, m.TreeDiff, m.TreeKeysReply, m.RecordsReply, m.CheckCommitsReply,
-    m.ProgressReply, m.EntriesReply,
+    m.ProgressReply, m.EntriesReply, m.BatchReply,
 )  # fmt: skip
 _ERRORS: m.Kinds = (m.Failed, m.Refused, m.Conflict, m.ConflictAt, m.Nack)
 _CHECKS = {m.CHECK_NONE: "(strong)", m.CHECK_ETAG: "if unchanged", m.CHECK_ABSENT: "if absent"}
@@ -87,7 +91,8 @@ def parse_trace(trace: bytes, nodes: list[str], kinds: m.Kinds) -> list[Arrow]:
             elif source in nodes:  # sent before the recording started
                 continue
             if not is_awaited:
-                requests.add((source, target, number))
+                numbers = [item_number(number, at) for at in range(len(getattr(message, "items", ())))]
+                requests.update((source, target, each) for each in (number, *numbers))
             arrows.append(Arrow(source, target, format_label(message), has_arrived or target not in nodes, message))
     return [arrow for arrow in arrows if arrow]
 
