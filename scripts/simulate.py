@@ -36,6 +36,7 @@ from rich.table import Table
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "client"))
 
+from scripts.harness.simulator.batch_counts import describe_batches
 from scripts.harness.simulator.campaign import Outcome, apply_mutant, campaign, get_bias, run_with_mutant
 from scripts.harness.simulator.explain import Line, explain, find_key
 from scripts.harness.simulator.mutants.registry import BY_NAME, MUTANTS
@@ -137,6 +138,7 @@ class Run:
         self.seeds, self.jobs, self.mutant, self.seconds, self.is_json = seeds, jobs, mutant, seconds, is_json
         self.failures: list[Outcome] = []
         self.totals: Counter[str] = Counter()
+        self.batches: Counter[str] = Counter()
         self.slowest: Outcome | None = None
 
     def execute(self) -> int:
@@ -168,6 +170,7 @@ class Run:
         self.totals["steps"] += outcome.steps
         self.totals["purged"] += outcome.purged
         self.totals["unjudged"] += outcome.unjudged
+        self.batches.update(outcome.batches)
         if self.slowest is None or outcome.elapsed_s > self.slowest.elapsed_s:
             self.slowest = outcome
         if self.is_json:
@@ -189,6 +192,7 @@ class Run:
                 f"{self.totals['unjudged']} keys unchecked (search budget exhausted)",
                 soft_wrap=True,
             )
+            console.print(describe_batches(self.batches), soft_wrap=True)
             for check, count in Counter(each.problem.check for each in self.failures if each.problem).most_common():
                 console.print(f"  [red]{count:5d}[/]  {escape(check)}")
             if not self.failures:

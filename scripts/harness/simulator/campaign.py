@@ -6,7 +6,7 @@ import multiprocessing
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 from scripts.harness.simulator.mutants.registry import BY_NAME
@@ -36,6 +36,8 @@ class Outcome:
     purged: int = 0
     """Number of tombstone rows that were purged."""
     unjudged: int = 0
+    batches: dict[str, int] = field(default_factory=dict)
+    """The counts of `batch_counts`."""
 
     @property
     def is_mutant_caught(self) -> bool:
@@ -81,6 +83,7 @@ def run_seed(seed: int, mutant: str = "") -> Outcome:
         time.perf_counter() - started_s,
         verdict.purged,
         verdict.unjudged,
+        batches=verdict.batches,
     )
 
 

@@ -9,11 +9,13 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Final, Literal
+from functools import partial
+from typing import Any, Final, Literal, NamedTuple
 
 from kvclient.wire import messages as m
 from kvclient.wire.frames import Decoder
 from kvclient.wire.values import BODY_HEADER_BYTES, body_content, body_version
+from kvnode.cluster.batching import item_number
 from kvnode.core.model.record import KeyState
 from kvnode.core.paxos.register import digest_parse
 from kvnode.simulation.clocks import WALL_EPOCH_MS
@@ -141,6 +143,10 @@ class _Timeline:
                 if key[2:] == self._name:
                     self.add("message", f"{source} > {target}", f"commit {self._ballot(ballot)}")
             return
+        if isinstance(message, m.PrepareBatch | m.AcceptBatch | m.ReadBatch | m.BatchReply):
+            for item in _unbatched(message):
+                self._on_message(source, target, item)
+            return
         number = getattr(message, "number", 0)
         if self._name in (getattr(message, "name", b""), getattr(message, "key", b"")[2:]):
             self._requests.add((source, target, number))
@@ -200,6 +206,25 @@ class _Timeline:
         content = body_content(body)
         value = "tombstone" if len(body) <= BODY_HEADER_BYTES else content[1:25].decode(errors="replace").rstrip(".")
         return f"{value} {self._version(body_version(body))}"
+
+
+class Acknowledged(NamedTuple):
+    """An empty entry of a `BatchReply`."""
+
+    number: int
+
+
+def _unbatched(batch: m.PrepareBatch | m.AcceptBatch | m.ReadBatch | m.BatchReply) -> list[Any]:
+    """Return a message for each item of a batch."""
+    number = partial(item_number, batch.number)
+    if isinstance(batch, m.PrepareBatch):
+        return [m.Prepare(number(at), batch.epoch, key, ballot) for at, (key, ballot, _) in enumerate(batch.items)]
+    if isinstance(batch, m.AcceptBatch):
+        return [m.Accept(number(at), batch.epoch, *item) for at, item in enumerate(batch.items)]
+    if isinstance(batch, m.ReadBatch):
+        return [m.Read(number(at), batch.epoch, key, m.READ_DIGEST) for at, (key,) in enumerate(batch.items)]
+    acks = [(number(at), ack) for at, ack in enumerate(batch.acks) if ack is not None]
+    return [m.Digest(*each) if each[1] else Acknowledged(each[0]) for each in acks]
 
 
 _FORMATTERS: Final[dict[type[m.Message], Callable[[_Timeline, Any], str]]] = {

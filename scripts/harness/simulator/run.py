@@ -8,6 +8,7 @@ Finally, `checkers` verifies the whole client history.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
@@ -23,6 +24,7 @@ from kvnode.simulation.world import SimHost, SimWorld
 from scripts.harness.checkers.check import check_history
 from scripts.harness.checkers.history import Operation
 from scripts.harness.checkers.operation import describe
+from scripts.harness.simulator.batch_counts import count_batches
 from scripts.harness.simulator.crdt_check import TYPES
 from scripts.harness.simulator.hints_only import disable_anti_entropy
 from scripts.harness.simulator.lock_check import QueueChecker, is_queue_workload
@@ -69,6 +71,8 @@ class Verdict:
     """Number of tombstone rows that were purged."""
     unjudged: int = 0
     """Number of key histories for which a checker ran out of budget, so that their result is unknown."""
+    batches: dict[str, int] = field(default_factory=dict)
+    """The counts of `batch_counts`."""
 
     def count(self, status: str) -> int:
         """Return the number of operations that ended with `status`: "ok", "fail" or "info"."""
@@ -93,6 +97,7 @@ def run(scenario: Scenario, on_event: OnEvent | None = None) -> Verdict:
         trial.context.recorder.operations,
         trial.oracle.tombstones.count,
         trial.unjudged,
+        batches=dict(trial.batches),
     )
     trial.world.close()
     return verdict
@@ -164,6 +169,7 @@ class Trial:
         self.operator = Operator(self.world, scenario, self.nemesis)
         self.oracle.on_last_copy = self.nemesis.on_last_copy
         self.unjudged = 0
+        self.batches: Counter[str] = Counter()
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
     def _on_start(self, host: SimHost) -> None:
@@ -171,6 +177,7 @@ class Trial:
         scenario says so.
         """
         witness(host, self.oracle)
+        count_batches(host, self.batches)
         if host.is_up and not self.scenario.cluster.compares and not self.nemesis.is_over:
             disable_anti_entropy(host)
 

@@ -161,6 +161,8 @@ class Worker:
             await self._context.transactions.operate(self._kv, act.option, act.keys, act.timeout_ms / 1000)
         elif act.f == "write burst":
             await self._write_burst(act)
+        elif act.f == "strong burst":
+            await self._strong_burst(act)
         elif len(act.keys) > 1:
             await self._make_many(act)
         else:
@@ -481,6 +483,11 @@ class Worker:
                 recorder.ok(index)
             else:
                 self._on_written(act, index, key, response, seen.get(key, NO_VERSION))
+
+    async def _strong_burst(self, act: Action) -> None:
+        """Make the strong calls that `option` lists, one for each key, at once, so that they share a frame."""
+        pairs = zip(act.option.split(), act.keys, strict=False)  # shrinking may have removed keys
+        await asyncio.gather(*(_CALLS[f](self, replace(act, f=f, keys=(key,), option=""), key) for f, key in pairs))
 
     async def _write_burst(self, act: Action) -> None:
         """Make concurrent eventual writes, which share a frame. Some are deletes, and some wait for one replica."""
