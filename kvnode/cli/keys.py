@@ -148,7 +148,8 @@ def watch(key: str | None, prefix: str | None, cluster: ClusterOptions, as_json:
     """Print the current value of KEY, then the latest value after each change, until Ctrl-C.
 
     An empty line (null with --json) means that the key does not exist. Intermediate values may be skipped.
-    The command keeps retrying during an outage of the cluster, unless --timeout is given.
+    The command keeps retrying during an outage of the cluster, unless --timeout is given. If no node answers at
+    the start, it waits for --timeout, or 5 seconds.
 
     With --prefix, each existing key and each change is a line with the key, a tab and the value, which is empty if the
     key was deleted or has expired. With --json, such a key has `"deleted": true`, and `{"synced": true}` follows the
@@ -173,7 +174,7 @@ def watch(key: str | None, prefix: str | None, cluster: ClusterOptions, as_json:
                 output.echo(JsonText(jsonl.item_json(item) if as_json else jsonl.dump_value(item)))
 
     with suppress(KeyboardInterrupt):
-        cluster.use(work)
+        cluster.use(work, wait_s=None)
 
 
 def _print_change(key: str, item: Item | None, as_json: bool) -> None:

@@ -64,7 +64,8 @@ def lock(
     """Run COMMAND while holding the exclusive lock NAME: `kvnode lock nightly -- ./backup.sh`.
 
     The exit code is that of COMMAND, or 4 if the lock was not acquired within --wait. Waiters are served in order of
-    arrival, and keep waiting during an outage of the cluster.
+    arrival, and keep waiting during an outage of the cluster. If no node answers at the start, the command waits for
+    one for as long as --wait (at most an hour), or else --timeout, or 5 seconds.
 
     COMMAND and all processes that it starts are terminated before the lease expires, even if this process is killed.
     The exit code is then 1. Processes that are still running when COMMAND exits are terminated too.
@@ -90,7 +91,7 @@ def lock(
                 return await _run(command, environment, umask, lease, ttl, signals)
         return 128 + signals.received
 
-    sys.exit(cluster.use(work, writes=True))
+    sys.exit(cluster.use(work, writes=True, wait_s=wait if wait is None or wait > 0 else 0))
 
 
 def _describe(store: Store, name: str, token: object, holder: object) -> str:

@@ -77,27 +77,33 @@ class ClusterOptions:
         """The selected cluster. Raises InvalidRequest, ConfigError or LocalError."""
         return target.find(self.address, self.config, self.data_dir)
 
-    def use(self, work: Callable[[Store], Awaitable[T]], *, writes: bool = False) -> T:
+    def use(self, work: Callable[[Store], Awaitable[T]], *, writes: bool = False, wait_s: float | None = 0) -> T:
         """Connect, run `work` on the selected store, disconnect, and return the result.
 
-        Warns first if the store does not exist, because its name may be mistyped.
+        Warns first if the store does not exist, because its name may be mistyped. `wait_s` is as in `run`.
         """
 
         async def worked(kv: Kv) -> T:
             await warn_if_unknown_store(kv, self.store, writes=writes)
             return await work(kv.store(self.store))
 
-        return self.run(worked)
+        return self.run(worked, wait_s=wait_s)
 
-    def run(self, work: Callable[[Kv], Awaitable[T]]) -> T:
-        """Connect, run `work` on the client, disconnect, and return the result."""
+    def run(self, work: Callable[[Kv], Awaitable[T]], *, wait_s: float | None = 0) -> T:
+        """Connect, run `work` on the client, disconnect, and return the result.
+
+        While no node answers, keep trying for `wait_s` seconds: not at all if it is 0, and for the timeout if None.
+        """
         import kvclient
+        from kvclient.client import CONNECT_TIMEOUT_S_MAX
 
         async def connected() -> T:
             where = self.target
             given = {**where.options, **specified(timeout=self.timeout, connect_timeout=self.timeout)}
+            if wait_s:
+                given["connect_timeout"] = min(wait_s, CONNECT_TIMEOUT_S_MAX)
             connecting: kvclient.Connecting = kvclient.connect(where.address_texts, cluster=where.cluster, **given)
-            async with connecting.once() as kv:
+            async with connecting.once() if wait_s == 0 else connecting as kv:
                 return await work(kv)
 
         try:

@@ -35,6 +35,8 @@ from kvnode.runtime import Runtime
 
 _STEP_S: Final = 0.5
 _REPORT_S: Final = 2.0
+_QUERY_REPORT_S: Final = 0.4
+"""How long a mere query waits for reports while a node is avoided, so that `kvnode status` names it promptly."""
 _PROPOSE_MS: Final = 5000
 _WITHOUT_QUORUM_S: Final = 30.0
 """A change is aborted automatically after it has left some key without a quorum for this long."""
@@ -94,12 +96,12 @@ class Reconfiguration:
             ],
         }
 
-    def _gather(self, rpc: Rpc) -> Waiting[Reports]:
+    def _gather(self, rpc: Rpc, wait_s: float = _REPORT_S) -> Waiting[Reports]:
         """Collect the progress reports of this node and of all peers that reply, by node name."""
         names = self._view.names
         reports = {names[self._view.local]: self.report()}
         others = tuple(index for index in self._view.others if names[index] not in self._outdated())
-        rpc.send(others, self._clock.monotonic_s() + _REPORT_S, _progress)
+        rpc.send(others, self._clock.monotonic_s() + wait_s, _progress)
         for _ in others:
             index, reply = yield NEXT_REPLY
             if isinstance(reply, m.ProgressReply):
@@ -121,7 +123,8 @@ class Reconfiguration:
         rpc.run(self._change(rpc, request, change))
 
     def _change(self, rpc: Rpc, request: Request, change: m.ChangeMembership) -> Steps:
-        reports = yield from self._gather(rpc)
+        is_hurried = not change.what and self._peers.avoided != 0
+        reports = yield from self._gather(rpc, _QUERY_REPORT_S if is_hurried else _REPORT_S)
         before = self._view.membership
         try:
             after = self._next(before, reports, change) if change.what else before

@@ -3,8 +3,9 @@
 A strong read is made at the start, after every poll that times out, and whenever no replica can be polled.
 
 Nodes keep no state between polls, so a lost connection loses nothing: the next poll, to any replica, carries the last
-version received. A replica returns only newer versions, so a lagging one does no harm. A partitioned one can hide a
-change until the next strong read, which is authoritative.
+version received. A replica returns only newer versions, so a lagging one does no harm. A poll moves to another
+replica as soon as its node is avoided (R102). Otherwise a partitioned replica could hide a change until the next strong
+read, which is authoritative.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Final
 from kvclient import runtime
 from kvclient.errors import Overloaded
 from kvclient.item import Item, item_from_body
-from kvclient.net.connection import EXPIRED, NodeConnection, NoReply
+from kvclient.net.connection import EXPIRED, NodeConnection, NoReply, Reply
 from kvclient.net.pool import ConnectionPool
 from kvclient.ops import retry
 from kvclient.wire.messages import Failed, Get, ItemReply, Watch
@@ -27,7 +28,7 @@ Note = Callable[[bytes, Version], None]
 VERSION: Final = 2
 """Minimum node version (`messages.VERSION`) that supports `Watch`."""
 WAIT_S: Final = 30.0
-"""Duration of one poll, and therefore the longest that a partitioned replica can hide a change."""
+"""Duration of one poll, and therefore the longest that a replica can hide a change without being avoided."""
 WAIT_S_MIN: Final = 0.1
 """Minimum duration of one poll.
 
@@ -65,27 +66,42 @@ async def _read(cluster: ConnectionPool, name: bytes, timeout_s: float) -> bytes
 
 async def _wait_for_change(cluster: ConnectionPool, name: bytes, body: bytes) -> bytes | None:
     """Long-poll a replica for an encoded value newer than `body`. Return None if a strong read is due."""
-    router, now_s = cluster.router, cluster.loop.time()
-    table, seen = router.table, body_version(body)
-    owners = [link for link in router.owners(table.partition(name), table.copies(name)) if _can_watch(link)]
-    if owners:
-        wait_s = min(WAIT_S, table.timeout_s_max)
+    seen = body_version(body)
+    if (link := _best_replica(cluster, name)) is not None:
+        wait_s = min(WAIT_S, cluster.table.timeout_s_max)
         if not body_is_absent(body) and (expires_ms := body_expires_ms(body)):
-            wait_s = min(wait_s, max(WAIT_S_MIN, (expires_ms - owners[0].server_ms(now_s)) / 1000))
-        owners[0].watchers += 1
-        try:
-            request = Watch(0, name, seen, int(wait_s * 1000))
-            reply = await owners[0].send_request(request, now_s + wait_s + PAUSE_S)
-        except Overloaded as error:  # one of the client's own limits
-            reply = Failed(0, error.code, "not applied", 0, str(error))
-        finally:
-            owners[0].watchers -= 1
+            wait_s = min(wait_s, max(WAIT_S_MIN, (expires_ms - link.server_ms(cluster.loop.time())) / 1000))
+        reply = await _poll(cluster, link, Watch(0, name, seen, int(wait_s * 1000)))
         if isinstance(reply, ItemReply):
             return reply.body if body_version(reply.body) > seen else None
         if isinstance(reply, NoReply):  # if the connection was lost, the next poll goes to another replica
             return None if reply is EXPIRED else body
     await asyncio.sleep(PAUSE_S * (0.5 + runtime.fraction() / 2))
     return None
+
+
+async def _poll(cluster: ConnectionPool, link: NodeConnection, request: Watch) -> Reply:
+    """Send one poll and return its reply, which is LOST if a healthier replica should be polled instead."""
+
+    def move_if_avoided() -> None:
+        if link.is_avoided and (best := _best_replica(cluster, request.name)) is not None and not best.is_avoided:
+            link.cancel_watch(request.number)
+
+    link.watchers += 1
+    cluster.on_routes.add(move_if_avoided)
+    try:
+        return await link.send_request(request, cluster.loop.time() + request.timeout_ms / 1000 + PAUSE_S)
+    except Overloaded as error:  # one of the client's own limits
+        return Failed(0, error.code, "not applied", 0, str(error))
+    finally:
+        link.watchers -= 1
+        cluster.on_routes.discard(move_if_avoided)
+        link.cancel_watch(request.number)  # it is still pending if the caller was cancelled
+
+
+def _best_replica(cluster: ConnectionPool, name: bytes) -> NodeConnection | None:
+    table = cluster.table
+    return next(filter(_can_watch, cluster.router.owners(table.partition(name), table.copies(name))), None)
 
 
 def _can_watch(link: NodeConnection) -> bool:

@@ -1,0 +1,145 @@
+"""A sick node is detected, named and avoided (R101, R102), and a large value does not block a slow link (R103)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+import pytest
+from simulation.small import inside, serving
+
+import kvclient
+from kvclient.wire.status import NO_QUORUM, SLOW_DISK, SLOW_LOOP, SLOW_NETWORK
+from kvnode.simulation.transport import Wire
+from kvnode.simulation.world import SimWorld
+
+
+def wires(world: SimWorld, name: str) -> list[Wire]:
+    """Return the wires from a node to the other nodes."""
+    return [world.network.wire(name, host.name) for host in world.hosts if host.name != name]
+
+
+def cut_off(world: SimWorld, name: str) -> None:
+    for wire in wires(world, name):
+        wire.is_blocked = world.network.wire(wire.target, name).is_blocked = True
+
+
+def causes(world: SimWorld) -> list[str]:
+    return [host.node.peers.health.degraded for host in world.hosts]
+
+
+async def write_for(kv: kvclient.Kv, seconds: float, each_time: Callable[[], object] = lambda: None) -> None:
+    async with asyncio.TaskGroup() as group:
+        for number in range(round(seconds / 0.1)):
+            each_time()
+            group.create_task(kv.put(f"k{number}", 1, consistency="strong"))
+            await asyncio.sleep(0.1)
+
+
+async def key_of(kv: kvclient.Kv, primary: str) -> str:
+    return [key for key in "abcdefghijkl" if (await kv.explain(key))["preference"][0] == primary][0]  # noqa: RUF015
+
+
+@pytest.mark.parametrize("cause", [SLOW_DISK, SLOW_LOOP, SLOW_NETWORK])
+@inside(serving)
+async def test_a_slow_node_is_named_avoided_and_not_ready_until_it_recovers(world: SimWorld, cause: str) -> None:
+    async def work(kv: kvclient.Kv) -> None:
+        sick, loop = world.hosts[2], asyncio.get_running_loop()
+        await write_for(kv, 0.5)
+        if cause == SLOW_DISK:
+            sick.disk.is_stalled = True
+        for wire in wires(world, "n3") if cause == SLOW_NETWORK else ():
+            wire.latency_s += 0.1
+        for number in range(7 if cause == SLOW_LOOP else 0):
+            world.loop.call_at(loop.time() + 0.3 * number, world.pause, 2)
+            world.loop.call_at(loop.time() + 0.3 * number + 0.27, world.resume, 2)
+        await write_for(kv, 1.9)
+        assert causes(world) == ["", "", cause]
+        assert [host.node.peers.avoided_last((2, 1, 0)) for host in world.hosts] == [(1, 0, 2)] * 3
+        assert [bool(host.node.why_not_ready()) for host in world.hosts] == [False, False, True]
+        health = await kv.health()
+        assert (health.ok, health.degraded) == (True, {"n3": cause})
+        sick.disk.is_stalled = False
+        for wire in wires(world, "n3"):
+            wire.latency_s = 0.0005
+        await asyncio.sleep(1.0)
+        assert causes(world) == ["", "", cause]
+        await asyncio.sleep(4.0)
+        assert [(host.node.peers.avoided, host.node.why_not_ready()) for host in world.hosts] == [(0, "")] * 3
+
+    await world.run_client("c", work)
+
+
+@inside(serving)
+async def test_a_slow_disk_is_probed_so_that_it_does_not_seem_to_recover_while_idle(world: SimWorld) -> None:
+    world.hosts[2].disk.sync_s = 0.4
+    await world.run_client("c", lambda kv: write_for(kv, 2.0))
+    await asyncio.sleep(8.0)
+    assert causes(world) == ["", "", SLOW_DISK]
+
+
+@inside(serving)
+async def test_all_nodes_stay_in_service_if_most_are_slow(world: SimWorld) -> None:
+    seen = set()
+    for host in world.hosts[1:]:
+        host.disk.sync_s = 0.4
+    await world.run_client("c", lambda kv: write_for(kv, 3.0, lambda: seen.update(causes(world))))
+    assert seen == {""}
+
+
+@inside(serving)
+async def test_the_peers_name_a_node_that_is_too_stalled_to_answer(world: SimWorld) -> None:
+    async def work(kv: kvclient.Kv) -> None:
+        await asyncio.sleep(0.1)
+        world.pause(2)
+        await asyncio.sleep(2.5)
+        assert (await kv.health()).degraded == {"n3": "unresponsive"}
+
+    await world.run_client("c", work)
+
+
+@inside(serving)
+async def test_a_watch_moves_off_a_node_that_is_cut_off_and_frees_its_place(world: SimWorld) -> None:
+    async def work(kv: kvclient.Kv) -> None:
+        def watchers() -> list[int]:
+            return [host.node.eventual.watches.count for host in world.hosts]
+
+        key = await key_of(kv, "n3")
+        changes = kv.watch(key)
+        assert await anext(changes) is None
+        change = asyncio.ensure_future(anext(changes))
+        await asyncio.sleep(0.1)
+        assert watchers() == [0, 0, 1]
+        cut_off(world, "n3")
+        await asyncio.sleep(3.5)
+        assert causes(world) == ["", "", NO_QUORUM]
+        assert (sum(watchers()), watchers()[2]) == (1, 0)
+        written = await kv.put(key, 1, consistency="strong")
+        assert await asyncio.wait_for(change, 0.1) == written
+        change = asyncio.ensure_future(anext(changes))
+        await asyncio.sleep(0.1)
+        change.cancel()
+        await asyncio.sleep(0.1)
+        assert watchers() == [0, 0, 0]
+
+    await world.run_client("c", work)
+
+
+@inside(serving)
+async def test_a_large_value_crosses_a_slow_link_once_while_small_writes_pass_it(world: SimWorld) -> None:
+    async def work(kv: kvclient.Kv) -> None:
+        key, loop = await key_of(kv, "n1"), asyncio.get_running_loop()
+        others = [other for other in "mnopqrstuvwx" if (await kv.explain(other))["preference"][0] == "n1"]
+        for wire in wires(world, "n1"):
+            wire.bytes_per_s = 1 << 20
+        began_s = loop.time()
+        large = asyncio.create_task(kv.put(key, bytes(4 << 20), consistency="strong", timeout=20))
+        while not large.done():
+            await kv.put(others[0], 1, consistency="strong", timeout=0.8)
+            await asyncio.wait([large], timeout=0.2)
+        await large
+        assert 4.0 <= loop.time() - began_s < 5.0
+        assert [host.node.strong.stats()["retried"] for host in world.hosts] == [0, 0, 0]
+        assert [host.node.health.stats()["times_degraded"] for host in world.hosts] == [0, 0, 0]
+
+    await world.run_client("c", work)
