@@ -22,6 +22,8 @@ from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
 
 CHUNK_BYTES: Final = 64 * 1024
+LARGE_BYTES: Final = 4 * CHUNK_BYTES
+"""Encoded size from which a message is sent in chunks."""
 WINDOW_MIN: Final = 4
 _WINDOW_MAX: Final = 256
 """16 MiB, which fills a link of 1 Gbit/s with a round trip of 130 ms."""

@@ -40,7 +40,7 @@ from kvclient.wire.frames import (
 )
 from kvclient.wire.messages import Message, MessageError
 from kvnode.config import Limits
-from kvnode.net.chunks import ChunkReceiver, ChunkSender
+from kvnode.net.chunks import LARGE_BYTES, ChunkReceiver, ChunkSender
 
 WRITE_HIGH_WATER_BYTES: Final = 256 * 1024
 """A link is full when its transport buffers more than this, which is room for one frame of `BATCH_BYTES` in flight."""
@@ -265,8 +265,8 @@ class Link(asyncio.Protocol):
         if self._is_blocked and not (self.is_open and self.unsent_bytes < self._outbox_bytes_max):
             return False
         packed = pack(message)
-        if (self._is_chunking or len(packed) >= BATCH_BYTES) and (chunks := self._chunks_out) is not None:  # noqa: SIM102
-            if len(packed) >= BATCH_BYTES or chunks.holds_back(message):
+        if (self._is_chunking or len(packed) >= LARGE_BYTES) and (chunks := self._chunks_out) is not None:  # noqa: SIM102
+            if len(packed) >= LARGE_BYTES or chunks.holds_back(message):
                 return self._send_later(chunks, message, packed)
         outbox = self._outbox
         if not outbox:
