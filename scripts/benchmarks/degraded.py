@@ -141,11 +141,16 @@ class _Run:
             await asyncio.sleep(_EVENT_PAUSE_S / 2)  # lets the other client go first if the lock has no queue
 
     async def diagnose(self, onset_s: float) -> None:
-        """Run the status command until it names the impaired node."""
-        while self._subject.diagnose is not None and self.named is None:
-            await asyncio.sleep(0.2)
-            if cause := await self._subject.diagnose():
+        """Start the status command twice a second, until one of its runs has named the impaired node."""
+
+        async def ask(diagnose: Callable[[], Awaitable[str]]) -> None:
+            if (cause := await diagnose()) and self.named is None:
                 self.named = now() - onset_s, cause
+
+        async with asyncio.TaskGroup() as group:
+            while self._subject.diagnose is not None and self.named is None:
+                group.create_task(ask(self._subject.diagnose))
+                await asyncio.sleep(0.5)
 
     def end(self) -> None:
         """Count the changes and the hand-over that are still outstanding."""
