@@ -69,7 +69,7 @@ class HealthMonitor:
         self._slot_ends_s = 0.0
         self._loop_s = self._sync_s = 0.0
         """The longest delays in the current slot."""
-        self._completed = self._sync_ticks = self._requests = self._times_degraded = 0
+        self._completed = self._sync_ticks = self._activity = self._times_degraded = 0
 
     def handlers(self) -> dict[type[m.Message], Callable[[Any, Any], None]]:
         """Return the handlers for probes and their replies, by message type."""
@@ -148,10 +148,10 @@ class HealthMonitor:
     def _send_probes(self, now_s: float) -> None:
         """Probe the peers that are due and, if the disk is slow but has nothing to do, the disk."""
         self._slot += 1
-        requests = sum(self._statistics.done.values())
-        slots = max(1 if requests != self._requests else _IDLE_SLOTS, len(self._probings) // _PROBES_PER_SLOT)
-        self._requests = requests
-        is_delayed = max(self._loop_s, self._sync_s) >= _NOTABLE_S
+        activity = sum(self._statistics.done.values()) + self._completed
+        slots = max(1 if activity != self._activity else _IDLE_SLOTS, len(self._probings) // _PROBES_PER_SLOT)
+        self._activity = activity
+        is_delayed = max(self._loop_s, self._sync_s, self._health.delay_s) >= _NOTABLE_S
         for index, probing in self._probings.items():
             is_due = is_delayed or probing.sample_s >= _NOTABLE_S or not (self._slot + index) % slots
             if is_due and probing.sent_s is None:

@@ -159,6 +159,8 @@ class _Run:
 
 
 async def _measure_one(subject: Subject) -> dict[str, Any]:
+    for call in subject.requests.values():
+        await call("first")  # a call that cannot work must stop the benchmark, not count as the store's failure
     rate = await _capacity(subject.requests, _CAPACITY_S) / 3
     if not rate:
         raise SystemExit("the healthy cluster completed no request; run the benchmark on a quieter machine")

@@ -268,7 +268,8 @@ async def etcd(directory: Path, impairment: Impairment) -> AsyncIterator[Subject
 
     def transact(key: str) -> Any:
         client = next(turns)
-        return client.transaction([], [client.transactions.put(f"{letter}{key}".encode(), VALUE) for letter in "tu"])
+        puts = [client.transactions.put(f"{letter}{key}".encode(), VALUE) for letter in "tu"]
+        return client.transaction([], puts, [])
 
     async with AsyncExitStack() as stack:
         if impairment.needs_proxy:

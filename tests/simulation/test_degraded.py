@@ -36,8 +36,8 @@ async def write_for(kv: kvclient.Kv, seconds: float, each_time: Callable[[], obj
             await asyncio.sleep(0.1)
 
 
-async def key_of(kv: kvclient.Kv, primary: str) -> str:
-    return [key for key in "abcdefghijkl" if (await kv.explain(key))["preference"][0] == primary][0]  # noqa: RUF015
+async def primary_of(kv: kvclient.Kv, key: str) -> str:
+    return str((await kv.explain(key))["preference"][0])
 
 
 @pytest.mark.parametrize("cause", [SLOW_DISK, SLOW_LOOP, SLOW_NETWORK])
@@ -101,26 +101,28 @@ async def test_the_peers_name_a_node_that_is_too_stalled_to_answer(world: SimWor
 @inside(serving)
 async def test_a_watch_moves_off_a_node_that_is_cut_off_and_frees_its_place(world: SimWorld) -> None:
     async def work(kv: kvclient.Kv) -> None:
-        def watchers() -> list[int]:
-            return [host.node.eventual.watches.count for host in world.hosts]
+        def watchers() -> tuple[int, int]:
+            """Return the number of watches on the key's primary, and on all nodes."""
+            return primary.eventual.watches.count, sum(host.node.eventual.watches.count for host in world.hosts)
 
-        key = await key_of(kv, "n3")
+        key = "k"
+        primary = world.host(name := await primary_of(kv, key)).node
         changes = kv.watch(key)
         assert await anext(changes) is None
         change = asyncio.ensure_future(anext(changes))
         await asyncio.sleep(0.1)
-        assert watchers() == [0, 0, 1]
-        cut_off(world, "n3")
+        assert watchers() == (1, 1)
+        cut_off(world, name)
         await asyncio.sleep(3.5)
-        assert causes(world) == ["", "", NO_QUORUM]
-        assert (sum(watchers()), watchers()[2]) == (1, 0)
+        assert (primary.peers.health.degraded, causes(world).count("")) == (NO_QUORUM, 2)
+        assert watchers() == (0, 1)
         written = await kv.put(key, 1, consistency="strong")
         assert await asyncio.wait_for(change, 0.1) == written
         change = asyncio.ensure_future(anext(changes))
         await asyncio.sleep(0.1)
         change.cancel()
         await asyncio.sleep(0.1)
-        assert watchers() == [0, 0, 0]
+        assert watchers() == (0, 0)
 
     await world.run_client("c", work)
 
@@ -128,9 +130,9 @@ async def test_a_watch_moves_off_a_node_that_is_cut_off_and_frees_its_place(worl
 @inside(serving)
 async def test_a_large_value_crosses_a_slow_link_once_while_small_writes_pass_it(world: SimWorld) -> None:
     async def work(kv: kvclient.Kv) -> None:
-        key, loop = await key_of(kv, "n1"), asyncio.get_running_loop()
-        others = [other for other in "mnopqrstuvwx" if (await kv.explain(other))["preference"][0] == "n1"]
-        for wire in wires(world, "n1"):
+        key, name, loop = "k", await primary_of(kv, "k"), asyncio.get_running_loop()
+        others = [other for other in "mnopqrstuvwx" if await primary_of(kv, other) == name]
+        for wire in wires(world, name):
             wire.bytes_per_s = 1 << 20
         began_s = loop.time()
         large = asyncio.create_task(kv.put(key, bytes(4 << 20), consistency="strong", timeout=20))

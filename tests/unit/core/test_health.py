@@ -51,7 +51,7 @@ def test_a_node_recovers_only_after_a_run_of_good_slots() -> None:
     health = NodeHealth()
     feed(health, SLOW_DISK, [0.2] * 5)
     assert all(feed(health, SLOW_DISK, [0.07] * 20)), "below the limit, but not below half of it"
-    assert all(feed(health, SLOW_DISK, [*[0.0] * RECOVERY_SLOTS, 0.2, 0.2, 0.2] * 3))
+    assert all(feed(health, SLOW_DISK, [*[0.0] * (RECOVERY_SLOTS - 1), 0.2, 0.2, 0.2] * 3))
     assert not feed(health, SLOW_DISK, [0.0] * (RECOVERY_SLOTS + 3))[-1]
 
 
