@@ -18,6 +18,15 @@ groups:
           summary: "Strong operations are failing on {{ or $labels.instance \"every node\" }}"
           description: Restart the nodes that `kvnode status` reports as down, with their existing data directories.
           runbook: docs/how-to/monitor.md#kvnodenoquorum
+      - alert: KvnodeDegraded
+        # A stalled node cannot be scraped, so its peers' view counts too.
+        expr: kvnode_degraded{cause!="no-quorum"} == 1 or kvnode_peer_degraded == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} {{ with $labels.peer }}avoids the slow node {{ . }}{{ else }}is degraded: {{ $labels.cause }}{{ end }}"
+          description: Run `kvnode status`, and check the disk, CPU limits or network of the node that it names.
+          runbook: docs/how-to/monitor.md#kvnodedegraded
       - alert: KvnodeRequestsFailing
         expr: >
           sum by (job, instance) (rate(kvnode_requests_total{outcome!~"ok|conflict"}[5m]))

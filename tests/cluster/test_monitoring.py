@@ -85,7 +85,7 @@ def test_metrics_count_operations_and_agree_with_status(shared_cluster: RealClus
 
 def test_alerts_use_only_exported_metrics_and_labels(samples: list[Sample]) -> None:
     labels = {each.name: set(each.labels) for each in samples}
-    assert len(RULES) == 8
+    assert len(RULES) == 9
     for rule in RULES:
         used = re.findall(r"(kvnode_\w+)(?:\{(.*?)\})?", rule["expr"])
         assert used
@@ -110,6 +110,8 @@ TROUBLES = [
     ("KvnodeDown", "kvnode_peer_up", "0x70"),
     ("KvnodeNoQuorum", "kvnode_partitions_without_quorum", "9x70"),
     ("KvnodeNoQuorum", "up{", "1x10 stale"),
+    ("KvnodeDegraded", "kvnode_degraded.*slow-disk", "1x70"),
+    ("KvnodeDegraded", "kvnode_peer_degraded", "1x70"),
     ("KvnodeRequestsFailing", "kvnode_requests_total.*unknown", "0+60x70"),
     ("KvnodeSlow", r'kvnode_request_duration_seconds_bucket.*le="(10.0|\+Inf)"', "99+60x70"),
     ("KvnodeDiskFilling", "kvnode_disk_free_bytes", "9000000000-50000000x70"),
