@@ -82,3 +82,21 @@ async def test_delete_prefix_reports_a_failed_delete_with_its_key(cluster: Any, 
         await kv.delete_prefix("k", consistency="strong")
     assert denied.value.__notes__ == ["the call failed for 1 of 2 keys; this is the error of 'k1'"]
     assert [await kv.exists(key, consistency="strong") for key in ("k1", "k2")] == [True, False]
+
+
+async def test_an_eventual_delete_prefix_takes_its_timestamps_from_the_listing(cluster: Any, kv: Any) -> None:
+    await kv.put_many({f"k{number}": 1 for number in range(10)}, w=3)
+    before = len(cluster.requests(m.GetTimestamp))
+    assert await kv.delete_prefix("k", w=3) == 10
+    assert len(cluster.requests(m.GetTimestamp)) == before
+    assert await kv.count(complete=True) == 0
+
+
+async def test_a_listed_timestamp_below_the_clients_own_write_is_not_used(cluster: Any, kv: Any) -> None:
+    """A replica that lags issues such a timestamp, and the delete would lose to a write made before it (R50)."""
+    old = await kv.put("k", 1, w=3)
+    await kv.put("k", 2, w=3)
+    stale = [("k", b"\0" + old.version)]
+    cluster.primary("k").rule = lambda request: m.Page(request.number, stale, 0) if type(request) is m.Scan else None
+    assert await kv.delete_prefix("k", w=3) == 1
+    assert not await kv.exists("k", r=3)
