@@ -113,6 +113,8 @@ class Bias:
     """Number of everyday calls, such as touch and pop, that each client makes (`calls_check`)."""
     write_bursts: float = 0.0
     """Fraction of the eventual writes that become bursts."""
+    strong_bursts: float = 0.0
+    """Fraction of the strong single-key calls that become bursts over many keys."""
     sicknesses: tuple[str, ...] = ()
     """Choices among `sick_node.SICKNESSES`. If there are any, one node is sick, and the other fields do not apply."""
 
@@ -131,6 +133,9 @@ def draw(seed: int, bias: Bias = NO_BIAS) -> Scenario:
     scenario, share = _draw(seed, bias), rng.choice(WRITE_BURSTS) if bias == NO_BIAS else bias.write_bursts
     keys = [key for key in scenario.keys if key[0] in "me"]
     clients = tuple(tuple(_as_write_burst(rng, act, share, keys) for act in acts) for acts in scenario.clients)
+    rng = random.Random(f"strong bursts {seed}")
+    share = rng.choice(STRONG_BURSTS) if bias == NO_BIAS else bias.strong_bursts
+    clients = tuple(tuple(_as_strong_burst(rng, act, share) for act in acts) for acts in clients)
     rng = random.Random(f"everyday calls {seed}")
     calls = rng.choice(EVERYDAY_CALLS) if bias == NO_BIAS else bias.calls
     return replace(scenario, clients=tuple(with_calls(rng, acts, calls) for acts in clients))
@@ -145,6 +150,21 @@ _HEALTHY: Final = Bias(
 )
 WRITE_BURSTS: Final = (0.0, 0.0, 0.2)
 """Choices for the fraction of eventual writes that become bursts."""
+
+
+STRONG_BURSTS: Final = (0.0, 0.0, 0.0, 0.15)
+"""Choices for the fraction of strong single-key calls that become bursts."""
+_BURST_KEYS: Final = tuple(f"s{number}" for number in range(20, 36))
+
+
+def _as_strong_burst(rng: random.Random, act: Action, share: float) -> Action:
+    """Add concurrent strong calls on further keys to a call, with probability `share`. `option` lists the calls."""
+    is_plain = act.strong and len(act.keys) == 1 and not (act.in_session or act.max_age_ms or act.ttl_ms)
+    if not is_plain or act.f not in ("put", "get", "cas", "create", "delete") or rng.random() >= share:
+        return act
+    keys = rng.sample(_BURST_KEYS, rng.choice((6, len(_BURST_KEYS))))
+    calls = rng.choices(rng.choice((("put",), ("get",), ("put", "put", "get", "cas", "create", "delete"))), k=len(keys))
+    return replace(act, f="strong burst", keys=(*act.keys, *keys), option=" ".join((act.f, *calls)))
 
 
 def _as_write_burst(rng: random.Random, act: Action, share: float, keys: list[str]) -> Action:

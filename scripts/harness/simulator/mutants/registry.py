@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from scripts.harness.simulator.mutants import (
+    batches,
     calls,
     crdt,
     durability,
@@ -108,6 +109,8 @@ PARTLY_ACCEPTED: Final = replace(
     fault_count=14,
 )
 """Proposals that one replica accepts and others reject because their disks are full."""
+BURSTS: Final = replace(CONTENDED, operations=30, strong_bursts=0.5, shapes=((3, 3, 2, 2),), horizon_ms=300.0)
+"""Several coordinators contend for the keys of batches."""
 MIXED: Final = Bias(key_kinds=("mixed",), keys=1, operations=100, is_steered=True, horizon_ms=1000.0)
 RETRIED: Final = Bias(
     key_kinds=("strong",),
@@ -493,6 +496,12 @@ MUTANTS: Final = (
     Mutant(locks.token_counter_can_be_deleted, "R81", "a fencing token does not increase", seeds=20, bias=QUEUED),
     Mutant(locks.new_arrival_skips_the_queue, "R81", "a lock waiter is overtaken", seeds=100, bias=QUEUED),
     Mutant(locks.dead_waiters_expire_in_turn, "R81", "each dead waiter adds a TTL of delay", seeds=100, bias=QUEUED),
+    Mutant(batches.batch_is_acknowledged_before_sync, "R97", LOST, 20, replace(BURSTS, sync_ms=8.0)),
+    Mutant(batches.batch_has_one_verdict, "R97", LOST, 20, BURSTS),
+    Mutant(batches.short_promise_hides_newer_record, "R97", LOST, 20, BURSTS),
+    Mutant(batches.late_batch_reply_counts_for_next_request, "R97", LOST, 20, BURSTS),
+    Mutant(batches.lazy_tree_keeps_only_first_change, "R98", DIVERGED, 50, CONTENDED),
+    Mutant(batches.lazy_tree_ignores_overlay, "R98", DIVERGED, 50, MIXED),
     Mutant(transactions.status_check_leaves_no_fence, "R55", TORN, 100, TRANSACTED),
     Mutant(transactions.commit_after_first_prewrite, "R55", TORN, 100, TRANSACTED),
     Mutant(transactions.abort_rolls_back_every_run, "R55", TORN, 300, TRANSACTED),
