@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Awaitable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any, Final
 
@@ -53,7 +53,13 @@ class Call:
 
 
 def with_calls(rng: random.Random, acts: tuple[Action, ...], count: int) -> tuple[Action, ...]:
-    """Insert `count` calls of this workload among a client's calls."""
+    """Insert `count` calls of this workload among a client's calls, and make half of its eventual deletes by prefix."""
+    acts = tuple(
+        replace(act, option="delete prefix")
+        if count and act.f == "delete" and not act.strong and rng.random() < 0.5
+        else act
+        for act in acts
+    )
     for _ in range(count):
         at = rng.randrange(len(acts) + 1)
         act = Action("call", (KEY,), timeout_ms=rng.choice((300, 600)), option=rng.choice(CALLS))

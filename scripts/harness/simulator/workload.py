@@ -169,7 +169,7 @@ class Worker:
             await _CALLS[act.f](self, act, act.keys[0])
         if act.f == "lock":
             return  # holding and releasing a lock has no time limit while the holder is alive
-        if act.f == "call" and act.option in ("count", "delete prefix"):
+        if act.option in ("count", "delete prefix"):
             return  # their timeout applies to each page
         settles = act.option == "settle" or act.f in ("add", "join")
         calls = len(act.keys) + (SETTLE_MAX if settles else 0) + (act.f == "cas")
@@ -305,12 +305,27 @@ class Worker:
 
     async def delete(self, act: Action, key: str) -> None:
         """Make a strong or eventual delete."""
+        if act.option == "delete prefix":
+            await self._delete_prefix(act, key)
+            return
         if not act.strong:
             await self._write(act, key, None)
             return
         await self._mutate(
             act, key, "delete", None, lambda options: self._store(act).delete(key, consistency="strong", **options)
         )
+
+    async def _delete_prefix(self, act: Action, key: str) -> None:
+        """Make an eventual delete through `delete_prefix`, whose listing supplies the timestamp (R107)."""
+        recorder = self._context.recorder
+        index = recorder.invoke(self._name, "delete", key, None, mode="eventual")
+        try:
+            if await self._kv.delete_prefix(key, consistency="eventual", w=_w(act), timeout=act.timeout_ms / 1000):
+                recorder.ok(index)
+            else:
+                recorder.fail(index, "not listed")
+        except KvError as error:  # the listing may have failed after the delete
+            recorder.info(index, error.code)
 
     async def drop(self, act: Action, key: str) -> None:
         """Delete the key, conditional on the last ETag that this client saw."""
