@@ -363,6 +363,12 @@ MUTANTS: Final = (
         "an acknowledged delete is lost",
         bias=replace(CRASHES, fs=("put", "delete", "get"), limits=SLOW_COMMITS, value_bytes=(600,)),
     ),
+    Mutant(
+        space.gaps_ignore_writes,
+        "R96",
+        "a scan misses a key",
+        bias=replace(PURGES, is_purged=False, faults=(), keys=24, operations=60, horizon_ms=2000.0),
+    ),
     Mutant(recovery.write_stall_never_ends, "R29", REFUSED, bias=Bias(faults=("full disk",), fault_count=1)),
     Mutant(
         recovery.restart_skips_key_recovery,
