@@ -31,6 +31,7 @@ from kvnode.core.model.intents import (
     TxnId,
     TxnState,
     encode_txn_state,
+    intent_in,
     split_txn_state,
     validate_txn_state,
 )
@@ -369,7 +370,7 @@ def latest_intent(state: KeyState) -> Intent | None:
     That record may be a proposal that was not chosen.
     """
     encoded = (state.accepted if state.accepted_ballot else state.committed).window
-    return split_txn_state(encoded)[1].intent if has_txn_state(encoded) else None
+    return intent_in(encoded) if has_txn_state(encoded) else None
 
 
 def has_write_intent(state: KeyState) -> bool:
@@ -381,5 +382,5 @@ def has_write_intent(state: KeyState) -> bool:
 
 
 def _has_write_intent(encoded: bytes) -> bool:
-    intent = split_txn_state(encoded)[1].intent if has_txn_state(encoded) else None
+    intent = intent_in(encoded) if has_txn_state(encoded) else None
     return intent is not None and bool(intent.body)

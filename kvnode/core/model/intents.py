@@ -20,6 +20,9 @@ import msgpack  # type: ignore[import-untyped]
 from kvnode.core.model.value_object import ValueObject
 
 _LENGTH_BYTES: Final = 4
+_SMALL_WINDOW_BITS: Final = 9
+_NIL: Final = 0xC0
+"""The msgpack encoding of None."""
 _KEYS_BYTES_MAX: Final = 8 << 20
 """Limit on the decompressed key list of one commit record. 4,096 keys of maximum length take 4 MiB."""
 
@@ -105,7 +108,11 @@ class CommitRecord(NamedTuple):
 
 def make_commit_record(series: bytes, sequence: int, keys: list[bytes]) -> CommitRecord:
     """Build a commit record. The keys are compressed, which shrinks related keys about twentyfold."""
-    return CommitRecord(series, sequence, zlib.compress(msgpack.packb(keys), 1))
+    packed: bytes = msgpack.packb(keys)
+    if len(packed) > 1 << _SMALL_WINDOW_BITS:
+        return CommitRecord(series, sequence, zlib.compress(packed, 1))
+    small = zlib.compressobj(1, zlib.DEFLATED, _SMALL_WINDOW_BITS, 1)  # the default state takes 256 KiB to set up
+    return CommitRecord(series, sequence, small.compress(packed) + small.flush())
 
 
 class TxnState(NamedTuple):
@@ -145,6 +152,15 @@ def split_txn_state(encoded: bytes) -> tuple[bytes, TxnState]:
     except (TypeError, ValueError, KeyError, IndexError, msgpack.exceptions.UnpackException) as error:
         raise ValueError(f"malformed deduplication table of {len(encoded)} bytes: {error}") from None
     return encoded[:entries_end], TxnState(intent, commit_records)
+
+
+def intent_in(encoded: bytes) -> Intent | None:
+    """Return the intent of an encoded deduplication table that has valid transaction state, or None.
+
+    The commit records are not decoded if the intent, which follows the one-byte header of the list, is nil.
+    """
+    start = len(encoded) - _LENGTH_BYTES - int.from_bytes(encoded[-_LENGTH_BYTES:], "big")
+    return None if encoded[start + 1] == _NIL else split_txn_state(encoded)[1].intent
 
 
 def validate_txn_state(encoded: bytes, entry_bytes: int) -> None:
