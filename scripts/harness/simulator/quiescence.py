@@ -8,6 +8,7 @@ The writes come last and are not part of the history, so that they cannot hide l
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
@@ -327,7 +328,11 @@ class QuiescenceCheck:
             if host.is_serving:
                 for register in host.node.registers._cache.values():
                     register.invariants()
-                if drifted := host.node.repair.trees.drifted:
+                trees = host.node.repair.trees
+                if host.index not in self._nemesis.damaged and not host.node.engine.groups.backlog_bytes:
+                    for partition in set(trees.partitions) - set(trees.missing):
+                        deque(trees.build(partition), maxlen=0)  # a rebuild, without its pauses, reveals any drift
+                if drifted := trees.drifted:
                     fail_check("Merkle tree does not match its rows", f"{drifted} on {host.name}")
 
 
