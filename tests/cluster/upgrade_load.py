@@ -48,8 +48,15 @@ async def transact(kv: Kv, step: int) -> None:
     assert [(await kv.get(key, consistency="strong")).value for key in keys] == [step, step]
 
 
+async def batch(kv: Kv, step: int) -> None:
+    """Write and read keys at once, so that nodes of this version batch their requests (R97)."""
+    values = {f"{OWN}/batch/{key}": step for key in range(KEYS)}
+    await asyncio.gather(*(kv.put(key, step, consistency="strong") for key in values))
+    assert {key: item.value for key, item in (await kv.get_many(values, consistency="strong")).items()} == values
+
+
 async def main(cluster: str) -> None:
-    kinds, done, is_over = (strong, eventual, add, merge, transact), Counter(), asyncio.Event()
+    kinds, done, is_over = (strong, eventual, add, merge, transact, batch), Counter(), asyncio.Event()
 
     async def repeat(kind) -> None:
         for step in count():
