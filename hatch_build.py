@@ -58,7 +58,7 @@ class CompileHook(BuildHookInterface[Any]):
         """
         if _switch() == "0" or _obstacle():
             return []
-        return ["mypy>=2.0", "setuptools>=77", *self.metadata.core.dependencies]
+        return ["mypy>=1.15", "setuptools>=77", *self.metadata.core.dependencies]
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         """Compile, and add the results to the wheel.  `version` is "standard" or "editable"."""

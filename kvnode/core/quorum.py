@@ -15,8 +15,6 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from mypy_extensions import mypyc_attr
-
 
 class Quorums(NamedTuple):
     """A store's quorum sizes: N replicas, a prepare quorum Q1 and an accept quorum Q2, with Q1 + Q2 > N (R26)."""
@@ -60,7 +58,6 @@ def _count(nodes: int) -> int:
     return count
 
 
-@mypyc_attr(acyclic=True)
 class Tally:
     """Counts the votes on one request.
 

@@ -22,8 +22,6 @@ from math import inf
 from operator import itemgetter
 from typing import Final
 
-from mypy_extensions import mypyc_attr
-
 from kvclient.wire.messages import MessageError
 from kvclient.wire.values import (
     BALLOT_BYTES,
@@ -135,7 +133,6 @@ class Undecided:
         return old
 
 
-@mypyc_attr(acyclic=True)
 class CachedRegister(Register):
     """A register with the cache's bookkeeping fields."""
 

@@ -22,8 +22,6 @@ from __future__ import annotations
 import struct
 from typing import ClassVar, Final
 
-from mypy_extensions import mypyc_attr
-
 from kvclient.wire.values import BALLOT_BYTES, VERSION_BYTES, Version
 from kvnode.core.model.intents import (
     CommitRecord,
@@ -95,7 +93,6 @@ _NO_TIMESTAMP: Final = bytes(8)
 _NO_SERIES: Final = bytes(8)
 
 
-@mypyc_attr(acyclic=True)
 class Completed(ValueObject):
     """The recorded outcome of an operation: APPLIED, ADDED, UNCHANGED, REFUSED or FENCED, with its
     version and times.
@@ -151,7 +148,6 @@ def fenced(run: int, issued_ms: int, deadline_ms: int) -> Completed:
     return completed(FENCED, issued_ms, deadline_ms, version)
 
 
-@mypyc_attr(acyclic=True)
 class DedupTable:
     """The decoded deduplication table of one record. Modify it only while building a new record, then call `encode`."""
 

@@ -9,8 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, ClassVar, Final, Protocol
 
-from mypy_extensions import mypyc_attr
-
 from kvclient.wire.integers import INTEGER_MAX
 from kvclient.wire.messages import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, CHECK_PRESENT
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, Version
@@ -20,7 +18,6 @@ from kvnode.core.model.value_object import ValueObject
 __all__ = ["CHECK_ABSENT", "CHECK_ETAG", "CHECK_NONE", "CHECK_PRESENT", "Edit", "Operation", "Result"]
 
 
-@mypyc_attr(acyclic=True)
 class Edit(ValueObject):
     """One step of a mutation: a precondition and a change. An operation's steps are applied all or nothing."""
 
@@ -203,7 +200,6 @@ UNKNOWN: Final = "unknown"
 FENCED: Final = "fenced"
 
 
-@mypyc_attr(acyclic=True)
 class Result(ValueObject):
     """The result of one operation in a round. It may be reported only once the round's outcome is known to be chosen.
 

@@ -9,8 +9,6 @@ from __future__ import annotations
 
 from typing import ClassVar, Final, NewType
 
-from mypy_extensions import mypyc_attr
-
 from kvclient.wire.values import (
     ENTRY_ABSENT,
     ENTRY_CRDT,
@@ -34,7 +32,6 @@ It consists of one byte of flags and a body (version, times and content). Empty 
 NO_ENTRY: Final = Entry(b"")
 
 
-@mypyc_attr(acyclic=True)
 class Record(ValueObject):
     """A value of the Paxos register: the body that readers see, and the encoded deduplication table `window` (R23)."""
 
@@ -112,7 +109,6 @@ def entry_is_absent_based(entry: Entry) -> bool:
     return bool(entry[0] & ENTRY_ABSENT)
 
 
-@mypyc_attr(acyclic=True)
 class KeyState(ValueObject):
     """A replica's stored state of one key: its Paxos acceptor state and its eventual write (overlay entry) (R6).
 

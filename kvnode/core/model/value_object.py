@@ -2,10 +2,6 @@
 
 Every request creates dozens of these objects. Compiled, one with seven fields is constructed in an eighth of a named
 tuple's time, and a field is read in a fortieth. Treat instances as immutable; `_replace` returns a modified copy.
-
-`acyclic` hides the instances of a compiled class from the garbage collector, whose list is costly to maintain for
-long-lived objects. Such an instance must never be part of a reference cycle, and a subclass is hidden only if it
-has the decorator too.
 """
 
 from __future__ import annotations
@@ -13,10 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, ClassVar, Self
 
-from mypy_extensions import mypyc_attr
 
-
-@mypyc_attr(acyclic=True)
 class ValueObject:
     """Base class that provides equality, hashing, iteration and `repr`. `__match_args__` lists the fields in
     constructor order.

@@ -12,8 +12,6 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from mypy_extensions import mypyc_attr
-
 from kvclient.wire import codes
 from kvclient.wire.messages import PUT
 from kvclient.wire.values import (
@@ -47,7 +45,6 @@ from kvnode.core.model.version import ABSENT_VERSION, version_fold, version_orig
 from kvnode.core.paxos.key_state import WorkingState, merged_version
 
 
-@mypyc_attr(acyclic=True)
 class Change(ValueObject):
     """The output of the change function: the record to propose, and one result per operation, in order.
 

@@ -25,8 +25,6 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import ClassVar
 
-from mypy_extensions import mypyc_attr
-
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, body_expires_ms
 from kvnode.core.model.crdt import combine_entries
 from kvnode.core.model.dedup import has_txn_state
@@ -38,7 +36,6 @@ from kvnode.core.paxos import change
 from kvnode.core.quorum import Voters
 
 
-@mypyc_attr(acyclic=True)
 class ReplicaState(ValueObject):
     """A replica's durable state of one key, as returned in a promise or by a full-state read."""
 
@@ -83,7 +80,6 @@ class Next(IntEnum):
     RETRY = 4
 
 
-@mypyc_attr(acyclic=True)
 class CachedPromise(ValueObject):
     """A quorum of promises that lets a key's next round skip the prepare. It is valid once, at exactly `ballot` (R19).
 

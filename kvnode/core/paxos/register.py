@@ -23,8 +23,6 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
-from mypy_extensions import mypyc_attr
-
 from kvclient.wire.values import NO_BALLOT, Ballot, Version, body_version
 from kvnode.core.model import crdt
 from kvnode.core.model.dedup import has_write_intent
@@ -82,7 +80,6 @@ class Verdict(IntEnum):
     """The eventual write is older than gc_grace, and may predate a purged delete (R37)."""
 
 
-@mypyc_attr(acyclic=True)
 class Register:
     """The acceptor state of one key at one replica. Methods update `latest` and `promised`, and never do I/O."""
 

@@ -24,8 +24,6 @@ from __future__ import annotations
 import logging
 from typing import Final, NamedTuple
 
-from mypy_extensions import mypyc_attr
-
 from kvclient.wire.values import Version, body_is_absent
 from kvnode.cluster.repair_budget import RepairBudget
 from kvnode.cluster.rpc import Steps, Waiting, sleep
@@ -66,7 +64,6 @@ class Usage(NamedTuple):
     tombstones: int
 
 
-@mypyc_attr(acyclic=True)
 class _Lag:
     """The version of a key's value that its tree contains, and the current one."""
 
