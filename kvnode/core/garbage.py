@@ -40,11 +40,18 @@ class GarbageEstimate:
 
     def is_worth_compacting(self, files_bytes: int, *, is_full: bool) -> bool:
         """Return whether files of this size have enough garbage. Call `observe` first."""
-        grown_bytes = files_bytes - self._ratio * self._data_bytes
-        garbage_bytes = max(grown_bytes, files_bytes * (1 - self._data_bytes / self._peak_bytes))
+        garbage_bytes = self._garbage_bytes(files_bytes)
         if is_full:
             return garbage_bytes >= max(_MIB, _FULL_GARBAGE_PART * files_bytes)
         return garbage_bytes >= max(_GARBAGE_BYTES_MIN, _GARBAGE_PART * files_bytes)
+
+    def is_mostly_garbage(self, files_bytes: int) -> bool:
+        """Return whether a compaction would free at least twice as much as it writes."""
+        return 3 * self._garbage_bytes(files_bytes) >= 2 * files_bytes
+
+    def _garbage_bytes(self, files_bytes: int) -> float:
+        grown_bytes = files_bytes - self._ratio * self._data_bytes
+        return max(grown_bytes, files_bytes * (1 - self._data_bytes / self._peak_bytes))
 
     def on_started(self) -> None:
         """Record that a compaction starts. What is deleted from now on may outlast it."""

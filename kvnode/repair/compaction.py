@@ -24,7 +24,10 @@ from kvnode.storage.engine import Engine
 _CHECK_S: Final = 1.0
 _REST_S: Final = 10.0
 _REST_FACTOR: Final = 4.0
-"""After a run, the next one waits `_REST_S` or this multiple of the working time, unless the disk is full."""
+"""After a run, the next one waits `_REST_S` or this multiple of the working time.
+
+The multiple does not apply on a full disk, or if the next run has little to keep and is therefore cheap.
+"""
 _PASSES_MAX: Final = 8
 _DEAD_BLOB_PART: Final = 0.1
 _AFTER_ALL_KEYS: Final = b"\xff" * 4
@@ -81,7 +84,12 @@ class Compaction:
         if not rows_bytes or not self._observe():
             return False
         is_full = not self._engine.writable
-        rest_s = self._worked_s if is_full else max(_REST_S, _REST_FACTOR * self._worked_s)
+        if is_full:
+            rest_s = min(_REST_S, self._worked_s)
+        elif self._garbage.is_mostly_garbage(rows_bytes):
+            rest_s = _REST_S
+        else:
+            rest_s = max(_REST_S, _REST_FACTOR * self._worked_s)
         return now_s >= self._ended_s + rest_s and self._garbage.is_worth_compacting(rows_bytes, is_full=is_full)
 
     def _observe(self) -> bool:
@@ -92,7 +100,8 @@ class Compaction:
         return usage is not None
 
     def _run(self, rpc: Rpc) -> Steps:
-        engine, finished = self._engine, Inbox[None](rpc)
+        engine = self._engine
+        finished: Inbox[None] = Inbox(rpc)
         was_known = self._observe()
         self._garbage.on_started()
         self._done, self._worked_s, error = 0.0, 0.0, ""

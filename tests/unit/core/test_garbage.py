@@ -35,6 +35,10 @@ def test_a_compaction_that_frees_nothing_is_not_repeated() -> None:
     assert not estimate.is_worth_compacting(3 * GB, is_full=True)
 
 
+def test_files_are_mostly_garbage_from_three_times_the_size_of_the_data() -> None:
+    assert [holding(GB).is_mostly_garbage(GB * tenths // 10) for tenths in (29, 31)] == [False, True]
+
+
 def test_deletes_during_a_compaction_cause_another() -> None:
     estimate = holding(GB)
     estimate.on_started()
