@@ -15,6 +15,7 @@ import argparse
 import asyncio
 import itertools
 import os
+import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
@@ -39,6 +40,7 @@ SMALL_DISK_BYTES = 300 << 20
 RECLAIM_S = 180.0
 _WORKERS = 64
 _FILLS = 4
+_EMPTY_MB = 30.0
 _STATUS_TIMEOUT_S = 30.0
 _EMPTYING_S_MAX = 300.0
 
@@ -196,12 +198,21 @@ async def _full(directory: Path, options: argparse.Namespace) -> list[Row]:
                 raise SystemExit("cannot mount a tmpfs; this benchmark needs Linux, and root or user namespaces")
             stack.callback(disk.unmount)
         async with _cluster(directory) as cluster:
-            return [await _fill_and_empty(cluster, number, options) for number in range(1, _FILLS + 1)]
+            rows: list[Row] = []
+            ttl_s = options.space_ttl or 60
+            while sum(row["was_full"] for row in rows) < _FILLS:
+                if len(rows) == 2 * _FILLS:
+                    raise SystemExit("the values expire before the disks are full; raise --space-ttl")
+                rows.append(await _fill_and_empty(cluster, len(rows) + 1, ttl_s, options.space_value_bytes))
+                print(rows[-1], file=sys.stderr)
+                if not rows[-1]["was_full"]:  # the machine was too slow to fill the disks within the TTL
+                    ttl_s *= 2
+            return rows
 
 
-async def _fill_and_empty(cluster: _Cluster, number: int, options: argparse.Namespace) -> Row:
+async def _fill_and_empty(cluster: _Cluster, number: int, ttl_s: int, value_bytes: int) -> Row:
     """Write until the cluster rejects writes, read meanwhile, and then wait until expiry has emptied the disks."""
-    kv, ttl_s, written = cluster.kv, options.space_ttl or 60, []
+    kv, written = cluster.kv, []
     began_s, is_full, free_min = time.monotonic(), False, SMALL_DISK_BYTES
 
     async def watch_free_space() -> None:
@@ -213,28 +224,27 @@ async def _fill_and_empty(cluster: _Cluster, number: int, options: argparse.Name
 
     async def put(key: str) -> None:
         nonlocal is_full
-        left_s = began_s + ttl_s - time.monotonic()
-        if left_s < 2:
-            raise SystemExit("the values expire before the disks are full; raise --space-ttl")
         try:
-            await kv.put(key, os.urandom(options.space_value_bytes), ttl=left_s, timeout=5)
+            await kv.put(key, os.urandom(value_bytes), ttl=began_s + ttl_s - time.monotonic(), timeout=5)
             written.append(key)
         except (kvclient.Overloaded, kvclient.OutcomeUnknown):
             is_full = is_full or sum(status["disk"]["is_full"] for status in await cluster.statuses()) > 1
 
     watcher = asyncio.create_task(watch_free_space())
-    await _each(itertools.takewhile(lambda _: not is_full, (f"{number}/{at}" for at in itertools.count())), put)
+    keys = (f"{number}/{at}" for at in itertools.count())
+    await _each(itertools.takewhile(lambda _: not is_full and time.monotonic() < began_s + ttl_s - 2, keys), put)
     filled = await cluster.sample()
     if time.monotonic() < began_s + ttl_s - 2 and await kv.get(written[0]) is None:
         raise SystemExit("a value cannot be read on the full disks")
     await asyncio.sleep(began_s + ttl_s - time.monotonic())
-    while (emptied := await cluster.sample())["disk_mb"] > filled["disk_mb"] / 4:
+    while (emptied := await cluster.sample())["disk_mb"] > max(filled["disk_mb"] / 4, _EMPTY_MB):
         if time.monotonic() > began_s + ttl_s + _EMPTYING_S_MAX:
             raise SystemExit(f"the disks are not empty {_EMPTYING_S_MAX:.0f} s after the expiry: {emptied}")
         await asyncio.sleep(1.0)
     watcher.cancel()
     return {
         "fill": number,
+        "was_full": is_full,
         "values": len(written),
         "live_mb": filled["live_mb"],
         "disk_mb": filled["disk_mb"],
