@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from kvclient import Kv, Store
 
 T = TypeVar("T")
+_WAIT_S_MAX = 3600.0
+"""The longest `connect_timeout` that the client accepts."""
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 NOT_FOUND = 1
 TIMEOUT_S_MAX = 3600.0
@@ -44,7 +46,7 @@ address_option = click.option(
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 
 
-class TtlType(click.ParamType):
+class TtlType(click.ParamType):  # type: ignore[type-arg]
     """A number of seconds, or one of some words."""
 
     name = "ttl"
@@ -95,13 +97,12 @@ class ClusterOptions:
         While no node answers, keep trying for `wait_s` seconds: not at all if it is 0, and for the timeout if None.
         """
         import kvclient
-        from kvclient.client import CONNECT_TIMEOUT_S_MAX
 
         async def connected() -> T:
             where = self.target
             given = {**where.options, **specified(timeout=self.timeout, connect_timeout=self.timeout)}
             if wait_s:
-                given["connect_timeout"] = min(wait_s, CONNECT_TIMEOUT_S_MAX)
+                given["connect_timeout"] = min(wait_s, _WAIT_S_MAX)
             connecting: kvclient.Connecting = kvclient.connect(where.address_texts, cluster=where.cluster, **given)
             async with connecting.once() if wait_s == 0 else connecting as kv:
                 return await work(kv)

@@ -133,7 +133,12 @@ class ClusterStatus:
         """Format the status as JSON."""
         gateway = self._gateway
         value = None if gateway is None else {"state": gateway.state, "pid": gateway.pid, "address": gateway.address}
-        stats = {"cluster": self._cluster or None, "problems": self._problems, "nodes": self.nodes, "gateway": value}
+        stats: dict[str, object] = {
+            "cluster": self._cluster or None,
+            "problems": self._problems,
+            "nodes": self.nodes,
+            "gateway": value,
+        }
         stats["degraded"] = self._degraded
         if self._ring is not None:
             stats["ring"] = {name: self._ring[name] for name in ("epoch", "is_joint", "what", "waits_for", "differs")}

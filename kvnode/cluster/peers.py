@@ -158,7 +158,7 @@ class Peers:
         """Bitmask of the nodes that are contacted last: degraded, slow or suspected. It may include the local one."""
         self.busy = 0
         """Bitmask of the nodes that report far more load than the rest. Reads prefer other replicas."""
-        self.degraded = 0
+        self.lossy = 0
         """Bitmask of the nodes that may miss messages: suspected nodes, and nodes that recently rejected a message."""
         self.transferring = 0
         """Bitmask of the nodes to or from which a large message has recently made progress."""
@@ -265,12 +265,12 @@ class Peers:
         self._loop_s += _SMOOTHING * (min(self.late_s, _LATE_S_MAX) - self._loop_s)
         if late_s > self._pause_s:
             self.detector.discount_pause(late_s)
-        self.suspected = self.degraded = self.detector.suspects(now_s)
+        self.suspected = self.lossy = self.detector.suspects(now_s)
         self.avoided = self.suspected | (self.view.local_bit if self.health.degraded else 0)
         for index in self.view.others:
             node = self.nodes[index]
             if node.refuses_until_s > now_s:
-                self.degraded |= 1 << index
+                self.lossy |= 1 << index
             if node.transfers_until_s <= now_s:
                 self.transferring &= ~(1 << index)
             if node.degraded or node.is_slow:

@@ -266,7 +266,7 @@ class Link(asyncio.Protocol):
             return False
         packed = pack(message)
         if (self._is_chunking or len(packed) >= LARGE_BYTES) and (chunks := self._chunks_out) is not None:  # noqa: SIM102
-            if len(packed) >= LARGE_BYTES or chunks.holds_back(message):
+            if type(message) not in _OWN and (len(packed) >= LARGE_BYTES or chunks.holds_back(message)):
                 return self._send_later(chunks, message, packed)
         outbox = self._outbox
         if not outbox:

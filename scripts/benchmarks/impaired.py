@@ -167,6 +167,11 @@ async def kvnode(directory: Path, impairment: Impairment) -> AsyncIterator[Subje
 # -- etcd
 
 
+def _deliver(writer: asyncio.StreamWriter, data: bytes) -> None:
+    if not writer.is_closing():
+        writer.write(data)
+
+
 def _relay(routes: Sequence[tuple[int, int]], pids: Any, victim: Any, impairment: Impairment) -> None:
     """Forward each member's advertised peer port to its real one, and impair the links of member `victim.value`.
 
@@ -180,9 +185,9 @@ def _relay(routes: Sequence[tuple[int, int]], pids: Any, victim: Any, impairment
                 if impairment.is_cut and victim.value in (source, target):
                     continue
                 if victim.value == source:
-                    loop.call_later(impairment.delay_s, lambda late=data: writer.is_closing() or writer.write(late))  # type: ignore[misc]
-                elif not writer.is_closing():
-                    writer.write(data)
+                    loop.call_later(impairment.delay_s, _deliver, writer, data)
+                else:
+                    _deliver(writer, data)
         writer.close()
 
     def member_at(port: int) -> int:
@@ -222,7 +227,8 @@ async def _slow_syncs(pid: int, delay_s: float, log: Path) -> AsyncIterator[None
     with _process([find("strace"), "-f", "-p", str(pid), "-e", f"trace={calls}", "-e", inject], log) as tracer:
         yield
         if tracer.poll() is not None:
-            raise SystemExit(f"strace could not delay the syncs of etcd; run as root: {log.read_text()[-300:]}")
+            reason = (await asyncio.to_thread(log.read_text))[-300:]
+            raise SystemExit(f"strace could not delay the syncs of etcd; run as root: {reason}")
 
 
 def _etcd_command(directory: Path, number: int, client: int, listen: int, advertised: Sequence[int]) -> list[str]:

@@ -12,6 +12,8 @@ import kvclient
 from kvclient.wire.status import NO_QUORUM, SLOW_DISK, SLOW_LOOP, SLOW_NETWORK
 from kvnode.simulation.transport import Wire
 from kvnode.simulation.world import SimWorld
+from scripts.harness.simulator.mutants import degraded
+from scripts.harness.simulator.patching import Patcher
 
 
 def wires(world: SimWorld, name: str) -> list[Wire]:
@@ -127,8 +129,7 @@ async def test_a_watch_moves_off_a_node_that_is_cut_off_and_frees_its_place(worl
     await world.run_client("c", work)
 
 
-@inside(serving)
-async def test_a_large_value_crosses_a_slow_link_once_while_small_writes_pass_it(world: SimWorld) -> None:
+async def check_large_value_on_slow_link(world: SimWorld) -> None:
     async def work(kv: kvclient.Kv) -> None:
         key, name, loop = "k", await primary_of(kv, "k"), asyncio.get_running_loop()
         others = [other for other in "mnopqrstuvwx" if await primary_of(kv, other) == name]
@@ -145,3 +146,19 @@ async def test_a_large_value_crosses_a_slow_link_once_while_small_writes_pass_it
         assert [host.node.health.stats()["times_degraded"] for host in world.hosts] == [0, 0, 0]
 
     await world.run_client("c", work)
+
+
+@inside(serving)
+async def test_a_large_value_crosses_a_slow_link_once_while_small_writes_pass_it(world: SimWorld) -> None:
+    await check_large_value_on_slow_link(world)
+
+
+@pytest.mark.slow
+@pytest.mark.patches
+@pytest.mark.parametrize("mutant", [degraded.large_message_blocks_its_link, degraded.round_is_retried_during_transfer])
+@inside(serving)
+async def test_the_slow_link_catches_its_mutants(world: SimWorld, mutant: Callable[[Patcher], None]) -> None:
+    with Patcher() as patch:
+        mutant(patch)
+        with pytest.raises((AssertionError, kvclient.OutcomeUnknown)):
+            await check_large_value_on_slow_link(world)

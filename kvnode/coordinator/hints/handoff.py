@@ -91,7 +91,7 @@ class Hints:
         self._rows = HintStore(view.names, engine)
         self._backfills: deque[tuple[int, Iterator[tuple[bytes, int]]]] = deque()
         self._losses: defaultdict[int, int] = defaultdict(int)
-        self._degraded = 0
+        self._lossy = 0
         self._refusing = 0
         """Bitmask of the nodes that have rejected an eventual write because of its epoch."""
         self._backfill_s = 0.0
@@ -119,7 +119,7 @@ class Hints:
 
         Unavailable replicas get a hint. Call this before writing the key's row.
         """
-        missing = members & (~self._peers.up | self._peers.degraded)
+        missing = members & (~self._peers.up | self._peers.lossy)
         self.unacked.keys[key] = members & ~missing  # a replica that gets a hint needs no acknowledgement tracking
         if missing:
             self.note(key, missing)
@@ -172,7 +172,7 @@ class Hints:
         self._rpcs.on_reply(link, refused)
 
     def tick(self, now_s: float) -> None:
-        """Create hints for nodes that were lost or became degraded, expire old hints, and start deliveries."""
+        """Create hints for nodes that were lost or may miss messages, expire old hints, and start deliveries."""
         peers = self._peers
         if not self.is_on:
             self.unacked.keys.clear()
@@ -180,7 +180,7 @@ class Hints:
             self._report_pending()
             return
         self._rows.load(self.queues, self._registers.is_row_key, self._redirect)
-        missing = peers.degraded & ~self._degraded
+        missing = peers.lossy & ~self._lossy
         if self._refusing and now_s >= self._backfill_s:
             missing, self._refusing, self._backfill_s = missing | self._refusing, 0, now_s + _REFUSED_S
         for target in self.queues.by_node:
@@ -188,10 +188,10 @@ class Hints:
             if losses != self._losses[target] or missing >> target & 1:
                 self._losses[target] = losses
                 self._backfill(target, now_s)
-        self._degraded = peers.degraded
+        self._lossy = peers.lossy
         self.unacked.tick(now_s, peers.up & ~self._view.local_bit)
         self._run_backfills()
-        self._available = peers.up & ~peers.degraded
+        self._available = peers.up & ~peers.lossy
         for (
             target,
             _,

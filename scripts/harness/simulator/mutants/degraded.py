@@ -23,3 +23,8 @@ def coordinator_does_not_avoid_degraded_node(patch: Patcher) -> None:
 def large_message_blocks_its_link(patch: Patcher) -> None:
     """Send a large message in one piece, so that everything else waits behind it."""
     patch.setattr(connection, "LARGE_BYTES", math.inf)
+
+
+def round_is_retried_during_transfer(patch: Patcher) -> None:
+    """Time out a round although its large value is still on its way."""
+    patch.setattr(Peers, "is_delayed_by_transfer", lambda self, awaited, overdue_s: False)

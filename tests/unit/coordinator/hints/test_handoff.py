@@ -329,7 +329,7 @@ def test_a_key_written_while_its_hint_is_in_flight_stays_pending() -> None:
     world.run(0.1)
     assert replies.messages
     world.hosts[a].node.peers.suspected = 1 << c
-    world.hosts[a].node.peers.degraded = 1 << c
+    world.hosts[a].node.peers.lossy = 1 << c
     lost = catch(world, m.Entry, target=c)
     write(world, b"new", a)
     assert lost.messages

@@ -319,7 +319,7 @@ def test_node_busy_with_another_session_is_not_marked_as_degraded() -> None:
     refused = watch(world, m.Refused)
     for _ in range(200):
         world.run(0.05)
-        assert not any(host.node.peers.degraded for host in world.hosts)
+        assert not any(host.node.peers.lossy for host in world.hosts)
     assert refused
 
 
