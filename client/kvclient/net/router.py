@@ -13,6 +13,7 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
+from kvclient import runtime
 from kvclient.errors import NotConnected
 from kvclient.net.connection import NodeConnection
 from kvclient.net.hedging import Hedging
@@ -21,6 +22,8 @@ from kvclient.wire.messages import VERSION
 
 PINS_MAX: Final = 1024
 PIN_TICKS: Final = 4
+HOT_ADDS: Final = 16
+"""Number of adds within about a second from which a counter is hot."""
 
 
 class Router:
@@ -36,6 +39,8 @@ class Router:
         self._best: list[NodeConnection | None] = [None] * table.partitions
         self._pins: dict[bytes, tuple[NodeConnection, int]] = {}
         """For each pinned key, its connection and the tick at which the pin ends."""
+        self._adds: dict[bytes, int] = {}
+        """The number of recent adds to each of at most `PINS_MAX` counters."""
         self._ticks = 0
 
     def refresh(self) -> None:
@@ -54,8 +59,10 @@ class Router:
         self._ticks += 1
         links = self.links.values()
         self.hedging.adapt([link.read_latency for link in links], [link.write_latency for link in links])
+        if not self._ticks % PIN_TICKS:
+            self._adds = {}
         if self._pins:
-            self._pins = {name: pin for name, pin in self._pins.items() if pin[1] > self._ticks}
+            self._pins = {name: pin for name, pin in self._pins.copy().items() if pin[1] > self._ticks}
 
     def note_overtaken(self, link: NodeConnection, now_s: float) -> bool:
         """Record that a hedge was answered before the request on `link`. Return True if that ejects the node.
@@ -69,7 +76,7 @@ class Router:
 
     def pin(self, name: bytes, link: NodeConnection) -> None:
         """Route a key to `link` for a second, because that node has a write which the key's primary may still lack."""
-        if len(self._pins) < PINS_MAX:
+        if name in self._pins or len(self._pins) < PINS_MAX:
             self._pins[name] = link, self._ticks + PIN_TICKS
 
     def check_version(self, version: int) -> None:
@@ -86,6 +93,22 @@ class Router:
             return pin[0]
         best = self._best
         return best[xxh3_64_intdigest(name) % len(best)]
+
+    def pick_for_add(self, name: bytes) -> NodeConnection | None:
+        """Return the connection for an eventual add to the counter `name`.
+
+        A client that finds a counter hot pins it to a random healthy replica. The adds of many clients thus spread over
+        the replicas, and each client's reads still show its own adds.
+        """
+        adds, pin = self._adds, self._pins.get(name)
+        count = adds.get(name, 0) + 1
+        if count > 1 or len(adds) < PINS_MAX:
+            adds[name] = count
+        if pin is not None and pin[0].is_usable and not pin[0].is_avoided:
+            self.pin(name, pin[0])
+        elif count >= HOT_ADDS and (healthy := [link for link in self.replicas(name) if not link.is_avoided]):
+            self.pin(name, healthy[int(runtime.fraction() * len(healthy))])
+        return self.pick(name)
 
     def owners(self, partition: int, copies: int | None = None) -> list[NodeConnection]:
         """Return the usable connections to the first `copies` nodes of a partition's preference list, in order.

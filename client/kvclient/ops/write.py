@@ -153,11 +153,12 @@ async def _wait_for_first_call(cluster: ConnectionPool, operation: OperationId, 
 async def merge(cluster: ConnectionPool, message: Merge, timeout_s: float) -> ItemReply | Conflict:
     """Run one eventual CRDT operation. It is never resent, so a lost reply raises OutcomeUnknown.
 
-    Any replica can apply it alone, so it goes to the least loaded one, which spreads the operations on a hot key.
+    Adds to a counter do not depend on each other, so those to a hot one may go to any replica.
     """
     began_s = cluster.loop.time()
     deadline_s = began_s + timeout_s
-    link = cluster.router.least_loaded(message.name) or cluster.router.pick(message.name)
+    router, name = cluster.router, message.name
+    link = router.pick_for_add(name) if cluster.table.store_type(name) == "counter" else router.pick(name)
     try:
         reply = UNSENT if link is None else await send_write(cluster, link, message, deadline_s, may_repeat=False)
         return await retry.WriteRetryLoop(cluster, message, deadline_s, may_repeat=False).run(

@@ -12,7 +12,8 @@ import pytest
 from scripted import DROP, ScriptedCluster
 
 import kvclient
-from kvclient import InvalidRequest, OperationRefused, OutcomeUnknown
+from kvclient import InvalidRequest, OperationRefused, OutcomeUnknown, runtime
+from kvclient.net.router import HOT_ADDS
 from kvclient.wire import messages as m
 
 
@@ -141,3 +142,19 @@ async def test_a_watch_yields_merged_siblings(kv: kvclient.Kv) -> None:
 async def test_crdt_stores_do_not_support_locks(kv: kvclient.Kv, kind: str) -> None:
     with pytest.raises(InvalidRequest, match="holds CRDTs and does not support locks"):
         kv.store(kind).lock("k", ttl=1)
+
+
+async def test_clients_spread_a_hot_counter_over_its_replicas(cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each client stays with its replica, so that it reads its own adds."""
+    for fraction in (0.0, 0.4, 0.8):
+        likes = (await cluster.connect()).store("counter")
+        monkeypatch.setattr(runtime, "fraction", lambda fraction=fraction: fraction)
+        await asyncio.gather(*(likes.add("k", 1) for _ in range(2 * HOT_ADDS)))
+        await likes.get("k")
+    assert all(len(node.kinds(m.Merge)) > HOT_ADDS and len(node.kinds(m.Get)) == 1 for node in cluster.nodes)
+
+
+async def test_other_crdt_operations_go_to_the_primary(cluster: Any, kv: kvclient.Kv) -> None:
+    """A remove drops only the elements that its replica has seen (R84)."""
+    await asyncio.gather(*(kv.store("set").add("k", str(number)) for number in range(2 * HOT_ADDS)))
+    assert len(cluster.primary("k", "set").kinds(m.Merge)) == 2 * HOT_ADDS
