@@ -543,9 +543,11 @@ def _with(
 
 
 def is_plain(key: bytes, key_state: KeyState) -> bool:
-    """Return whether a key of a client has a committed value without an expiry, transaction state or overlay entry."""
-    committed = key_state.committed
-    is_special = key_state.overlay or is_expiring(committed.body) or has_txn_state(committed.window)
+    """Return whether a key of a client holds only values without an expiry, and no transaction state."""
+    committed, overlay = key_state.committed, key_state.overlay
+    if overlay and is_expiring(overlay, ENTRY_BODY_AT):
+        return False
+    is_special = (is_expiring(committed.body) or has_txn_state(committed.window)) if committed.body else not overlay
     return not is_special and not key.startswith(RING_PREFIX)
 
 
