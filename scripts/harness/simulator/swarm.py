@@ -143,7 +143,7 @@ def draw(seed: int, bias: Bias = NO_BIAS) -> Scenario:
 
 EVERYDAY_CALLS: Final = (0, 0, 0, 0, 5)
 """Choices for the number of everyday calls that each client makes."""
-SICK_FRACTION: Final = 0.0
+SICK_FRACTION: Final = 0.02
 """Fraction of scenarios with a sick node. Each takes as long as several others."""
 _HEALTHY: Final = Bias(
     shapes=sick_node.SHAPES, faults=(), is_steered=False, operations=40, horizon_ms=sick_node.SICK_MS

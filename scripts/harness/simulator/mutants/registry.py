@@ -30,6 +30,7 @@ from scripts.harness.simulator.mutants import (
     repair,
     retries,
     rounds,
+    routing,
     sessions,
     space,
     transactions,
@@ -330,6 +331,7 @@ MUTANTS: Final = (
     Mutant(
         eventual_writes.coordinator_always_waits_for_its_disk, "R29", STALLED, 10, Bias(sicknesses=("hanging sync",))
     ),
+    Mutant(routing.client_never_avoids_a_node, "R66", STALLED, 10, Bias(sicknesses=("starved process",))),
     Mutant(retries.fold_drops_dedup_table, "R15, R24", TWICE),
     Mutant(retries.write_drops_dedup_table, "R24, R34, C14", TWICE),
     Mutant(retries.dedup_lookup_always_misses, "R18, R23, M1b", TWICE, bias=RETRIED),
