@@ -57,8 +57,8 @@ class KeyQueue(KeyRpc):
 
     __slots__ = (
         "attempts", "batch", "endings", "holder", "is_blocked", "is_paused", "is_starting", "key", "known", "placement",
-        "prewrites", "reading", "refusers", "rejection_code", "round", "seen", "since_s", "strong", "until_s", "uses_reserve",
-        "waiting",
+        "prewrites", "reading", "refusers", "rejection_code", "round", "seen", "since_s", "strong", "until_s",
+        "uses_reserve", "waiting",
     )  # fmt: skip
 
     def __init__(self, strong: QueueOwner, key: bytes, placement: Placement) -> None:

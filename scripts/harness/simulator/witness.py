@@ -95,7 +95,9 @@ class _WitnessedBatch:
             if isinstance(message, m.BatchReply):
                 is_yes = message.acks[position] is not None
             else:
-                is_yes = type(message) is self._yes and message.number == item_number(self._batch.number, position)
+                is_yes = type(message) is self._yes and getattr(message, "number", 0) == item_number(
+                    self._batch.number, position
+                )
             if is_yes:
                 self._on_yes(*item)
         return bool(self._link.send(message))

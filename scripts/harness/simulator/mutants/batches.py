@@ -20,7 +20,7 @@ def batch_is_acknowledged_before_sync(patch: Patcher) -> None:
 
 def batch_has_one_verdict(patch: Patcher) -> None:
     """A replica acknowledges every item of a batch, including those that it rejected."""
-    on_accept_batch = acceptor.Acceptor.on_accept_batch
+    on_accept_batch: Any = acceptor.Acceptor.on_accept_batch
     patch.setattr(
         acceptor.Acceptor, "on_accept_batch", lambda self, link, batch: on_accept_batch(self, _AllYes(link), batch)
     )
