@@ -36,7 +36,7 @@ _INCOMPLETE = "Result incomplete"
 
 
 class Database:
-    """An open RocksDB database. Reads raise DamagedRow, naming the file, for corruption, and StorageError otherwise."""
+    """An open RocksDB database. Calls raise DamagedRow, naming the file, for corruption, and StorageError otherwise."""
 
     def __init__(self, path: Path, limits: Limits) -> None:
         """Open or create the database in the directory `path`."""
@@ -91,7 +91,7 @@ class Database:
         except Exception as error:
             if str(error).startswith(_INCOMPLETE):
                 return False
-            raise
+            _raise_storage_error(error, f"the database in {self._path} cannot be written", self._path)
         return True
 
     def flush(self) -> None:
@@ -99,7 +99,10 @@ class Database:
 
         On macOS, RocksDB's `fsync` leaves its files in the drive's cache. Syncing the directory empties that cache.
         """
-        self.rdict.flush(True)
+        try:
+            self.rdict.flush(True)
+        except Exception as error:  # This also reports corruption that a compaction has found.
+            _raise_storage_error(error, f"the database in {self._path} cannot be flushed", self._path)
         files.sync_folder(self._path)
 
     def close(self) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,6 +11,7 @@ from kvnode.replica.disk_space import DiskSpace
 from kvnode.storage import pending_rows
 from kvnode.storage.log_format import BLOCK_BYTES
 from kvnode.storage.logged_rows import LoggedRows, open_log
+from kvnode.storage.memory import MemoryEngine
 from kvnode.storage.pending_rows import PendingRows, overlay
 from kvnode.storage.row_codec import with_checksum
 from scripts.harness.power_cuts.disk import SimDisk
@@ -42,7 +42,8 @@ class Bench:
 
 def test_a_stalled_database_makes_writes_overloaded_while_reads_go_on() -> None:
     bench = Bench()
-    engine: Any = SimpleNamespace(groups=bench.rows.groups, writable=True)
+    engine: Any = MemoryEngine(bench.loop.call_soon, pytest.fail)
+    engine.groups = bench.rows.groups
     bench.database.is_stalled = True
     keys = [b"%02d" % number for number in range(40)]
     for key in keys:

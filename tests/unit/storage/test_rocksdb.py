@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -186,6 +187,7 @@ async def test_a_database_that_is_older_than_its_log_is_refused(copy: Path, reop
 async def test_a_flipped_bit_in_a_table_file_is_refused_with_file_and_key(copy: Path, reopened: Any) -> None:
     """R46: the data is never served, and both `load` and `scan` raise."""
     engine = reopened(copy)  # Recovery writes the log's rows into a table file.
+    engine._database.rdict.compact_range(None, None)  # Otherwise a compaction may find the damage first.
     await engine.close()
     table = max(copy.glob("*.sst"), key=lambda file: file.stat().st_size)
     flip(table, 0.25)
@@ -214,6 +216,7 @@ async def test_a_large_row_is_stored_in_a_blob_file_and_verified_there(tmp_path:
     engine = reopened(tmp_path / "rows")  # Recovery writes the log's rows into table and blob files.
     assert engine.load(key(1)) == large
     assert numbers(engine) == [0, 1, 2]
+    engine._database.rdict.compact_range(None, None)  # Otherwise a compaction may find the damage first.
     await engine.close()
     (apart,) = (tmp_path / "rows").glob("*.blob")
     assert sum(table.stat().st_size for table in (tmp_path / "rows").glob("*.sst")) < 10_000
@@ -222,6 +225,22 @@ async def test_a_large_row_is_stored_in_a_blob_file_and_verified_there(tmp_path:
     assert engine.load(key(2)) == image(2)
     with pytest.raises(DamagedRow, match="k000001"):
         engine.load(key(1))
+
+
+def test_damage_that_a_compaction_finds_is_reported_by_the_next_write(tmp_path: Path) -> None:
+    """R46, R47: the error names the file and the remedy."""
+    database = Database(tmp_path, LIMITS)
+    for _ in range(2):
+        database.write([(key(number), os.urandom(200)) for number in range(200)])
+        database.flush()
+    flip(table := min(tmp_path.glob("*.sst")), 0.25)
+    database.rdict.compact_range(None, None)
+    with pytest.raises(DamagedRow, match=str(table)):
+        database.write([(key(0), b"row")])
+    with pytest.raises(DamagedRow, match=str(table)):
+        database.flush()
+    with suppress(Exception):
+        database.close()
 
 
 async def test_a_missing_table_file_is_refused_by_name(copy: Path, reopened: Any) -> None:
