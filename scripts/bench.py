@@ -460,6 +460,31 @@ def parse() -> argparse.Namespace:
     return arguments
 
 
+def measure_on_own_clusters(
+    arguments: argparse.Namespace,
+) -> tuple[Any, tuple[str, ...], Sequence[tuple[object, ...]]] | None:
+    """Run the selected benchmark if it starts its own clusters, and return its JSON, table headers and rows."""
+    found: Any
+    if arguments.degraded:
+        found = uvloop.run(degraded.measure(arguments))
+        return found, degraded.HEADERS, degraded.rows(found)
+    if arguments.degraded_soak:
+        found = uvloop.run(degraded.soak(arguments.degraded_soak))
+        return found, ("measure", "value"), [(name, f"{value:,.1f}") for name, value in found.items()]
+    if arguments.space:
+        samples = space.measure(arguments)
+        return samples, *space.table(samples)
+    if arguments.healing:
+        found = uvloop.run(repair.measure(arguments))
+        return found, ("measure", "what", "value"), repair.rows(found)
+    if arguments.membership:
+        found = uvloop.run(membership.measure(arguments))
+        return {"machine": machine(), **found}, ("change", "what", "value"), repair.rows(found)
+    if arguments.gateway:
+        return measure_gateway(arguments)
+    return None
+
+
 def main() -> None:
     """Run the benchmark selected on the command line."""
     arguments = parse()
@@ -467,28 +492,8 @@ def main() -> None:
     def print_result(stats: Any, headers: tuple[str, ...], rows: Sequence[tuple[object, ...]]) -> None:
         print(output.as_json(stats) if arguments.json else output.table(headers, rows))
 
-    if arguments.degraded:
-        found = uvloop.run(degraded.measure(arguments))
-        print_result(found, degraded.HEADERS, degraded.rows(found))
-        return
-    if arguments.degraded_soak:
-        found = uvloop.run(degraded.soak(arguments.degraded_soak))
-        print_result(found, ("measure", "value"), [(name, f"{value:,.1f}") for name, value in found.items()])
-        return
-    if arguments.space:
-        samples = space.measure(arguments)
-        print_result(samples, *space.table(samples))
-        return
-    if arguments.healing:
-        found = uvloop.run(repair.measure(arguments))
-        print_result(found, ("measure", "what", "value"), repair.rows(found))
-        return
-    if arguments.membership:
-        found = uvloop.run(membership.measure(arguments))
-        print_result({"machine": machine(), **found}, ("change", "what", "value"), repair.rows(found))
-        return
-    if arguments.gateway:
-        print_result(*measure_gateway(arguments))
+    if (result := measure_on_own_clusters(arguments)) is not None:
+        print_result(*result)
         return
     with running_cluster(arguments.nodes) as state, ExitStack() as stack:
         if arguments.memory:

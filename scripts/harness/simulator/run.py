@@ -34,6 +34,7 @@ from scripts.harness.simulator.oracle import Oracle
 from scripts.harness.simulator.quiescence import POLL_S, QuiescenceCheck, clocks_are_correct
 from scripts.harness.simulator.scenario import Action, Cluster, Scenario
 from scripts.harness.simulator.short_timeouts import kept_ms, short_timeouts
+from scripts.harness.simulator.small_chunks import small_chunks
 from scripts.harness.simulator.violation import Violation, fail_check
 from scripts.harness.simulator.witness import witness
 from scripts.harness.simulator.workload import RunContext, Worker
@@ -184,7 +185,7 @@ class Trial:
     def execute(self) -> None:
         """Run the scenario and check its history. Raises Violation if a check fails."""
         cluster = self.scenario.cluster
-        with short_timeouts(is_purged=cluster.gc_grace_s > 0, outcomes=cluster.outcomes):
+        with short_timeouts(is_purged=cluster.gc_grace_s > 0, outcomes=cluster.outcomes), small_chunks(self.scenario):
             self.world.run(self._main())
         self._check_history()
 

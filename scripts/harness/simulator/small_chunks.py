@@ -8,15 +8,20 @@ from typing import Final
 
 from kvnode.net import chunks, connection
 from scripts.harness.simulator.patching import Patcher
+from scripts.harness.simulator.scenario import Scenario
 
 SEEDS_PER_USE: Final = 8
 
 
 @contextmanager
-def small_chunks(*, is_used: bool) -> Iterator[None]:
-    """If `is_used`, treat every message of 200 bytes as large for the duration of the context."""
+def small_chunks(scenario: Scenario) -> Iterator[None]:
+    """In some scenarios, treat every message of 200 bytes as large for the duration of the context.
+
+    Those with long values or a canary are left out, because their values would need thousands of round trips.
+    """
+    has_canary = any(act.f == "canary" for acts in scenario.clients for act in acts)
     with Patcher() as patch:
-        if is_used:
+        if scenario.seed % SEEDS_PER_USE == SEEDS_PER_USE - 1 and not (scenario.value_bytes or has_canary):
             patch.setattr(connection, "LARGE_BYTES", 200)
             patch.setattr(chunks, "CHUNK_BYTES", 100)
             patch.setattr(chunks, "WINDOW_MIN", 1)

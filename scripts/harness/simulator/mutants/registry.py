@@ -18,6 +18,7 @@ from scripts.harness.simulator.mutants import (
     batches,
     calls,
     crdt,
+    degraded,
     durability,
     eventual_writes,
     hints,
@@ -513,6 +514,10 @@ MUTANTS: Final = (
     Mutant(transactions.status_check_leaves_no_fence, "R55", TORN, 100, TRANSACTED),
     Mutant(transactions.commit_after_first_prewrite, "R55", TORN, 100, TRANSACTED),
     Mutant(transactions.abort_rolls_back_every_run, "R55", TORN, 300, TRANSACTED),
+    Mutant(degraded.slow_node_is_not_detected, "R101", STALLED, 10, Bias(sicknesses=("delayed by 100 ms",))),
+    Mutant(
+        degraded.coordinator_does_not_avoid_degraded_node, "R102", STALLED, 10, Bias(sicknesses=("delayed by 100 ms",))
+    ),
     Mutant(watches.watch_polls_random_replica, "R80", "a watch goes backwards", seeds=100, bias=WATCHED),
     Mutant(prefix_watches.prefix_watch_scans_before_subscribing, "R108", MISSED, 100, PREFIX_WATCHED),
     Mutant(prefix_watches.prefix_watch_trusts_new_subscription, "R108", MISSED, 100, PREFIX_WATCHES_LOST),
