@@ -314,6 +314,18 @@ def audit_entries(cluster: RealCluster, event: str = "") -> list[dict[str, Any]]
     return [note for note in notes if event in ("", note["event"])]
 
 
+def test_direct_connections_and_those_for_large_values_are_authenticated(guarded: RealCluster) -> None:
+    with kvclient.sync.connect(guarded.addresses, **credentials_for(guarded.config, "admin")) as kv:
+        direct = kv._shared.here().kv._cluster.direct
+        while not (idle := [each for node in list(direct._nodes.values()) for each in list(node.idle)]):
+            kv.get("over-tls")
+        opened_s = idle[0].used_s
+        while idle[0].used_s == opened_s and not idle[0].is_broken:
+            assert kv.put("over-tls", 1, consistency="strong") == kv.get("over-tls", consistency="strong")
+        assert not idle[0].is_broken
+        assert kv.put("over-tls", bytes(1 << 20), consistency="strong") == kv.get("over-tls", consistency="strong")
+
+
 def test_the_audit_log_records_admissions_and_denials(guarded: RealCluster) -> None:
     """S12"""
     how = {"ca": str(guarded.config.ca), "token": TOKEN}

@@ -14,7 +14,8 @@
   loop is not mistaken for a failure of the node. A send queue that is draining counts as a sign of life.
 - A request that may be hedged first gets the interim result `Late` if its reply is overdue (see `hedging`).
 - Content larger than `BULK_BYTES` travels over a second connection to the node, the *bulk lane*, so that pings and
-  small requests do not wait behind it. The lane is opened on demand and closed when it is idle.
+  small requests do not wait behind it. So does a read that expects such a value. The lane is opened on demand and
+  closed when it is idle.
 """
 
 from __future__ import annotations
@@ -247,7 +248,7 @@ class NodeConnection(asyncio.Protocol):
         Args:
             message: The request.
             deadline_s: Loop time at which the future resolves to EXPIRED.
-            size: Length of the request's content, used to limit large values in flight.
+            size: Length of the request's content or, for a read, of the value that is expected.
             hedge: The request's hedging class. Unless it is NEVER, the future may resolve to `Late`.
             wait_for_reply: Keep waiting if the node becomes suspected, because the request cannot be retried elsewhere.
             write: If `message` is a `GetTimestamp`, the write to fill in and send when the timestamp arrives. The
@@ -271,7 +272,7 @@ class NodeConnection(asyncio.Protocol):
         if not self.is_open and (self.main is None or self.lost.done()):
             future.set_result(UNSENT)
             return future
-        if size > FLUSH_BYTES:
+        if size > FLUSH_BYTES and hedge != READ:
             self._admit_large(size)
         self._last_id = message.number = number = self._last_id + 1
         entry = Pending(future, deadline_s, hedge, wait_for_reply, write)
@@ -339,7 +340,7 @@ class NodeConnection(asyncio.Protocol):
         return lane
 
     def _admit_large(self, size: int) -> None:
-        total = sum(self._large.values())
+        total = sum(each for number, each in self._large.items() if self._pending[number].hedge != READ)
         if total and total + size > LARGE_BYTES_MAX:
             raise Overloaded(f"{total} bytes of values are in flight to {self.name}: send fewer large values at once")
 
@@ -361,7 +362,7 @@ class NodeConnection(asyncio.Protocol):
     @property
     def has_requests(self) -> bool:
         """True while a request other than a watch is pending."""
-        return len(self._pending) > self.watchers or (self.lane is not None and self.lane.has_requests)
+        return self.in_flight > self.watchers or (self.lane is not None and self.lane.has_requests)
 
     @property
     def is_avoided(self) -> bool:

@@ -108,6 +108,7 @@ class DirectPool:
         """Do what `link.send_request` does, from a calling thread. This suspends only in order to move to the loop."""
         node = self._nodes.get(link)
         if node is not None and size <= CONTENT_BYTES_MAX and (connection := node.borrow()) is not None:
+            message.number = 1
             began_s = monotonic_s()
             until_s = min(deadline_s, began_s + min(WAIT_S_MAX, link.hedging.delays_s[hedge]))
             try:
@@ -116,6 +117,7 @@ class DirectPool:
                 reply = connection.wait(until_s) if connection.send(message) else UNSENT
                 if write is not None and isinstance(reply, m.TimestampReply):
                     write.stamp, write.timeout_ms = reply.stamp, max(1, int((deadline_s - monotonic_s()) * 1000))
+                    write.number = 1
                     message, write = write, None
                     reply = connection.wait(until_s) if connection.send(message) else UNSENT
                 if reply is None:

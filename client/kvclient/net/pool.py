@@ -19,7 +19,7 @@ from weakref import WeakValueDictionary
 from kvclient import runtime
 from kvclient.errors import InvalidRequest, NotConnected
 from kvclient.net.addresses import Address, Seeds
-from kvclient.net.connection import TICK_S, NodeConnection, Reply
+from kvclient.net.connection import BULK_BYTES, TICK_S, NodeConnection, Reply
 from kvclient.net.credentials import ANONYMOUS, Credentials
 from kvclient.net.dial import dial, handshake
 from kvclient.net.direct import DirectPool
@@ -28,6 +28,7 @@ from kvclient.net.routing import Table
 from kvclient.net.store_names import StoreNames
 from kvclient.operation_ids import IssuedIds
 from kvclient.options import Options
+from kvclient.state.large_values import LargeValues
 from kvclient.state.read_cache import ReadCache
 from kvclient.state.series import Series
 from kvclient.state.session import SessionVersions
@@ -61,6 +62,7 @@ class ConnectionPool:
         self.series = Series()
         self.seen = SessionVersions()
         self.cache = ReadCache(self.loop)
+        self.large_values = LargeValues(BULK_BYTES)
         self.issued = IssuedIds()
         self.store_names = StoreNames()
         self.options = Options()

@@ -22,6 +22,7 @@ from kvclient.operation_ids import OperationId
 from kvclient.ops import results
 from kvclient.ops.mutation import Mutation, parts_packed
 from kvclient.options import ReadPlan
+from kvclient.state.large_values import LargeValues
 from kvclient.state.series import Series
 from kvclient.state.session import SessionVersions
 from kvclient.wire.messages import (
@@ -97,7 +98,7 @@ class Call(Generic[T]):
         self.began_s: float = cluster.loop.time()
         self.deadline_s = self.began_s + timeout_s
         self.size = size
-        """The bytes that the call sends or, for a finished read, has received."""
+        """The bytes that the call sends. For a read, those that it expects, and then those that it has received."""
         router: Router = cluster.router
         self.link = router.pick(name)
         """The node of the first attempt; None if no node is usable."""
@@ -131,7 +132,8 @@ class Read(Call[Item | None]):
         timeout_s: float,
         flags: int,
     ) -> None:
-        super().__init__(cluster, name, timeout_s, 0)
+        self._large_values: LargeValues = cluster.large_values
+        super().__init__(cluster, name, timeout_s, self._large_values.size(name))
         self._seen, self._key, self._flags = seen, key, flags
         self.plan = plan
         self.message = Get(0, name, plan.strong, plan.r, int(timeout_s * 1000) or 1, flags)
@@ -139,7 +141,7 @@ class Read(Call[Item | None]):
     def start(self) -> Awaitable[Reply] | None:
         """Send the read."""
         link = self.link
-        return None if link is None else send(self.cluster, link, self.message, self.deadline_s)
+        return None if link is None else send(self.cluster, link, self.message, self.deadline_s, self.size)
 
     def is_answer(self, reply: Reply) -> bool:
         """Return whether the node has sent an item."""
@@ -150,6 +152,7 @@ class Read(Call[Item | None]):
         found = cast(ItemReply, reply)
         body = found.body
         self.size = len(body)
+        self._large_values.note(self.name, self.size)
         if body:  # includes tombstones: a later eventual write must be ordered after an observed delete
             self._seen.note(self.name, body_version(body))
         return item_from_body(self._key, body, found.explanation if self._flags else None)

@@ -162,7 +162,13 @@ kv.close()
 @pytest.mark.parametrize("mode", ["uvloop", "asyncio", "preload"])
 def test_under_gevent_a_waiting_call_blocks_only_its_greenlet(served: Any, mode: str) -> None:
     pytest.importorskip("gevent")
-    served.everywhere(lambda message: "hold" if type(message) is m.Get and message.r == 3 else None)
+
+    def rule(message: Any) -> Any:
+        if type(message) is m.Watch:  # scripted nodes cannot wait, so the client falls back to polling
+            return served.nodes[0].failed(message, "overloaded")
+        return "hold" if type(message) is m.CancelWatch or (type(message) is m.Get and message.r == 3) else None
+
+    served.everywhere(rule)
     address = f"localhost:{served.nodes[0].port}"
     ended = subprocess.run(
         [sys.executable, "-c", UNDER_GEVENT, address, mode], capture_output=True, text=True, timeout=100

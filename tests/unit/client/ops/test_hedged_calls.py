@@ -197,7 +197,13 @@ async def test_small_requests_do_not_wait_behind_a_large_value_which_is_sent_onc
     (sent,) = cluster.requests(m.Mutate)
     assert sent.deadline_ms - sent.issued_at_ms > 1000 * cluster.limits["timeout_s"]
     primary.release()
-    assert (await large).value == value
+    assert (await large).value == value == (await hedger.get("k", consistency="strong")).value
+    hold(primary, m.Get)
+    read = asyncio.ensure_future(hedger.get("k"))
+    await primary.received(2, m.Get)
+    assert primary.held[0][0] is not main
+    primary.release()
+    assert (await read).value == value
     for _ in range(200):
         link.lane.tick_lane()
     assert not link.lane.is_open
