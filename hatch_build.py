@@ -29,6 +29,14 @@ COMPILED = (
     "client/kvclient/wire/frames.py",
     "client/kvclient/wire/values.py",
     "client/kvclient/net/connection.py",
+    "client/kvclient/net/hedging.py",
+    "client/kvclient/net/router.py",
+    "client/kvclient/ops/batch.py",
+    "client/kvclient/ops/call.py",
+    "client/kvclient/ops/results.py",
+    "client/kvclient/state/large_values.py",
+    "client/kvclient/state/series.py",
+    "client/kvclient/state/session.py",
     "kvnode/cluster/**/*.py",
     "kvnode/coordinator/**/*.py",
     "kvnode/core/**/*.py",
@@ -42,7 +50,7 @@ COMPILED = (
     "kvnode/storage/group_commit.py",
     "kvnode/storage/row_codec.py",
 )
-"""The node's request path and the client's per-message code. The rest of the client stays Python, because users
+"""The node's request path and the client's per-request code. The rest of the client stays Python, because users
 subclass, patch and pickle it, and mypyc drops the cause of an exception (`raise ... from`)."""
 
 
