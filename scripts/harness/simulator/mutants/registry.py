@@ -21,6 +21,7 @@ from scripts.harness.simulator.mutants import (
     degraded,
     durability,
     eventual_writes,
+    hedging,
     hints,
     locks,
     outcomes,
@@ -345,6 +346,14 @@ MUTANTS: Final = (
         "R25, C2, M7f",
         TWICE,
         bias=replace(MIXED, fs=("weak put", "cas", "get"), faults=("reset", "one-way", "crash"), fault_count=14),
+    ),
+    Mutant(
+        hedging.hedged_write_uses_both_timestamps,
+        "R25, R104",
+        TWICE,
+        bias=replace(
+            MIXED, fs=("weak put", "cas", "get"), faults=("slow link", "slow node", "slow disk"), fault_count=16
+        ),
     ),
     Mutant(retries.promises_always_prove_base_chosen, "R17, C8, M3", DIRTY_READ, bias=PARTITIONS),
     Mutant(retries.condition_is_checked_on_local_replica_only, "R17, M6d", STALE, bias=PARTITIONS),
