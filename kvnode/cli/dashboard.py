@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 from collections import Counter
 from collections.abc import Sequence
 from typing import cast
@@ -43,9 +44,10 @@ class DashboardBackend:
         self._fault_lock = asyncio.Lock()
 
     @property
-    def has_users(self) -> bool:
-        """Whether the nodes require their clients to authenticate."""
-        return self._config.security.clients == "users"
+    def is_open(self) -> bool:
+        """Whether `kvnode up` has started this gateway, and the nodes do not require clients to authenticate."""
+        state = self._supervised()
+        return state is not None and state.pid == os.getppid() and self._config.security.clients != "users"
 
     async def describe(self, kv: kvclient.Kv, nodes: Sequence[Stats]) -> Stats:
         """Return the data for the live page, given the STATUS reply of each node."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import re
 import shutil
 from collections.abc import AsyncIterator, Iterator
@@ -23,7 +24,7 @@ from kvnode.cli.dashboard import DashboardBackend
 from kvnode.config.security import Rule, SecurityConfig, UserConfig
 from kvnode.dapr import gateway as process
 from kvnode.dapr.settings import Bounds, DaprStore, GatewaySettings
-from kvnode.local import daemon, plan
+from kvnode.local import daemon, plan, statefile
 
 with suppress(ImportError):  # The `page` fixture skips the tests that need Playwright.
     from playwright.async_api import Page, async_playwright, expect
@@ -153,8 +154,8 @@ async def test_streams_are_limited_and_do_not_delay_a_drain(
     assert "timeout graceful shutdown exceeded" not in caplog.text
 
 
-async def test_an_unrestricted_gateway_shows_every_store_and_edits_only_text(
-    real_cluster: RealCluster, settings: GatewaySettings
+async def test_only_the_gateway_of_up_shows_every_store_and_edits_only_text(
+    real_cluster: RealCluster, settings: GatewaySettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     values = {"binary": b"\xff\0", "large": b"x" * 300_000, "lines": b"a\r\nb", "other||text": "é".encode()}
     settings = replace(settings, stores={"default": DaprStore("default", "default")})
@@ -162,10 +163,18 @@ async def test_an_unrestricted_gateway_shows_every_store_and_edits_only_text(
     async with asyncio.TaskGroup() as group, kvclient.connect(real_cluster.addresses) as kv:
         await kv.store("undeclared").put_many(values, consistency="strong")
         console = DashboardBackend(real_cluster.config)
+        assert not console.is_open
+        supervisor = statefile.load(real_cluster.config.data_dir)
+        assert supervisor is not None
+        monkeypatch.setattr(os, "getppid", lambda: supervisor.pid)
         group.create_task(process.serve(settings, stopped, lambda at, _: served.put_nowait(at), console))
         async with httpx.AsyncClient(base_url=f"http://{await served.get()}/live", timeout=30) as http:
             stores = (await http.get("/stores")).json()
             shown = [(await http.get("/key", params={"store": "undeclared", "key": key})).json() for key in values]
+            http.headers["X-Forwarded-For"] = "192.0.2.1"
+            assert (await http.get("/stores")).json() == ["default"]
+            for path in ("/keys", "/key", "/explain"):
+                assert (await http.get(path, params={"store": "undeclared", "key": "lines"})).status_code == 400
         stopped.set()
     assert {"default", "undeclared"} <= set(stores)
     assert [(item["kind"], item["value"][:5], not item["read_only"]) for item in shown] == [

@@ -59,8 +59,8 @@ class Console(Protocol):
     """The CLI features that the live page needs. They are injected because the gateway may not import `kvnode.cli`."""
 
     @property
-    def has_users(self) -> bool:
-        """Whether the nodes require their clients to authenticate."""
+    def is_open(self) -> bool:
+        """Whether `kvnode up` has started this gateway, and the nodes do not require clients to authenticate."""
 
     async def describe(self, kv: kvclient.Kv, nodes: Sequence[Stats]) -> Stats:
         """Summarize the nodes' status reports for the page. The result contains no key or store names."""
@@ -72,19 +72,31 @@ class Console(Protocol):
         """Inject or remove the fault `what` on `node`. Raises kvclient.AccessDenied or kvclient.InvalidRequest."""
 
 
+class _Stream:
+    """The event stream of one open page."""
+
+    def __init__(self, visibility: Visibility) -> None:
+        self.visibility = visibility
+        self.latest = b""
+        self.updated = asyncio.Event()
+
+    def publish(self, event: bytes) -> None:
+        self.latest = event
+        self.updated.set()
+
+
 class Dashboard:
     """The request handlers of the live page. The object itself is the ASGI application of the event stream."""
 
     def __init__(self, settings: GatewaySettings, console: Console, admission: Admission) -> None:
         self._settings, self._console = settings, console
-        self._visibility = Visibility(settings, has_users=console.has_users)
+        self._visibility = Visibility(settings, is_open=console.is_open)
         self.browser = KeyBrowser(self._visibility, admission, self._connected)
         self._kv: kvclient.Kv | None = None
         self._history: deque[tuple[float, float, float | None, float]] = deque(maxlen=POINTS_MAX)
         self._node_events: deque[NodeEvent] = deque(maxlen=EVENTS_MAX)
         self._statuses: Mapping[str, Stats] = {}
-        self._state = b""
-        self._streams: set[asyncio.Event] = set()
+        self._streams: set[_Stream] = set()
         self._poll_requested = asyncio.Event()
 
     @contextlib.asynccontextmanager
@@ -126,16 +138,16 @@ class Dashboard:
         if self._streams:
             own = {
                 "point": point,
-                "hot": visible_hot_keys(nodes, self._visibility),
                 "events": [event for event in self._node_events if event.at_s > now_s - EVENT_S],
                 "stores": list(self._settings.stores),
             }
-            self._publish(_event("state", {**await self._console.describe(kv, nodes), **own}))
+            state = {**await self._console.describe(kv, nodes), **own}
+            for stream in self._streams:
+                stream.publish(_event("state", {**state, "hot": visible_hot_keys(nodes, stream.visibility)}))
 
-    def _publish(self, state: bytes) -> None:
-        self._state = state
-        for updated in self._streams:
-            updated.set()
+    def _publish(self, event: bytes) -> None:
+        for stream in self._streams:
+            stream.publish(event)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Stream server-sent events: `history` once, then `state` or `trouble` after each poll."""
@@ -144,20 +156,20 @@ class Dashboard:
             text = f"{limit} live pages are open, which is the limit: close one, or raise [gateway] live_pages_max"
             raise errors.StateError(errors.Kind.UNAVAILABLE, text, retry_after_s=errors.RETRY_AFTER_S)
         scope[IS_STREAM] = True
-        self._streams.add(updated := asyncio.Event())
+        self._streams.add(stream := _Stream(self._visibility.for_request(scope)))
         self._poll_requested.set()
         try:
-            await StreamingResponse(self._events(updated), 200, _PRIVATE, "text/event-stream")(scope, receive, send)
+            await StreamingResponse(self._events(stream), 200, _PRIVATE, "text/event-stream")(scope, receive, send)
         finally:
-            self._streams.discard(updated)
+            self._streams.discard(stream)
 
-    async def _events(self, updated: asyncio.Event) -> AsyncIterator[bytes]:
+    async def _events(self, stream: _Stream) -> AsyncIterator[bytes]:
         yield b"retry: 500\n" + _event("history", list(self._history))
         until_s = time.monotonic() + STREAM_S
         while self._kv is not None and time.monotonic() < until_s:
-            await updated.wait()
-            updated.clear()
-            yield self._state
+            await stream.updated.wait()
+            stream.updated.clear()
+            yield stream.latest
 
     async def explain(self, request: Request) -> Response:
         """Return each replica's copy of the query's `key` in `store`. Raises StateError or kvclient.KvError."""

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
+from starlette.types import Scope
 
 import kvclient
 from kvclient.content import checked_json
@@ -34,20 +35,27 @@ STORES_MAX: Final = 1000
 PRIVATE: Final = {"cache-control": "no-store", "x-content-type-options": "nosniff"}
 _READS_MAX: Final = 4
 """Concurrent reads for one page of keys, which bounds the values that the gateway holds for it."""
+_PROXY_HEADERS: Final = (b"forwarded", b"via", b"x-forwarded-", b"x-real-ip")
+"""The names of the headers that proxies add, or their prefixes."""
 
 
 class Visibility:
     """Decides which stores and keys the live page shows, and under which names.
 
     Normally those are the ones that the gateway's callers can access. The page shows the whole cluster only if its
-    viewer could connect to the nodes directly: the gateway is local and restricts nothing, and the nodes have no users.
+    viewer could connect to the nodes directly: `kvnode up` has started the gateway for a cluster without users
+    (`is_open`), the gateway is local and restricts nothing, and the request has not passed through a proxy.
     """
 
-    def __init__(self, settings: GatewaySettings, *, has_users: bool) -> None:
+    def __init__(self, settings: GatewaySettings, *, is_open: bool) -> None:
         self._settings = settings
         is_local = settings.is_local and not settings.allowed_hosts and not settings.token
         is_mapped = any(store.key_prefix or store.store != name for name, store in settings.stores.items())
-        self.is_whole_cluster = is_local and not is_mapped and not has_users
+        self.is_whole_cluster = is_open and is_local and not is_mapped
+
+    def for_request(self, scope: Scope) -> Visibility:
+        """Return the visibility for the sender of a request. All other methods assume that no proxy is involved."""
+        return Visibility(self._settings, is_open=False) if self.is_whole_cluster and _is_proxied(scope) else self
 
     @property
     def served(self) -> list[str]:
@@ -87,7 +95,7 @@ class KeyBrowser:
     async def stores(self, request: Request) -> Response:
         """Return the names of the stores that the viewer may read."""
         names = self._visibility.served
-        if self._visibility.is_whole_cluster:
+        if self._visibility.for_request(request.scope).is_whole_cluster:
             with self.admitted():
                 names += [name for name in await self._connected().stores() if name not in names]
         return JSONResponse(names[:STORES_MAX], headers=PRIVATE)
@@ -95,7 +103,8 @@ class KeyBrowser:
     async def keys(self, request: Request) -> Response:
         """Return one page of the keys in the query's `store` that start with `prefix`, and the next page's `token`."""
         query, kv = request.query_params, self._connected()
-        served = self._visibility.store(query.get("store", ""))
+        visibility = self._visibility.for_request(request.scope)
+        served = visibility.store(query.get("store", ""))
         store = kv.store(served.store)
 
         async def row(key: str) -> dict[str, Any] | None:
@@ -103,7 +112,7 @@ class KeyBrowser:
             return None if item is None else _describe(key, item)
 
         with self.admitted():
-            lister = StateStore(kv, served, has_prefixed_keys=self._visibility.is_whole_cluster)
+            lister = StateStore(kv, served, has_prefixed_keys=visibility.is_whole_cluster)
             keys, token = await lister.keys(query.get("prefix", ""), PAGE_KEYS, query.get("token", ""))
             rows = (await each(keys, row, _READS_MAX)).values()
         for found in rows:
@@ -149,8 +158,9 @@ class KeyBrowser:
 
     def locate(self, request: Request) -> tuple[kvclient.Store, str, str]:
         """Return the cluster's store for the query's `store`, the query's `key`, and that key's name in the cluster."""
-        served, key = self._visibility.store(request.query_params.get("store", "")), request.query_params.get("key", "")
-        return self._connected().store(served.store), key, self._visibility.cluster_key(served, key)
+        visibility = self._visibility.for_request(request.scope)
+        served, key = visibility.store(request.query_params.get("store", "")), request.query_params.get("key", "")
+        return self._connected().store(served.store), key, visibility.cluster_key(served, key)
 
     @contextlib.contextmanager
     def admitted(self) -> Iterator[None]:
@@ -161,6 +171,11 @@ class KeyBrowser:
             yield
         finally:
             reservation.release()
+
+
+def _is_proxied(scope: Scope) -> bool:
+    """Return whether a request shows signs of a proxy. By default nginx adds no header, but may use HTTP/1.0."""
+    return scope["http_version"] == "1.0" or any(name.startswith(_PROXY_HEADERS) for name, _ in scope["headers"])
 
 
 def _etag(request: Request) -> str:

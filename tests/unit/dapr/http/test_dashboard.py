@@ -20,7 +20,7 @@ SETTINGS = GatewaySettings((), "c", {"shop": DaprStore("shop", "a", "app||"), "b
 def test_hot_keys_are_limited_to_accessible_keys_and_summed_over_nodes() -> None:
     hidden = [("a", "k"), ("a", "other||k"), ("a", "app||actor||k"), ("b", "app||k"), ("shop", "app||k")]
     node = {"hot": [{"store": s, "key": key, "per_s": 2} for s, key in [*hidden, ("a", "app||k"), ("b", "\u202ek")]]}
-    assert visible_hot_keys([node, node, {"state": "unreachable"}], Visibility(SETTINGS, has_users=False)) == [
+    assert visible_hot_keys([node, node, {"state": "unreachable"}], Visibility(SETTINGS, is_open=True)) == [
         {"store": "shop", "key": "k", "label": "k", "per_s": 4},
         {"store": "bare", "key": "\u202ek", "label": "\\u202ek", "per_s": 4},
     ]
@@ -46,17 +46,26 @@ def test_the_p99_covers_the_requests_between_two_polls() -> None:
     ],
 )
 def test_undeclared_stores_are_visible_only_if_nothing_restricts_the_viewer(restriction: dict[str, Any]) -> None:
-    """S15. The empty restriction stands for a cluster with users."""
+    """S15. The empty restriction stands for a cluster with users, or a gateway that was started on its own."""
     plain = GatewaySettings((), "c", {"a": DaprStore("a", "a")})
-    whole = Visibility(plain, has_users=False)
+    whole = Visibility(plain, is_open=True)
     assert whole.shown_as("users", "app||k") == ("users", "app||k")
     assert whole.cluster_key(whole.store("users"), "app||k") == "app||k"
-    restricted = Visibility(replace(plain, **restriction), has_users=not restriction)
+    restricted = Visibility(replace(plain, **restriction), is_open=bool(restriction))
     assert restricted.shown_as("users", "k") is None
     with pytest.raises(StateError):
         restricted.store("users")
     with pytest.raises(StateError):
         restricted.cluster_key(restricted.store("a"), "other||k")
+
+
+def test_a_request_through_a_proxy_sees_only_the_gateways_stores() -> None:
+    whole = Visibility(GatewaySettings((), "c", {}), is_open=True)
+    direct = {"http_version": "1.1", "headers": [(b"host", b"127.0.0.1:3500")]}
+    assert whole.for_request(direct).is_whole_cluster
+    assert not whole.for_request({**direct, "http_version": "1.0"}).is_whole_cluster
+    for name in (b"forwarded", b"via", b"x-forwarded-for", b"x-forwarded-proto", b"x-real-ip"):
+        assert not whole.for_request({**direct, "headers": [(name, b"")]}).is_whole_cluster
 
 
 def test_the_error_rate_covers_the_time_between_two_reports_of_one_process() -> None:
