@@ -2,7 +2,7 @@
 
 Delays are sampled once per *slot* of `SLOT_S` seconds, and each sample is the longest delay in its slot. A node is
 slow if its delay is *sustained*, above an absolute limit, and several times that of most other nodes. A single pause
-yields a single sample however long it lasts, so it never makes a node slow. Neither does overload of the whole cluster.
+yields at most two samples, so it never makes a node slow. Neither does overload of the whole cluster.
 
 A node's sustained delay is compared with the other nodes' median delay, which rises a slot earlier. Nodes that become
 slow together therefore learn about each other before any of them counts as an outlier.
@@ -116,6 +116,8 @@ class NodeHealth:
         """Add one slot's sample of each cause, and update `degraded`. `others_s` are the other nodes' `delay_s`."""
         for cause, slowness in self.causes.items():
             slowness.add(delays_s[cause], others_s)
+        if delays_s[SLOW_LOOP] >= 2 * SLOT_S:  # otherwise, the longer the stalls, the later they would be detected
+            self.causes[SLOW_LOOP].add(delays_s[SLOW_LOOP], others_s)
         self._slots_without_quorum = 0 if has_quorum else self._slots_without_quorum + 1
         if not has_quorum and (self.degraded or self._slots_without_quorum >= NO_QUORUM_SLOTS):
             self.degraded = NO_QUORUM

@@ -28,7 +28,11 @@ def test_a_sustained_delay_degrades_a_node_in_four_slots(cause: str) -> None:
     assert feed(NodeHealth(), cause, [0.2] * 4) == ["", "", "", cause]
 
 
-@pytest.mark.parametrize("samples_s", [[60.0, 0.0, 0.0, 0.0, 0.0], [5.0, 5.0, 5.0, 0.0, 0.0], [0.09] * 5])
+def test_two_long_stalls_in_a_row_degrade_a_node() -> None:
+    assert feed(NodeHealth(), SLOW_LOOP, [0.9, 0.9]) == ["", SLOW_LOOP]
+
+
+@pytest.mark.parametrize("samples_s", [[60.0, 0.0, 0.0, 0.0, 0.0], [0.4, 0.4, 0.4, 0.0, 0.0], [0.09] * 5])
 def test_pauses_and_small_delays_do_not_degrade_a_node(samples_s: list[float]) -> None:
     assert not any(feed(NodeHealth(), SLOW_LOOP, samples_s * 4))
 
