@@ -213,10 +213,8 @@ def item_expires_ms(item: Item) -> int:
 
 def item_from_body(key: str, body: bytes, explain: Mapping[str, Any] | None = None) -> Item | None:
     """Build an item from an encoded `body` (version, times and value). Return None if it is empty or a tombstone."""
-    if body_is_absent(body):
-        return None
-    if body[BODY_HEADER_BYTES] > TAG_JSON:
-        return merged_item(key, body, explain)
+    if len(body) <= BODY_HEADER_BYTES or body[BODY_HEADER_BYTES] > TAG_JSON:
+        return None if body_is_absent(body) else merged_item(key, body, explain)
     expires_ms, created_ms = body_times(body)
     return Item(key, Version(body[:VERSION_BYTES]), body[BODY_HEADER_BYTES:], expires_ms, created_ms, explain)
 

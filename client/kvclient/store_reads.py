@@ -11,6 +11,7 @@ from typing import Any
 
 from kvclient.errors import KvError
 from kvclient.item import Item, V
+from kvclient.net.connection import UNSENT
 from kvclient.ops import keys as key_ops
 from kvclient.ops import scan as scans
 from kvclient.ops import watch, write
@@ -30,6 +31,7 @@ from kvclient.options import (
 from kvclient.store_base import StoreBase
 from kvclient.wire.messages import (
     GET_EXPLAIN,
+    ItemReply,
 )
 
 
@@ -72,7 +74,9 @@ class StoreReads(StoreBase[V]):
                 self._cluster, self._seen, call.message, call.plan, max_age_s, call.deadline_s
             )
             return call.finish(reply)
-        return await write.run(call)
+        sending = call.start()  # a read has nothing to abandon, so its first attempt can do without `write.run`
+        first = UNSENT if sending is None else await sending
+        return call.finish(first) if type(first) is ItemReply else await write.run(call, first)
 
     async def get_many(
         self,

@@ -71,6 +71,8 @@ class ConnectionPool:
         """For a sync client, the connections on which its calling threads do their own I/O."""
         self.on_routes: set[Callable[[], None]] = set()
         """Functions to call whenever the routes have been recomputed."""
+        self.router: Router
+        """Available once `open` has returned."""
         self._router: Router | None = None
         self._lanes: list[NodeConnection] = []
         self.is_closed = False
@@ -120,12 +122,6 @@ class ConnectionPool:
     def table(self) -> Table:
         """The current routing table."""
         return self.router.table
-
-    @property
-    def router(self) -> Router:
-        """The router; available once `open` has returned."""
-        assert self._router is not None
-        return self._router
 
     @property
     def links(self) -> dict[str, NodeConnection]:
@@ -326,7 +322,7 @@ class ConnectionPool:
     def _adopt(self, link: NodeConnection) -> None:
         """Start using a new connection and its node's routing table. Raises NotConnected if the table is invalid."""
         if self._router is None:
-            self._router = Router(Table(link.welcomed.result()))
+            self.router = self._router = Router(Table(link.welcomed.result()))
         self.links.setdefault(link.name, link)
         link.on_welcome, link.open_lane, link.hedging = self._adopt_table, self._open_lane, self.router.hedging
         self._adopt_table(link.welcomed.result())
