@@ -5,16 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient.ops.retry import WriteRetryLoop
-from kvclient.wire.messages import Conflict
 from scripts.harness.simulator.patching import Patcher
-
-
-def earlier_attempts_conflict_counts(patch: Patcher) -> None:
-    """Report the failed condition of an attempt that was hedged, although the later attempt can still be applied."""
-    on_earlier = WriteRetryLoop._on_earlier
-    patch.setattr(
-        WriteRetryLoop, "_on_earlier", lambda loop, reply: isinstance(reply, Conflict) or on_earlier(loop, reply)
-    )
 
 
 def hedged_write_uses_both_timestamps(patch: Patcher) -> None:

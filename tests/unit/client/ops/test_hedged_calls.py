@@ -42,6 +42,12 @@ async def everywhere_held(cluster: Any, call: Any) -> asyncio.Future[Any]:
     return task
 
 
+def release_first(cluster: Any) -> None:
+    """Answer the first attempt, but hold any further hedge that goes to the same node."""
+    cluster.primary("k").release()
+    hold(cluster.primary("k"), m.Mutate)
+
+
 async def report(kv: kvclient.Kv, node: Any, cause: str) -> None:
     for peer in node.peers:
         peer.send(m.HealthUpdate(cause))
@@ -98,7 +104,7 @@ async def test_a_write_that_cannot_be_repeated_is_not_hedged(make_cluster: Any) 
 
 async def test_an_earlier_attempt_that_was_applied_ends_the_call(cluster: Any, hedger: kvclient.Kv) -> None:
     task = await everywhere_held(cluster, hedger.put("k", 1, consistency="strong"))
-    cluster.primary("k").release()
+    release_first(cluster)
     assert (await task).value == 1
 
 
@@ -109,11 +115,11 @@ async def test_an_earlier_attempt_that_changed_nothing_does_not_end_the_call(
     """R23: the nodes have not recorded it, so a later attempt could take effect after the call has returned."""
     work = hedger.delete("k", consistency="strong") if call == "delete" else hedger.put("k", 1, etag="AAAA")
     task = await everywhere_held(cluster, work)
-    cluster.primary("k").release()
+    release_first(cluster)
     await hedger.status()
     await asyncio.wait((task,), timeout=0.02)
     assert not task.done()
-    for node in others(cluster):
+    for node in cluster.nodes:
         node.release()
     (outcome,) = await asyncio.gather(task, return_exceptions=True)
     assert outcome is None if call == "delete" else isinstance(outcome, kvclient.EtagMismatch)
