@@ -2,6 +2,8 @@
 
 The first steps of a purge cost more CPU time than the eventual delete before them, so starting them at once would more
 than halve the rate of a `delete_prefix`. They are not urgent, because the tombstone then stays for gc_grace anyway.
+
+Pauses draw on an allowance that is refilled only between bursts, so no pattern of deletes can starve the purge.
 """
 
 from __future__ import annotations
@@ -11,25 +13,29 @@ from typing import Final
 WINDOW_S: Final = 1.0
 DELETES_MIN: Final = 200
 """Number of eventual deletes within one window that make it part of a burst."""
-BURST_S_MAX: Final = 60.0
-"""Deletes that go on for longer are the normal load, and the purge must keep up with them."""
+PAUSE_S_MAX: Final = 60.0
+"""The full allowance. Deletes that go on for longer are the normal load, and the purge must keep up with them."""
+REFILL: Final = 0.25
+"""Seconds of allowance gained in each second without a burst. The purge thus runs at least four fifths of the time."""
 
 
 class DeleteBursts:
     """Counts the eventual deletes that this node applies, in fixed windows."""
 
-    def __init__(self) -> None:
+    def __init__(self, now_s: float) -> None:
         self.deletes = 0
         """The deletes of the current window. The caller increments it."""
-        self._window_ends_s = 0.0
-        self._began_s: float | None = None
+        self._window_ends_s = self._checked_s = now_s
+        self._is_in_burst = False
+        self._allowance_s = PAUSE_S_MAX
 
-    def is_in_burst(self, now_s: float) -> bool:
-        """Return whether a burst is in progress that began less than `BURST_S_MAX` ago. Call it at every tick."""
-        if self.deletes >= DELETES_MIN and self._began_s is None:
-            self._began_s = now_s
+    def should_pause(self, now_s: float) -> bool:
+        """Return whether a burst is in progress and the allowance is not used up. Call it at every tick."""
+        gained_s = (now_s - self._checked_s) * (-1.0 if self._is_in_burst else REFILL)
+        self._allowance_s, self._checked_s = min(PAUSE_S_MAX, max(0.0, self._allowance_s + gained_s)), now_s
+        if self.deletes >= DELETES_MIN:
+            self._is_in_burst = True
         if now_s >= self._window_ends_s:
-            if self.deletes < DELETES_MIN:
-                self._began_s = None
+            self._is_in_burst = self.deletes >= DELETES_MIN
             self.deletes, self._window_ends_s = 0, now_s + WINDOW_S
-        return self._began_s is not None and now_s < self._began_s + BURST_S_MAX
+        return self._is_in_burst and self._allowance_s > 0

@@ -14,7 +14,7 @@ those entries expire.
 
 Before that, an ordinary round replaces an expired value with a tombstone (R63), or folds an eventual delete. It frees
 the value's space and needs only a quorum, so these keys have their own queue, which goes first. The other
-queue and the sweep pause during a bulk delete (`kvnode.repair.delete_bursts`).
+queue and the sweep pause during a bulk delete (`kvnode.repair.delete_bursts`), unless the disk is full.
 
 At most `purge_keys_max` keys are tracked, and at most half of them are tombstones. The others are left to
 `kvnode.repair.purge_sweep`, and after a restart the row scanner finds them again. At most `_RUNNING_MAX` are processed
@@ -44,6 +44,7 @@ from kvnode.repair.delete_bursts import DeleteBursts
 from kvnode.repair.purge_sweep import INTERVAL_S, Sweep
 from kvnode.replica.register_cache import Registers, held_bytes, is_expiring
 from kvnode.runtime import Runtime
+from kvnode.storage.engine import Engine
 
 _QUIET_S: Final = 1.0
 """Initial delay before a deleted key is checked, because some keys are rewritten immediately."""
@@ -77,6 +78,7 @@ class Purge:
     def __init__(
         self,
         rpcs: RpcTable,
+        engine: Engine,
         registers: Registers,
         strong: Strong,
         budget: RepairBudget,
@@ -86,6 +88,7 @@ class Purge:
         self._rpcs = rpcs
         self._peers = rpcs.peers
         self._view = rpcs.peers.view
+        self._engine = engine
         self._registers = registers
         self._strong = strong
         self._budget = budget
@@ -101,7 +104,7 @@ class Purge:
         self._due_values: list[tuple[float, bytes]] = []
         """Heap of the keys that hold an expiring or deleted value."""
         self._sweep = Sweep(registers, self._offer)
-        self._bursts = DeleteBursts()
+        self._bursts = DeleteBursts(self._clock.monotonic_s())
         self._running_bytes = 0
         self._running = 0
         """Number of keys for which a Paxos round or an exchange of purge messages is in progress."""
@@ -173,9 +176,13 @@ class Purge:
             if key not in self._known and self._is_primary(key):
                 self._known.add(key)
                 self._schedule(key, _QUIET_S, holds_value=holds_value)
-        if self.has_room and not self._bursts.is_in_burst(now_s):
+        if self.has_room and not self._is_paused(now_s):
             self._sweep.tick(now_s)
         self._go_on(now_s)
+
+    def _is_paused(self, now_s: float) -> bool:
+        """Return whether a bulk delete goes first. On a full disk it does not, because the sweep frees its values."""
+        return self._bursts.should_pause(now_s) and self._engine.writable
 
     def _on_free(self) -> None:
         """Release a concurrency slot, and start the next keys in a later loop iteration.
@@ -193,13 +200,13 @@ class Purge:
 
     def _go_on(self, now_s: float) -> None:
         """Start the purges that are due, as far as the concurrency limit and the repair budget allow."""
-        values, is_in_burst = self._due_values, self._bursts.is_in_burst(now_s)
+        values, is_paused = self._due_values, self._is_paused(now_s)
         if self._view.membership.is_joint or self._view.membership.dead:
             return  # streamed data may predate the delete (R42), and a purge needs all N replicas (R35)
         for _ in range(_CHECKED_MAX):
             is_value = bool(values) and values[0][0] <= now_s and self._running_bytes < _RUNNING_BYTES_MAX
             due = values if is_value else self._due
-            if not due or due[0][0] > now_s or self._running >= _RUNNING_MAX or (is_in_burst and not is_value):
+            if not due or due[0][0] > now_s or self._running >= _RUNNING_MAX or (is_paused and not is_value):
                 break
             key = due[0][1]
             placement = self._view.of_key(key)

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from kvnode.repair.delete_bursts import BURST_S_MAX, DELETES_MIN, DeleteBursts
+from kvnode.repair.delete_bursts import DELETES_MIN, PAUSE_S_MAX, DeleteBursts
 
 
 def postponed_seconds(rates: list[int]) -> list[int]:
-    bursts, seconds = DeleteBursts(), []
+    bursts, seconds = DeleteBursts(0), []
     for second, rate in enumerate(rates):
         bursts.deletes += rate
-        if bursts.is_in_burst(second):
+        if bursts.should_pause(second):
             seconds.append(second)
     return seconds
 
@@ -19,4 +19,13 @@ def test_only_a_high_rate_postpones_the_purge() -> None:
 
 
 def test_a_steady_rate_does_not_postpone_it_forever() -> None:
-    assert postponed_seconds([DELETES_MIN] * 200) == list(range(int(BURST_S_MAX)))
+    assert postponed_seconds([DELETES_MIN] * 200) == list(range(int(PAUSE_S_MAX)))
+
+
+def test_bursts_with_short_breaks_do_not_starve_it() -> None:
+    rates = ([DELETES_MIN] * 50 + [0] * 4) * 40
+    assert len(postponed_seconds(rates)) <= PAUSE_S_MAX + len(rates) / 5
+
+
+def test_a_quiet_period_restores_the_allowance() -> None:
+    assert len(postponed_seconds(([DELETES_MIN] * 100 + [0] * 300) * 2)) == 2 * PAUSE_S_MAX
