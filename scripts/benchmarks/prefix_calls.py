@@ -1,7 +1,8 @@
 """`bench.py --prefix-calls`: `count` compared with a scan, and `delete_prefix` with `put_many`.
 
 Each repetition writes new keys under its own prefix, scans, counts and deletes them, all with the default consistency.
-The CPU time is that of the client and all nodes together, until the nodes are idle again.
+The CPU time is that of the client and all nodes together, until the nodes are idle again. That of `delete_prefix` thus
+includes the first steps of the purge, which run after the call and must not slow down the next one.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ from kvnode.local.statefile import State
 from scripts.benchmarks.common import cpu_s, progress
 
 KEYS: Final = 100_000
-SETTLE_S: Final = 1.0
+SETTLE_S: Final = 2.0
+SETTLE_S_MAX: Final = 180.0
+IDLE_SHARE: Final = 0.05
+"""A process that uses less than this share of a core is idle."""
 TARGETS: Final = (("count", "scan", 3.0), ("delete_prefix", "put_many", 1.0))
 """Each call, the call that it is compared with, and the least ratio of their rates."""
 
@@ -37,7 +41,7 @@ async def measure(arguments: argparse.Namespace, state: State) -> dict[str, floa
         took_s = time.perf_counter() - began_s
         if handled != keys:
             raise SystemExit(f"{name} handled {handled:,} of {keys:,} keys")
-        await asyncio.sleep(SETTLE_S)
+        await _settle(processes)
         samples.setdefault(f"{name} keys/s", []).append(keys / took_s)
         samples.setdefault(f"{name} CPU µs/key", []).append((sum(map(cpu_s, processes)) - cpu_before_s) / keys * 1e6)
         progress(f"{name}: {keys / took_s:,.0f} keys/s")
@@ -60,6 +64,15 @@ async def measure(arguments: argparse.Namespace, state: State) -> dict[str, floa
     for call, other, target in TARGETS:
         stats[f"{call} / {other} (target: {target:g})"] = stats[f"{call} keys/s"] / stats[f"{other} keys/s"]
     return stats
+
+
+async def _settle(processes: list[psutil.Process]) -> None:
+    """Wait until the processes are idle, or for `SETTLE_S_MAX`."""
+    for _ in range(round(SETTLE_S_MAX / SETTLE_S)):
+        before_s = sum(map(cpu_s, processes))
+        await asyncio.sleep(SETTLE_S)
+        if sum(map(cpu_s, processes)) - before_s < IDLE_SHARE * SETTLE_S * len(processes):
+            return
 
 
 def rows(stats: dict[str, float]) -> list[tuple[object, ...]]:

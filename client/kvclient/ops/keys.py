@@ -29,6 +29,8 @@ Page = dict[str, bytes]
 """Keys, each with a timestamp for an eventual write, or with empty bytes."""
 TIMESTAMP_AGE_MS_MAX: Final = 10_000
 """A listed timestamp is not used beyond this age, which is well below the least gc_grace that nodes enforce (R37)."""
+BATCH_KEYS: Final = 2048
+"""Least number of keys that are deleted together. The pipeline drains after each batch, and pages can be very short."""
 
 
 async def exists(cluster: ConnectionPool, seen: SessionVersions, name: bytes, plan: ReadPlan, timeout_s: float) -> bool:
@@ -123,15 +125,23 @@ def use_timestamp(call: Call[Item], stamp: bytes) -> None:
 
 
 async def delete_pages(listed: AsyncIterator[Page], delete: Callable[[Page], Awaitable[None]]) -> int:
-    """Delete each page of keys while the next one is being listed, and return the number of keys."""
+    """Delete each batch of keys while the next one is being listed, and return the number of keys."""
     total = 0
-    page = await anext(listed, None)
-    while page is not None:
-        following = asyncio.ensure_future(anext(listed, None))
+    batch = await _next_batch(listed)
+    while batch:
+        following = asyncio.ensure_future(_next_batch(listed))
         try:
-            await delete(page)
-            total, page = total + len(page), await following
+            await delete(batch)
+            total, batch = total + len(batch), await following
         finally:
             if not following.cancel() and not following.cancelled():
                 following.exception()  # marks it as retrieved; the error of the delete is the one that is raised
     return total
+
+
+async def _next_batch(listed: AsyncIterator[Page]) -> Page:
+    """Join the next pages into one of at least `BATCH_KEYS` keys, or fewer at the end of the listing."""
+    batch: Page = {}
+    while len(batch) < BATCH_KEYS and (page := await anext(listed, None)) is not None:
+        batch |= page
+    return batch

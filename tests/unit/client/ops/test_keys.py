@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 
 import kvclient
+from kvclient.ops import keys
 from kvclient.wire import frames
 from kvclient.wire import messages as m
 
@@ -82,6 +84,20 @@ async def test_delete_prefix_reports_a_failed_delete_with_its_key(cluster: Any, 
         await kv.delete_prefix("k", consistency="strong")
     assert denied.value.__notes__ == ["the call failed for 1 of 2 keys; this is the error of 'k1'"]
     assert [await kv.exists(key, consistency="strong") for key in ("k1", "k2")] == [True, False]
+
+
+async def test_short_and_empty_pages_are_deleted_in_full_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def listed() -> AsyncIterator[keys.Page]:
+        for page in ("", "a", "bcd", "", "e", "f", "g", "h"):
+            yield dict.fromkeys(page, b"")
+
+    async def delete(batch: keys.Page) -> None:
+        batches.append("".join(batch))
+
+    batches: list[str] = []
+    monkeypatch.setattr(keys, "BATCH_KEYS", 3)
+    assert await keys.delete_pages(listed(), delete) == 8
+    assert batches == ["abcd", "efg", "h"]
 
 
 async def test_an_eventual_delete_prefix_takes_its_timestamps_from_the_listing(cluster: Any, kv: Any) -> None:
