@@ -32,7 +32,6 @@ import kvclient
 from kvclient import Consistency, Kv, OperationId, Store, Ttl
 from kvclient.client import CONNECT_TIMEOUT_S
 from kvclient.errors import InvalidRequest, KvError, OutcomeUnknown, QuorumUnreachable
-from kvclient.operation_ids import parse_operation_id
 from kvclient.ops.batch import BYTES_IN_FLIGHT_MAX
 from kvnode.admin import error_text, output, probe
 from kvnode.admin.advice import warn_if_unknown_store
@@ -369,9 +368,9 @@ class Importer:
             else:
                 self._count_written(store)
                 return
-        shared_id: OperationId | None = None
+        shared_id: OperationId | str | None = None
         if isinstance(failure, OutcomeUnknown) and failure.operation_id:
-            shared_id = parse_operation_id(failure.operation_id)
+            shared_id = failure.operation_id
         elif not line.older:
             # Resending a sibling would duplicate it, so each attempt at siblings has new ids and replaces the value.
             try:
@@ -387,14 +386,15 @@ class Importer:
         stores, name = self.report.stores, store.name
         stores[name] = stores.get(name, 0) + 1
 
-    async def _try(self, store: Store, line: jsonl.Line, shared_id: OperationId | None, left_s: float) -> bool:
+    async def _try(self, store: Store, line: jsonl.Line, shared_id: OperationId | str | None, left_s: float) -> bool:
         """Make one attempt to write a line's values. Return False if the line has expired.
 
-        If an operation id is given, it is shared by all attempts for this line.
+        If an operation id is given, it is shared by all attempts for this line. It is a string only if it comes from a
+        failed attempt at a line without an expiry time.
         """
         for number, value in enumerate((*line.older, line.value)):
             operation_id = shared_id or self._kv.new_operation_id(timeout=left_s)
-            ttl = _ttl(line, operation_id.issued_at_ms)
+            ttl = _ttl(line, 0 if isinstance(operation_id, str) else operation_id.issued_at_ms)
             if ttl == EXPIRED:
                 return False
             options: dict[str, Any] = {"ttl": ttl, "timeout": left_s}
