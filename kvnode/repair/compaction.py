@@ -5,7 +5,8 @@ module compares the size of the files with the size of the live data, and rewrit
 garbage. A run therefore writes at most twice as much as it frees. On a full disk, any noticeable garbage starts a run.
 
 A run makes passes over all partitions, in steps of bounded size. It needs more than one only for blob files, of which
-RocksDB rewrites the oldest quarter in each pass. After each step, an automatic run pauses as long as the step took.
+RocksDB rewrites the oldest quarter in each pass. Of fewer than four it rewrites none, except in a requested run. After
+each step, an automatic run pauses as long as the step took.
 """
 
 from __future__ import annotations
@@ -108,12 +109,16 @@ class Compaction:
         try:
             engine.checkpoint(lambda: finished.put(None))
             yield from finished.get()
+            all_blobs = False
             for _ in range(_PASSES_MAX):
                 if error := self._lacks_room():
                     break
-                yield from self._pass(finished)
+                yield from self._pass(finished, all_blobs)
                 footprint = engine.footprint()
                 if footprint.dead_blob_bytes <= _DEAD_BLOB_PART * footprint.rows_bytes:
+                    break
+                all_blobs = not footprint.has_old_blobs
+                if all_blobs and not self._is_hurried:
                     break
             if not error:
                 self._runs += 1
@@ -138,13 +143,13 @@ class Compaction:
             " remove other files from the disk, or enlarge it"
         )
 
-    def _pass(self, finished: Inbox[None]) -> Steps:
+    def _pass(self, finished: Inbox[None], all_blobs: bool) -> Steps:
         engine, partitions = self._engine, self._rpcs.peers.view.partitions
         steps = min(partitions, engine.footprint().steps)
         bounds = [(partitions * step // steps).to_bytes(2, "big") for step in range(steps)] + [_AFTER_ALL_KEYS]
         for step in range(steps):
             began_s, before_bytes = self._clock.monotonic_s(), engine.footprint().rows_bytes
-            engine.compact(bounds[step], bounds[step + 1], lambda: finished.put(None))
+            engine.compact(bounds[step], bounds[step + 1], lambda: finished.put(None), all_blobs=all_blobs)
             yield from finished.get()
             took_s = self._clock.monotonic_s() - began_s
             self._worked_s += took_s

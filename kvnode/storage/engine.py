@@ -34,6 +34,8 @@ class Footprint(NamedTuple):
     """Size of the files that compaction rewrites: everything but the log."""
     dead_blob_bytes: int = 0
     """The part of them that consists of large values to which no row refers any more."""
+    has_old_blobs: bool = False
+    """Whether a compaction moves any large values. It takes the oldest quarter of their files, rounded down."""
     usable_bytes: int = 0
     """Free space, including the output of a running compaction."""
     reserve_bytes: int = 0
@@ -106,10 +108,11 @@ class Engine(Protocol):
     def checkpoint(self, callback: Callable[[], None]) -> None:
         """Call `callback` once all rows submitted so far are in the files that `compact` rewrites."""
 
-    def compact(self, start: bytes, end: bytes, callback: Callable[[], None]) -> None:
+    def compact(self, start: bytes, end: bytes, callback: Callable[[], None], *, all_blobs: bool = False) -> None:
         """Free the space of replaced and removed rows from `start` to `end` in the background, then call `callback`.
 
-        Only one compaction may be requested at a time.
+        Only one compaction may be requested at a time. `all_blobs` moves the large values of all files. It is allowed
+        only without `Footprint.has_old_blobs`, and pauses the event loop for a few file syncs.
         """
 
     async def close(self) -> None:

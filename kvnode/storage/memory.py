@@ -132,7 +132,7 @@ class MemoryEngine:
         """Call `callback` soon, because there is no log."""
         self._call_soon(callback)
 
-    def compact(self, start: bytes, end: bytes, callback: Callback) -> None:
+    def compact(self, start: bytes, end: bytes, callback: Callback, *, all_blobs: bool = False) -> None:
         """Call `callback` soon, because replaced rows take no space."""
         self._call_soon(callback)
 

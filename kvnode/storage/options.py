@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from rocksdict import BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, Env, Options
+from rocksdict import BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, Options
 
 from kvnode.config import Limits
 from kvnode.storage.sizes import Sizes
@@ -37,15 +37,14 @@ def database_options(limits: Limits, path: Path = Path()) -> Options:
     options.set_memtable_prefix_bloom_ratio(_MEMTABLE_BLOOM_RATIO)
     options.set_memtable_whole_key_filtering(True)  # Most reads are for rows that are not in the memtable.
     options.set_max_total_wal_size(_WRITE_BUFFERS * limits.write_buffer_bytes)
-    options.set_max_background_jobs(2)  # One flush and one compaction, for which the reserve provides.
+    # One flush and one compaction, for which the reserve provides. Both keep the normal CPU priority: at the lowest,
+    # compaction starves on a busy machine, and level 0 and the reserve grow until writes are rejected.
+    options.set_max_background_jobs(2)
     options.set_level_compaction_dynamic_level_bytes(True)
     options.set_max_bytes_for_level_base(2 * limits.write_buffer_bytes)  # Like level 0: four flushed log segments.
     options.set_target_file_size_base(sizes.table_bytes)
     options.set_max_compaction_bytes(sizes.compaction_bytes)
     options.set_avoid_unnecessary_blocking_io(True)  # Otherwise closing an iterator deletes files on the event loop.
-    env = Env()  # Every `Env` refers to the same process-wide thread pools.
-    env.lower_thread_pool_cpu_priority()  # Compactions yield the CPU to requests; flushes do not.
-    options.set_env(env)
     options.set_bytes_per_sync(1 << 20)  # Write large files incrementally, so that no sync waits for a whole file.
     options.set_max_open_files(limits.files_open_max)
     options.set_enable_blob_files(True)

@@ -172,14 +172,14 @@ class RocksEngine:
         """Return the engine's use of the disk, as measured within the last second."""
         return self.space.footprint()
 
-    def compact(self, start: bytes, end: bytes, callback: Callback) -> None:
+    def compact(self, start: bytes, end: bytes, callback: Callback, *, all_blobs: bool = False) -> None:
         """Rewrite the table files that hold the keys from `start` to `end` on a thread, then call `callback`."""
 
         def report() -> None:
             with contextlib.suppress(RuntimeError):  # The loop is already closed.
                 self._loop.call_soon_threadsafe(callback)
 
-        self.space.compact(start, end, report)
+        self.space.compact(start, end, all_blobs, report)
 
     def _begin_scan(self, start: bytes, end: bytes, decode: Decode[T]) -> Generator[T, None, None]:
         scan = self._decoded(start, end, decode)

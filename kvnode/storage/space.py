@@ -6,7 +6,8 @@ the sizes of the files, which a thread measures periodically. The output of a ru
 because the working space provides for it.
 
 rocksdict releases the GIL in `compact_range`, which therefore runs on a thread without stalling the event loop. It
-keeps the GIL in `set_options`, which syncs a file, and in `live_files`, which grows with the database. Neither is used.
+keeps the GIL in `live_files`, which grows with the database and is not used, and in `set_options`, which syncs files and
+is used only at an operator's request.
 """
 
 from __future__ import annotations
@@ -112,7 +113,7 @@ class SpaceMonitor:
         """Return the latest measurement."""
         return self._footprint
 
-    def compact(self, start: bytes, end: bytes, on_done: Callable[[], None]) -> None:
+    def compact(self, start: bytes, end: bytes, all_blobs: bool, on_done: Callable[[], None]) -> None:
         """Rewrite the files that hold the keys from `start` to `end`, then call `on_done` on another thread.
 
         Only one compaction may be requested at a time.
@@ -120,7 +121,7 @@ class SpaceMonitor:
         with self._lock:
             if not self._is_closed.is_set():
                 self._compaction = threading.Thread(
-                    target=self._compact, args=(start, end, on_done), name="kvnode-compact", daemon=True
+                    target=self._compact, args=(start, end, all_blobs, on_done), name="kvnode-compact", daemon=True
                 )
                 self._compaction.start()
 
@@ -150,17 +151,25 @@ class SpaceMonitor:
 
     # -- Other threads
 
-    def _compact(self, start: bytes, end: bytes, on_done: Callable[[], None]) -> None:
+    def _compact(self, start: bytes, end: bytes, all_blobs: bool, on_done: Callable[[], None]) -> None:
         options = CompactOptions()
         options.set_exclusive_manual_compaction(False)  # Otherwise level 0 would fill up and stall writes.
         # By default the last level is rewritten only where newer files overlap it.
         options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
         try:
+            if all_blobs:
+                self._set_blob_cutoff(1.0)
             self._database.compact_range(start, end, options)  # An I/O error is reported by the next write.
+            if all_blobs:
+                self._set_blob_cutoff(BLOB_AGE_CUTOFF)
             with contextlib.suppress(OSError):
                 self._measure()
         finally:
             on_done()
+
+    def _set_blob_cutoff(self, part: float) -> None:
+        with contextlib.suppress(Exception):  # The option applies even if RocksDB cannot write its options file.
+            self._database.set_options({"blob_garbage_collection_age_cutoff": str(part)})
 
     def _watch(self) -> None:
         while not self._is_closed.wait(_MEASURE_TIGHT_S if self._spare_bytes < _TIGHT_BYTES else _MEASURE_S):
@@ -176,7 +185,8 @@ class SpaceMonitor:
             on_disk[name.rpartition(".")[2]] += max(stats.st_size, stats.st_blocks * 512)
         tables_bytes, blobs_bytes = self._property("total-sst-files-size"), self._property("total-blob-file-size")
         blobs = sorted((len(name), name, stats.st_size) for name, stats in files if name.endswith(".blob"))
-        old_blob_bytes = sum(size for *_, size in blobs[: int(len(blobs) * BLOB_AGE_CUTOFF)])
+        old_blobs = blobs[: int(len(blobs) * BLOB_AGE_CUTOFF)]
+        old_blob_bytes = sum(size for *_, size in old_blobs or blobs)  # Without old ones, `all_blobs` may move all.
         compaction_bytes = self._sizes.compaction_needs(tables_bytes, self._top_bytes(), old_blob_bytes)
         self._needs_bytes = self._sizes.flush_needs(on_disk["wal"]) + compaction_bytes
         unfinished_bytes = on_disk["sst"] + on_disk["blob"] - tables_bytes - blobs_bytes
@@ -184,6 +194,7 @@ class SpaceMonitor:
         self._footprint = Footprint(
             rows_bytes=tables_bytes + blobs_bytes,
             dead_blob_bytes=self._property("live-blob-file-garbage-size"),
+            has_old_blobs=bool(old_blobs),
             usable_bytes=free_bytes + self._unfinished_bytes,
             reserve_bytes=self.reserve_bytes,
             compaction_bytes=compaction_bytes,

@@ -42,13 +42,14 @@ def test_the_space_of_deleted_values_comes_back_without_an_operator(tmp_path: Pa
 
 
 def test_compact_frees_space_and_reports_a_dead_node(tmp_path: Path) -> None:
-    with run_cluster(tmp_path / "cluster", write_buffer_bytes=MIB) as cluster:
-        keys = write(cluster, 300, 10_000)  # too little for an automatic compaction
+    with run_cluster(tmp_path / "cluster") as cluster:
+        keys = write(cluster, 60, 100_000)  # one blob file, and too little for an automatic compaction
+        cluster.kvnode("compact")
         with kvclient.sync.connect(cluster.addresses, consistency="strong", timeout=30) as kv:
             kv.delete_many(keys[1:])
             cluster.control("kill", "n3")
             done = cluster.kvnode("compact", "--json")
-            assert len(kv.get(keys[0]).value) == 10_000
+            assert len(kv.get(keys[0]).value) == 100_000
         report = json.loads(done.stdout)
         assert (done.returncode, report["complete"]) == (1, False)
         assert ["error" in node for node in report["nodes"]] == [False, False, True]
