@@ -12,7 +12,8 @@ import pytest
 from rocksdict import Rdict
 from unit.storage.builders import LIMITS, image, key, written
 
-from kvnode.storage import row_codec
+from kvnode.core.model.record import Record
+from kvnode.storage import row_codec, row_delta
 from kvnode.storage.errors import StorageError
 from kvnode.storage.log_files import SEGMENTS
 from kvnode.storage.log_format import BLOCK_BYTES
@@ -195,3 +196,23 @@ async def test_the_nodes_own_log_is_read_past_damage_and_overrides_the_tables(
     if record is not None:
         overwrite(tmp_path / "node" / "rows" / SEGMENTS[0], record * BLOCK_BYTES + 60)
     assert read(tmp_path / "node") == (rows, Damage(rows=lost))
+
+
+@pytest.mark.parametrize("is_checkpointed", [False, True])
+async def test_a_delete_that_is_stored_as_a_delta_is_read_with_its_row(tmp_path: Path, is_checkpointed: bool) -> None:
+    """R95. The second delta was made for a row that has been replaced since."""
+    engine = RocksEngine.open(tmp_path / "live", LIMITS, pytest.fail, asyncio.get_running_loop())
+    base, ballot, later = image(1, 5000), image(2).promised, image(3, 5000)
+    deleted = base._replace(promised=ballot, accepted_ballot=ballot, accepted=Record(bytes(40), b""))
+    for number, row in enumerate((base, later)):
+        engine.put(key(number), row, sync=True, callback=None)
+    if is_checkpointed:
+        engine.checkpoint((done := asyncio.Event()).set)
+        await done.wait()
+    for number in range(2):
+        engine.put_meta(row_delta.name_of(key(number)), row_delta.encode(base, deleted), sync=True, callback=None)
+    await written(engine)
+    shutil.copytree(tmp_path / "live", tmp_path / "node" / "rows")
+    await engine.close()
+    with read_stopped(tmp_path / "node") as rows:
+        assert (list(rows.scan()), rows.damage) == ([(key(0), deleted), (key(1), later)], Damage())
