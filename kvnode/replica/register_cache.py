@@ -6,7 +6,8 @@ algorithm, and skips registers with writes in flight. Eviction loses no state th
 - A commit that is only in memory is written first, without a sync (R12). Such commits are also written after
   `_UNWRITTEN_S`, or when there are more than `_UNWRITTEN_MAX`, oldest first and in batches, so that writers bear the
   cost and not the next reader. If the key is written again before that, its next row includes the commit. A key whose
-  commit is lost in a crash needs recovery afterwards (R65).
+  commit is lost in a crash needs recovery afterwards (R65). These rows repeat their values, so they wait while the
+  engine needs the remaining disk space (R68).
 - A promise that is not on disk is merged into the partition's `promise_base`, which applies to every row loaded later.
   Promising more than was requested is safe, because it can only cause rejections (R11).
 """
@@ -68,6 +69,8 @@ crash costs one query to the other replicas.
 _BYTES_PER_TICK: Final = 256 * 1024
 _WRITTEN_TOGETHER: Final = 64
 """Rows written at once when there are too many unwritten commits; about half a millisecond of work."""
+_BYTES_TOGETHER: Final = 1 << 20
+"""Size from which those rows are fewer, so that large values cannot overrun the disk's reserve."""
 _LISTED_BYTES_MAX: Final = 1 << 20
 """Largest write backlog whose keys `unwritten` lists: at most about 5,000."""
 _ROW_OVERHEAD_BYTES: Final = 600
@@ -358,7 +361,7 @@ class Registers:
             if not was_held or (self.deltas.held and key in self.deltas.held):  # the old value still takes space
                 self._write(register)
             elif len(self._dirty) > _UNWRITTEN_MAX:
-                self._write_oldest(_WRITTEN_TOGETHER)
+                self._write_oldest(_WRITTEN_TOGETHER, _BYTES_TOGETHER)
             if not before.committed_ballot and register.pins:
                 self._rowless.setdefault(key[:2], set()).add(key)
         return register, verdict
@@ -456,6 +459,8 @@ class Registers:
             self._forget_rowless()
         for key in self.deltas.tick(now_s):
             self._merge_delta(key)
+        if not self._engine.has_reserve:
+            return
         before_s, left_bytes = now_s - _UNWRITTEN_S, _BYTES_PER_TICK
         left = _WRITES_PER_TICK
         for register in list(islice(self._dirty.values(), _WRITTEN_TOGETHER)):
@@ -478,16 +483,22 @@ class Registers:
         self._engine.remove_meta(_NOTHING, sync=False, callback=callback)
 
     def flush(self) -> None:
-        """Write all commits that are only in memory, and replace all deltas with whole rows."""
-        self._write_oldest(len(self._dirty))
+        """Write the commits that are only in memory, as far as the disk has room, and merge all deltas into rows."""
+        if self._engine.has_reserve:
+            disk = self._engine.footprint()
+            spare_bytes = max(0, disk.usable_bytes - disk.reserve_bytes)
+            self._write_oldest(len(self._dirty), spare_bytes + disk.backlog_bytes_max)
         self.deltas.is_closed = True
         for key in list(self.deltas.held):
             self._merge_delta(key)
         self.deltas.remove_superseded()
 
-    def _write_oldest(self, count: int) -> None:
+    def _write_oldest(self, count: int, left_bytes: int) -> None:
         for register in list(islice(self._dirty.values(), count)):
             if register.is_dirty:
+                if left_bytes <= 0:
+                    return
+                left_bytes -= register.size_bytes
                 self._write(register)
             self._unlist(register)
 
@@ -513,9 +524,9 @@ class Registers:
             if register.pins or register.is_used or register.is_dirty:
                 self._clock_order.append(key)  # second chance: move it to the back
                 register.is_used = False
-                if register.is_dirty:
+                if register.is_dirty and self._engine.has_reserve:
                     self._write(register)
-                    self._write_oldest(_WRITTEN_TOGETHER)
+                    self._write_oldest(_WRITTEN_TOGETHER, _BYTES_TOGETHER)
             else:
                 self._forget(key, register)
 

@@ -9,6 +9,7 @@ from world import Call, World, name_of
 from kvclient.wire import messages as m
 from kvnode.config import Limits
 from kvnode.storage import row_codec, row_delta
+from kvnode.storage.engine import Footprint
 
 VALUE = bytes(range(256)) * 40
 COMMITS = (m.Commit, m.Commits, m.Hints)
@@ -97,6 +98,26 @@ def test_deletes_are_rejected_once_the_engine_needs_the_remaining_space() -> Non
         host.engine.has_reserve = False
     for call in (world.delete("k", b), world.write("k", None, b)):
         assert (finished(world, call).code, call.outcome) == ("overloaded", "not applied")
+
+
+def test_commits_do_not_repeat_their_values_in_the_space_that_the_engine_needs(monkeypatch: pytest.MonkeyPatch) -> None:
+    world, _, _, _ = trio()
+    calls = [world.put(f"k{number}", VALUE) for number in range(6)]
+    world.run(0.5)
+    assert all(call.kind is m.Applied for call in calls)
+    fill(world)
+    written = count_written(world, monkeypatch)
+    for host in world.hosts:
+        host.engine.has_reserve = False
+    world.run(5.0)
+    assert sum(written) < len(VALUE)
+    stopping = world.hosts[0]
+    stopping.engine.has_reserve = True
+    monkeypatch.setattr(stopping.engine, "footprint", lambda: Footprint(backlog_bytes_max=2 * len(VALUE)))
+    stopping.node.registers.flush()
+    assert 2 * len(VALUE) < stopping.engine.groups.backlog_bytes < 3 * len(VALUE)
+    restart_all(world)
+    assert [world.read(f"k{number}") for number in range(6)] == [VALUE] * 6
 
 
 def test_a_node_of_an_earlier_version_is_not_asked_to_use_its_reserve() -> None:
