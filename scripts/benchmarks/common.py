@@ -18,18 +18,14 @@ from typing import TYPE_CHECKING, Any
 
 from kvnode import is_compiled
 from kvnode.admin import output
+from scripts.harness.quantiles import quantile
 
-if TYPE_CHECKING:  # chaos.py and compare.py import this module and must run without psutil
+if TYPE_CHECKING:  # compare.py imports this module and must run without psutil
     import psutil  # type: ignore[import-untyped]
 
 WARM_UP_S = 1.0
 _WORKERS = 256
 """Number of concurrent puts in `fill`."""
-
-
-def quantile(values: Sequence[float], part: float) -> float | None:
-    """Return the quantile `part` (0 to 1) of sorted values, or None if there are no values."""
-    return values[min(len(values) - 1, int(part * len(values)))] if values else None
 
 
 def quantile_ms(times_s: Iterable[float], part: float) -> float:

@@ -44,7 +44,8 @@ from kvnode.config import Config, StoreConfig
 from kvnode.lab import merkle_cost
 from kvnode.local import daemon, plan, statefile
 from kvnode.local.statefile import State
-from scripts.benchmarks.common import cpu_s, fill, quantile, quantile_ms
+from scripts.benchmarks.common import cpu_s, fill, quantile_ms
+from scripts.harness.quantiles import quantile
 
 MEASURES = ("return", "stale", "idle", "difference")
 STRONG_PER_S = 400

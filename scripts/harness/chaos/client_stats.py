@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
-from scripts.benchmarks.common import quantile
 from scripts.harness.checkers.operation import Operation
+from scripts.harness.quantiles import quantile
 
 SECOND_NS = 1_000_000_000
 
