@@ -1,0 +1,94 @@
+"""A cachelib cache, which Flask-Session uses directly; see docs/how-to/use-flask.md."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import timedelta
+from typing import Any, Final
+
+from cachelib import BaseCache
+
+from kvclient.integrations._common import ObjectCache, connect, fit_key
+
+NAMESPACE: Final = "cachelib:"
+
+Timeout = int | timedelta | None
+"""Seconds until a key expires. 0 means never, and None the cache's default."""
+
+
+class KvnodeCache(BaseCache):
+    """A cache at a connection URL. Any process reads a value as soon as it is set.
+
+    Unlike Redis, kvnode evicts nothing, so a key with the timeout 0 stays until it is deleted. `clear` deletes the
+    cachelib keys with this `key_prefix`, and no others. A failure raises a `KvError`, also in `delete_many`.
+    """
+
+    def __init__(self, url: str = "", default_timeout: int | timedelta = 300, key_prefix: str = "") -> None:
+        super().__init__(default_timeout)
+        self.key_prefix = key_prefix
+        self._kv = connect(url)
+        self._objects = ObjectCache(self._kv)
+
+    @property
+    def serializer(self) -> Any:
+        """The object whose `dumps` and `loads` convert values other than integers; `pickle` by default."""
+        return self._objects.serializer
+
+    @serializer.setter
+    def serializer(self, serializer: Any) -> None:
+        self._objects.serializer = serializer
+
+    def _key(self, key: str) -> str:
+        return fit_key(f"{NAMESPACE}{self.key_prefix}{key}")
+
+    def _timeout_s(self, timeout: Timeout) -> float | None:
+        return self._normalize_timeout(timeout) or None
+
+    def get(self, key: str) -> Any:
+        """Return the value of `key`, or None."""
+        return self._objects.get(self._key(key))
+
+    def get_many(self, *keys: str) -> list[Any]:
+        """Return the value of each key, or None."""
+        names = [self._key(key) for key in keys]
+        return list(map(self._objects.get_many(names).get, names))
+
+    def has(self, key: str) -> bool:
+        """Return whether `key` exists."""
+        return self._kv.exists(self._key(key))
+
+    def set(self, key: str, value: Any, timeout: Timeout = None) -> bool:
+        """Store a value, and return True."""
+        self._objects.set(self._key(key), value, self._timeout_s(timeout))
+        return True
+
+    def set_many(self, mapping: Mapping[str, Any], timeout: Timeout = None) -> list[str]:
+        """Store several values, and return their keys."""
+        self._objects.set_many({self._key(key): value for key, value in mapping.items()}, self._timeout_s(timeout))
+        return list(mapping)
+
+    def add(self, key: str, value: Any, timeout: Timeout = None) -> bool:
+        """Store a value if `key` does not exist. Of several concurrent callers, exactly one gets True."""
+        return self._objects.add(self._key(key), value, self._timeout_s(timeout))
+
+    def inc(self, key: str, delta: int = 1) -> int:
+        """Atomically add to an integer and keep its expiry. As with Redis, a new key starts at 0 and never expires."""
+        return self._kv.incr(self._key(key), delta, ttl="never").value
+
+    def dec(self, key: str, delta: int = 1) -> int:
+        """Atomically subtract from an integer."""
+        return self.inc(key, -delta)
+
+    def delete(self, key: str) -> bool:
+        """Delete `key`, and return whether it existed."""
+        return self._kv.pop(self._key(key)) is not None
+
+    def delete_many(self, *keys: str) -> list[str]:
+        """Delete several keys and return them. A missing key counts as deleted."""
+        self._kv.delete_many(map(self._key, keys))
+        return list(keys)
+
+    def clear(self) -> bool:
+        """Delete every key with this cache's `key_prefix`, and return True."""
+        self._kv.delete_prefix(NAMESPACE + self.key_prefix)
+        return True

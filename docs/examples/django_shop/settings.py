@@ -1,0 +1,23 @@
+"""The settings of the shop. Sessions have their own store, so that `cache.clear()` logs nobody out."""
+
+import os
+
+KVNODE = os.environ.get("SHOP_KVNODE", "kvnode://127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403")
+
+CACHES = {
+    "default": {"BACKEND": "kvclient.integrations.django.KvnodeCache", "LOCATION": f"{KVNODE}/cache"},
+    "sessions": {"BACKEND": "kvclient.integrations.django.KvnodeCache", "LOCATION": f"{KVNODE}/logins"},
+}
+SESSION_ENGINE = "django.contrib.sessions.backends.cache"
+SESSION_CACHE_ALIAS = "sessions"
+
+SECRET_KEY = "for this example only"
+ALLOWED_HOSTS = ["127.0.0.1", "localhost"]
+MIDDLEWARE = ["django.contrib.sessions.middleware.SessionMiddleware"]
+ROOT_URLCONF = "views"
+LOGGING = {
+    "version": 1,
+    "disable_existing_loggers": False,
+    "handlers": {"console": {"class": "logging.StreamHandler", "level": "ERROR"}},
+    "root": {"handlers": ["console"]},
+}

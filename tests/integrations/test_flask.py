@@ -1,0 +1,69 @@
+"""Tests the cachelib backend by itself, and in a Flask application under gunicorn."""
+
+from __future__ import annotations
+
+from collections import Counter
+from datetime import timedelta
+
+import pytest
+import requests
+from applications import APPS, WAIT_S, Load, gunicorn, require, url_of
+from processes import RealCluster
+
+import kvclient.sync
+
+pytestmark = [pytest.mark.extras, pytest.mark.slow]
+
+
+@pytest.mark.parametrize(("workers", "node"), [("sync", "n1"), ("gevent", "n2")])
+def test_a_preloaded_application_survives_a_dead_node(cluster: RealCluster, workers: str, node: str) -> None:
+    require("flask_caching", "flask_limiter", "flask_session", "gevent", "gunicorn")
+    pages, statuses = [], Counter()
+    with gunicorn(APPS, "--worker-class", workers, "flask_site:app", SITE_KVNODE=url_of(cluster)) as site:
+
+        def visitor():
+            http, own = requests.Session(), []
+
+            def visit() -> None:
+                own.append(http.get(site, timeout=WAIT_S).json())
+                assert own[-1]["visits"] == len(own)
+                pages.append(own[-1])
+
+            return visit
+
+        def hit_the_limit() -> None:
+            statuses[requests.get(f"{site}/limited", timeout=WAIT_S).status_code] += 1
+
+        with Load(*(visitor() for _ in range(6)), hit_the_limit) as load:
+            load.advance(3)
+            cluster.control("kill", node)
+            load.advance(15)
+    assert sorted(page["total"] for page in pages) == list(range(1, len(pages) + 1))
+    assert len({page["token"] for page in pages}) == 1
+    assert statuses == {200: 5, 429: statuses.total() - 5}
+
+
+def test_the_cache_follows_the_contract_of_cachelib(shared_cluster: RealCluster) -> None:
+    require("cachelib")
+    from cachelib.serializers import JSONSerializer
+
+    from kvclient.integrations.cachelib import KvnodeCache
+
+    url = url_of(shared_cluster)
+    cache, other = KvnodeCache(url, key_prefix="one/"), KvnodeCache(url, key_prefix="two/")
+    assert cache.set_many({"a": {1}, "b": False}) == ["a", "b"]
+    assert cache.get_many("b", "missing", "a", "b") == [False, None, {1}, False]
+    assert (cache.add("a", 1), cache.add("forever", 1, 0), cache.set("day", 1, timedelta(1))) == (False, True, True)
+    assert (cache.inc("n", 5), cache.dec("n"), cache.get("n")) == (5, 4, 4)
+    with kvclient.sync.connect(url, consistency="strong") as kv:
+        items = [kv.get(f"cachelib:one/{key}") for key in ("a", "day", "forever")]
+    lives = [item.expires_at and round((item.expires_at - item.created_at).total_seconds(), -1) for item in items]
+    assert lives == [300, 86_400, None]
+    assert (cache.set("day", 1, -1), cache.has("day")) == (True, False)
+    assert (cache.delete("a"), cache.delete("a"), cache.delete_many("a", "b")) == (True, False, ["a", "b"])
+    other.serializer = JSONSerializer()
+    other.set("n", (1, 2))
+    with pytest.raises(kvclient.InvalidRequest, match="cannot serialize a set"):
+        other.set("n", {1})
+    assert cache.clear()
+    assert (cache.get("n"), other.get("n")) == (None, [1, 2])

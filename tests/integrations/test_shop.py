@@ -1,0 +1,65 @@
+"""Runs the Django shop of docs/examples under gunicorn, and kills each node in turn under load."""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import partial
+
+import pytest
+import requests
+from applications import WAIT_S, Load, gunicorn, require, restart, url_of
+from processes import ROOT, RealCluster
+
+import kvclient.sync
+
+pytestmark = [pytest.mark.extras, pytest.mark.slow]
+
+CUPS = 1_000_000
+TEAPOTS_PER_NODE = 25
+
+
+class Customer:
+    def __init__(self, site: str, name: str) -> None:
+        self._site, self._name = site, name
+        self._http = requests.Session()
+        self.cart: Counter[str] = Counter()
+        self.cups_left: list[int] = []
+        assert self._http.post(f"{site}/login", {"name": name}, timeout=WAIT_S).status_code == 200
+
+    def shop(self) -> None:
+        for product, statuses in (("cup", {200}), ("teapot", {200, 409})):
+            response = self._http.post(f"{self._site}/buy/{product}", timeout=WAIT_S)
+            assert response.status_code in statuses
+            if response.ok:
+                self.cart[product] += 1
+            if product == "cup":
+                self.cups_left.append(response.json()["left"])
+        page = self._http.get(self._site, timeout=WAIT_S).json()
+        assert (page["user"], page["cart"], set(page["stock"])) == (self._name, self.cart, {"cup", "teapot"})
+
+
+def log_in_again(site: str, statuses: Counter[int]) -> None:
+    statuses[requests.post(f"{site}/login", {"name": "eve"}, timeout=WAIT_S).status_code] += 1
+
+
+def test_no_request_fails_nobody_is_logged_out_and_nothing_is_oversold(cluster: RealCluster) -> None:
+    require("django", "gunicorn", "limits")
+    logins: Counter[int] = Counter()
+    with (
+        kvclient.sync.connect(cluster.addresses, consistency="strong") as kv,
+        gunicorn(ROOT / "docs/examples/django_shop", "wsgi", SHOP_KVNODE=url_of(cluster)) as site,
+    ):
+        kv.put_many({"stock/cup": CUPS, "stock/teapot": 0}, raise_errors=True)
+        customers = [Customer(site, f"customer{number}") for number in range(5)]
+        with Load(*(customer.shop for customer in customers), partial(log_in_again, site, logins)) as load:
+            for node in cluster.config.nodes:
+                kv.incr("stock/teapot", TEAPOTS_PER_NODE)
+                load.advance(2)
+                cluster.control("kill", node.id)
+                load.advance(10)
+                restart(cluster, node.id)
+        stock = {product: kv.get(f"stock/{product}").value for product in ("cup", "teapot")}
+    sold = sum((customer.cart for customer in customers), Counter())
+    assert (sold["teapot"], stock["teapot"]) == (3 * TEAPOTS_PER_NODE, 0)
+    assert sorted(left for customer in customers for left in customer.cups_left) == list(range(stock["cup"], CUPS))
+    assert logins == {200: 10, 429: logins.total() - 10}

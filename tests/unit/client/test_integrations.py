@@ -1,0 +1,43 @@
+"""Tests what the framework backends share. The backends themselves are tested in tests/integrations."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from kvclient import InvalidRequest
+from kvclient.integrations._common import PLAIN_KEY_BYTES, connect, fit_key
+from kvclient.wire.values import KEY_BYTES_MAX
+
+
+def test_the_client_imports_no_framework() -> None:
+    program = "import sys, kvclient.sync, kvclient.integrations._common; print(*sys.modules)"
+    loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
+    assert "kvclient.integrations" in loaded
+    assert {"cachelib", "celery", "django", "flask", "limits"}.isdisjoint(loaded)
+
+
+@pytest.mark.parametrize("letter", ["a", "é", "清", "😀"])
+def test_long_keys_fit_and_stay_distinct(letter: str) -> None:
+    keys = {"x" * shift + letter * count for shift in range(4) for count in range(200, 1100, 7)}
+    keys |= {fit_key(key) for key in keys}
+    fitted = {fit_key(key) for key in keys}
+    assert len(fitted) == len(keys)
+    assert max(len(key.encode()) for key in fitted) <= KEY_BYTES_MAX
+    assert {key for key in keys if len(key.encode()) < PLAIN_KEY_BYTES} <= fitted
+
+
+@pytest.mark.parametrize(("query", "level"), [("", "strong"), ("?consistency=quorum", "quorum")])
+def test_backends_share_a_client_that_is_strong_unless_the_url_says_otherwise(query: str, level: str) -> None:
+    kv = connect(f"kvnode://db1/cache{query}")
+    assert kv is connect(f"kvnode://db1/cache{query}")
+    assert (kv.name, kv._shared._connecting._options.consistency) == ("cache", level)
+
+
+@pytest.mark.parametrize("location", ["redis://:s3cr3t@db1", ["kvnode://:s3cr3t@db1", "kvnode://db2"]])
+def test_a_wrong_location_is_rejected_without_showing_it(location: str) -> None:
+    with pytest.raises(InvalidRequest, match="the form is kvnode://") as caught:
+        connect(location)
+    assert "s3cr3t" not in str(caught.value)
