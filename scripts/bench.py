@@ -68,6 +68,7 @@ from kvnode.local.statefile import State
 from scripts.benchmarks import (
     cpu_profile,
     degraded,
+    django_cache,
     membership,
     overload,
     prefix_calls,
@@ -441,6 +442,7 @@ def parse() -> argparse.Namespace:
         metavar="KEYS",
         help="measure count and delete_prefix (default: 100,000 keys)",
     )
+    parser.add_argument("--django", action="store_true", help="compare Django's cache on kvnode and on Redis")
     parser.add_argument("--parts", action="store_true", help="profile the CPU time of puts and gets with perf")
     parser.add_argument(
         "--before", type=load_json, metavar="FILE", default={}, help="with --parts: compare with earlier --json output"
@@ -496,6 +498,10 @@ def main() -> None:
         print_result(*result)
         return
     with running_cluster(arguments.nodes) as state, ExitStack() as stack:
+        if arguments.django:
+            rates = django_cache.measure(arguments, state)
+            print_result(rates, django_cache.HEADERS, django_cache.rows(rates))
+            return
         if arguments.memory:
             stats = uvloop.run(measure_memory(arguments, state))
             print_result(

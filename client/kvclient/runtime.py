@@ -24,6 +24,11 @@ def now_s() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic()
 
 
+def unix_s() -> float:
+    """Return the seconds since 1970, for times that other hosts must understand."""
+    return time.time()
+
+
 def slept_s() -> float:
     """Return the seconds that the machine has spent in suspend since it booted."""
     return now_s() - time.monotonic()

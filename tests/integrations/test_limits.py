@@ -9,7 +9,6 @@ import time
 from collections import Counter
 from contextlib import ExitStack
 from inspect import isawaitable
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -90,7 +89,7 @@ def test_old_hits_leave_the_window(
     limiter = limits.strategies.STRATEGIES[strategy](limits.storage.storage_from_string(url_of(shared_cluster)))
     limit, found = limits.parse("10/hour"), []
     for minute, hits in ((20, 6), (50, 11), (75, 11), (105, 11), (200, 11)):
-        monkeypatch.setattr("kvclient.integrations.limits.time", SimpleNamespace(time=lambda at=minute: at * 60.0))
+        monkeypatch.setattr("kvclient.runtime.unix_s", lambda at=minute: at * 60.0)
         found.append(sum(limiter.hit(limit, "clock") for _ in range(hits)))
     assert found == allowed
 

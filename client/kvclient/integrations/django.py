@@ -105,7 +105,7 @@ class KvnodeCache(BaseCache):
     aget = in_thread(get)
     aget_many = in_thread(get_many)
     ahas_key = in_thread(has_key)
-    aset = in_thread(set)
+    aset = in_thread(set)  # noqa: A003
     aset_many = in_thread(set_many)
     aadd = in_thread(add)
     atouch = in_thread(touch)

@@ -12,12 +12,12 @@ from __future__ import annotations
 
 import math
 import struct
-import time
 from typing import ClassVar, Final
 
 from limits import storage
 from limits.aio import storage as aio_storage
 
+from kvclient import runtime
 from kvclient.errors import KvError, OperationRefused
 from kvclient.integrations._common import connect, fit_key, in_thread, to_ttl
 
@@ -68,13 +68,13 @@ class KvnodeStorage(storage.Storage, storage.MovingWindowSupport, storage.Slidin
     def get_expiry(self, key: str) -> float:
         """Return the time at which a fixed window ends, or the current time if there is none."""
         item = self._kv.get(self._key("fixed", key))
-        return time.time() if item is None or item.expires_at is None else item.expires_at.timestamp()
+        return runtime.unix_s() if item is None or item.expires_at is None else item.expires_at.timestamp()
 
     def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         """Add a hit to a moving window if it fits, and return whether it did."""
 
         def add_hit(window: bytes) -> bytes:
-            now_s = time.time()
+            now_s = runtime.unix_s()
             hits = _hits_after(window, now_s - expiry)
             if sum(cost for _, cost in hits) + amount > limit:
                 raise _WindowFull
@@ -90,7 +90,7 @@ class KvnodeStorage(storage.Storage, storage.MovingWindowSupport, storage.Slidin
 
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
         """Return the time of the oldest hit in a moving window, and the cost of all its hits."""
-        item, now_s = self._kv.get(self._key("moving", key)), time.time()
+        item, now_s = self._kv.get(self._key("moving", key)), runtime.unix_s()
         hits = _hits_after(b"" if item is None else item.raw, now_s - expiry)
         return min((at_s for at_s, _ in hits), default=now_s), sum(cost for _, cost in hits)
 
@@ -138,7 +138,7 @@ def _hits_after(window: bytes, start_s: float) -> list[tuple[float, int]]:
 
 def _current_window(length_s: int) -> tuple[int, float]:
     """Return the number of the current window, and the seconds until it ends."""
-    window, elapsed_s = divmod(time.time(), length_s)
+    window, elapsed_s = divmod(runtime.unix_s(), length_s)
     return int(window), length_s - elapsed_s
 
 
