@@ -211,7 +211,7 @@ class Purge:
             key = due[0][1]
             placement = self._view.of_key(key)
             missing = self._missing(placement)
-            may_begin = missing < 0 or (is_value and _holds_value(self._registers.known(key)))
+            may_begin = missing < 0 or _holds_value(self._registers.known(key))  # a tombstone may have been overwritten
             if may_begin and not self._budget.take(_STEP_BYTES):
                 break
             heapq.heappop(due)

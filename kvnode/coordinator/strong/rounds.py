@@ -572,6 +572,12 @@ class Strong(QueueOwner):
         if round_.operations[0].identity == ANCHOR and round_.seen == round_.ballot:
             # anchoring needs all N replicas; other operations must not wait for a silent one
             return codes.QUORUM_UNREACHABLE
+        if queue.rejection_code == codes.OVERLOADED and not queue.uses_reserve and _add_no_data(queue.batch):
+            # the disks may be full, and then still take reads and deletes (R68)
+            versions = [self._peers.nodes[index].version for index in queue.placement.owners]
+            queue.uses_reserve = min(versions) >= m.MIN_VERSION_SPACE
+            if queue.uses_reserve:
+                return ""
         if voters.can_complete_round(~queue.refusers):
             return ""
         horizon_ms = self._clock.wall_ms() + self._limits.max_offset_ms
@@ -579,12 +585,6 @@ class Strong(QueueOwner):
             # the ballot had outbid one from a clock that is far ahead; return to local time (R5)
             queue.seen = NO_BALLOT
             return ""
-        if queue.rejection_code == codes.OVERLOADED and not queue.uses_reserve and _add_no_data(queue.batch):
-            # the disks may be full, and then still take reads and deletes (R68)
-            versions = [self._peers.nodes[index].version for index in queue.placement.owners]
-            queue.uses_reserve = min(versions) >= m.MIN_VERSION_SPACE
-            if queue.uses_reserve:
-                return ""
         return queue.rejection_code if queue.rejection_code in (codes.OVERLOADED, codes.CLOCK_SKEW) else ""
 
     def _give_up(self, queue: KeyQueue, code: str, *, is_quorum_read: bool = False) -> bool:

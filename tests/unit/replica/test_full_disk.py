@@ -193,6 +193,23 @@ def test_values_expire_while_a_replica_is_down() -> None:
     assert max(stored_bytes(world, a), stored_bytes(world, b)) < len(VALUE) / 4
 
 
+def test_a_value_that_replaces_a_tombstone_expires_while_a_replica_is_down() -> None:
+    world, a, b, c = trio(old=b"old")
+    world.crash(c)
+    applied(world, world.delete("k", a))
+    world.run(2.0)
+    put(world, VALUE, a, ttl_ms=3000)
+    world.run(20.0)
+    assert max(stored_bytes(world, a), stored_bytes(world, b)) < len(VALUE) / 4
+
+
+def test_full_disks_take_a_strong_delete_while_a_replica_is_down() -> None:
+    world, _, b, c = trio(old=VALUE)
+    fill(world)
+    world.crash(c)
+    assert finished(world, world.delete("k", b)).kind is m.Applied
+
+
 def test_more_keys_than_the_purge_can_track_expire_without_the_row_scanner() -> None:
     world = World(3, limits=Limits(purge_keys_max=64))
     for host in world.hosts:
