@@ -7,7 +7,7 @@ import sys
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 _COMPILED_SAMPLE = "kvnode.core.paxos.register"
 """One of the modules that `hatch_build.py` compiles."""
@@ -19,11 +19,15 @@ def is_compiled() -> bool:
     return spec is not None and not str(spec.origin).endswith(".py")
 
 
-def __getattr__(name: str) -> Any:
-    """Import `LocalCluster` on first use, so that importing a part of this package does not load the supervisor."""
-    if name != "LocalCluster":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return import_module("kvnode.local.embedded").LocalCluster
+if TYPE_CHECKING:
+    from kvnode.local.embedded import LocalCluster as LocalCluster
+else:
+
+    def __getattr__(name: str) -> object:
+        """Import `LocalCluster` on first use, so that importing a part of this package does not load the supervisor."""
+        if name != "LocalCluster":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return import_module("kvnode.local.embedded").LocalCluster
 
 
 def _import_client() -> str:

@@ -22,22 +22,20 @@ class LocalCluster:
 
     The nodes listen on free ports of 127.0.0.1, without authentication. Where a block is inconvenient, as in a
     notebook, call `start` and `stop`.
+
+    Args:
+        nodes: The number of nodes. With three or more, every key has three replicas.
+        directory: Where the data and the logs are kept. A later cluster in the same directory has the same data and
+            URL. None uses a temporary directory, which is deleted when the cluster stops.
     """
 
     def __init__(self, nodes: int = 1, directory: str | os.PathLike[str] | None = None) -> None:
-        """Describe the cluster, without starting it.
-
-        Args:
-            nodes: The number of nodes. With three or more, every key has three replicas.
-            directory: Where the data and the logs are kept. A later cluster in the same directory has the same data and
-                URL. None uses a temporary directory, which is deleted when the cluster stops.
-        """
         self._nodes = nodes
         self._given = None if directory is None else Path(directory).absolute()
         self._running: ExitStack | None = None
-        self.url = ""
+        self.url: str = ""
         """The URL to pass to `kvclient.connect`, once the cluster has started."""
-        self.directory = self._given
+        self.directory: Path | None = self._given
         """The data directory to pass to `kvnode --data-dir`, once the cluster has started."""
 
     def start(self) -> str:

@@ -16,19 +16,24 @@ from scripts.reference.markdown import ROOT, code, prose, table
 FIRST = ("connect", "Kv", "Store", "Item")
 """The names that lead a page; the others follow alphabetically."""
 LINE_MAX = 100
+_ALIASES = re.compile(r"\b(?:PutTtl|Seconds|Tracing)\b")
+"""The type aliases of `kvclient.options` that are not public. Signatures show their definitions instead."""
+_VALUE_TYPE = "In signatures, `V` is the type of a store's values: its `model`, or else `Any`."
 
 
 def async_page() -> Iterator[str]:
     """Yield the page of `kvclient`."""
     yield "# Python API"
     yield "See also: [the sync client](python-sync.md), [errors](errors.md), [the pytest plugin](python-testing.md)."
-    yield from _module("kvclient")
+    yield _VALUE_TYPE
+    yield from _module("kvclient", "kvnode.LocalCluster")
 
 
 def sync_page() -> Iterator[str]:
     """Yield the page of `kvclient.sync`."""
     yield "# Python API: the sync client"
     yield "Items, operations and errors are those of [the async client](python.md)."
+    yield _VALUE_TYPE
     yield from _module("kvclient.sync")
 
 
@@ -68,13 +73,14 @@ def _is_error(name: str) -> bool:
     return inspect.isclass(value) and issubclass(value, Exception)
 
 
-def _module(path: str) -> Iterator[str]:
+def _module(path: str, *others: str) -> Iterator[str]:
+    """Yield the public names of a module, followed by `others`, which are the paths of classes that users construct."""
     module = _loader().modules_collection[path]
     defined = [name for name, member in module.members.items() if not member.is_alias and not member.is_attribute]
     names = [name for name in map(str, module.exports or defined) if name[0] != "_" and not _is_error(name)]
     names.sort(key=lambda name: (FIRST.index(name) if name in FIRST else len(FIRST), name.lower()))
     yield from _docstring(module)
-    yield "Contents: " + ", ".join(f"[{name}](#{name.lower()})" for name in names)
+    yield "Contents: " + ", ".join(f"[{name}](#{name.lower().replace('.', '')})" for name in (*names, *others))
     for name in names:
         member = module[name]
         yield f"## {name}"
@@ -83,8 +89,18 @@ def _module(path: str) -> Iterator[str]:
         elif member.is_function:
             yield from _function(member)
         else:
-            yield code(f"{name} = {member.value}", "python")
+            yield code(_expanded(f"{name} = {member.value}"), "python")
             yield from _docstring(member)
+    for name in others:
+        cls = _loader().modules_collection[name].final_target
+        yield f"## {name}"
+        yield code(_signature(cls.name, cls.parameters, ""), "python")
+        yield from _class(cls, [])
+
+
+def _expanded(text: str) -> str:
+    """Replace the private type aliases in Python code by their definitions."""
+    return _ALIASES.sub(lambda name: str(_loader().modules_collection[f"kvclient.options.{name[0]}"].value), text)
 
 
 def _class(cls: griffe.Class, documented: list[str]) -> Iterator[str]:
@@ -135,7 +151,7 @@ def _signature(head: str, parameters: griffe.Parameters, tail: str) -> str:
         stars = "*" if one.kind is kinds.var_positional else "**" if one.kind is kinds.var_keyword else ""
         default = f" = {one.default}" if one.default is not None and not stars else ""
         if one.name not in ("self", "cls"):
-            parts.append(f"{stars}{one.name}{f': {one.annotation}' if one.annotation else ''}{default}")
+            parts.append(_expanded(f"{stars}{one.name}{f': {one.annotation}' if one.annotation else ''}{default}"))
     line = f"{head}({', '.join(parts)}){tail}"
     return line if len(line) <= LINE_MAX else "\n".join([f"{head}(", *(f"    {part}," for part in parts), f"){tail}"])
 
