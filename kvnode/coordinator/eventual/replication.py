@@ -4,6 +4,8 @@ The writes of one frame that share their replicas and W form a batch, with one m
 each and one deadline. A batch that cannot get its acknowledgements is split, and each write continues alone with its
 own deadline and placement. Resending is always safe, because the same version is the same write (R25).
 
+A write of more than `BATCH_BYTES_MAX` bytes travels alone, so that small ones never queue as a large message (R103).
+
 With W = 1, only the local replica replies. While the local sync is overdue, the other replicas are asked to stand in
 for it (see `core.write_quorum`), and `unsynced` keeps reads of those keys away from the local copy.
 """
@@ -15,6 +17,7 @@ from typing import Final
 from kvclient.wire import codes
 from kvclient.wire import messages as m
 from kvclient.wire.values import body_is_absent
+from kvnode.cluster.batching import BATCH_BYTES_MAX
 from kvnode.cluster.peers import Link
 from kvnode.cluster.rpc import EXPIRED, MOVED_S, NEXT_REPLY, UNSENT, NoReply, Rpc, RpcTable, Steps, sleep
 from kvnode.cluster.view import Placement
@@ -27,8 +30,6 @@ from kvnode.core.write_quorum import WriteAcks
 from kvnode.replica.acceptor import Acceptor
 from kvnode.runtime import Runtime
 
-BATCH_BYTES_MAX: Final = 256 * 1024
-"""Limit on the entries of one batch. A larger entry travels alone, so that small writes do not share its fate."""
 _REFUSALS: Final = (codes.CLOCK_SKEW, codes.OVERLOADED)
 
 
@@ -66,7 +67,7 @@ class Batch:
         self.w = first.w
         self.deadline_s = first.deadline_s
         """The earliest deadline among the writes."""
-        self.size_bytes = len(first.entry)
+        self.size_bytes = len(first.key) + len(first.entry)
         self.acks = WriteAcks(first.placement.voters, first.w, local, may_be_kept)
         self.asks_others = first.w > 1
         """Whether the other replicas are asked to reply."""
@@ -113,10 +114,8 @@ class Replication:
 
     def submit(self, write: PendingWrite) -> None:
         """Add a write to the next batch. It leaves with `flush`, at the latest in the next event-loop iteration."""
-        group, size_bytes = (
-            (write.placement.voters, write.w, body_is_absent(write.entry, ENTRY_BODY_AT)),
-            len(write.entry),
-        )
+        group = write.placement.voters, write.w, body_is_absent(write.entry, ENTRY_BODY_AT)
+        size_bytes = len(write.key) + len(write.entry)
         batch = self.forming.get(group)
         if batch is None:
             if not self.forming:
@@ -199,6 +198,10 @@ class Replication:
                     if acks.awaits_local and not batch.asks_stand_ins and self._supports_batches(batch.placement):
                         self._resend(rpc, batch)
                     continue
+                if reply is EXPIRED and len(batch.writes) > 1:  # the other writes may still wait for the local disk
+                    acks.abandon()
+                    self._split(batch)
+                    return
                 self._count(rpc, batch, index, reply)
                 if acks.won:
                     self._acknowledge(batch)

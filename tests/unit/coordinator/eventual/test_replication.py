@@ -8,18 +8,20 @@ from world import Call, World, name_of, received
 
 from kvclient.item import item_from_body
 from kvclient.wire import messages as m
+from kvclient.wire.frames import pack
 from kvnode.coordinator.eventual import unsynced
+from kvnode.net.chunks import LARGE_BYTES
 from kvnode.storage.engine import BACKLOG_BYTES_MAX
 
 OVERDUE_S = 0.3
 
 
-def burst(world: World, at: int, timeouts_ms: list[int], w: int = 1) -> list[Call]:
+def burst(world: World, at: int, timeouts_ms: list[int], w: int = 1, value: bytes = b"v") -> list[Call]:
     """Send writes of the keys k0, k1, ... in one frame, with the given timeouts."""
     node = world.hosts[at].node
     calls = [Call(number) for number in range(len(timeouts_ms))]
     for call, timeout_ms in zip(calls, timeouts_ms, strict=True):
-        write = m.Write(call.number, name_of(f"k{call.number}"), w, timeout_ms, b"\0v", 0, b"", b"")
+        write = m.Write(call.number, name_of(f"k{call.number}"), w, timeout_ms, b"\0" + value, 0, b"", b"")
         node.admission.on_request(call, received(write))
     world.run()
     return calls
@@ -49,6 +51,14 @@ def test_a_batch_is_limited_in_size() -> None:
     assert [len(message.keys) for _, target, message in sent if target == 1] == [m.ENTRIES_MAX, 2]
 
 
+def test_a_batch_of_small_writes_is_never_a_large_message() -> None:
+    """R103: it would wait behind the large values on its link."""
+    world = World(3)
+    sent = watch(world, m.Entries)
+    assert {call.kind for call in burst(world, 0, [5000] * m.ENTRIES_MAX, value=bytes(960))} == {m.Applied}
+    assert max(len(pack(message)) for *_, message in sent) < LARGE_BYTES
+
+
 def test_a_node_of_an_earlier_version_gets_single_entries() -> None:
     world = World(3)
     world.hosts[0].node.peers.nodes[1].version = m.MIN_VERSION_ENTRIES - 1
@@ -63,6 +73,20 @@ def test_a_short_timeout_does_not_fail_the_rest_of_its_batch() -> None:
         short, long = burst(world, 0, [100, 5000], w=2)
         world.run(0.3)
         assert (short.outcome, long.reply) == ("unknown", None)
+    world.run()
+    assert long.kind is m.Applied
+
+
+def test_a_short_timeout_does_not_release_the_rest_of_its_batch_from_the_local_disk() -> None:
+    """R29: the next read at the coordinator would miss the write."""
+    world = World(3)
+    for host in world.hosts:
+        host.node.hints.is_on = False  # no stand-ins
+    world.hold_disk(0)
+    _, long = burst(world, 0, [1, 5000], w=2)
+    world.run(OVERDUE_S)
+    assert long.reply is None
+    world.release_disk(0)
     world.run()
     assert long.kind is m.Applied
 
