@@ -386,7 +386,7 @@ class Admission:
             raise BadField(f"store {placement.store.name!r} holds CRDTs and does not accept plain writes")
         if len(token) not in (0, VERSION_BYTES):
             raise BadField(f"token must be {VERSION_BYTES} bytes long, got {len(token)}")
-        if not is_plausible(version_timestamp(token), self._clock.wall_ms()):
+        if token and not is_plausible(version_timestamp(token), self._batcher.now_ms()):
             raise BadField("invalid token: its timestamp is too far in the future to have been issued by a node")
         return EventualWrite(request, placement.prefix + message.name, placement, deadline_s, w, token)
 

@@ -23,7 +23,7 @@ from xxhash import xxh3_64_intdigest
 
 from kvclient.wire.values import BODY_HEADER_BYTES, Version, body_is_absent, body_version
 from kvnode.core.model.record import ENTRY_BODY_AT, KeyState, entry_version
-from kvnode.core.paxos.register import visible_body
+from kvnode.core.model.version import entry_visible
 
 LEVELS: Final = (6, 9, 12)
 """Depths, in bits, of the tree levels that a comparison visits."""
@@ -53,7 +53,7 @@ def item_hash(key: bytes, state: KeyState) -> int:
             )
         else:
             item = xxh3_64_intdigest(key + body_version(body) + entry_version(overlay), 1)
-            has_value = not body_is_absent(visible_body(state))
+            has_value = _value_bytes(state) > 0
     elif settled or not body:
         return 0
     else:
@@ -69,8 +69,16 @@ def record_hash(key: bytes, version: Version, has_value: bool) -> int:
 
 def live_size(key: bytes, state: KeyState) -> int:
     """Return the size of a key and its visible value in bytes, or 0 if it has no value."""
-    body = visible_body(state) if state.overlay else state.committed.body
-    return 0 if body_is_absent(body) else len(key) + len(body) - _FRAMING_BYTES
+    size_bytes = _value_bytes(state)
+    return len(key) + size_bytes - _FRAMING_BYTES if size_bytes else 0
+
+
+def _value_bytes(state: KeyState) -> int:
+    """Return the length of the visible body (R8) without copying it, or 0 if the key has no value."""
+    overlay, body = state.overlay, state.committed.body
+    if overlay and entry_visible(overlay, body_version(body), state.settled):
+        return 0 if body_is_absent(overlay, ENTRY_BODY_AT) else len(overlay) - ENTRY_BODY_AT
+    return 0 if body_is_absent(body) else len(body)
 
 
 def shorten(node: int, salt: int) -> int:

@@ -113,6 +113,7 @@ class Eventual:
     ) -> None:
         self._rpcs = rpcs
         self._peers = rpcs.peers
+        self._batcher = rpcs.batcher
         self._local_only = (self._peers.view.local,)
         self._registers = registers
         self._replication = replication
@@ -230,7 +231,7 @@ class Eventual:
         if version_base_ballot(held) > (version_base_ballot(committed) or NO_BASE_BALLOT):
             base, is_absent = held, entry_is_absent_based(overlay)  # the overlay is based on a later chosen change
         above = greatest_timestamp((held, write.token, committed, key_state.accepted.version))
-        timestamp = self._hlc.issue(self._clock.wall_ms(), above)
+        timestamp = self._hlc.issue(self._batcher.now_ms(), above)
         return version_eventual(version_base_ballot(base), timestamp, self._hlc.writer), is_absent
 
     def _until_decided(self, rpc: Rpc, write: EventualWrite) -> Steps:
@@ -267,7 +268,7 @@ class Eventual:
 
     def _is_in_range(self, write: EventualWrite, version: Version) -> bool:
         """Return whether a node could have issued the client-supplied `version` recently; if not, fail the request."""
-        request, timestamp, now_ms = write.request, version_timestamp(version), self._clock.wall_ms()
+        request, timestamp, now_ms = write.request, version_timestamp(version), self._batcher.now_ms()
         if now_ms - timestamp_to_ms(timestamp) > 1000 * write.placement.store.gc_grace_s:
             request.fail(codes.INVALID_REQUEST, "timestamp is older than gc_grace; the key may have been purged since")
         elif not is_plausible(timestamp, now_ms):
@@ -361,7 +362,7 @@ class Eventual:
         digest = self._registers.digest(register)
         read = DigestRead(request, key, placement, r, deadline_s, digest, view.local, self._on_digests)
         self._digest_reads[read] = None
-        self._rpcs.batcher.send(read, placement.others, DIGESTS, (key,), len(key))
+        self._batcher.send(read, placement.others, DIGESTS, (key,), len(key))
 
     def _on_digests(self, read: DigestRead, is_agreed: bool) -> None:
         del self._digest_reads[read]

@@ -1,8 +1,9 @@
 """Watches: long-polling reads that wait for a key to change (R80).
 
 A watch fires once the local replica exposes a newer version, which for an eventual write means that it is on disk (R6).
-A change to an unwatched key costs one dictionary lookup. If many watches wait for one key, they are completed over
-several event-loop iterations. A watch that is cancelled, or whose client disconnects, frees its place at once.
+While any watch waits, a change to an unwatched key costs one dictionary lookup. If many watches wait for one key, they
+are completed over several event-loop iterations. A watch that is cancelled, or whose client disconnects, frees its
+place at once.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ class Watches:
         """Keys to check in the next event-loop iteration."""
         self._unwritten: set[bytes] = set()
         """Keys to check again once their pending writes are on disk."""
-        registers.listeners.append(self._on_change)
+        self._listener = self._on_change
 
     def add(self, request: Request, key: bytes, seen: Version, wait_s: float, callback: Callable[[], None]) -> None:
         """Call `callback` once the key has a visible version above `seen`, or after `wait_s` seconds.
@@ -59,6 +60,8 @@ class Watches:
         self._waits.setdefault(key, {})[number] = _Wait(request, seen, timer, callback)
         self._by_link.setdefault(request.link, {})[request.number] = key, number
         self.count += 1
+        if self.count == 1:
+            self._registers.listeners.append(self._listener)
         self._check(key)
 
     def on_cancel(self, link: Link, message: m.CancelWatch) -> None:
@@ -134,5 +137,7 @@ class Watches:
         if not own:
             self._by_link.pop(wait.request.link, None)
         self.count -= 1
+        if not self.count:
+            self._registers.listeners.remove(self._listener)
         wait.timer.cancel()
         return wait
