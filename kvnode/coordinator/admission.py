@@ -252,7 +252,7 @@ class Admission:
         self._check_timeout(timeout_ms)
         if not 0 <= r <= placement.store.replicas:
             raise BadField(f"invalid r={r}: this store has {placement.store.replicas} replicas")
-        if key in self._unsynced.keys:
+        if self._unsynced.lacks(key):
             self._unsynced.read(request, key, get, partial(self._begin, request, get))
             return
         if get.strong:
@@ -292,7 +292,7 @@ class Admission:
         self._check_timeout(get.timeout_ms)
         request.set_read_flags(get.explain)
         key = placement.prefix + get.name
-        if key in self._unsynced.keys:
+        if self._unsynced.lacks(key):
             self._unsynced.read(request, key, _as_strong_read(get), partial(self._begin, request, get))
         elif reason := self._eventual.try_local_read(request, key, get.seen):
             request.kind = "session get, sent on"

@@ -5,9 +5,11 @@ previous value. The read is therefore forwarded to a replica that acknowledged t
 read was itself forwarded, it waits for the local disk until its deadline.
 
 A disk that hangs for long enough fills its backlog, and the replica then rejects writes. A CRDT operation needs a
-replica that accepts it (R88), so it is forwarded too.
+replica that accepts it (R88), so it is forwarded too. A rejected write reaches this replica as a hint, some time after
+the disk has caught up. Reads are still forwarded until then, but they do not wait if no other replica replies.
 
-At most `KEYS_MAX` keys are tracked. Beyond that, the key that was written longest ago is read locally again.
+At most `KEYS_MAX` keys are tracked in each of the two stages. Beyond that, the key that was written longest ago is read
+locally again.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from kvclient.wire.values import Version, body_version
 from kvnode.cluster.rpc import NEXT_REPLY, UNSENT, Rpc, RpcTable, Steps, sleep
 from kvnode.cluster.view import Placement
 from kvnode.coordinator.request import Request
+from kvnode.core.paxos.register import visible_body
 from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Clock
 
@@ -30,6 +33,8 @@ KEYS_MAX: Final = 65_536
 _REPLY_S: Final = 1.0
 """How long a forwarded read waits for one replica before it tries the next, or the local copy if that has caught up."""
 _POLL_S: Final = 0.02
+_HINTS_S: Final = 60.0
+"""How long after the disk has caught up the writes that it rejected are expected as hints."""
 
 
 class _Unsynced(NamedTuple):
@@ -51,6 +56,9 @@ class UnsyncedWrites:
         self.keys: OrderedDict[bytes, _Unsynced] = OrderedDict()
         self._barriers = 0
         """Number of write barriers begun. Exactly one is outstanding while `keys` is not empty."""
+        self._passed: OrderedDict[bytes, _Unsynced] = OrderedDict()
+        """The keys whose barrier has passed. The write is on the local disk unless that had rejected it."""
+        self._passed_until_s = 0.0
 
     def add(self, key: bytes, version: Version, holders: int) -> None:
         """Record that the replicas in the bitmask `holders` have `version` of `key` on disk, and this one may not."""
@@ -71,11 +79,30 @@ class UnsyncedWrites:
         self._registers.when_written(partial(self._on_barrier, self._barriers))
 
     def _on_barrier(self, number: int) -> None:
-        keys = self.keys
+        keys, passed = self.keys, self._passed
         while keys and next(iter(keys.values())).barrier <= number:
-            keys.popitem(last=False)
+            key, unsynced = keys.popitem(last=False)
+            passed[key] = unsynced
+            passed.move_to_end(key)
+            if len(passed) > KEYS_MAX:
+                passed.popitem(last=False)
+        self._passed_until_s = self._clock.monotonic_s() + _HINTS_S
         if keys:
             self._begin_barrier()
+
+    def lacks(self, key: bytes) -> bool:
+        """Return whether the local copy of `key` may lack a write that this node has acknowledged."""
+        if key in self.keys:
+            return True
+        passed = self._passed
+        if passed and self._clock.monotonic_s() > self._passed_until_s:
+            passed.clear()
+        if key not in passed:
+            return False
+        if body_version(visible_body(self._registers.get(key).durable)) < passed[key].version:
+            return True
+        del passed[key]
+        return False
 
     def read(self, request: Request, key: bytes, get: m.Get, read_locally: Callable[[], None]) -> None:
         """Answer `get` from a replica that has the key's write, or call `read_locally` once this one has it."""
@@ -84,12 +111,17 @@ class UnsyncedWrites:
 
     def _read(self, rpc: Rpc, request: Request, key: bytes, get: m.Get, read_locally: Callable[[], None]) -> Steps:
         deadline_s, tried = request.started_s + get.timeout_ms / 1000, 0
-        while (unsynced := self.keys.get(key)) is not None:
+        while self.lacks(key):
+            is_pending = key in self.keys
+            unsynced = self.keys[key] if is_pending else self._passed[key]
             now_s = self._clock.monotonic_s()
             if now_s >= deadline_s:
                 request.fail(codes.DEADLINE_EXCEEDED)
                 return
             untried = 0 if request.is_forwarded else unsynced.holders & self._peers.up & ~tried
+            if not untried and not is_pending:
+                del self._passed[key]
+                break
             if not untried:
                 tried = 0
                 yield from sleep(_POLL_S)
@@ -98,7 +130,9 @@ class UnsyncedWrites:
             tried |= 1 << target
             rpc.send((target,), min(deadline_s, now_s + _REPLY_S), _forward, get)
             _, reply = yield NEXT_REPLY
-            if isinstance(reply, m.ForwardReply) and isinstance(reply.answer, m.ItemReply | m.Failed):
+            if not isinstance(reply, m.ForwardReply):
+                continue
+            if isinstance(reply.answer, m.ItemReply) or (is_pending and isinstance(reply.answer, m.Failed)):
                 reply.answer.number = request.number
                 request.reply(reply.answer)
                 return

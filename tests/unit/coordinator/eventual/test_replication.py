@@ -166,6 +166,22 @@ def test_a_read_waits_for_the_disk_if_no_stand_in_is_reachable() -> None:
     assert long.value == b"new"
 
 
+@pytest.mark.parametrize(("is_cut_off", "value"), [(False, b"new"), (True, b"old")])
+def test_a_write_that_the_hanging_disk_rejected_is_read_elsewhere_if_possible(is_cut_off: bool, value: bytes) -> None:
+    world, a, b, c = trio(old=b"old")
+    catch(world, m.Hints)
+    acknowledged_by_stand_ins(world, a, "other")
+    world.hosts[a].engine.groups.backlog_bytes += BACKLOG_BYTES_MAX
+    acknowledged_by_stand_ins(world, a)
+    world.hosts[a].engine.groups.backlog_bytes -= BACKLOG_BYTES_MAX
+    world.release_disk(a)
+    world.run()
+    if is_cut_off:
+        world.cut(a, b)
+        world.cut(a, c)
+    assert read_local(world, a) == value
+
+
 def test_no_replica_stands_in_while_all_disks_are_slow() -> None:
     world = World(3)
     for index in range(3):
