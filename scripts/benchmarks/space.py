@@ -159,6 +159,7 @@ async def _reclaim(directory: Path, options: argparse.Namespace) -> list[Row]:
         for after_s in range(0, round(RECLAIM_S) + 1, 30):
             await sampled(asyncio.sleep(gone_s + after_s - time.monotonic()))
             rows.append({"seconds": after_s, **await cluster.sample()})
+    peak_mb = max(peak_mb, *(row["disk_mb"] for row in rows))
     for row in rows:
         row["peak_mb"] = peak_mb
         row["percent_of_peak_without_log"] = round(100 * (row["disk_mb"] - row["log_mb"]) / peak_mb, 1)
@@ -186,6 +187,7 @@ async def _steady(directory: Path, options: argparse.Namespace) -> list[Row]:
                 live_mb = max(row["live_mb"], 0.1)
                 ratios = {f"{name}_to_live": round(row[f"{name}_mb"] / live_mb, 2) for name in ("disk", "memory")}
                 rows.append({"minute": minute, "puts_per_s": round((written - before) / 60), **row, **ratios})
+                print(rows[-1], file=sys.stderr)
             writer.cancel()
     return rows
 
