@@ -267,7 +267,7 @@ def parse_ttl_ms(ttl: PutTtl) -> int:
     if isinstance(ttl, str) and ttl == NEVER:
         return 0
     if isinstance(ttl, str) and ttl == KEEP_TTL:
-        raise invalid_argument("ttl", 'can be "keep" only in a single put or update, on a store of type "value"')
+        raise invalid_argument("ttl", 'can be "keep" only when a value is put or updated, in a store of type "value"')
     ms = seconds("ttl", ttl, TTL_MS_MAX / 1000) * 1000
     return max(1, round(ms))
 

@@ -199,7 +199,7 @@ async def test_invalid_and_undefined_calls_are_refused_with_a_remedy(kv: Kv, sim
     refusals: list[tuple[Callable[[], Any], str]] = [
         (lambda: kv.delete_prefix(""), "pass everything=True"),
         (lambda: kv.delete_many("abc"), "pass a list"),
-        (lambda: kv.touch("k", "keep"), "only in a single put or update"),  # type: ignore[arg-type]
+        (lambda: kv.touch("k", "keep"), "only when a value is put"),  # type: ignore[arg-type]
         (lambda: kv.touch("k", timedelta(seconds=-1)), "greater than 0"),
         (lambda: kv.incr("k", min=2, max=1), "must not be greater than max"),
         (lambda: kv.incr("k", 1.5), "amount must be int"),  # type: ignore[arg-type]

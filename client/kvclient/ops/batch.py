@@ -31,7 +31,7 @@ Result = TypeVar("Result")
 def unique_keys(keys: Iterable[Key]) -> list[Key]:
     """Return the keys without duplicates. Raises InvalidRequest if `keys` is a single string."""
     if isinstance(keys, str | bytes):
-        raise InvalidRequest(f"expected several keys, not {keys!r:.80}: pass a list, or call get()")
+        raise InvalidRequest(f"expected several keys, not {keys!r:.80}: pass a list of keys")
     return list(dict.fromkeys(keys))
 
 
