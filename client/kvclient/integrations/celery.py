@@ -36,7 +36,7 @@ class KvnodeBackend(KeyValueStoreBackend):
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
 
     def as_uri(self, include_password: bool = False) -> str:
-        """Return the URL for the worker's banner, without the token. Celery cannot parse one with several ports."""
+        """Return the URL for the worker's banner, without the token, which may also be one of the options."""
         if include_password or not is_url(self.url):
             return str(self.url)
         url = parse_url(self.url)
