@@ -6,8 +6,8 @@ the sizes of the files, which a thread measures periodically. The output of a ru
 because the working space provides for it.
 
 rocksdict releases the GIL in `compact_range`, which therefore runs on a thread without stalling the event loop. It
-keeps the GIL in `live_files`, which grows with the database and is not used, and in `set_options`, which syncs files and
-is used only at an operator's request.
+keeps the GIL in `live_files`, which grows with the database and is not used, and in `set_options`, which syncs files
+and is used only at an operator's request.
 """
 
 from __future__ import annotations

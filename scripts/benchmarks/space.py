@@ -261,6 +261,9 @@ async def _pause(directory: Path, options: argparse.Namespace) -> list[Row]:
         kv, keys, rows = cluster.kv, _keys(options), []
         await _each(keys, lambda key: kv.put(key, os.urandom(options.space_value_bytes)))
 
+        async def idle() -> None:
+            await asyncio.sleep(10.0)
+
         async def compact() -> None:
             for node in cluster.config.nodes:  # one at a time, so that the nodes do not compete for the cores
                 begin = 1
@@ -269,7 +272,7 @@ async def _pause(directory: Path, options: argparse.Namespace) -> list[Row]:
                     await asyncio.sleep(0.25)
 
         await asyncio.sleep(30.0)  # the commits of the last writes reach the disk
-        for name, work in (("idle", lambda: asyncio.sleep(10.0)), ("compaction", compact)):
+        for name, work in (("idle", idle), ("compaction", compact)):
             task, times_s, sample = asyncio.ensure_future(work()), [], itertools.cycle(keys[:30])
             while not task.done():
                 began_s = time.perf_counter()
