@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import cache
 from itertools import pairwise
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
@@ -27,6 +28,7 @@ def local_links(page: Path) -> list[str]:
     return [unquote(link) for link in found if link and not urlsplit(link).scheme]
 
 
+@cache
 def anchors(page: Path) -> set[str]:
     """Return the anchors that GitHub generates for a page's headings."""
     titles = [title.content for opening, title in pairwise(parse(page)) if opening.type == "heading_open"]
