@@ -23,23 +23,38 @@ UNRESPONSIVE = "unresponsive"
 """The cause of degradation of a node that is connected to its peers, but is too stalled to report a cause itself."""
 
 
-class Health(NamedTuple):
-    """The result of `Kv.health`."""
-
+class _Fields(NamedTuple):
     ok: bool
-    """True if every partition has a quorum."""
     partitions: int
-    """Total number of partitions."""
     without_quorum: int
-    """Number of partitions in which at least one of the checked stores has no quorum."""
     nodes: Mapping[str, str]
-    """The state of each node, by name: "serving", "joining", "draining" or "unreachable"."""
     reason: str
-    """Why the cluster is unhealthy; "" if it is healthy."""
-    degraded: Mapping[str, str] = {}
-    """The cause for each degraded node, by name: "slow-disk", "slow-loop", "slow-network", "no-quorum" or
-    "unresponsive". Requests avoid these nodes, so `ok` may still be true.
+
+
+class Health(_Fields):
+    """The result of `Kv.health`: a named tuple of five fields, which also has the property `degraded`.
+
+    Attributes:
+        ok: True if every partition has a quorum.
+        partitions: Total number of partitions.
+        without_quorum: Number of partitions in which at least one of the checked stores has no quorum.
+        nodes: The state of each node, by name: "serving", "joining", "draining" or "unreachable".
+        reason: Why the cluster is unhealthy; "" if it is healthy.
     """
+
+    _degraded: Mapping[str, str] = {}  # not a field, because programs unpack the five released ones
+
+    @property
+    def degraded(self) -> dict[str, str]:
+        """The cause for each degraded node, by name. Requests avoid these nodes, so `ok` may still be true.
+
+        The causes are "slow-disk", "slow-loop", "slow-network", "no-quorum" and "unresponsive".
+        """
+        return dict(self._degraded)
+
+    def __repr__(self) -> str:
+        fields = super().__repr__()
+        return f"{fields[:-1]}, degraded={self._degraded!r})" if self._degraded else fields
 
 
 def evaluate(table: Table, stores: Sequence[str], stats: Mapping[str, Mapping[str, Any]]) -> Health:
@@ -60,7 +75,9 @@ def evaluate(table: Table, stores: Sequence[str], stats: Mapping[str, Mapping[st
             )
         without_quorum += not verdicts[order]
     reason = _reason(table, nodes, without_quorum)
-    return Health(not without_quorum, table.partitions, without_quorum, nodes, reason, degraded_nodes(stats))
+    health = Health(not without_quorum, table.partitions, without_quorum, nodes, reason)
+    health._degraded = degraded_nodes(stats)
+    return health
 
 
 def degraded_nodes(stats: Mapping[str, Mapping[str, Any]]) -> dict[str, str]:

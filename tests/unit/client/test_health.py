@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import pickle
 from typing import Any
 
 import pytest
@@ -45,6 +46,15 @@ def check(table: Table, stats: dict[str, dict[str, Any]], *stores: str) -> Healt
 def test_all_nodes_up_is_healthy_with_an_empty_reason() -> None:
     health = check(table(3), serving("123"))
     assert health == Health(True, 3, 0, dict.fromkeys(NAMES[:3], "serving"), "")
+
+
+def test_degraded_nodes_are_named_without_changing_the_released_tuple() -> None:
+    stats = serving("123")
+    stats["n2"]["degraded"] = "slow-disk"
+    health = check(table(3), stats)
+    assert tuple(health) == (True, 3, 0, dict.fromkeys(NAMES[:3], "serving"), "")
+    assert health.degraded == pickle.loads(pickle.dumps(health)).degraded == {"n2": "slow-disk"}
+    assert "slow-disk" in repr(health)
 
 
 @pytest.mark.parametrize("up", ["12", "13", "23", "1", "2", "3", ""])
