@@ -82,7 +82,7 @@ class Router:
     def check_version(self, version: int) -> None:
         """Raise NotConnected unless all connected nodes support `version`, since a request may go to any of them."""
         if version > self.version:
-            old = sorted(link.name for link in self.links.values() if link.version < version)
+            old = sorted(link.name for link in list(self.links.values()) if link.version < version)
             raise NotConnected(
                 f"this operation is not supported by {' and '.join(old)}, so nothing was sent: upgrade all nodes"
             )

@@ -17,7 +17,8 @@
 An attempt ends when it gets a reply, or its connection is closed or suspected; a later reply is dropped. The exception
 is an attempt that is merely overdue. It is *hedged* (R104): the next attempt goes to another replica, and both are
 awaited. A node has at most one attempt of a request at a time. Only the latest attempt's rejection counts (R23), and a
-write may have been applied as long as an earlier attempt has not been rejected (R21).
+write may have been applied as long as an earlier attempt has not been rejected (R21). If a hedge fails, or reads an
+older version than the client has seen, the earlier attempts are awaited.
 """
 
 from __future__ import annotations
@@ -28,7 +29,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from copy import copy
 from dataclasses import KW_ONLY, dataclass, field
-from functools import partial
 from typing import Any, NamedTuple, TypeVar, cast
 
 from kvclient import runtime
@@ -50,6 +50,7 @@ from kvclient.net.pool import ConnectionPool
 from kvclient.ops.call import can_get_timestamp, send, send_write
 from kvclient.state.series import Series
 from kvclient.wire.messages import ADD, PUT, Applied, Committed, Failed, Get, ItemReply, Merge, Message, Mutate, Write
+from kvclient.wire.values import body_version
 
 REFUSALS_MAX = 2
 OVERLOADS_MAX = 5
@@ -194,7 +195,7 @@ class Failover:
         for other in () if late.reply.done() else self._cluster.router.replicas(self._name):
             if other is link or other in self.overdue or other.name in self._refusals or other.is_avoided:
                 continue
-            with suppress(Overloaded):  # one of the client's own limits, so nothing was sent
+            with suppress(Overloaded, NotConnected):  # the client is at a limit or is closing, so nothing was sent
                 sending = attempt(other)
                 self.overdue[link] = late
                 return other, sending
@@ -208,18 +209,30 @@ class Failover:
         latest = asyncio.ensure_future(work)
         try:
             while True:
-                for link, late in list(self.overdue.items()):
-                    if late.reply.done() and not late.reply.cancelled():
-                        del self.overdue[link]
-                        if on_earlier(late.reply.result()):
-                            return Won(late.reply.result())
+                if (won := self._collect(on_earlier)) is not None:
+                    return won
                 if latest.done():
                     return latest.result()
-                waiting: list[asyncio.Future[Any]] = [latest]
-                waiting += [late.reply for late in self.overdue.values() if not late.reply.done()]
-                await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait([latest, *self._awaited()], return_when=asyncio.FIRST_COMPLETED)
         finally:
             _discard(latest)
+
+    async def wait_for_earlier(self, on_earlier: Callable[[Reply], bool]) -> Won | None:
+        """Like `race`, but without a later attempt. Return None once all have ended, at the deadline at the latest."""
+        while (won := self._collect(on_earlier)) is None and (awaited := self._awaited()):
+            await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
+        return won
+
+    def _collect(self, on_earlier: Callable[[Reply], bool]) -> Won | None:
+        for link, late in list(self.overdue.items()):
+            if late.reply.done() and not late.reply.cancelled():
+                del self.overdue[link]
+                if on_earlier(late.reply.result()):
+                    return Won(link, late.reply.result())
+        return None
+
+    def _awaited(self) -> list[asyncio.Future[Any]]:
+        return [late.reply for late in self.overdue.values() if not late.reply.done()]
 
     def note_answer(self) -> None:
         """Record that the latest attempt has succeeded, and count that against the nodes that it has overtaken."""
@@ -233,6 +246,7 @@ class Failover:
 class Won(NamedTuple):
     """The answer to an earlier attempt, which arrived while a later one was in progress."""
 
+    link: NodeConnection
     reply: Reply
 
 
@@ -255,11 +269,31 @@ async def read(
     """Retry a read whose first attempt ended with `reply`, until a node returns an item."""
     await cluster.enter_loop()
     failover = Failover(cluster, message.name, deadline_s)
+    seen = cluster.seen.version(message.name)
 
     def attempt(link: NodeConnection) -> Awaitable[Reply]:
-        return send(cluster, link, copy_for_retry(message, cluster, deadline_s), deadline_s)
+        size = cluster.large_values.size(message.name)
+        return send(cluster, link, copy_for_retry(message, cluster, deadline_s), deadline_s, size)
 
-    race = partial(failover.race, on_earlier=lambda earlier: isinstance(earlier, ItemReply))
+    def is_current(reply: Reply) -> bool:
+        return isinstance(reply, ItemReply) and body_version(reply.body) >= seen
+
+    try:
+        reply = await _first_item(failover, link, reply, attempt)
+    except KvError:
+        if (won := await failover.wait_for_earlier(_is_item)) is None:
+            raise
+        reply = won.reply
+    # The node that is overdue may be the only one that has the client's own eventual write.
+    is_behind = not is_current(reply) and cluster.table.store_type(message.name) == "value"
+    if is_behind and (won := await failover.wait_for_earlier(is_current)) is not None:
+        reply = won.reply
+    return cast(ItemReply, reply)
+
+
+async def _first_item(
+    failover: Failover, link: NodeConnection | None, reply: Reply, attempt: Callable[[NodeConnection], Awaitable[Reply]]
+) -> Reply:
     while not isinstance(reply, ItemReply):
         if link is not None and isinstance(reply, Late):
             link, sending = failover.hedge(link, reply, attempt)
@@ -267,16 +301,20 @@ async def read(
             error = failover.note(link, reply)
             if isinstance(error, InvalidRequest):
                 raise error
-            chosen = await race(failover.next())
+            chosen = await failover.race(failover.next(), _is_item)
             if isinstance(chosen, Won):
-                return cast(ItemReply, chosen.reply)
+                return chosen.reply
             link, sending = chosen, attempt(chosen)
-        result = await race(sending)
+        result = await failover.race(sending, _is_item)
         if isinstance(result, Won):
-            return cast(ItemReply, result.reply)
+            return result.reply
         reply = result
     failover.note_answer()
     return reply
+
+
+def _is_item(reply: Reply) -> bool:
+    return isinstance(reply, ItemReply)
 
 
 def copy_for_retry(message: AnyRequest, cluster: ConnectionPool, deadline_s: float) -> AnyRequest:
@@ -323,19 +361,26 @@ class WriteRetryLoop:
                 else:
                     chosen = await failover.race(self._next_link(reply), self._on_earlier)
                     if isinstance(chosen, Won):
-                        return cast(Kind, chosen.reply)
+                        return cast(Kind, self._answered(*chosen))
                     link, sending = chosen, self._send(chosen)
                 result = await failover.race(sending, self._on_earlier)
             except KvError as error:
+                if (won := await failover.wait_for_earlier(self._on_earlier)) is not None:
+                    return cast(Kind, self._answered(*won))
                 if self._is_in_doubt or self.is_named:
                     raise self.unknown(error) from error
                 raise
             if isinstance(result, Won):
-                return cast(Kind, result.reply)
+                return cast(Kind, self._answered(*result))
             reply = result
         failover.note_answer()
-        if failover.overdue and link is not None and isinstance(self.message, Write):
-            self.cluster.router.pin(self.message.name, link)  # so that the caller's next read sees the write
+        return cast(Kind, self._answered(link, reply))
+
+    def _answered(self, link: NodeConnection | None, reply: Reply) -> Reply:
+        """Return `reply`. After an eventual write, first route the key to `link`, so that the next read sees it."""
+        router, name = self.cluster.router, self.message.name
+        if link is not None and not isinstance(self.message, Mutate) and router.pick(name) is not link:
+            router.pin(name, link)
         return reply
 
     def __post_init__(self) -> None:

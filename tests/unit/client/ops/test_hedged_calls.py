@@ -80,6 +80,48 @@ async def test_a_hedged_eventual_write_has_one_version_and_is_read_back(
     assert await hedger.get("k") == item
 
 
+async def test_a_hedged_read_does_not_miss_the_clients_own_write(cluster: Any, hedger: kvclient.Kv) -> None:
+    item = await hedger.put("k", 1)
+    writer = next(node for node in cluster.nodes if node.name == hedger._cluster.router.pick(b"default\0k").name)
+    cluster.everywhere(lambda message: m.ItemReply(message.number, b"", {}) if type(message) is m.Get else None)
+    hold(writer, m.Get)
+    read = asyncio.ensure_future(hedger.get("k"))
+    while len(cluster.requests(m.Get)) < 2:
+        await asyncio.sleep(0.001)
+    await hedger.status()
+    writer.release()
+    assert await read == item
+
+
+@pytest.mark.parametrize("kind", [m.Get, m.Mutate])
+async def test_a_call_does_not_fail_because_its_hedge_does(
+    cluster: Any, hedger: kvclient.Kv, kind: type[m.Message]
+) -> None:
+    def reject(message: Any) -> Any:
+        if type(message) is not kind:
+            return None
+        for node in others(cluster):
+            hedger._cluster.links[node.name].in_flight_max = 0  # the retry fails at once
+        return cluster.nodes[0].failed(message, "overloaded")
+
+    cluster.everywhere(reject)
+    hold(cluster.primary("k"), kind)
+    call = asyncio.ensure_future(hedger.get("k") if kind is m.Get else hedger.put("k", 1, consistency="strong"))
+    await asyncio.wait((call,), timeout=0.3)
+    cluster.primary("k").release()
+    item = await call
+    assert item is None if kind is m.Get else item.value == 1
+
+
+async def test_an_eventual_write_that_failed_over_is_read_from_the_node_that_has_it(
+    cluster: Any, kv: kvclient.Kv
+) -> None:
+    primary = cluster.primary("k")
+    primary.rule = lambda message: primary.failed(message, "quorum-unreachable") if type(message) is m.Write else None
+    assert await kv.put("k", 1) == await kv.get("k")
+    assert not primary.kinds(m.Get)
+
+
 async def test_a_write_that_cannot_be_repeated_is_not_hedged(make_cluster: Any) -> None:
     cluster = make_cluster(merging=("counter",))
     await cluster.start()
