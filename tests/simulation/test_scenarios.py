@@ -33,6 +33,11 @@ def test_seeds_cover_every_fault_call_and_cluster_shape() -> None:
         "ledger",
         "join",
         "weak join",
+        "watch prefix",
+        "canary",
+        "call",
+        "strong burst",
+        "weak write burst",
     }
     assert {(s.cluster.nodes, s.cluster.replicas, s.cluster.q1, s.cluster.q2) for s in scenarios} == set(SHAPES)
 

@@ -44,8 +44,9 @@ async def everywhere_held(cluster: Any, call: Any) -> asyncio.Future[Any]:
 
 def release_first(cluster: Any) -> None:
     """Answer the first attempt, but hold any further hedge that goes to the same node."""
-    cluster.primary("k").release()
-    hold(cluster.primary("k"), m.Mutate)
+    first = next(node for node in cluster.nodes if node.kinds(m.Mutate)[0].attempt == 1)
+    first.release()
+    hold(first, m.Mutate)
 
 
 async def report(kv: kvclient.Kv, node: Any, cause: str) -> None:
