@@ -85,8 +85,6 @@ class Limits:
     requests_in_flight_max: int = integer(16384, 16, 1 << 20)
     link_requests_max: int = integer(4096, 1, 1 << 20)
     watchers_max: int = integer(16384, 0, 1 << 20)
-    prefix_watches_max: int = integer(1024, 0, 65536)
-    prefix_watch_keys_max: int = integer(4096, 1, 65536)
     key_queue_max: int = integer(1024, 1, 65536)
     outbox_bytes_max: int = integer(64 * MIB, MIB, 4 * GIB, "bytes")
     clients_bytes_max: int = integer(128 * MIB, MIB, TIB, "bytes")
@@ -126,6 +124,8 @@ class Limits:
     hint_bytes_max: int = integer(256 * MIB, 0, TIB, "bytes")
     hints_max: int = integer(262_144, 1, 1 << 24)
     hint_age_s: float = number(10_800.0, 1, 86_400, "seconds")
+    prefix_watches_max: int = integer(1024, 0, 65536)
+    prefix_watch_keys_max: int = integer(4096, 1, 65536)
 
     @cached_property
     def frame_bytes_max(self) -> int:

@@ -22,6 +22,9 @@ def recorded():
 
 def requires_fewer(entry, found):
     """Return whether `entry` lists required parameters, of which the last ones have since become optional."""
+    if entry.startswith("command ") and entry.endswith(" parameters"):
+        command, count, _ = entry.rsplit(" ", 2)
+        return any(f"{command} {fewer} parameters" in found for fewer in range(int(count)))
     head, _, listed = entry.partition(" requires (")
     names = listed.removesuffix(")").split(", ")
     return any(f"{head} requires ({', '.join(names[:count])})" in found for count in range(len(names)))
