@@ -5,6 +5,7 @@ compiled, so edits take effect at once.
 
 Without a working C compiler the build prints a warning and produces a pure Python wheel. `KVNODE_COMPILE=1` makes that
 an error, for published wheels, and `KVNODE_COMPILE=0` skips compilation (docs/development/decisions/0006).
+`MYPYC_OPT_LEVEL=0` makes the C compiler about five times faster and the result slower, which suits tests.
 """
 
 from __future__ import annotations
@@ -160,7 +161,7 @@ def compile_to(scratch: Path) -> None:
     options = ["--ignore-missing-imports", "--no-warn-unused-ignores", "--explicit-package-bases"]
     extensions = mypycify(
         [*options, *compiled_sources()],
-        opt_level="3",
+        opt_level=os.environ.get("MYPYC_OPT_LEVEL", "3"),
         debug_level="0",
         multi_file=True,  # as one file it takes the C compiler three times as long
         target_dir=str(scratch / "c"),

@@ -425,7 +425,7 @@ def test_a_strong_write_without_a_majority_exits_with_code_4(cluster: Any) -> No
 @pytest.mark.slow
 def test_an_unacknowledged_strong_write_exits_with_code_5(new_cluster: Any) -> None:
     """n1 is the key's primary and has a cached promise, so it sends the Accept while the connections are open."""
-    with new_cluster("silent", link_silence_s=60.0) as cluster:
+    with new_cluster("silent", heartbeat_s=20.0, link_silence_s=60.0) as cluster:
         keys = (f"k{number}" for number in range(99))
         explained = ((key, cluster.kvnode("explain", key, "--json").stdout) for key in keys)
         key = next(key for key, text in explained if json.loads(text)["preference"][0] == "n1")
