@@ -10,7 +10,8 @@ from kvnode.config import StoreConfig
 from kvnode.lab.harness import WAIT_TIMEOUT_S, Lab, Setup
 from kvnode.lab.message_flow import CLIENT_REQUESTS
 
-SETUP = Setup(5, [StoreConfig(f"copies-{n}", replicas=n) for n in (1, 3, 5)], {"link_silence_s": 600.0})
+LIMITS = {"heartbeat_s": 10.0, "link_silence_s": 600.0}  # links must outlast the partitions, also on a slow machine
+SETUP = Setup(5, [StoreConfig(f"copies-{n}", replicas=n) for n in (1, 3, 5)], LIMITS)
 N_R_W = [(1, 1, 1), (3, 1, 1), (3, 1, 2), (3, 2, 1), (3, 2, 2), (3, 1, 3), (3, 3, 1), (5, 1, 1), (5, 3, 3)]
 SETTINGS: list[tuple[int, int, int, Any]] = [*((*each, "eventual") for each in N_R_W), (3, 2, 2, "strong")]
 KEYS, REPEATS = 20, 12
@@ -89,26 +90,28 @@ async def back_in_time(lab: Lab) -> None:
     lab.narrate("""
         A common claim is that R + W > N gives strong consistency, meaning that the replicas behave like a single copy
         (linearizability). Consider N=5, R=3, W=3. Ada changes a price from 10 to 12, and her write is delayed on its
-        way to the other replicas.
+        way to three of the replicas.
     """)
     await lab.guess("Meanwhile Bob reads 12. Can Bob's next read return 10?", "yes", "no", answer="yes")
-    places = ("Ada", "n1"), ("Bob", "n2"), ("Bob", "n5"), ("lab", "n1"), ("lab", "n2")
+    places = ("Ada", "n1"), ("Bob", "n2"), ("Bob", "n5"), ("lab", "n2")
     clients = [await lab.client(*place, r=3, w=3, timeout=WAIT_TIMEOUT_S) for place in places]
-    ada, bob, bob_again, n1, n2 = (kv.store("copies-5") for kv in clients)
+    ada, bob, bob_again, n2 = (kv.store("copies-5") for kv in clients)
     await ada.put("price", 10, w=5)
 
-    async def has_reached_n1() -> bool:
-        return bool(await lab.value(n1, "price", r=1) == 12)
+    async def has_reached_n2() -> bool:
+        return bool(await lab.value(n2, "price", r=1) == 12)
 
     async with asyncio.TaskGroup() as calls:
         async with lab.diagram("Client requests and replies", CLIENT_REQUESTS):
-            await lab.partition("n1/n2,n3/n4,n5")
+            await lab.partition("n1,n2/n3,n4,n5")
             calls.create_task(ada.put("price", 12))
-            await lab.until(has_reached_n1, "n1 has the new price")
+            await lab.until(has_reached_n2, "n1 and n2 have the new price")
+            await lab.partition("n1/n2,n3/n4,n5")
             reading = calls.create_task(lab.value(bob, "price"))
             await asyncio.sleep(0)
             await clients[1].status()  # connections preserve order, so n2 now has Bob's read
-            await n2.get("price", r=2)  # n2 now also has n3's reply to that read
+            for _ in range(2):  # n2 now also has n3's replies to that read: first its digest, then its value
+                await n2.get("another key", r=2)
             lab.note("n2 needs a third replica: we connect it to n1 instead of n3")
             await lab.partition("n1,n2/n3,n4,n5")
             first, second = await reading, await lab.value(bob_again, "price")
@@ -119,8 +122,8 @@ async def back_in_time(lab: Lab) -> None:
         (first, second) == (12, 10), f"Bob read {first} and then {second}, each time from three of five replicas."
     )
     lab.narrate("""
-        The first read got replies from n2, n3 and then n1, which had 12. The second got replies from n3, n4 and n5. R +
-        W > N guarantees nothing about an unfinished write. A strong read returns a value only once a majority has
+        The first read got replies from n2, n3 and then n1; n1 and n2 had 12. The second got replies from n3, n4 and n5.
+        R + W > N guarantees nothing about an unfinished write. A strong read returns a value only once a majority has
         stored it.
     """)
     lab.claim(isinstance(strong, KvError), "A strong read at n2 failed instead of returning a minority's value.")
