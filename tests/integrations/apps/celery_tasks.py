@@ -2,12 +2,24 @@
 
 import os
 import time
+import uuid
 from pathlib import Path
 
 from celery import Celery
+from kombu.transport.filesystem import Channel
+from kombu.utils.json import dumps
 
 DIRECTORY = Path(os.environ["TASKS_DIRECTORY"])
 
+
+def put_atomically(channel, queue, payload, **options):
+    """The broker's own method creates a message's file before it locks it, so a worker may read it empty and exit."""
+    staged = DIRECTORY / f"{round(time.monotonic() * 1000)}_{uuid.uuid4()}.{queue}.msg"
+    staged.write_text(dumps(payload))
+    staged.rename(DIRECTORY / "queue" / staged.name)
+
+
+Channel._put = put_atomically
 app = Celery("tasks", broker="filesystem://", backend=os.environ["TASKS_BACKEND"])
 app.conf.update(
     broker_transport_options={

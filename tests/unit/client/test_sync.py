@@ -23,7 +23,7 @@ from kvclient.wire import messages as m
 
 
 def test_every_call_has_a_working_blocking_form(served: Any) -> None:
-    with kvclient.sync.connect(served.nodes[0].address) as kv:
+    with kvclient.sync.connect(served.nodes[0].address, timeout=30) as kv:
         users = kv.store("users", consistency="strong")
         assert users.name == "users"
         item = users.put("ada", {"born": 1815})
@@ -34,7 +34,8 @@ def test_every_call_has_a_working_blocking_form(served: Any) -> None:
         assert users.transact("ada", [kvclient.Put(2), kvclient.Put(3)]).value == 3
         assert users.transact({"bob": kvclient.Put(1), "cy": kvclient.Delete()})["cy"] is None
         assert users.snapshot(key for key in ("ada", "bob"))["bob"].value == 1
-        assert set(users.put_many({f"k{n}": n for n in range(600)})) == {f"k{n}" for n in range(600)}
+        written = users.put_many({f"k{n}": n for n in range(600)}, raise_errors=True)
+        assert set(written) == {f"k{n}" for n in range(600)}
         assert users.get_many(["k1", "absent"])["k1"].value == 1
         assert len(list(users.scan("k"))) == 600
         assert [item.key for item in users.scan("k", limit=2)] == ["k0", "k1"]
