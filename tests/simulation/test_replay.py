@@ -14,7 +14,7 @@ from scripts.harness.simulator.explain import explain, find_key
 from scripts.harness.simulator.run import run
 from scripts.harness.simulator.scenario import Scenario
 from scripts.harness.simulator.shrink import shrink
-from scripts.harness.simulator.swarm import draw
+from scripts.harness.simulator.swarm import Bias, draw
 
 ROOT = Path(__file__).resolve().parents[2]
 SEEDS = (1, 6, 24, 25)
@@ -56,7 +56,8 @@ def test_scenario_round_trips_through_json(seed: int) -> None:
 @pytest.mark.patches
 @pytest.mark.slow
 def test_failure_can_be_shrunk_and_explained() -> None:
-    failed = next(verdict for seed in range(50) if (verdict := run_with_mutant(draw(seed), MUTANT)).problem)
+    scenarios = (draw(seed, Bias(is_steered=False)) for seed in range(50))  # no bursts, whose calls have no history
+    failed = next(verdict for scenario in scenarios if (verdict := run_with_mutant(scenario, MUTANT)).problem)
     with apply_mutant(MUTANT):
         smaller = shrink(failed, runs_max=150)
         assert failed.problem is not None

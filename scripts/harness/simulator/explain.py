@@ -6,6 +6,7 @@ result.
 
 from __future__ import annotations
 
+import re
 import struct
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -45,6 +46,8 @@ class Line:
 
 def find_key(scenario: Scenario, text: str) -> str:
     """Return the key that the failure message `text` mentions, or else the scenario's first key."""
+    if quoted := re.search(r"'default/([^']+)'", text):  # also finds the keys of bursts, which no scenario lists
+        return quoted[1]
     words = text.replace("'", " ").replace("/", " ").replace(":", " ").replace(",", " ").split()
     keys = (*scenario.keys, *map(own_key, range(scenario.cluster.nodes)))
     return next((key for key in keys if key in words), keys[0])
