@@ -56,9 +56,8 @@ async def run_restore(kv: Kv, target: Target, job: ImportJob, file: IO[bytes], s
     progress = await _open_checkpoint(
         kv, job, names, Source(summary.sha256, summary.keys + 2, "", job.consistency, nodes)
     )
-    progress.step += (
-        4 * job.concurrency
-    )  # Save less often: rewriting a line is harmless, and saving would take a tenth of the time.
+    # Save less often: rewriting a line is harmless, and saving would take a tenth of the time.
+    progress.step += 4 * job.concurrency
     with closing(progress):
         progress.save()
         # Do this first, so that the old counter is never visible. The counter's own line then finds the key taken.

@@ -60,7 +60,7 @@ def _checked_encoding(context: click.Context, parameter: click.Parameter, encodi
     help="Consistency level of the writes.",
 )
 @click.option(
-    "--concurrency", type=click.IntRange(1, 4096), default=256, show_default=True, help="Number of concurrent writes."
+    "--concurrency", type=click.IntRange(1, 4096), default=64, show_default=True, help="Number of concurrent writes."
 )
 @click.option("--keep-going", is_flag=True, help="Report invalid lines and rejected writes, and continue.")
 @click.option(

@@ -140,6 +140,7 @@ def test_a_scan_over_tombstones_ends_pages_with_a_cursor(
 ) -> None:
     """The work per page is bounded. A client that does not support cursors gets its reply once a key is found."""
     monkeypatch.setattr(scan, "_STEPS", 5)
+    monkeypatch.setattr("kvnode.replica.gaps.Gaps.add", lambda *arguments: None)  # every tombstone must be read
     world = World(3)
     keys = [f"k{number:02}" for number in range(40)]
     for key in keys:
