@@ -1,4 +1,4 @@
-"""Probe individual nodes with full disks: writes must be rejected, reads must work, and writes must resume afterwards.
+"""Probe nodes with full disks: puts must be rejected, reads and deletes must work, and puts must resume afterwards.
 
 The probes use separate keys, so they do not interfere with the workload.
 """
@@ -10,7 +10,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from itertools import count
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from kvclient import Kv, KvError
 from scripts.harness.chaos.cluster import ChaosCluster
@@ -44,9 +44,15 @@ async def prepare(cluster: ChaosCluster, names: list[str]) -> dict[str, str]:
         async with await connect_to(cluster.address(name)) as kv:
             with suppress(KvError):
                 key = await _key_at(kv, name)
-                await kv.put(key, VALUE, consistency="strong", w=cluster.replicas)
+                for each in (key, *_to_delete(key).values()):
+                    await kv.put(each, VALUE, consistency="strong", w=cluster.replicas)
                 keys[name] = key
     return keys
+
+
+def _to_delete(key: str) -> dict[Literal["strong", "eventual"], str]:
+    """Return the keys that accompany a probe key, by the consistency level with which they are deleted."""
+    return {"strong": f"{key}-strong", "eventual": f"{key}-eventual"}
 
 
 async def _key_at(kv: Kv, name: str) -> str:
@@ -77,13 +83,11 @@ def _writes(kv: Kv, key: str) -> dict[str, Callable[[], Awaitable[Any]]]:
         "strong write": lambda: kv.put(key, "no", consistency="strong", timeout=WRITE_TIMEOUT_S),
         "eventual write": lambda: kv.put(key, "no", consistency="eventual", timeout=WRITE_TIMEOUT_S),
         "first-write": lambda: kv.put(f"{key}-new", "no", create=True, timeout=WRITE_TIMEOUT_S),
-        "strong delete": lambda: kv.delete(key, consistency="strong", timeout=WRITE_TIMEOUT_S),
-        "eventual delete": lambda: kv.delete(key, consistency="eventual", timeout=WRITE_TIMEOUT_S),
     }
 
 
 async def expect_rejected(cluster: ChaosCluster, keys: dict[str, str], record_probe: RecordProbe) -> None:
-    """Check that every kind of write is rejected as "not applied" while all disks are full."""
+    """Check that every kind of put is rejected as "not applied" while all disks are full, and deletes work (R68)."""
     for name, key in keys.items():
         async with await connect_to(cluster.address(name)) as kv:
             for what, write in _writes(kv, key).items():
@@ -94,6 +98,14 @@ async def expect_rejected(cluster: ChaosCluster, keys: dict[str, str], record_pr
                     record_probe(Probe(name, message, error.outcome == "not applied"))
                 else:
                     record_probe(Probe(name, f"{what} on a full disk is acknowledged", is_ok=False))
+            for consistency, doomed in _to_delete(key).items():
+                what = f"{consistency} delete on a full disk"
+                try:
+                    await kv.delete(doomed, consistency=consistency)
+                except KvError as error:
+                    record_probe(Probe(name, f"{what} fails: {error}", is_ok=False))
+                else:
+                    record_probe(Probe(name, f"{what} is acknowledged", is_ok=True))
 
 
 async def write(cluster: ChaosCluster, keys: dict[str, str], record_probe: RecordProbe) -> None:
