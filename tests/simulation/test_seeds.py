@@ -42,3 +42,8 @@ def test_no_call_fails_without_faults() -> None:
 def test_a_node_survives_losing_a_key_while_it_queries_the_outcome_of_a_proposal() -> None:
     """R32, R43: in this seed, the ring changes between the proposal resolver's query and its result."""
     assert run(draw(700755)).problem is None
+
+
+def test_a_watch_may_lag_behind_a_write_that_another_replica_stands_in_for() -> None:
+    """R29: in this seed, a watch times out on a node whose disk has not yet stored a write that it acknowledged."""
+    assert run(draw(800022)).problem is None

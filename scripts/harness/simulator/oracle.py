@@ -141,6 +141,8 @@ class _Key:
     """The version of each eventual write, by content. Clients write each content only once."""
     disks: dict[int, KeyState] = field(default_factory=dict)
     """The current durable state on each replica."""
+    own_writes: dict[int, Version] = field(default_factory=dict)
+    """The highest version of the eventual writes that each replica has acknowledged as their coordinator."""
     visible: dict[int, Version] = field(default_factory=dict)
     """The highest version that each replica has returned to an eventual read."""
     promises: dict[int, Ballot] = field(default_factory=dict)
@@ -151,7 +153,7 @@ class _Key:
 
     def forget(self, replica: int) -> None:
         """Discard the tracked disk state, visible version and promise of a replica."""
-        for known in (self.disks, self.visible, self.promises):
+        for known in (self.disks, self.own_writes, self.visible, self.promises):
             known.pop(replica, None)
 
 
@@ -421,14 +423,16 @@ class Oracle:
         if len(left) == 1 and replica not in left:
             self.on_last_copy(left[0])
 
-    def on_local_read(self, replica: int, key: bytes, version: Version, *, is_recovered: bool) -> None:
+    def on_local_read(self, replica: int, key: bytes, version: Version, *, is_recovered: bool, is_watch: bool) -> None:
         """Check that the version a replica returns to eventual reads never decreases, even across restarts.
 
         The check is skipped if the replica could not recover the key because no quorum replied (R65), or if the key has
-        been purged (R38).
+        been purged (R38). Unlike a get, a watch need not show a write that the replica's disk still lacks (R29).
         """
         known = self._keys[key]
         before = known.visible.get(replica, NO_VERSION)
+        if not is_watch:
+            before = max(before, known.own_writes.get(replica, NO_VERSION))
         is_purged = self.tombstones.purged(key) or known.disks.get(replica, EMPTY_KEY_STATE).settled
         if version < before and is_recovered and not is_purged:
             text = f"{version_text(version)} after {version_text(before)}"
@@ -437,8 +441,8 @@ class Oracle:
 
     def on_own_write(self, replica: int, key: bytes, version: Version) -> None:
         """Record that a coordinator has acknowledged an eventual write, which its own reads must now show (R29)."""
-        visible = self._keys[key].visible
-        visible[replica] = max(version, visible.get(replica, NO_VERSION))
+        own_writes = self._keys[key].own_writes
+        own_writes[replica] = max(version, own_writes.get(replica, NO_VERSION))
 
     # -- checks of client responses
 

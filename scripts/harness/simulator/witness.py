@@ -60,12 +60,19 @@ def witness(host: SimHost, oracle: Oracle) -> None:
         remove(_WitnessedLink(link, m.PurgeReply, on_yes), message)
 
     eventual, registers = host.node.eventual, host.node.registers
-    reply_from_local = eventual._reply_from_local
+    reply_from_local, watch = eventual._reply_from_local, eventual.watch
+    watches: set[Any] = set()
+
+    def on_watch(request: Any, *arguments: Any) -> None:
+        watches.add(request)
+        watch(request, *arguments)
 
     def on_local_read(request: Any, key: bytes) -> None:
         register = registers.get(key)
         version = body_version(visible_body(register.durable))
-        oracle.on_local_read(replica, key, version, is_recovered=not register.needs_recovery)
+        oracle.on_local_read(
+            replica, key, version, is_recovered=not register.needs_recovery, is_watch=request in watches
+        )
         reply_from_local(request, key)
 
     drop = registers.drop
@@ -75,6 +82,7 @@ def witness(host: SimHost, oracle: Oracle) -> None:
         drop(key)
 
     registers.drop = on_dropped  # type: ignore[method-assign]
+    eventual.watch = on_watch  # type: ignore[method-assign, assignment]
     eventual._reply_from_local = on_local_read  # type: ignore[method-assign]
     _observe_proposals(host, oracle)
     _observe_rings(host, oracle)
