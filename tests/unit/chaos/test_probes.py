@@ -60,12 +60,11 @@ def run_probe(monkeypatch: pytest.MonkeyPatch) -> Any:
 @pytest.mark.parametrize(
     ("write", "is_ok"), [(Overloaded("full"), True), (OutcomeUnknown("perhaps"), False), (None, False)]
 )
-async def test_writes_below_the_reserve_must_be_rejected_as_not_applied(
+async def test_below_the_reserve_puts_must_be_rejected_and_deletes_must_succeed(
     run_probe: Any, write: KvError | None, is_ok: bool
 ) -> None:
     found = await run_probe(ScriptedKv(write), probes.expect_rejected)
-    assert len(found) == 5
-    assert {probe.is_ok for probe in found} == {is_ok}
+    assert [probe.is_ok for probe in found] == [is_ok] * 3 + [write is None] * 2  # three puts, then two deletes
 
 
 @pytest.mark.parametrize(("read", "is_ok"), [("before", True), ("no", False), (None, False), (Overloaded("x"), False)])
