@@ -80,5 +80,6 @@ def test_the_readme_figures_match_the_performance_page() -> None:
     )
     assert headlines
     page = (ROOT / "docs/explanation/performance.md").read_text()
-    for headline in headlines:
-        assert re.search(r"[^|]*".join(rf"\| {re.escape(cell)}\b" for cell in headline), page), headline
+    for store, puts, gets, latency in headlines:
+        cells = (*map(re.escape, (store, puts)), r"[\d,]+", *map(re.escape, (gets, latency)))  # the third: new keys
+        assert re.search(r"[^|]*".join(rf"\| {cell}\b" for cell in cells), page), store
