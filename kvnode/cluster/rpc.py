@@ -180,11 +180,6 @@ class Rpc:
             return reply.code == codes.STALE_EPOCH
         return (reply is LOST or reply is UNSENT) and self.epoch != self._rpcs.peers.view.epoch
 
-    def take_replies(self) -> list[Reply]:
-        """Return and clear the replies that were buffered while the generator slept."""
-        replies, self._replies = self._replies, []
-        return replies
-
     # -- called by the RPC's creator and by callbacks
 
     def run(self, steps: Steps) -> None:

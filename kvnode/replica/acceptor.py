@@ -62,7 +62,6 @@ Reply = m.Promise | m.Accepted | m.Written | m.HintsReply | m.PurgeReply | m.Che
 """The replies that are sent only after a write is durable."""
 
 _DONE: Final = Verdict.DONE
-_REPEAT: Final = Verdict.REPEAT
 _NACK: Final = Verdict.NACK
 _UNSEEN: Final = Verdict.UNSEEN
 _NO_REPLY: Final = m.Written(0, 0)
