@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import random
-import shutil
 import sys
 from pathlib import Path
 
 import pytest
+from live_files import copy_live
 from rocksdict import Rdict
 from unit.storage.builders import LIMITS, image, key, written
 
@@ -36,7 +36,7 @@ def crashed(root: Path, *, flushed: bool) -> Path:
     if flushed:
         database.flush()
     database.flush_wal(True)
-    shutil.copytree(root / "live", root / "node" / "rows")
+    copy_live(root / "live", root / "node" / "rows")
     database.close()
     return root / "node"
 
@@ -134,7 +134,7 @@ def three_tables(root: Path) -> Path:
         if number % 100 == 99:
             database.flush()
     database.flush_wal(True)
-    shutil.copytree(root / "live", root / "node" / "rows")
+    copy_live(root / "live", root / "node" / "rows")
     database.close()
     return root / "node"
 
@@ -171,7 +171,7 @@ def test_restarts_and_compactions_leave_no_gap_before_the_log(tmp_path: Path) ->
             if restart == 1 and number % 10 == 5:
                 database.compact_range(None, None)
         database.flush_wal(True)
-        killed = shutil.copytree(directory, tmp_path / str(restart))
+        killed = copy_live(directory, tmp_path / str(restart))
         database.close()
         assert read(killed) == read(directory) == (320 + restart * 10, Damage())
         directory = killed if restart % 2 else directory
@@ -191,7 +191,7 @@ async def test_the_nodes_own_log_is_read_past_damage_and_overrides_the_tables(
         if number == 19:
             engine.remove(key(0), sync=False, callback=None)
             await written(engine, sync=False)
-            shutil.copytree(tmp_path / "live", tmp_path / "node" / "rows")
+            copy_live(tmp_path / "live", tmp_path / "node" / "rows")
         await engine.close()
     if record is not None:
         overwrite(tmp_path / "node" / "rows" / SEGMENTS[0], record * BLOCK_BYTES + 60)
@@ -212,7 +212,7 @@ async def test_a_delete_that_is_stored_as_a_delta_is_read_with_its_row(tmp_path:
     for number in range(2):
         engine.put_meta(row_delta.name_of(key(number)), row_delta.encode(base, deleted), sync=True, callback=None)
     await written(engine)
-    shutil.copytree(tmp_path / "live", tmp_path / "node" / "rows")
+    copy_live(tmp_path / "live", tmp_path / "node" / "rows")
     await engine.close()
     with read_stopped(tmp_path / "node") as rows:
         assert (list(rows.scan()), rows.damage) == ([(key(0), deleted), (key(1), later)], Damage())

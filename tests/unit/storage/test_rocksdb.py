@@ -14,6 +14,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from live_files import copy_live
 from rocksdict import Rdict
 from unit.storage.builders import LIMITS, image, key, written
 
@@ -55,7 +56,7 @@ def killed(tmp_path_factory: pytest.TempPathFactory) -> SimpleNamespace:
             engine.put(key(number), image(number, 161), sync=True, callback=None)
             if number % 8 == 7:
                 await written(engine)
-        shutil.copytree(root / "live", root / "rows")
+        copy_live(root / "live", root / "rows")
         (root / "rows" / WITNESS).write_bytes(b"")
         await engine.close()
 
@@ -154,7 +155,7 @@ async def test_the_witness_proves_that_the_last_record_was_synced(tmp_path: Path
     async with asyncio.timeout(30):
         while not (tmp_path / "live" / WITNESS).stat().st_size:
             await asyncio.sleep(0.01)
-    copy = Path(shutil.copytree(tmp_path / "live", tmp_path / "copy"))
+    copy = copy_live(tmp_path / "live", tmp_path / "copy")
     os.truncate(copy / SEGMENTS[0], 0)
     with pytest.raises(DamagedRow, match="record 1 is unreadable"):
         reopened(copy)
@@ -171,7 +172,7 @@ async def test_the_log_of_an_earlier_generation_is_never_replayed(copy: Path, re
     for name, data in stale.items():
         (copy / name).write_bytes(data)
     assert reopened(copy).load(key(1)) == image(7)
-    assert reopened(Path(shutil.copytree(copy, copy.with_name("crashed")))).load(key(1)) == image(7)
+    assert reopened(copy_live(copy, copy.with_name("crashed"))).load(key(1)) == image(7)
 
 
 async def test_a_database_that_is_older_than_its_log_is_refused(copy: Path, reopened: Any) -> None:

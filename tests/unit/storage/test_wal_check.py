@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from live_files import copy_live
 from rocksdict import Rdict, WriteBatch
 
 from kvnode.config import Limits
@@ -53,7 +54,7 @@ class Written:
 
     def crashed(self, target: Path) -> Path:
         self._database.flush_wal(True)
-        return Path(shutil.copytree(self.folder, target))
+        return copy_live(self.folder, target)
 
     def close(self) -> None:
         self._database.close()
