@@ -195,6 +195,7 @@ class Link(asyncio.Protocol):
         "_is_chunking",
         "_is_greeted",
         "_is_reading",
+        "_large_writes",
         "_limits",
         "_linger_s",
         "_loop",
@@ -239,6 +240,8 @@ class Link(asyncio.Protocol):
         self._call_soon = self._loop.call_soon
         self._outbox: list[bytes] = []
         self._outbox_bytes = 0
+        self._large_writes: list[int] = []
+        """The sizes of the large writes to a client that the transport may still hold, oldest first."""
         self._outbox_bytes_max = limits.outbox_bytes_max
         self._on_batch: Callable[[Link, list[Any]], None]
         self._transport: asyncio.Transport
@@ -294,6 +297,8 @@ class Link(asyncio.Protocol):
         if not self._fits(self._outbox[-1]):
             self._outbox_bytes -= len(self._outbox.pop())
             return False
+        if self.kind == "client":
+            self._large_writes.append(self._outbox_bytes)
         self.flush()
         self._owner.on_buffered(self)
         return True
@@ -365,8 +370,14 @@ class Link(asyncio.Protocol):
 
     @property
     def held_bytes(self) -> int:
-        """Number of bytes buffered for this link: unsent messages plus any incomplete incoming frame."""
-        return self.unsent_bytes + self._decoder.held_bytes
+        """Number of bytes buffered for this link: unsent messages plus any incomplete incoming frame.
+
+        uvloop frees a write only when its last byte is sent, so a large one counts in full until then.
+        """
+        unsent_bytes, writes = self.unsent_bytes, self._large_writes
+        while writes and sum(writes[1:]) >= unsent_bytes:
+            del writes[0]
+        return max(unsent_bytes, sum(writes)) + self._decoder.held_bytes
 
     def wait(self, is_waiting: bool) -> None:
         """Set whether this link has requests waiting in the fair queue, which pauses reading. Called by the owner."""

@@ -149,7 +149,7 @@ def test_other_client_is_served_during_a_frame_of_scans(dial: Dial) -> None:
 def test_memory_buffered_for_all_clients_is_bounded(attacked: RealCluster, dial: Dial, what: str) -> None:
     """S11 (b): the clients try to make the node buffer at least four times the limit.
 
-    Resident memory is only an upper bound on the buffers. Unread replies add a little over twice the limit.
+    Resident memory is only an upper bound on the buffers. It includes the copies made to encode a reply.
     """
     size, process = 8 * MIB - 64, psutil.Process(attacked.node("n1").pid)
     dial().put(b"large\0k", bytes(size))
@@ -162,7 +162,7 @@ def test_memory_buffered_for_all_clients_is_bounded(attacked: RealCluster, dial:
                 client.socket.recv(1)
             else:
                 client.socket.sendall((size + 1).to_bytes(4, "big") + bytes(size))
-    assert process.memory_info().rss - before < 3 * attacked.config.limits.clients_bytes_max
+    assert process.memory_info().rss - before < 2 * attacked.config.limits.clients_bytes_max
 
 
 @pytest.mark.parametrize("name", HELLO)

@@ -173,3 +173,19 @@ async def test_short_error_can_be_sent_when_the_outbox_is_full() -> None:
         assert link.send_short(ItemReply(99, b"", {}))
         one.writer.transport.resume_reading()  # type: ignore[attr-defined]
         assert await receive_replies(one, sent + 1) == [*range(sent), 99]
+
+
+async def test_a_partly_sent_reply_counts_in_full_until_it_is_sent() -> None:
+    """S11: otherwise clients that read most of a large reply, and then stop, could hold memory without limit."""
+    async with open_listener(clients_bytes_max=8 * MIB) as server:
+        reply_to_requests(server, 8 * MIB)
+        client = await server.client()
+        link = server.handler.links[0]
+        client.writer.transport.pause_reading()
+        await client.send(Status(1))
+        await run_until(lambda: link.is_full)
+        assert link.unsent_bytes < 8 * MIB <= link.held_bytes
+        assert link.is_open, "the only consumer may exceed the limit"
+        client.writer.transport.resume_reading()
+        assert await receive_replies(client, 1) == [1]
+        assert link.held_bytes == 0
