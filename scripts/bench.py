@@ -110,6 +110,8 @@ NEAREST_FLOOR = {
     "mixed": "get",
 }
 WORKLOADS = tuple(NEAREST_FLOOR)
+KEY_PREFIXES = {"first-write": "cas", "ttl-put": "ttl", "eventual-put": "ev", "one-trip-put": "ev"}
+"""The workloads that have keys of their own."""
 Operation = Callable[[random.Random, str], Awaitable[object]]
 
 
@@ -165,8 +167,7 @@ class Bench:
             ),
             "first-write": self._first_write,
         }
-        prefix = "cas" if name == "first-write" else "key"
-        await self.fill(prefix, self.arguments.keys)
+        await self.fill(KEY_PREFIXES.get(name, "key"), self.arguments.keys)
         return operations[name]
 
     async def _first_write(self, rng: random.Random, key: str) -> None:
@@ -181,12 +182,10 @@ class Bench:
         etags[key] = item.etag
 
     async def fill(self, prefix: str, keys: int) -> None:
-        """Write any of the first `keys` keys not yet written, so that gets find a value and conditional puts have an
-        ETag.
-        """
+        """Write any of the first `keys` keys not yet written, so that workloads find them, and their ETags."""
 
         async def put(key: str) -> None:
-            item = await self.kv.put(key, self.value, consistency="strong")
+            item = await self.kv.put(key, self.value, consistency="eventual" if prefix == "ev" else "strong")
             if prefix == "cas":
                 self._etags[key] = item.etag
 
