@@ -22,7 +22,8 @@ import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -44,7 +45,7 @@ from scripts.benchmarks.common import (
     quantile_ms,
     write_into,
 )
-from scripts.benchmarks.other_stores import PEERS, Calls, Peer
+from scripts.benchmarks.other_stores import PEERS, Peer
 
 MEASURES = {
     "put_per_s": "put/s",
@@ -52,6 +53,7 @@ MEASURES = {
     "get_per_s": "get/s",
     "put_ms": "one put at a time, p50 ms",
     "blocking_get_ms": "blocking client, one get, p50 ms",
+    "blocking_strong_get_ms": "the same from a majority",
     "client_us": "client CPU, µs/put",
 }
 
@@ -68,7 +70,8 @@ async def measure(peer: Peer, arguments: argparse.Namespace) -> dict[str, float]
             cpu_s = (time.process_time() - before_s) / (WARM_UP_S + seconds)
             gets, _ = await loop(lambda rng, key: calls.get(key), arguments.concurrency)
             alone, _ = await loop(lambda rng, key: calls.put(key, value), 1)
-            blocking = await asyncio.to_thread(blocking_gets, calls, keys, seconds)
+            blocking = await asyncio.to_thread(blocking_gets, calls.blocking, keys, seconds)
+            strong = await asyncio.to_thread(blocking_gets, calls.blocking_strong, keys, seconds)
             numbers = itertools.count()
             new, _ = await loop(lambda rng, key: calls.put(f"new{key}-{next(numbers)}", value), arguments.concurrency)
     return {
@@ -77,16 +80,17 @@ async def measure(peer: Peer, arguments: argparse.Namespace) -> dict[str, float]
         "get_per_s": len(gets) / seconds,
         "put_ms": quantile_ms(alone, 0.5),
         **({"blocking_get_ms": quantile_ms(blocking, 0.5)} if blocking else {}),
+        **({"blocking_strong_get_ms": quantile_ms(strong, 0.5)} if strong else {}),
         "client_us": cpu_s / max(len(puts) / seconds, 1) * 1e6,
     }
 
 
-def blocking_gets(calls: Calls, keys: int, seconds: float) -> list[float]:
-    """Return the latencies in seconds of one get at a time through the store's blocking client, if it has one."""
-    if calls.blocking is None:
+def blocking_gets(connect: Callable[[], AbstractContextManager[Any]] | None, keys: int, seconds: float) -> list[float]:
+    """Return the latencies in seconds of one get at a time through a blocking client, if the store has one."""
+    if connect is None:
         return []
     rng, latencies_s = random.Random(0), []
-    with calls.blocking() as client:
+    with connect() as client:
         start = time.perf_counter() + WARM_UP_S
         while (begin := time.perf_counter()) < start + seconds:
             client.get(f"key{rng.randrange(keys):08}")

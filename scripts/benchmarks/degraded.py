@@ -8,6 +8,9 @@ Meanwhile one client writes a key that another watches, and two clients pass a l
 from the start of a write, and the lock delay from the start of a release. Both are means, and an event that never
 arrives counts until the end of the run.
 
+kvnode is measured `--repeat` times, because one stall of the machine can decide the p99 of a run. Failures are added
+up, the time until `status` names the node is the longest, and the other figures are medians. etcd is measured once.
+
 `--degraded-soak` instead runs a healthy cluster at full load, and counts how often a node reports itself as degraded.
 """
 
@@ -218,6 +221,18 @@ def _figures(
         usual_ms, late_ms = (1e3 * statistics.fmean(times_s or [_IMPAIRED_S]) for times_s in (before(spans), late_s))
         found |= {f"healthy_{name}_ms": usual_ms, f"{name}_ms": late_ms, f"{name}_ratio": late_ms / usual_ms}
     found["named_after_s"], found["cause"] = run.named or (None, "")
+    return found
+
+
+def _combined(runs: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Return the figures of several runs. The p99 figures are those of the run with the median ratio."""
+    found = dict(sorted(runs, key=lambda run: run["p99_ratio"])[len(runs) // 2])
+    found |= {name: sum(run[name] for run in runs) for name in ("requests", "failed", "unknown_adds")}
+    found |= {name: statistics.median(run[name] for run in runs) for name in ("watch_ratio", "lock_ratio")}
+    found["errors"] = dict(sum((Counter(run["errors"]) for run in runs), Counter[str]()))
+    named_s = [run["named_after_s"] for run in runs]
+    found["named_after_s"] = None if None in named_s else max(named_s)
+    found["p99_ratios"] = [run["p99_ratio"] for run in runs]
     found["missed"] = [name for name, most in _TARGETS.items() if found[name] is None or found[name] > most]
     return found
 
@@ -230,18 +245,22 @@ def _why_skipped(store: str, impairment: str) -> str:
 
 async def measure(arguments: argparse.Namespace) -> dict[str, Any]:
     """Run each selected impairment on each selected store, and draw the picture if one is requested."""
-    found: dict[str, dict[str, Any]] = {}
+    runs: dict[tuple[str, str], list[dict[str, Any]]] = {}
     skipped = set()
-    for store, name in itertools.product(arguments.stores, arguments.impairments):
+    for repetition, store, name in itertools.product(range(arguments.repeat), arguments.stores, arguments.impairments):
         if why := _why_skipped(store, name):
             skipped.add(why)
+        if why or (repetition and store != "kvnode"):
             continue
         progress(f"{store}: {IMPAIRMENTS[name].title}")
         with tempfile.TemporaryDirectory(prefix="kvnode-bench-") as directory:
             async with _STORES[store](Path(directory), IMPAIRMENTS[name]) as subject:
                 gc.collect()
                 gc.freeze()  # collections of this process's older objects would show as latency
-                found.setdefault(store, {})[name] = {"title": IMPAIRMENTS[name].title, **await _measure_one(subject)}
+                runs.setdefault((store, name), []).append(await _measure_one(subject))
+    found: dict[str, dict[str, Any]] = {}
+    for (store, name), repeated in runs.items():
+        found.setdefault(store, {})[name] = {"title": IMPAIRMENTS[name].title, **_combined(repeated)}
     for why in sorted(skipped):
         print(why, file=sys.stderr)
     if arguments.picture and found:

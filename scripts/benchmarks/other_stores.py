@@ -52,6 +52,8 @@ class Calls(NamedTuple):
     """The underlying client, for benchmarks that need other calls (`transactions`)."""
     blocking: Callable[[], AbstractContextManager[Any]] | None = None
     """Connects the store's blocking client, which has `get(key)`; None if there is no such client."""
+    blocking_strong: Callable[[], AbstractContextManager[Any]] | None = None
+    """The same with reads from a majority, if the default read asks a single node."""
 
 
 class Peer(NamedTuple):
@@ -141,8 +143,8 @@ async def kvnode(directory: Path) -> AsyncIterator[Calls]:
         addresses = [node.address for node in state.nodes]
         async with kvclient.connect(addresses, timeout=10) as kv:
             store = kv.store("default", consistency="strong")
-            blocking = partial(kvclient.sync.connect, addresses, consistency="strong", timeout=10)
-            yield Calls(store.put, store.get, blocking=blocking)
+            blocking = partial(kvclient.sync.connect, addresses, timeout=10)
+            yield Calls(store.put, store.get, blocking, partial(blocking, consistency="strong"))
 
 
 def _consecutive_free_ports() -> int:

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Benchmark a restart after SIGKILL with few and with many keys, and the event loop's pauses during checkpoints.
+"""Benchmark restarts after SIGKILL and strong gets, with few and with many keys, and the pauses of checkpoints.
 
 The keys are written straight into the storage engines of three stopped nodes, which is much faster than through a
 client. The longest pause of the event loop is measured meanwhile, and again with large values. The nodes then start and
@@ -18,8 +18,10 @@ import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Awaitable, Iterable, Iterator, Mapping
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any, NoReturn
@@ -37,12 +39,14 @@ from kvnode.core.model.record import KeyState, Record
 from kvnode.local import daemon, plan, statefile
 from kvnode.server.process import SWITCH_INTERVAL_S
 from kvnode.storage.rocksdb import RocksEngine
-from scripts.benchmarks.common import cpu_s, fill, machine, markdown
+from scripts.benchmarks.common import closed_loop, cpu_s, fill, machine, markdown
 
 VALUE_BYTES = 100
 LARGE_VALUE_BYTES = 10_000
 FEW_KEYS = 10_000
 GROUP_ROWS = 64
+GETS_IN_FLIGHT = 64
+GET_S = 2.0
 TICK_S = 0.001
 
 
@@ -131,21 +135,46 @@ async def _restarts_s(config: Config, keys: int, options: argparse.Namespace) ->
     return times_s
 
 
+async def _get_rates(configs: Mapping[int, Config], rounds: int) -> dict[int, list[float]]:
+    """Return the strong gets per second of each cluster, on random ones of its keys, in alternating rounds."""
+    rates: dict[int, list[float]] = {keys: [] for keys in configs}
+    async with AsyncExitStack() as stack:
+        clients = {}
+        for keys, config in configs.items():
+            stack.enter_context(daemon.cluster(config))
+            connecting = kvclient.connect([node.address for node in config.nodes], consistency="strong", timeout=60)
+            clients[keys] = await stack.enter_async_context(connecting)
+        for number in range(rounds + 1):  # the first round fills the caches
+            for keys, kv in clients.items():
+                rng = random.Random(number)
+                gets, _ = await closed_loop(partial(_get_random, kv, keys, rng), GETS_IN_FLIGHT, keys, GET_S)
+                rates[keys] += [len(gets) / GET_S] if number else []
+    return rates
+
+
+def _get_random(kv: kvclient.Kv, keys: int, rng: random.Random, *_: object) -> Awaitable[object]:
+    """Start a get. The closed loop's own keys would be the same in each round, and therefore cached."""
+    return kv.get(_key(rng.randrange(keys)))
+
+
 async def measure(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
     """Run all measurements in `folder`."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     gc.freeze()  # as a node does
-    small, large, restarts_s = Pauses(), Pauses(), {}
+    small, large, restarts_s, configs = Pauses(), Pauses(), {}, {}
     for keys in (FEW_KEYS, options.keys):
-        config = plan.on_free_ports(configuration.local(3, folder / str(keys)))
+        config = configs[keys] = plan.on_free_ports(configuration.local(3, folder / str(keys)))
         model = await _model_row(config)
         for node in config.nodes:
             await _write(config.data_dir / node.id / "rows", config, _rows(config, model, keys, VALUE_BYTES), small)
         restarts_s[keys] = await _restarts_s(config, keys, options)
         await _write(folder / f"large-{keys}", config, _rows(config, model, keys // 20, LARGE_VALUE_BYTES), large)
     pauses = {VALUE_BYTES: small, LARGE_VALUE_BYTES: large}
+    gets = await _get_rates(configs, options.rounds)
     return {
         "machine": machine(),
+        "gets_per_s": gets,
+        "get_ratio": statistics.median(gets[options.keys]) / statistics.median(gets[FEW_KEYS]),
         "restarts_s": restarts_s,
         "restart_ratio": {
             clock: statistics.median(restarts_s[options.keys][clock]) / statistics.median(few_s)
@@ -162,7 +191,7 @@ def main() -> None:
     parser.add_argument(
         "--puts", type=int, default=20_000, help="puts before each kill; the default fills most of a segment"
     )
-    parser.add_argument("--rounds", type=int, default=3, help="restarts for each number of keys")
+    parser.add_argument("--rounds", type=int, default=3, help="restarts, and rounds of gets, for each number of keys")
     parser.add_argument("--json", action="store_true", help="print JSON")
     options = parser.parse_args()
     if options.keys <= FEW_KEYS or min(options.puts, options.rounds) < 1:
@@ -182,6 +211,11 @@ def main() -> None:
         [f"Longest pause with {size:,}-byte values", f"{found['wall']:.1f} ms; at most {found['cpu']:.1f} ms of CPU"]
         for size, found in stats["pauses_ms"].items()
     ]
+    rows += [
+        [f"Strong gets per second among {keys:,} keys", ", ".join(f"{rate:,.0f}" for rate in rates)]
+        for keys, rates in stats["gets_per_s"].items()
+    ]
+    rows.append(["Ratio of the medians, gets", f"{stats['get_ratio']:.2f}"])
     print(markdown(["measure", "result"], rows))
 
 
