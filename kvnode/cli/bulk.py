@@ -141,7 +141,7 @@ def restore(
             echo(to_json(summary.stats()) if as_json else f"{file} is valid: {summary.describe()}")
             return
         notice(f"{file}: {summary.describe()}")
-        report = cluster.run(lambda kv: run_restore(kv, cluster.target, job, opened, summary))
+        report = cluster.run(lambda kv: run_restore(kv, cluster.target, job, opened, summary), is_bulk=True)
     verdict = "; counts and digests match the backup" if report.is_complete else ""
     echo(to_json(report.stats()) if as_json else report.describe() + verdict)
     sys.exit(report.exit_code)

@@ -91,10 +91,11 @@ class ClusterOptions:
 
         return self.run(worked, wait_s=wait_s)
 
-    def run(self, work: Callable[[Kv], Awaitable[T]], *, wait_s: float | None = 0) -> T:
+    def run(self, work: Callable[[Kv], Awaitable[T]], *, wait_s: float | None = 0, is_bulk: bool = False) -> T:
         """Connect, run `work` on the client, disconnect, and return the result.
 
         While no node answers, keep trying for `wait_s` seconds: not at all if it is 0, and for the timeout if None.
+        Bulk work runs on uvloop, which is slower to import and faster per request.
         """
         import kvclient
 
@@ -108,6 +109,10 @@ class ClusterOptions:
                 return await work(kv)
 
         try:
+            if is_bulk:
+                import uvloop
+
+                return uvloop.run(connected())
             return asyncio.run(connected())
         except NotConnected as error:
             addresses = self.target.addresses
