@@ -31,6 +31,7 @@ COMPILED = (
     "client/kvclient/wire/values.py",
     "client/kvclient/net/connection.py",
     "client/kvclient/net/hedging.py",
+    "client/kvclient/net/replies.py",
     "client/kvclient/net/router.py",
     "client/kvclient/ops/batch.py",
     "client/kvclient/ops/call.py",

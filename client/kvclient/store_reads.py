@@ -11,7 +11,7 @@ from typing import Any
 
 from kvclient.errors import KvError
 from kvclient.item import Item, V
-from kvclient.net.connection import UNSENT
+from kvclient.net.replies import UNSENT
 from kvclient.ops import keys as key_ops
 from kvclient.ops import scan as scans
 from kvclient.ops import watch, write

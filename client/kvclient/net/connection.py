@@ -22,98 +22,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from enum import Enum
 from math import inf
 from typing import Any, Final, cast
 
 from kvclient.errors import NotConnected, Overloaded
 from kvclient.net.addresses import Address
 from kvclient.net.hedging import CHECK_S, NEVER, READ, TRANSACTION, WRITE, Hedging, Latency, Outlier
+from kvclient.net.replies import EXPIRED, LOST, UNSENT, ClientRequest, Late, Pending, Reply
+from kvclient.net.welcome import check_welcome
 from kvclient.wire import codes, frames
 from kvclient.wire import messages as m
-
-
-class NoReply(Enum):
-    """The result of a request for which the node sent no reply."""
-
-    UNSENT = "the connection closed before the request was sent, so it had no effect"
-    LOST = "the request was sent, but the connection was lost or became unresponsive before the reply"
-    EXPIRED = "the request was sent, but no reply arrived before its deadline"
-
-
-class Pending:
-    """A request that has no final result yet."""
-
-    def __init__(
-        self, future: asyncio.Future[Reply], deadline_s: float, hedge: int, wait_for_reply: bool, write: m.Write | None
-    ) -> None:
-        self.future = future
-        self.deadline_s = deadline_s
-        self.hedge = hedge
-        self.wait_for_reply = wait_for_reply
-        self.write = write
-        self.waited_s = 0.0
-        """The time for which the request has been pending, counted in steps of `CHECK_S`."""
-        self.sent_s = 0.0
-        """The time of sending, if this request is a latency sample."""
-        self.is_reported = False
-        """True once the caller has received `Late`."""
-        self.is_answered = False
-        self.is_adopted = False
-        """True if the request was sent over another connection (see `NodeConnection.adopt`)."""
-
-
-class Late:
-    """The interim result of an overdue request. The caller may hedge it, and must await or cancel `reply`."""
-
-    def __init__(self, pending: Pending) -> None:
-        self._pending = pending
-        self.reply = pending.future
-        """The request's next result."""
-
-    @property
-    def is_answered(self) -> bool:
-        """True once the node has replied, even if `reply` was cancelled."""
-        return self._pending.is_answered
-
-    def renew(self) -> None:
-        """Have `reply` resolve to `Late` again after another delay, because the request could not be hedged."""
-        self._pending.is_reported, self._pending.waited_s = False, 0.0
-
-
-UNSENT: Final = NoReply.UNSENT
-LOST: Final = NoReply.LOST
-EXPIRED: Final = NoReply.EXPIRED
-Reply = (
-    m.ItemReply
-    | m.Applied
-    | m.Conflict
-    | m.Committed
-    | m.ConflictAt
-    | m.Failed
-    | m.Result
-    | m.TimestampReply
-    | m.Page
-    | m.Counted
-    | m.ChangedKeys
-    | Late
-    | NoReply
-)
-ClientRequest = (
-    m.Get
-    | m.Mutate
-    | m.Write
-    | m.GetTimestamp
-    | m.Merge
-    | m.Scan
-    | m.Status
-    | m.Explain
-    | m.AntiEntropyRequest
-    | m.SessionGet
-    | m.Watch
-    | m.WatchPrefix
-    | m.ReadVersions
-)
 
 WELCOME_BYTES_MAX: Final = 4 * 1024 * 1024
 """Frame size limit before the handshake completes. A WELCOME for 65,536 partitions with 7 replicas takes 0.5 MiB."""
@@ -543,7 +461,7 @@ class NodeConnection(asyncio.Protocol):
 
     def _welcome(self, stats: dict[str, Any]) -> None:
         try:
-            self._check_welcome(stats)
+            check_welcome(stats, self._cluster)
         except (KeyError, TypeError) as error:
             return self._reject(f"its WELCOME has a missing or invalid {error}")
         limits = stats["limits"]
@@ -562,35 +480,12 @@ class NodeConnection(asyncio.Protocol):
 
     def _on_later_welcome(self, stats: dict[str, Any]) -> None:
         try:
-            self._check_welcome(stats)
+            check_welcome(stats, self._cluster)
             self.is_serving = stats["serving"]
             if self.on_welcome is not None:
                 self.on_welcome(stats)
         except (KeyError, TypeError, NotConnected) as error:
             self._reject(f"it sent an invalid WELCOME update: {error}")
-
-    def _check_welcome(self, stats: dict[str, Any]) -> None:
-        expected = {
-            **m.WELCOME_FIELDS,
-            "nodes": list,
-            "partitions": int,
-            "preference": list,
-            "stores": dict,
-            "limits": dict,
-            "serving": bool,
-        }
-        for name, kind in expected.items():
-            if type(stats.get(name)) is not kind:
-                raise KeyError(name)
-        if type(stats.get("version", 1)) is not int:
-            raise KeyError("version")
-        if stats["protocol"] != m.PROTOCOL_VERSION:
-            raise KeyError(f"protocol: the node uses {stats['protocol']}, this client uses {m.PROTOCOL_VERSION}")
-        if self._cluster and stats["cluster"] != self._cluster:
-            raise KeyError(f"cluster: it is {stats['cluster']!r:.80}, not {self._cluster!r:.80}")
-        for name in ("value_bytes_max", "timeout_s", "timeout_s_max", "link_requests_max", "scan_page_max"):
-            if type(stats["limits"].get(name)) not in (int, float):
-                raise KeyError(f"limits.{name}")
 
     def _learn_time(self, sent_at_s: float, server_ms: int) -> None:
         """Update the clock offset from a sample, unless its round trip was much longer than the best one."""

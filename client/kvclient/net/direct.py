@@ -21,10 +21,11 @@ from typing import Final
 
 from kvclient.errors import ConfigError
 from kvclient.net import threads
-from kvclient.net.connection import UNSENT, ClientRequest, NodeConnection, Pending, Reply
+from kvclient.net.connection import NodeConnection
 from kvclient.net.credentials import Credentials
 from kvclient.net.direct_connection import DirectConnection
 from kvclient.net.hedging import READ, WRITE
+from kvclient.net.replies import UNSENT, ClientRequest, Pending, Reply
 from kvclient.runtime import monotonic_s
 from kvclient.wire import messages as m
 

@@ -14,8 +14,9 @@ from contextlib import suppress
 from typing import Any, Final, cast
 
 from kvclient.net import threads
-from kvclient.net.connection import LOST, UNSENT, WELCOME_BYTES_MAX, Reply, read_replies
+from kvclient.net.connection import WELCOME_BYTES_MAX, read_replies
 from kvclient.net.credentials import Credentials
+from kvclient.net.replies import LOST, UNSENT, Reply
 from kvclient.runtime import monotonic_s
 from kvclient.wire import codes, frames
 from kvclient.wire import messages as m

@@ -19,10 +19,11 @@ from weakref import WeakValueDictionary
 from kvclient import runtime
 from kvclient.errors import InvalidRequest, NotConnected
 from kvclient.net.addresses import Address, Seeds
-from kvclient.net.connection import BULK_BYTES, TICK_S, NodeConnection, Reply
+from kvclient.net.connection import BULK_BYTES, TICK_S, NodeConnection
 from kvclient.net.credentials import ANONYMOUS, Credentials
 from kvclient.net.dial import dial, handshake
 from kvclient.net.direct import DirectPool
+from kvclient.net.replies import Reply
 from kvclient.net.router import Router
 from kvclient.net.routing import Table
 from kvclient.net.store_names import StoreNames

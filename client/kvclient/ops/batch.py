@@ -14,7 +14,7 @@ from contextvars import copy_context
 from typing import Final, Generic, TypeVar, cast
 
 from kvclient.errors import InvalidRequest, KvError, Overloaded
-from kvclient.net.connection import UNSENT, Reply
+from kvclient.net.replies import UNSENT, Reply
 from kvclient.ops import write
 from kvclient.ops.call import Call
 

@@ -14,9 +14,10 @@ from typing import Final, Generic, TypeVar, cast
 
 from kvclient.errors import KvError
 from kvclient.item import Item, item_from_body
-from kvclient.net.connection import ClientRequest, NodeConnection, Reply
+from kvclient.net.connection import NodeConnection
 from kvclient.net.hedging import NEVER, READ, TRANSACTION, WRITE
 from kvclient.net.pool import ConnectionPool
+from kvclient.net.replies import ClientRequest, Reply
 from kvclient.net.router import Router
 from kvclient.operation_ids import OperationId
 from kvclient.ops import results

@@ -14,7 +14,7 @@ from typing import Final
 
 from kvclient.errors import KvError
 from kvclient.item import Item
-from kvclient.net.connection import Reply
+from kvclient.net.replies import Reply
 from kvclient.ops.subscriptions import Subscriptions
 from kvclient.wire.messages import ChangedKeys
 

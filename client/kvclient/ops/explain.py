@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from kvclient.errors import AccessDenied
-from kvclient.net.connection import ClientRequest
 from kvclient.net.pool import ConnectionPool
+from kvclient.net.replies import ClientRequest
 from kvclient.ops.retry import make_error
 from kvclient.wire.messages import Explain, Result
 

@@ -45,8 +45,9 @@ from kvclient.errors import (
     Overloaded,
     QuorumUnreachable,
 )
-from kvclient.net.connection import EXPIRED, LOST, UNSENT, Late, NodeConnection, Reply
+from kvclient.net.connection import NodeConnection
 from kvclient.net.pool import ConnectionPool
+from kvclient.net.replies import EXPIRED, LOST, UNSENT, Late, Reply
 from kvclient.ops.call import can_get_timestamp, send, send_write
 from kvclient.state.series import Series
 from kvclient.wire.messages import ADD, PUT, Applied, Committed, Failed, Get, ItemReply, Merge, Message, Mutate, Write

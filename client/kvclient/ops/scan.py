@@ -24,8 +24,9 @@ from typing import Any, TypeVar
 
 from kvclient.errors import InternalError, InvalidRequest, KvError, NotConnected, QuorumUnreachable
 from kvclient.item import Item, item_from_body
-from kvclient.net.connection import LOST, NodeConnection, Reply
+from kvclient.net.connection import NodeConnection
 from kvclient.net.pool import ConnectionPool
+from kvclient.net.replies import LOST, Reply
 from kvclient.ops.lock_keys import TOKENS, is_queue_key
 from kvclient.ops.retry import DEATHS_MAX, PAUSE_S, REFUSALS_MAX, make_error
 from kvclient.options import check_prefix

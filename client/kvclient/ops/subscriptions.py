@@ -16,8 +16,9 @@ from functools import partial
 from typing import Final
 
 from kvclient.errors import Overloaded
-from kvclient.net.connection import NodeConnection, Reply
+from kvclient.net.connection import NodeConnection
 from kvclient.net.pool import ConnectionPool
+from kvclient.net.replies import Reply
 from kvclient.ops.scan import read_quorum
 from kvclient.wire.messages import MIN_VERSION_WATCH_PREFIX, ChangedKeys, ReadVersions, WatchPrefix
 

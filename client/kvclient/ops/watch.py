@@ -17,8 +17,9 @@ from typing import Final
 from kvclient import runtime
 from kvclient.errors import Overloaded
 from kvclient.item import Item, item_from_body
-from kvclient.net.connection import EXPIRED, NodeConnection, NoReply, Reply
+from kvclient.net.connection import NodeConnection
 from kvclient.net.pool import ConnectionPool
+from kvclient.net.replies import EXPIRED, NoReply, Reply
 from kvclient.ops import retry
 from kvclient.wire.messages import Failed, Get, ItemReply, Watch
 from kvclient.wire.values import Version, body_expires_ms, body_is_absent, body_version

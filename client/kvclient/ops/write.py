@@ -10,8 +10,8 @@ from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
 from kvclient.errors import InvalidRequest, KvError, OutcomeUnknown
-from kvclient.net.connection import UNSENT, Reply
 from kvclient.net.pool import ConnectionPool
+from kvclient.net.replies import UNSENT, Reply
 from kvclient.operation_ids import OperationId, parse_operation_id
 from kvclient.ops import retry
 from kvclient.ops.call import Call, EventualWrite, RawWrite, Read, StrongWrite, send_write

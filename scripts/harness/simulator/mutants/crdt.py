@@ -5,7 +5,7 @@ from __future__ import annotations
 from copy import copy
 from typing import Any
 
-from kvclient.net.connection import UNSENT
+from kvclient.net.replies import UNSENT
 from kvclient.ops import retry, write
 from kvclient.wire.crdt import Actor, decode, encode
 from kvclient.wire.messages import REMOVE, Conflict, ItemReply

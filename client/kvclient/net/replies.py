@@ -1,0 +1,92 @@
+"""The results that a request to a node can have, and the record of a request that is waiting for one."""
+
+from __future__ import annotations
+
+import asyncio
+from enum import Enum
+from typing import Final
+
+from kvclient.wire import messages as m
+
+
+class NoReply(Enum):
+    """The result of a request for which the node sent no reply."""
+
+    UNSENT = "the connection closed before the request was sent, so it had no effect"
+    LOST = "the request was sent, but the connection was lost or became unresponsive before the reply"
+    EXPIRED = "the request was sent, but no reply arrived before its deadline"
+
+
+class Pending:
+    """A request that has no final result yet."""
+
+    def __init__(
+        self, future: asyncio.Future[Reply], deadline_s: float, hedge: int, wait_for_reply: bool, write: m.Write | None
+    ) -> None:
+        self.future = future
+        self.deadline_s = deadline_s
+        self.hedge = hedge
+        self.wait_for_reply = wait_for_reply
+        self.write = write
+        self.waited_s = 0.0
+        """The time for which the request has been pending, counted in steps of `hedging.CHECK_S`."""
+        self.sent_s = 0.0
+        """The time of sending, if this request is a latency sample."""
+        self.is_reported = False
+        """True once the caller has received `Late`."""
+        self.is_answered = False
+        self.is_adopted = False
+        """True if the request was sent over another connection (see `NodeConnection.adopt`)."""
+
+
+class Late:
+    """The interim result of an overdue request. The caller may hedge it, and must await or cancel `reply`."""
+
+    def __init__(self, pending: Pending) -> None:
+        self._pending = pending
+        self.reply = pending.future
+        """The request's next result."""
+
+    @property
+    def is_answered(self) -> bool:
+        """True once the node has replied, even if `reply` was cancelled."""
+        return self._pending.is_answered
+
+    def renew(self) -> None:
+        """Have `reply` resolve to `Late` again after another delay, because the request could not be hedged."""
+        self._pending.is_reported, self._pending.waited_s = False, 0.0
+
+
+UNSENT: Final = NoReply.UNSENT
+LOST: Final = NoReply.LOST
+EXPIRED: Final = NoReply.EXPIRED
+Reply = (
+    m.ItemReply
+    | m.Applied
+    | m.Conflict
+    | m.Committed
+    | m.ConflictAt
+    | m.Failed
+    | m.Result
+    | m.TimestampReply
+    | m.Page
+    | m.Counted
+    | m.ChangedKeys
+    | Late
+    | NoReply
+)
+ClientRequest = (
+    m.Get
+    | m.Mutate
+    | m.Write
+    | m.GetTimestamp
+    | m.Merge
+    | m.Scan
+    | m.Status
+    | m.Explain
+    | m.AntiEntropyRequest
+    | m.SessionGet
+    | m.Watch
+    | m.WatchPrefix
+    | m.ReadVersions
+)

@@ -1,0 +1,32 @@
+"""Validates the WELCOME with which a node answers a client's HELLO, or announces a membership change."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvclient.wire import messages as m
+
+
+def check_welcome(stats: dict[str, Any], cluster: str) -> None:
+    """Raise KeyError, with the name of the field, unless the fields are valid. An empty `cluster` matches any."""
+    expected = {
+        **m.WELCOME_FIELDS,
+        "nodes": list,
+        "partitions": int,
+        "preference": list,
+        "stores": dict,
+        "limits": dict,
+        "serving": bool,
+    }
+    for name, kind in expected.items():
+        if type(stats.get(name)) is not kind:
+            raise KeyError(name)
+    if type(stats.get("version", 1)) is not int:
+        raise KeyError("version")
+    if stats["protocol"] != m.PROTOCOL_VERSION:
+        raise KeyError(f"protocol: the node uses {stats['protocol']}, this client uses {m.PROTOCOL_VERSION}")
+    if cluster and stats["cluster"] != cluster:
+        raise KeyError(f"cluster: it is {stats['cluster']!r:.80}, not {cluster!r:.80}")
+    for name in ("value_bytes_max", "timeout_s", "timeout_s_max", "link_requests_max", "scan_page_max"):
+        if type(stats["limits"].get(name)) not in (int, float):
+            raise KeyError(f"limits.{name}")
