@@ -336,7 +336,7 @@ class Acceptor:
             self.refuse(link, batch.number, batch.epoch)
             return
         registers = self._registers
-        link.send(m.BatchReply(batch.number, [registers.digest(registers.get(key)) for (key,) in batch.items]))
+        link.send(m.BatchReply(batch.number, [registers.digest_for_peer(key) for (key,) in batch.items]))
 
     def on_read_many(self, link: Link, read: m.ReadMany) -> None:
         """Handle ReadMany: reply with the digests of many keys, without loading them into the cache (R20, R65)."""

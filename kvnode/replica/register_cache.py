@@ -56,6 +56,8 @@ _EVICT_STEPS_MAX: Final = 8
 """Maximum number of eviction candidates examined per load. The cache may briefly exceed its limits, but no request
 incurs a full pass.
 """
+_ADMIT_EVERY: Final = 8
+"""A full cache admits one in this many of the keys that other nodes only read. Hot keys still enter it soon."""
 _UNWRITTEN_MAX: Final = 16_384
 """Maximum number of commits that are only in memory. A shutdown has to write one row for each."""
 _UNWRITTEN_S: Final = 2.0
@@ -185,6 +187,7 @@ class Registers:
         self._clock_order: deque[bytes] = deque()
         """The cached keys in the order in which eviction examines them. Dropped keys are removed lazily."""
         self._dropped = 0
+        self._passed_over = 0
         self._total_bytes = 0
         self._dirty: dict[bytes, CachedRegister] = {}
         """The registers that may have an unwritten commit, oldest first.
@@ -379,6 +382,14 @@ class Registers:
         if not register.digest:
             register.digest = make_digest(register.durable, register.floor)
         return register.digest
+
+    def digest_for_peer(self, key: bytes) -> bytes:
+        """Return the digest of a key's durable state, for a read that another node coordinates. Raises like `get`."""
+        if len(self._cache) >= self._registers_max and key not in self._cache and self.is_row_key(key):
+            self._passed_over = (self._passed_over + 1) % _ADMIT_EVERY
+            if self._passed_over:
+                return make_digest(self._stored(key), self.floors.get(key[:2], NO_BALLOT))
+        return self.digest(self.get(key))
 
     def on_put(self, register: CachedRegister) -> None:
         """Record the start of a row write: prevent the register's eviction, mark it clean and update the cache size."""

@@ -47,6 +47,30 @@ def test_a_tiny_cache_loses_nothing() -> None:
     world.invariants()
 
 
+def test_a_full_cache_gives_peers_the_same_digests_and_admits_only_keys_that_are_read_often() -> None:
+    world = small(4)
+    for key in KEYS:
+        put(world, key.encode(), 0, key)
+    settle(world, 5.0)
+    registers = world.hosts[1].node.registers
+    rows = [key for key, _ in registers.rows(b"\0\0", b"\xff\xff")]
+    for _ in range(2):  # loading other keys evicts these
+        for number in range(len(rows)):
+            registers.get(b"\0\0default\0other%d" % number)
+    assert len(rows) == len(KEYS)
+    assert not any(map(registers.peek, rows))
+    cold = [*rows, b"\0\0default\0absent"]
+    digests, admitted = [], 0
+    for key in cold:
+        digests.append(registers.digest_for_peer(key))
+        admitted += registers.peek(key) is not None
+    assert 0 < admitted <= len(cold) // 8 + 1
+    assert digests == [registers.digest(registers.get(key)) for key in cold]
+    for _ in range(8):
+        registers.digest_for_peer(cold[0])
+    assert registers.peek(cold[0]) is not None
+
+
 def test_a_tiny_cache_stays_within_its_byte_limit() -> None:
     world = small(65536, register_bytes_max=20_000)
     for number, key in enumerate(KEYS):
