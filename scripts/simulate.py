@@ -10,6 +10,7 @@
     scripts/simulate.py --seed 17 --explain auto     print the timeline of the failing key (or name a key)
     scripts/simulate.py --scenario FILE              run a saved scenario, such as a shrunk one
     scripts/simulate.py --mutant NAME                inject a known bug, which must be caught; see `--mutant list`
+    scripts/simulate.py --mutant all --out FILE      run every mutant; FILE remembers the seeds that caught them
 
 \b
 Exit status: 0 if all checks passed (with --mutant: if the mutant was caught), otherwise 1.
@@ -36,6 +37,7 @@ from rich.table import Table
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "client"))
 
+from scripts.harness.simulator import catches
 from scripts.harness.simulator.batch_counts import describe_batches
 from scripts.harness.simulator.campaign import Outcome, apply_mutant, campaign, get_bias, run_with_mutant
 from scripts.harness.simulator.explain import Line, explain, find_key
@@ -66,8 +68,12 @@ console = Console(highlight=False)
 @click.option("--scenario", type=click.Path(exists=True, dir_okay=False, path_type=Path), help="Run a scenario file.")
 @click.option("--shrink", "is_shrunk", is_flag=True, help="Shrink a failing scenario and write it to --out.")
 @click.option("--explain", "key", metavar="KEY|auto", help="Print the timeline of one key.")
-@click.option("--mutant", default="", metavar="NAME|list", help="Inject a known bug, or list all mutants.")
-@click.option("--out", type=click.Path(path_type=Path), help="File for the shrunk scenario (default: seed-N.json).")
+@click.option("--mutant", default="", metavar="NAME|all|list", help="Inject a known bug, try all, or list them.")
+@click.option(
+    "--out",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="File for the shrunk scenario (default: seed-N.json), or for the seeds of `--mutant all`.",
+)
 @click.option("--json", "is_json", is_flag=True, help="Print results as JSON lines.")
 def main(
     seeds: str,
@@ -85,6 +91,8 @@ def main(
     if mutant == "list":
         list_mutants()
         return
+    if mutant == "all":
+        sys.exit(run_all_mutants(out, jobs, is_json=is_json))
     if mutant and mutant not in BY_NAME:
         raise click.BadParameter(f"unknown mutant {mutant!r}; see --mutant list", param_hint="--mutant")
     if seed is not None or scenario is not None:
@@ -126,6 +134,27 @@ def list_mutants() -> None:
     for mutant in MUTANTS:
         table.add_row(mutant.name, mutant.rule, mutant.breaks, str(mutant.seeds))
     console.print(table)
+
+
+def run_all_mutants(path: Path | None, jobs: int, *, is_json: bool) -> int:
+    """Search for a failing seed of every mutant, starting with those in `path`, and return the exit status."""
+    try:
+        known = {} if path is None else catches.load(path)
+    except ValueError as error:
+        raise click.BadParameter(f"cannot read {path} ({error}); delete it to start anew", param_hint="--out") from None
+    caught: dict[str, int] = {}
+    for name, outcome in catches.find_all(known, jobs):
+        if outcome is not None and outcome.is_mutant_caught:
+            caught[name] = outcome.seed
+        if is_json:
+            click.echo(json.dumps({"mutant": name, "caught_by": caught.get(name)}))
+        else:
+            console.print(f"{name}: seed {caught[name]}" if name in caught else f"[bold red]{name}: not caught[/]")
+    if path is not None:
+        catches.save(path, caught)
+    if not is_json:
+        console.print(f"{len(caught)} of {len(MUTANTS)} mutants were caught")
+    return int(len(caught) < len(MUTANTS))
 
 
 # -- many seeds

@@ -10,7 +10,7 @@ from scripts.harness.simulator.campaign import run_seed
 from scripts.harness.simulator.run import run
 from scripts.harness.simulator.swarm import STEADY, Bias, draw
 
-CHUNK = 25
+CHUNK = 10
 CHUNKS = 10
 
 
