@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import difflib
+import gc
 import logging
 import os
 import re
@@ -132,6 +133,7 @@ for _command in (transact, lock, status, hot, init, repair, compact, salvage, la
 
 def main() -> NoReturn:
     """Run the command line and exit with one of the documented exit codes."""
+    gc.freeze()  # collecting the imported modules at exit would take a seventh of a short command's time
     umask = os.umask(files.UMASK)  # `kvnode lock` restores it for its command
     output.configure_streams()
     try:
