@@ -144,7 +144,8 @@ async def kvnode(directory: Path) -> AsyncIterator[Calls]:
         async with kvclient.connect(addresses, timeout=10) as kv:
             store = kv.store("default", consistency="strong")
             blocking = partial(kvclient.sync.connect, addresses, timeout=10)
-            yield Calls(store.put, store.get, blocking, partial(blocking, consistency="strong"))
+            strong = partial(blocking, consistency="strong")
+            yield Calls(store.put, store.get, blocking=blocking, blocking_strong=strong)
 
 
 def _consecutive_free_ports() -> int:

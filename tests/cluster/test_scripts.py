@@ -30,7 +30,9 @@ def test_demo_rejects_arguments() -> None:
 @pytest.mark.slow
 def test_compare_reports_every_measurement_of_a_store() -> None:
     small = ["--rounds", "1", "--seconds", "0.5", "--keys", "10", "--concurrency", "4"]
-    command = [sys.executable, SCRIPTS / "compare.py", "--only", "floor", *small, "--json"]
+    command = [sys.executable, SCRIPTS / "compare.py", "--only", "floor", "kvnode", *small, "--json"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    assert json.loads(done.stdout)["stores"]["floor"]["rounds"].keys() == compare.MEASURES.keys()
+    stores = json.loads(done.stdout)["stores"]
+    assert stores["floor"]["rounds"].keys() == compare.MEASURES.keys()
+    assert [len(stores["kvnode"]["rounds"][name]) for name in compare.MEASURES] == [1] * len(compare.MEASURES)
