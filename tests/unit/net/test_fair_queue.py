@@ -189,3 +189,12 @@ async def test_a_partly_sent_reply_counts_in_full_until_it_is_sent() -> None:
         client.writer.transport.resume_reading()
         assert await receive_replies(client, 1) == [1]
         assert link.held_bytes == 0
+
+
+async def test_clients_that_have_read_their_replies_are_not_disconnected() -> None:
+    async with open_listener(clients_bytes_max=12 * MIB) as server:
+        reply_to_requests(server, 8 * MIB)
+        for client in [await server.client() for _ in range(3)]:
+            await client.send(Status(1))
+            assert await receive_replies(client, 1) == [1]
+        assert [link.is_open for link in server.handler.links] == [True] * 3
