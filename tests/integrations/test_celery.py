@@ -24,15 +24,16 @@ def celery() -> Any:
     return celery
 
 
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
 def test_a_chord_finishes_once_although_a_node_is_killed_in_the_middle(
-    celery: Any, cluster: RealCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    celery: Any, cluster: RealCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pool: str
 ) -> None:
     (tmp_path / "queue").mkdir()
     monkeypatch.setenv("TASKS_DIRECTORY", str(tmp_path))
     monkeypatch.setenv("TASKS_BACKEND", f"{url_of(cluster)}/results")
     tasks = runpy.run_path(str(APPS / "celery_tasks.py"))
     square, total = tasks["square"], tasks["total"]
-    worker = ("celery", "--app", "celery_tasks", "worker", "--concurrency", "3", "--without-heartbeat")
+    worker = ("celery", "--app", "celery_tasks", "worker", "--pool", pool, "--concurrency", "3", "--without-heartbeat")
     with (
         run_module(*worker, cwd=APPS, environment={}),
         kvclient.sync.connect(f"{url_of(cluster)}/results?consistency=strong") as kv,

@@ -129,6 +129,28 @@ async def test_a_watch_moves_off_a_node_that_is_cut_off_and_frees_its_place(worl
     await world.run_client("c", work)
 
 
+@inside(serving)
+async def test_a_lock_waiter_moves_off_a_node_that_is_cut_off(world: SimWorld) -> None:
+    loop, times_s = world.loop, {}
+
+    async def hold(kv: kvclient.Kv) -> None:
+        async with kv.lock("k", ttl=60):
+            name = await primary_of(kv, "k")
+            await asyncio.sleep(0.5)
+            assert world.host(name).node.eventual.watches.count == 1
+            cut_off(world, name)
+            await asyncio.sleep(3.5)
+            times_s["released"] = loop.time()
+
+    async def wait(kv: kvclient.Kv) -> None:
+        await asyncio.sleep(0.2)
+        async with kv.lock("k", ttl=60):
+            times_s["acquired"] = loop.time()
+
+    await asyncio.gather(world.run_client("holder", hold), world.run_client("waiter", wait))
+    assert 0 < times_s["acquired"] - times_s["released"] < 0.1
+
+
 async def check_large_value_on_slow_link(world: SimWorld) -> None:
     async def work(kv: kvclient.Kv) -> None:
         key, name, loop = "k", await primary_of(kv, "k"), asyncio.get_running_loop()

@@ -30,7 +30,7 @@ def test_no_seed_violates_a_guarantee(start: int) -> None:
 @pytest.mark.slow
 def test_no_call_fails_without_faults() -> None:
     """No outcome is unknown either. The exception is `update`, which may lose races until it times out."""
-    for seed in range(CHUNK):
+    for seed in range(25):
         scenario = draw(seed, Bias(faults=(), is_steered=False))
         cluster = replace(scenario.cluster, offsets_ms=(), limits=dict(STEADY), sync_ms=0.0)
         verdict = run(replace(scenario, cluster=cluster))

@@ -16,7 +16,7 @@ from scripts.harness.simulator.mutants.registry import BY_NAME
 
 
 def load(path: Path) -> dict[str, int]:
-    """Return the remembered seeds by mutant name; none if the file does not exist. Raises ValueError."""
+    """Return the remembered seeds by mutant name. A missing file counts as empty. Raises ValueError."""
     seeds = json.loads(path.read_text("utf-8-sig")) if path.exists() else {}
     if not isinstance(seeds, dict) or not all(type(seed) is int for seed in seeds.values()):
         raise ValueError("expected a JSON object that maps mutant names to seeds")

@@ -24,8 +24,10 @@ async def cluster() -> AsyncIterator[ScriptedCluster]:
     await scripted.close()
 
 
-async def run(cluster: ScriptedCluster, file: Path, *, keep_going: bool = False) -> importer.Report:
-    job = importer.ImportJob(str(file), "default", True, 5.0, "strong", 1, keep_going, None, again=False)
+async def run(
+    cluster: ScriptedCluster, file: Path, *, keep_going: bool = False, concurrency: int = 1
+) -> importer.Report:
+    job = importer.ImportJob(str(file), "default", True, 5.0, "strong", concurrency, keep_going, None, again=False)
     target = Target(parse_seeds([node.address for node in cluster.nodes]).addresses, ())
     return await asyncio.to_thread(importer.run_import, job, target)
 
@@ -55,6 +57,23 @@ async def test_an_import_resumes_at_the_rejected_entry(
     assert not (await run(cluster, file)).is_complete
     report = await run(cluster, file)
     assert (keys, report.before, report.written, report.is_complete) == (list("abccd"), 2, 2, True)
+
+
+@pytest.mark.patches
+async def test_an_import_limits_the_bytes_in_flight(cluster, tmp_path, monkeypatch) -> None:
+    file, writing, counts = tmp_path / "data.jsonl", set(), []
+    file.write_text("".join(json.dumps({"key": f"k{number}", "value": "v" * 1000}) + "\n" for number in range(20)))
+
+    async def put(self, store, line, *_) -> None:
+        writing.add(line.key)
+        counts.append(len(writing))
+        await asyncio.sleep(0.001)
+        writing.remove(line.key)
+
+    monkeypatch.setattr(importer.Importer, "_put", put)
+    monkeypatch.setattr(importer, "BYTES_IN_FLIGHT_MAX", 2500)
+    assert (await run(cluster, file, concurrency=64)).written == 20
+    assert max(counts) == 3
 
 
 async def test_truncated_input_is_incomplete_even_with_keep_going(cluster: ScriptedCluster, tmp_path: Path) -> None:

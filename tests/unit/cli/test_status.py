@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import pytest
@@ -74,6 +75,22 @@ def test_a_down_node_is_reported_with_a_remedy_and_the_lost_fault_tolerance() ->
     assert "`kvnode node n2`" in problems(cluster(n2="down"), is_local=False)[0]
     assert diagnosis.is_up(table(), cluster())
     assert not diagnosis.is_up(table(), cluster(n2="down"))
+
+
+@pytest.mark.parametrize(("state", "cause"), [("serving", "slow-disk"), ("unreachable", "unresponsive")])
+def test_a_degraded_node_is_named_with_its_cause_and_keeps_the_cluster_from_settling(state, cause) -> None:
+    """R101: a node reports the cause itself, and its peers report a node that is too slow to reply."""
+    nodes = cluster()
+    if state == "serving":
+        nodes[2]["degraded"] = cause
+    else:
+        nodes[2] = cluster(n3=state)[2]
+        nodes[0]["links"]["n3"]["is_slow"] = True
+    found = status.ClusterStatus("c", nodes, table(), None)
+    document = json.loads(found.as_json())
+    assert document["degraded"] == {"n3": cause}
+    assert any(line.startswith("n3 is degraded, because ") for line in document["problems"])
+    assert (found.is_up, found.is_settled) == (state == "serving", False)
 
 
 def test_a_lost_quorum_is_reported_first() -> None:

@@ -47,7 +47,7 @@ def test_a_tiny_cache_loses_nothing() -> None:
     world.invariants()
 
 
-def test_a_full_cache_gives_peers_the_same_digests_and_admits_only_keys_that_are_read_often() -> None:
+def test_a_full_cache_gives_peers_the_same_digests_and_admits_one_in_eight_of_their_keys() -> None:
     world = small(4)
     for key in KEYS:
         put(world, key.encode(), 0, key)
