@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import pytest
 
 from kvclient.wire.values import Ballot, body_pack
 from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, Record
-from kvnode.core.model.version import ballot_make, version_strong
+from kvnode.core.model.version import ABSENT_VERSION, ballot_make, version_strong
 from scripts.harness.simulator.oracle import Oracle
 from scripts.harness.simulator.swarm import NO_BIAS, draw
 from scripts.harness.simulator.violation import Violation
@@ -64,6 +66,23 @@ def test_tombstone_settled_on_all_replicas_may_be_removed() -> None:
     for replica in REPLICAS:
         replicas.write(replica, EMPTY_KEY_STATE)
     assert replicas.oracle.tombstones.count == 3
+
+
+@pytest.mark.parametrize("settled", [0, 1])
+def test_only_a_settled_tombstone_may_be_followed_by_the_record_of_an_absent_key(settled: int) -> None:
+    """R38: a transaction's intent needs a record, and must not spread a settled tombstone again."""
+    replicas = Replicas()
+    replicas.anchor_and_settle(settled=settled)
+    absent = as_accepted(committed(3, b"")._replace(committed=Record(body_pack(ABSENT_VERSION, 0, 3, b""), b"")))
+    rows = [
+        (replicas.settled if replica < settled else replicas.anchored)._replace(
+            promised=absent.promised, accepted_ballot=absent.accepted_ballot, accepted=absent.accepted
+        )
+        for replica in range(2)
+    ]
+    replicas.write(0, rows[0])
+    with nullcontext() if settled else pytest.raises(Violation, match="chosen record was skipped"):
+        replicas.write(1, rows[1])
 
 
 def test_settling_requires_all_replicas_to_have_anchored() -> None:

@@ -36,7 +36,7 @@ from kvclient.wire.values import (
     Version,
 )
 from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, KeyState, Record
-from kvnode.core.model.version import ballot_ms, ballot_text, version_base_ballot, version_text
+from kvnode.core.model.version import ballot_ms, ballot_text, version_base_ballot, version_is_absent, version_text
 from scripts.harness.simulator.tombstone_check import TombstoneChecker
 from scripts.harness.simulator.violation import fail_check
 
@@ -331,6 +331,8 @@ class Oracle:
         if earlier <= self.tombstones.purged(key) < later:
             return
         below, above = known.records[earlier], known.records[later]
+        if version_is_absent(above.version) and self.tombstones.is_settled(key, earlier):
+            return  # a transaction has stored its state as if the purge had finished (R38)
         if below.version > above.version:
             fail_check("chosen record was skipped", f"{_name(key)}: {_record(above)} follows {_record(below)}")
         if below.version == above.version and below.body != above.body:

@@ -85,6 +85,11 @@ class TombstoneChecker:
         state = self._states.get(key)
         return NO_BALLOT if state is None else state.purged
 
+    def is_settled(self, key: bytes, ballot: Ballot) -> bool:
+        """Return whether any replica has settled the tombstone of `key` at `ballot`, which makes it absent (R38)."""
+        state = self._states.get(key)
+        return state is not None and ballot in state.settled
+
     def version(self, key: bytes) -> Version:
         """Return the version of the newest purged tombstone of `key`, or an empty version if there is none."""
         state = self._states.get(key)
