@@ -353,9 +353,12 @@ class World:
     def run(self, elapsed_s: float = 0.0) -> None:
         """Deliver messages and run callbacks until none is left.
 
-        Then advance time by `elapsed_s`, running timers as they fall due.
+        Then advance time by `elapsed_s`, running timers as they fall due. In the middle of a long wait, the nodes
+        tick less often.
         """
         end_s = self.scheduler.now_s + elapsed_s
+        if elapsed_s > 20.0:
+            self.scheduler.slow_ticks_s = (self.scheduler.now_s + 10.0, end_s - 5.0)
         while True:
             while self.scheduler.turn() or self._deliver_any():
                 pass

@@ -8,6 +8,10 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from kvnode.cluster.peers import TICK_S
+
+SLOW_TICK_S = 0.5
+
 
 class Scheduler:
     """The callbacks and timers of all nodes, on a clock that advances only when the test advances it."""
@@ -17,11 +21,15 @@ class Scheduler:
         self.soon: deque[Callable[[], object]] = deque()
         self.later: list[tuple[float, int, Timer]] = []
         self._count = itertools.count()
+        self.slow_ticks_s = (0.0, 0.0)
+        """The period in which nodes tick only every `SLOW_TICK_S`, so that a test waits for minutes cheaply."""
 
     def call_soon(self, fn: Callable[[], object]) -> None:
         self.soon.append(fn)
 
     def call_later(self, delay_s: float, fn: Callable[[], object]) -> Timer:
+        if delay_s == TICK_S and self.slow_ticks_s[0] < self.now_s < self.slow_ticks_s[1]:
+            delay_s = SLOW_TICK_S
         timer = Timer(fn)
         heapq.heappush(self.later, (self.now_s + delay_s, next(self._count), timer))
         return timer
