@@ -95,6 +95,7 @@ def test_client_cannot_impersonate_a_node_by_replaying_its_welcome(dial: Dial) -
 
 
 @pytest.mark.parametrize("command", [("node", "n1"), ("gateway",), ("up",)], ids=" ".join)
+@pytest.mark.slow
 def test_non_loopback_address_is_rejected_without_explicit_security(tmp_path: Path, command: tuple[str, ...]) -> None:
     """S4"""
     file = tmp_path / "cluster.toml"
@@ -113,6 +114,7 @@ def test_data_and_exports_are_accessible_only_to_their_owner(attacked: RealClust
     assert [path.stat().st_mode & 0o777 for path in (attacked.directory, export)] == [0o700, 0o600]
 
 
+@pytest.mark.slow
 def test_invalid_json_value_affects_only_reads_of_that_key(attacked: RealCluster, dial: Dial) -> None:
     """S9"""
     client = dial()

@@ -55,6 +55,7 @@ async def test_an_outdated_copy_of_a_stopped_node_is_rejected(cluster: Any, tmp_
         assert "a copy or an old backup" in await startup_error(cluster, tmp_path / "copy", kv, last)
 
 
+@pytest.mark.slow
 async def test_an_outdated_snapshot_of_a_running_node_is_rejected(cluster: Any, tmp_path: Path) -> None:
     """The incarnation alone cannot detect this, because the restart gets the expected next number."""
     async with kvclient.connect(cluster.addresses) as kv:

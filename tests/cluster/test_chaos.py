@@ -34,6 +34,7 @@ def test_replicas_that_do_not_converge_without_reads_are_a_violation() -> None:
     assert re.search(violation + r"  at \d+\.\d+ s  process", done.stdout), done.stdout
 
 
+@pytest.mark.slow
 def test_chaos_lists_its_faults_and_rejects_unknown_ones() -> None:
     listed = chaos("--list")
     assert listed.returncode == 0

@@ -69,6 +69,7 @@ def test_a_value_is_json_if_it_parses_and_text_otherwise(
     assert (done.returncode, done.stdout, done.stderr) == (0, printed, "")
 
 
+@pytest.mark.slow
 def test_bytes_from_stdin_round_trip(shared_cluster: Any) -> None:
     data = bytes(range(256))
     assert shared_cluster.kvnode("put", "bytes", "-", stdin=data).returncode == 0
@@ -96,6 +97,7 @@ def test_a_file_is_stored_as_bytes_unless_a_type_is_given(shared_cluster: Any, t
     assert json.loads(shared_cluster.kvnode("get", "file", "--json").stdout)["value"] == {"a": 1}
 
 
+@pytest.mark.slow
 def test_the_etag_that_put_prints_guards_the_next_write(shared_cluster: Any) -> None:
     first = shared_cluster.kvnode("put", "guarded", "1", "--consistency", "strong").stdout.strip()
     second = shared_cluster.kvnode("put", "guarded", "2", "--etag", first, "--json")
@@ -106,6 +108,7 @@ def test_the_etag_that_put_prints_guards_the_next_write(shared_cluster: Any) -> 
     assert shared_cluster.kvnode("get", "guarded").stdout == "2\n"
 
 
+@pytest.mark.slow
 def test_put_labels_the_etag_only_on_a_terminal(shared_cluster: Any) -> None:
     def current_etag() -> str:
         return str(
@@ -123,6 +126,7 @@ def test_put_labels_the_etag_only_on_a_terminal(shared_cluster: Any) -> None:
         assert json.loads(screen.readline()) == {"key": "label", "etag": current_etag()}
 
 
+@pytest.mark.slow
 def test_add_prints_the_sum_and_a_rejected_add_exits_with_code_3(shared_cluster: Any) -> None:
     """R72."""
     assert shared_cluster.kvnode("add", "stock", "3").stdout == "3\n"
@@ -133,6 +137,7 @@ def test_add_prints_the_sum_and_a_rejected_add_exits_with_code_3(shared_cluster:
     assert shared_cluster.kvnode("get", "stock", "--consistency", "strong").stdout == "1\n"
 
 
+@pytest.mark.slow
 def test_lock_runs_a_command_under_the_lock_and_returns_its_exit_code(shared_cluster: Any, command: Run) -> None:
     """R81."""
     lock = ("lock", "nightly", "--data-dir", str(shared_cluster.directory), "--wait", "0")
@@ -193,6 +198,7 @@ def test_a_missing_key_exits_with_code_1(shared_cluster: Any) -> None:
         (("kill", "n9"), "n1, n2, n3"),
     ],
 )
+@pytest.mark.slow
 def test_invalid_arguments_are_rejected_with_a_one_line_error(
     shared_cluster: Any, arguments: tuple[str, ...], message: str
 ) -> None:
@@ -207,6 +213,7 @@ def test_a_value_above_the_size_limit_is_rejected(shared_cluster: Any) -> None:
 # -- many keys
 
 
+@pytest.mark.slow
 def test_scan_lists_a_prefix_in_order_up_to_its_limit(shared_cluster: Any) -> None:
     for number in (3, 1, 2, 10):
         shared_cluster.kvnode("put", f"scan/{number:02}", str(number), "-w", "3")
@@ -256,6 +263,7 @@ def test_explain_shows_every_replica(shared_cluster: Any) -> None:
     assert {replica["node"] for replica in stats["replicas"]} == {"n1", "n2", "n3"}
 
 
+@pytest.mark.slow
 def test_piped_output_is_plain(shared_cluster: Any) -> None:
     for arguments in (("status",), ("explain", "k"), ("scan",)):
         done = shared_cluster.kvnode(*arguments)
@@ -263,6 +271,7 @@ def test_piped_output_is_plain(shared_cluster: Any) -> None:
         assert not set("╭│╰─") & set(done.stdout)
 
 
+@pytest.mark.slow
 def test_transact_applies_all_lines_or_none(shared_cluster: Any, tmp_path: Path) -> None:
     lines = ['{"key":"tx/a","value":1}', "", '{"key":"tx/b","value":{"b": 1.0}}', '{"key":"tx/c","delete":true}']
     done = shared_cluster.kvnode("transact", stdin="\n".join(lines).encode())
@@ -279,6 +288,7 @@ def test_transact_applies_all_lines_or_none(shared_cluster: Any, tmp_path: Path)
     assert (shown.returncode, shown.stdout) == (0, 'tx/b\t{"b": 1.0}\ntx/a\t1\n')
 
 
+@pytest.mark.slow
 def test_a_snapshot_with_a_missing_key_exits_with_code_1(shared_cluster: Any) -> None:
     shared_cluster.kvnode("put", "there", "1", "--consistency", "strong")
     done = shared_cluster.kvnode("get", "--snapshot", "there", "nowhere", "--json")
@@ -291,6 +301,7 @@ def test_a_snapshot_with_a_missing_key_exits_with_code_1(shared_cluster: Any) ->
 # -- selecting the cluster
 
 
+@pytest.mark.slow
 def test_a_cluster_is_found_by_address_by_file_and_in_the_current_directory(
     shared_cluster: Any, command: Run, tmp_path: Path
 ) -> None:
@@ -318,6 +329,7 @@ def test_the_timeout_applies_to_an_unresponsive_port(command: Run) -> None:
     assert "within 0.25 seconds" in message
 
 
+@pytest.mark.slow
 def test_an_unresolvable_host_is_reported_as_such(command: Run) -> None:
     assert "does not resolve" in error_line(command("get", "k", "--address", "nowhere.invalid:7401"), 4)
     done = command("status", "--address", "nowhere.invalid:7401")
@@ -340,6 +352,7 @@ def test_status_by_address_discovers_the_cluster_and_prints_an_address_once(shar
 @pytest.mark.parametrize(
     ("arguments", "first"), [(("status", "--watch"), "all is well"), (("watch", "k", "--json"), "null")]
 )
+@pytest.mark.slow
 def test_a_watch_exits_cleanly_on_ctrl_c(shared_cluster: Any, arguments: tuple[str, ...], first: str) -> None:
     watch = shared_cluster.start(*arguments)
     assert watch.stdout.readline().startswith(first)
@@ -472,6 +485,7 @@ def start(*arguments: str) -> Any:
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
+@pytest.mark.slow
 def test_up_prints_its_nodes_and_drains_them_on_sigterm(tmp_path: Path) -> None:
     up = start("up", "--no-gateway", "--config", str(small_config(tmp_path)))
     assert up.stdout.readline().split() == ["node", "state", "address", "pid", "log"]
@@ -494,6 +508,7 @@ def test_up_detaches_and_down_stops_it(tmp_path: Path, command: Run) -> None:
 
 
 @pytest.mark.parametrize("detach", [(), ("--detach",)])
+@pytest.mark.slow
 def test_up_reports_a_port_in_use(tmp_path: Path, command: Run, detach: tuple[str, ...]) -> None:
     config = small_config(tmp_path)
     port = int(config.read_text().partition("port = ")[2].split()[0])
@@ -584,6 +599,7 @@ def test_up_with_more_nodes_than_the_file_adds_them(tmp_path: Path, command: Run
     assert "has 2 nodes, not 1: start it without --nodes, then resize it with `kvnode join NODE`" in error_line(done, 1)
 
 
+@pytest.mark.slow
 def test_an_invalid_configuration_is_rejected_with_a_suggestion(tmp_path: Path, command: Run) -> None:
     config = small_config(tmp_path)
     config.write_text(config.read_text().replace("replicas", "replcas"))
@@ -604,6 +620,7 @@ def test_an_empty_node_uses_little_memory(shared_cluster: Any) -> None:
 @pytest.mark.parametrize(
     ("loaded", "needless"), [("kvnode.cli, kvnode.server.process", "rich"), ("kvnode.cli", "crc32c")]
 )
+@pytest.mark.slow
 def test_a_process_does_not_import_modules_that_only_other_commands_need(loaded: str, needless: str) -> None:
     code = f"import sys, {loaded}; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

@@ -221,6 +221,7 @@ def run_twice(cluster: RealCluster, program: str) -> str:
     return done.stdout
 
 
+@pytest.mark.slow
 def test_the_program_in_the_client_docstring_runs_twice(shared_cluster: RealCluster) -> None:
     found = re.search(r"A complete program::\n(.*?asyncio\.run\(main\(\)\))", kvclient.__doc__ or "", re.DOTALL)
     assert found is not None
@@ -237,5 +238,6 @@ def test_the_program_in_the_client_docstring_runs_twice(shared_cluster: RealClus
         if block.is_run and block.language == "python" and ADDRESS in block.code
     ],
 )
+@pytest.mark.slow
 def test_a_program_on_another_page_runs_twice(shared_cluster: RealCluster, program: str) -> None:
     assert missing_output(program, run_twice(shared_cluster, program)) == []

@@ -42,6 +42,7 @@ def test_every_experiment_is_listed_and_documented() -> None:
     assert {name for *_, name in experiments.PATTERNS} <= set(experiments.find())
 
 
+@pytest.mark.slow
 def test_misspelled_experiment_name_gets_a_suggestion() -> None:
     done = lab("stale_read")
     assert done.returncode == 2

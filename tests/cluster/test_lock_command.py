@@ -120,6 +120,7 @@ def test_the_command_inherits_what_it_would_without_the_wrapper(shared_cluster: 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 @pytest.mark.parametrize("locale", [{}, {"LC_CTYPE": "C"}])
+@pytest.mark.slow
 def test_the_command_keeps_the_c_locale_that_python_replaces(shared_cluster: Any, locale: dict[str, str]) -> None:
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("LC_", "LANG"))} | locale
     line = [*lock_line(shared_cluster, "locale"), "sh", "-c", "echo ${LC_CTYPE-unset}"]

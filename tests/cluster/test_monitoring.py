@@ -178,6 +178,7 @@ def test_node_without_quorum_is_live_but_not_ready(cluster: RealCluster) -> None
     assert get(before[1]).status_code == 200
 
 
+@pytest.mark.slow
 def test_metrics_require_a_user_and_hot_keys_require_read_access(tmp_path: Path) -> None:
     users = {
         "admin": UserConfig(may=(Rule("admin"),)),

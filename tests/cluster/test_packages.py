@@ -58,6 +58,7 @@ def test_each_wheel_alone_gives_programs_a_client(wheels: dict[str, ZipFile], na
     assert python_with(tmp_path, "import kvclient; print(kvclient.__file__)").stdout.startswith(str(tmp_path))
 
 
+@pytest.mark.slow
 def test_a_node_never_runs_with_a_client_of_another_version(wheels: dict[str, ZipFile], tmp_path: Path) -> None:
     for wheel in wheels.values():
         wheel.extractall(tmp_path)
@@ -115,6 +116,7 @@ def test_systemd_accepts_the_unit_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs abstract sockets")
+@pytest.mark.slow
 def test_a_node_notifies_systemd_when_it_starts_serves_and_stops(tmp_path: Path) -> None:
     file = tmp_path / "cluster.toml"
     file.write_text(plan.on_free_ports(configuration.local(3, tmp_path / "data")).to_toml())

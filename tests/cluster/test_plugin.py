@@ -45,25 +45,30 @@ def report(output: str) -> list[str]:
 
 
 @pytest.mark.slow
-def test_the_checkout_bug_is_found_and_replayed_from_its_seed(shop: Path) -> None:
+def test_the_checkout_bug_is_found_replayed_from_its_seed_and_fixed(shop: Path) -> None:
     found = report(run(shop, "pytest test_simulated.py", fails=True))
     assert re.fullmatch(r"assert 7\d == 80", found[0])
     (shop / "test_simulated.py").write_text(BLOCKS["test_simulated.py"].replace("seeds=50", "seeds=[]"))
-    assert report(run(shop, found[-1].removeprefix("Replay it: "), fails=True)) == found
+    replay = found[-1].removeprefix("Replay it: ")
+    assert report(run(shop, replay, fails=True)) == found
+    (shop / "shop.py").write_text(BLOCKS["shop.py"] + BLOCKS["shop.py, a new place()"])
+    assert "1 passed" in run(shop, replay)
 
 
 @pytest.mark.slow
-def test_the_fixed_checkout_passes_the_same_seeds(shop: Path) -> None:
+def test_the_fixed_checkout_passes_other_seeds_too(shop: Path) -> None:
     (shop / "shop.py").write_text(BLOCKS["shop.py"] + BLOCKS["shop.py, a new place()"])
-    assert "1 passed" in run(shop, "pytest test_simulated.py")
+    assert "1 passed" in run(shop, "pytest test_simulated.py --kv-seeds=8")
 
 
+@pytest.mark.slow
 def test_real_node_tests_share_one_cluster_that_stops_with_the_session(shop: Path) -> None:
     assert "2 passed" in run(shop, "pytest test_real.py")
     (directory,) = (shop / "temp" / "kvnode0").iterdir()
     assert not statefile.is_supervised(directory)
 
 
+@pytest.mark.slow
 def test_all_nodes_including_paused_ones_exit_when_pytest_is_killed(shop: Path) -> None:
     (shop / "test_dies.py").write_text("import os\ndef test(kv_faults): kv_faults.pause('n1'); os.kill(os.getpid(), 9)")
     run(shop, "pytest test_dies.py", fails=True)
@@ -95,6 +100,7 @@ def processes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Processes]:
         yield made
 
 
+@pytest.mark.slow
 def test_stores_of_every_type_are_emptied_without_restarting_nodes(processes: Processes) -> None:
     cluster = processes.fresh()
     with kvclient.sync.connect(cluster.address) as kv:
@@ -121,6 +127,7 @@ def test_a_simulation_only_fault_points_to_the_simulated_fixture(processes: Proc
         RealFaults(processes).cut_power("n1")
 
 
+@pytest.mark.slow
 def test_each_fault_takes_effect_is_healed_and_does_not_leak_into_the_next_test(processes: Processes) -> None:
     cluster, faults = processes.fresh(), RealFaults(processes)
     with kvclient.sync.connect(cluster.address, consistency="strong", timeout=30) as kv:

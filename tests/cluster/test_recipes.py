@@ -54,6 +54,7 @@ def load_example(name: str) -> SimpleNamespace:
 
 
 @pytest.mark.parametrize("name", OUTPUTS)
+@pytest.mark.slow
 def test_a_recipe_prints_the_expected_output_on_two_runs(shared_cluster: Any, name: str) -> None:
     for _ in range(2):
         with start(shared_cluster, name) as program:
@@ -68,6 +69,7 @@ def test_every_recipe_is_run_here() -> None:
     assert others == {"state_with_requests", "state_with_httpx", *dapr}
 
 
+@pytest.mark.slow
 def test_another_process_leads_when_the_leader_is_killed(shared_cluster: Any) -> None:
     with (
         running(shared_cluster, "leader") as (_, follower),
@@ -81,6 +83,7 @@ def test_another_process_leads_when_the_leader_is_killed(shared_cluster: Any) ->
             follower("leader: bob")
 
 
+@pytest.mark.slow
 async def test_a_job_whose_worker_is_killed_is_done_by_another(shared_cluster: Any) -> None:
     recipe = load_example("job_queue")
     async with kvclient.connect(shared_cluster.addresses) as kv:
@@ -97,6 +100,7 @@ async def test_a_job_whose_worker_is_killed_is_done_by_another(shared_cluster: A
         worker.cancel()
 
 
+@pytest.mark.slow
 async def test_transfers_preserve_the_total_when_a_node_is_killed(cluster: Any) -> None:
     recipe, names = load_example("transfer"), ["ada", "bob", "cy"]
     async with kvclient.connect(cluster.addresses) as kv:

@@ -66,6 +66,7 @@ def test_repair_reports_the_nodes_it_could_not_compare(cluster: Any) -> None:
 
 
 @pytest.mark.parametrize(("store", "message"), [("x" * 129, "1 to 128 bytes"), (b"\xff", "not valid Unicode")])
+@pytest.mark.slow
 def test_an_invalid_store_name_is_rejected(shared_cluster: Any, store: str | bytes, message: str) -> None:
     done = shared_cluster.kvnode("repair", "--store", store)
     assert (done.returncode, done.stdout) == (2, "")

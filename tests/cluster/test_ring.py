@@ -82,6 +82,7 @@ def test_an_invalid_membership_change_is_rejected_and_changes_nothing(
         ("join a/b", 'kvnode: [[nodes]] id = "a/b" is not a valid name'),
     ],
 )
+@pytest.mark.slow
 def test_an_invalid_node_name_starts_no_process(shared_cluster: Any, command: str, message: str) -> None:
     before = [node.id for node in statefile.running(shared_cluster.directory).nodes]
     done = shared_cluster.kvnode(*command.split())
@@ -89,6 +90,7 @@ def test_an_invalid_node_name_starts_no_process(shared_cluster: Any, command: st
     assert [node.id for node in statefile.running(shared_cluster.directory).nodes] == before
 
 
+@pytest.mark.slow
 def test_a_node_waiting_to_join_can_be_killed(shared_cluster: Any) -> None:
     statefile.send_request(shared_cluster.directory, 60, do="start", node="n9", like="")
     done = shared_cluster.kvnode("kill", "n9")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 from pathlib import Path
 
+import pytest
 from cluster.test_old_data import NODES, OldData, old  # noqa: F401
 
 from kvclient.content import encode
@@ -13,6 +14,7 @@ from kvnode.bulk import jsonl
 from kvnode.bulk.salvage import salvage
 
 
+@pytest.mark.slow
 def test_killed_and_stopped_nodes_of_an_earlier_release_are_salvaged(old: OldData, tmp_path: Path) -> None:  # noqa: F811
     directories = sorted(found.parent for found in old.directory.glob("**/rows"))
     assert len(directories) == NODES

@@ -59,6 +59,7 @@ def test_an_invalid_option_is_a_usage_error(directory: Path, options: list[str],
 
 
 @pytest.mark.parametrize("option", ["--http-port", "--grpc-port"])
+@pytest.mark.slow
 def test_a_port_in_use_exits_with_the_failure_code(directory: Path, option: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]

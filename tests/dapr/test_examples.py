@@ -39,6 +39,7 @@ def need(*programs: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["requests", "httpx", "dapr_sdk"])
+@pytest.mark.slow
 def test_the_python_examples_run(gateway: Gateway, name: str) -> None:
     output = run(gateway, sys.executable, str(EXAMPLES / f"state_with_{name}.py"))
     assert "4 writers added 5 each" in output

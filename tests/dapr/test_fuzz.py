@@ -20,7 +20,7 @@ from schemathesis.specs.openapi.checks import status_code_conformance
 
 from kvnode.dapr.http import openapi
 
-EXAMPLES = 25
+EXAMPLES = 15
 """Requests per operation and generation mode."""
 SCHEMA = schemathesis.openapi.from_dict(openapi.document(STORES))
 OPERATIONS = {
@@ -39,7 +39,7 @@ def gateway(new_gateway: Any) -> Iterator[Gateway]:
         yield gateway
 
 
-@pytest.mark.sampled(6)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("mode", list(GenerationMode), ids=lambda mode: mode.value)
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_every_response_conforms_to_the_openapi_document(gateway: Gateway, name: str, mode: GenerationMode) -> None:

@@ -122,6 +122,7 @@ def test_accepted_connections_have_tcp_nodelay() -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.slow
 def test_a_signal_stops_the_process_after_in_flight_requests(
     settings: GatewaySettings, key: str, number: signal.Signals
 ) -> None:
@@ -147,6 +148,7 @@ def test_a_signal_stops_the_process_after_in_flight_requests(
 # -- quorums and outcomes
 
 
+@pytest.mark.slow
 def test_health_and_outcomes_reflect_the_loss_of_quorum(tmp_path: Path) -> None:
     with (
         run_cluster(tmp_path / "cluster") as cluster,

@@ -98,6 +98,7 @@ def test_nothing_is_served_without_the_token_or_to_other_sites(playground: RealC
         ("POST", "faults/kill?node=gateway", 400, "the nodes are n1, n2, n3"),
     ],
 )
+@pytest.mark.slow
 def test_invalid_requests_are_rejected(
     playground: RealCluster, method: str, path: str, status: int, words: str
 ) -> None:

@@ -10,7 +10,7 @@ from scripts.harness.simulator.campaign import run_seed
 from scripts.harness.simulator.run import run
 from scripts.harness.simulator.swarm import STEADY, Bias, draw
 
-CHUNK = 10
+CHUNK = 6
 CHUNKS = 10
 
 

@@ -313,6 +313,7 @@ def test_exhausted_search_budget_is_reported_as_unknown() -> None:
     assert "k: unknown: too many unknown outcomes" in str(report)
 
 
+@pytest.mark.slow
 def test_hard_keys_share_the_total_search_budget() -> None:
     lost = [counted(None, 0, None, by=2 << number) for number in range(30)]
     hard = [replace(one, key=f"k{key}") for key in range(50) for one in [*lost, read(1, 5, 6)]]

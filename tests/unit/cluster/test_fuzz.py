@@ -153,6 +153,7 @@ class HostileNodes(Fuzzed):
 
 @pytest.mark.sampled(5)
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.slow
 def test_no_client_request_harms_a_node_or_a_link_between_nodes(seed: int) -> None:
     world = HostileClients(seed)
     world.attack()

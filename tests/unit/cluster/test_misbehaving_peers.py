@@ -64,6 +64,7 @@ def send(world: World, message: m.Message, *, target: int = 0, source: int = 1) 
 
 
 @pytest.mark.parametrize("key", NO_ROW_KEYS.values(), ids=NO_ROW_KEYS)
+@pytest.mark.slow
 def test_an_invalid_row_key_is_never_stored(key: bytes) -> None:
     world = World(3)
     start_anti_entropy(world)

@@ -106,6 +106,7 @@ async def attack(client: Client, seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.slow
 async def test_the_runtime_service_handles_random_messages(
     kv: kvclient.Kv, caplog: pytest.LogCaptureFixture, seed: int
 ) -> None:
@@ -121,6 +122,7 @@ async def test_the_runtime_service_handles_random_messages(
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.slow
 async def test_the_component_service_handles_random_messages(
     kv: kvclient.Kv, caplog: pytest.LogCaptureFixture, tmp_path: Path, seed: int
 ) -> None:

@@ -281,6 +281,7 @@ async def test_an_unexpected_reply_type_makes_the_outcome_of_a_write_unknown(
         await kv.put("k", 1, exactly_once=False)
 
 
+@pytest.mark.slow
 async def test_large_values_in_flight_are_limited_and_put_many_throttles_itself(cluster: Any) -> None:
     cluster.limits["value_bytes_max"] = connection.LARGE_BYTES_MAX
     kv = await cluster.connect()

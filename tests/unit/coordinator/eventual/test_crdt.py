@@ -273,6 +273,7 @@ def test_an_add_concurrent_with_an_expiry_still_expires() -> None:
 
 
 @pytest.mark.parametrize("ttl_ms", [0, 1000])
+@pytest.mark.slow
 def test_a_zero_or_expired_counter_is_purged_and_starts_again_from_zero(ttl_ms: int) -> None:
     """R35, R85: this holds even if the counter never had a strong operation."""
     world = World(3, store=StoreConfig("default", type="counter", gc_grace_s=GRACE_S))
