@@ -57,7 +57,10 @@ _EVICT_STEPS_MAX: Final = 8
 incurs a full pass.
 """
 _ADMIT_EVERY: Final = 8
-"""A full cache admits one in this many of the keys that other nodes only read. Hot keys still enter it soon."""
+"""A cache with `registers_max` keys admits one in this many of those that other nodes read in batches.
+
+Hot keys still enter it soon, and the others cost no eviction.
+"""
 _UNWRITTEN_MAX: Final = 16_384
 """Maximum number of commits that are only in memory. A shutdown has to write one row for each."""
 _UNWRITTEN_S: Final = 2.0

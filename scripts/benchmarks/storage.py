@@ -47,6 +47,7 @@ FEW_KEYS = 10_000
 GROUP_ROWS = 64
 GETS_IN_FLIGHT = 64
 GET_S = 2.0
+BUILD_S_MAX = 600.0
 TICK_S = 0.001
 
 
@@ -144,6 +145,10 @@ async def _get_rates(configs: Mapping[int, Config], rounds: int) -> dict[int, li
             stack.enter_context(daemon.cluster(config))
             connecting = kvclient.connect([node.address for node in config.nodes], consistency="strong", timeout=60)
             clients[keys] = await stack.enter_async_context(connecting)
+        async with asyncio.timeout(BUILD_S_MAX):  # a starting node reads all its rows to build its Merkle trees
+            for kv in clients.values():
+                while any(node.get("live_bytes") is None for node in (await kv.status()).values()):  # noqa: ASYNC110
+                    await asyncio.sleep(1.0)
         for number in range(rounds + 1):  # the first round fills the caches
             for keys, kv in clients.items():
                 rng = random.Random(number)
