@@ -182,7 +182,7 @@ class Bench:
         etags[key] = item.etag
 
     async def fill(self, prefix: str, keys: int) -> None:
-        """Write any of the first `keys` keys not yet written, so that workloads find them, and their ETags."""
+        """Write those of the first `keys` keys that do not exist yet. For conditional puts, remember the ETags."""
 
         async def put(key: str) -> None:
             item = await self.kv.put(key, self.value, consistency="eventual" if prefix == "ev" else "strong")

@@ -53,7 +53,7 @@ MEASURES = {
     "get_per_s": "get/s",
     "put_ms": "one put at a time, p50 ms",
     "blocking_get_ms": "blocking client, one get, p50 ms",
-    "blocking_strong_get_ms": "the same from a majority",
+    "blocking_strong_get_ms": "blocking client, one strong get, p50 ms",
     "client_us": "client CPU, µs/put",
 }
 

@@ -57,9 +57,9 @@ _EVICT_STEPS_MAX: Final = 8
 incurs a full pass.
 """
 _ADMIT_EVERY: Final = 8
-"""A cache with `registers_max` keys admits one in this many of those that other nodes read in batches.
+"""Once the cache holds `registers_max` keys, `digest_for_peer` caches the key of only every eighth miss.
 
-Hot keys still enter it soon, and the others cost no eviction.
+A key that is read often still enters the cache soon, and a key that is read once rarely evicts another.
 """
 _UNWRITTEN_MAX: Final = 16_384
 """Maximum number of commits that are only in memory. A shutdown has to write one row for each."""
