@@ -504,7 +504,7 @@ class NodeConnection(asyncio.Protocol):
         self.close(reason)
 
     def _write(self, message: m.Message) -> None:
-        if self._transport is not None:
+        if self._transport is not None and not self.lost.done():  # uvloop raises if the transport is closed
             self._transport.write(frames.encode([message], self._frame_bytes_max))
 
     def _end(self) -> None:

@@ -22,6 +22,8 @@ from kvclient.wire import codes, frames
 from kvclient.wire import messages as m
 
 _RECEIVE_BYTES: Final = 64 * 1024
+_RECEIVES_MAX: Final = 256
+"""With `_RECEIVE_BYTES`, this exceeds what a socket's buffer holds."""
 _REPLIES: Final = frozenset(m.CLIENT_REPLIES)
 
 
@@ -98,12 +100,18 @@ class DirectConnection(asyncio.Protocol):
         return None
 
     def receive(self) -> Reply | None:
-        """Process what has arrived, without waiting, and return the request's result if there is one."""
+        """Process what has arrived, without waiting, and return the request's result if there is one.
+
+        This reads up to a reset that follows other data, because uvloop reports a reset only once.
+        """
         try:
-            if data := self._socket.recv(_RECEIVE_BYTES):
-                self._outer.data_received(data)
-            else:
-                self._raw.close()
+            for _ in range(_RECEIVES_MAX):
+                if data := self._socket.recv(_RECEIVE_BYTES):
+                    self._outer.data_received(data)
+                else:
+                    self._raw.close()
+                if self._reply is not None or self._raw.is_broken:
+                    break
         except BlockingIOError:
             pass
         except (OSError, frames.FrameError):

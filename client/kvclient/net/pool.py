@@ -4,7 +4,8 @@ The pool reconnects with jittered exponential backoff (0.05 to 2 seconds), follo
 probes nodes that are not serving. If a node closes an idle connection to make room for another client, the pool
 reconnects only when it has a request to send.
 
-All background tasks belong to one task group, which `close` cancels. Any number of tasks on one event loop may share
+`close` cancels all background tasks. An unexpected exception in one goes to the event loop's exception handler and ends
+no other task, so that it cannot leave the client without connections. Any number of tasks on one event loop may share
 the pool.
 """
 
@@ -12,12 +13,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 from weakref import WeakValueDictionary
 
 from kvclient import runtime
-from kvclient.errors import InvalidRequest, NotConnected
+from kvclient.errors import InvalidRequest, NotConnected, Overloaded
 from kvclient.net.addresses import Address, Seeds
 from kvclient.net.connection import BULK_BYTES, TICK_S, NodeConnection
 from kvclient.net.credentials import ANONYMOUS, Credentials
@@ -86,8 +88,8 @@ class ConnectionPool:
         """Number of calls that are waiting for a connection."""
         self._connect_timeout_s = connect_timeout_s
         self._dial_s = min(connect_timeout_s, DIAL_S)
-        self._group: asyncio.TaskGroup | None = None
-        self._root: asyncio.Task[None] | None = None
+        self._tasks: dict[asyncio.Task[None], None] = {}
+        self._is_closing = False
         self._reconnect_tasks: dict[Address, asyncio.Task[None]] = {}
         self.leases: dict[asyncio.Task[None], Callable[[], None]] = {}
         """Tasks that hold a lock, each with its release callback. They must finish before the connections close."""
@@ -109,10 +111,10 @@ class ConnectionPool:
         seeds have failed if no error is retryable or `keep_trying` is False.
         """
         cluster = cls(seeds, connect_timeout_s, credentials)
-        ready: asyncio.Future[None] = cluster.loop.create_future()
-        cluster._root = cluster.loop.create_task(cluster._run(ready), name="kvclient")
         try:
-            await ready
+            for address in seeds.addresses:
+                cluster._maintain(address)
+            cluster.start(cluster._monitor())
             await cluster._wait_for_first_node(keep_trying=keep_trying)
         except BaseException:
             await cluster.close()
@@ -135,7 +137,7 @@ class ConnectionPool:
             self.is_closed = True  # the tasks and connections ended with the loop
             return
         self.check_loop()
-        self._group = None  # prevents new locks from being acquired
+        self._is_closing = True  # prevents new locks from being acquired
         try:
             if self.leases:
                 for release in self.leases.values():
@@ -145,18 +147,16 @@ class ConnectionPool:
             await self._end()
 
     async def _end(self) -> None:
-        self.is_closed = True
+        was_closed, self.is_closed = self.is_closed, True
         for link in [*self.links.values(), *self._lanes]:
             link.close("the client was closed")
         if self.direct is not None:
             self.direct.close()
         self.on_change()
-        root, self._root = self._root, None
-        if root is not None:
-            root.cancel()
-            await asyncio.wait((root,))
-            if not root.cancelled() and (error := root.exception()) is not None:
-                raise error
+        if self._tasks and not was_closed:
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.wait(self._tasks)
 
     def check_loop(self) -> None:
         """Raise InvalidRequest if called from another event loop than the client's, where replies would
@@ -179,10 +179,13 @@ class ConnectionPool:
 
     def start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run `work` as a background task of this client. Raises NotConnected if the client is closed."""
-        if self.is_closed or self._group is None:
+        if self.is_closed or self._is_closing:
             work.close()
             raise NotConnected("the client is closed: connect again")
-        return self._group.create_task(work)
+        task = self.loop.create_task(work, name="kvclient")
+        self._tasks[task] = None
+        task.add_done_callback(self._on_task_done)
+        return task
 
     def retire(self, series: Series) -> None:
         """Start a new series of operation ids, because an operation of `series` ended with an unknown outcome."""
@@ -225,14 +228,19 @@ class ConnectionPool:
 
     # -- background tasks
 
-    async def _run(self, ready: asyncio.Future[None]) -> None:
-        async with asyncio.TaskGroup() as group:
-            self._group = group
-            for address in self.seeds.addresses:
-                self._maintain(address)
-            group.create_task(self._monitor())
-            if not ready.done():
-                ready.set_result(None)
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        del self._tasks[task]
+        if not task.cancelled():
+            with self._reporting_errors():
+                task.result()
+
+    @contextmanager
+    def _reporting_errors(self) -> Iterator[None]:
+        """Pass an exception to the event loop's handler, which logs it by default, and continue after the block."""
+        try:
+            yield
+        except Exception as error:
+            self.loop.call_exception_handler({"message": "a background task of kvclient failed", "exception": error})
 
     async def _wait_for_first_node(self, *, keep_trying: bool) -> None:
         """Wait until one seed has completed the handshake, and then briefly for the other nodes."""
@@ -255,14 +263,15 @@ class ConnectionPool:
 
     def _maintain(self, address: Address) -> None:
         """Start a task that keeps a connection to `address` open, unless there already is one."""
-        if address not in self._reconnect_tasks and self._group is not None:
-            self._reconnect_tasks[address] = self._group.create_task(self._reconnect_loop(address))
+        if address not in self._reconnect_tasks and not self._is_closing:
+            self._reconnect_tasks[address] = self.start(self._reconnect_loop(address))
 
     async def _reconnect_loop(self, address: Address) -> None:
         backoff_s = RECONNECT_MIN_S
         while self._router is None or address in self.seeds.addresses or address in self.table.addresses:
-            connected_at = self.loop.time()
-            ended = await self._stay_connected(address)
+            connected_at, ended = self.loop.time(), None
+            with self._reporting_errors():
+                ended = await self._stay_connected(address)
             if ended is not None and ended.was_idle and not self.is_closed:
                 await self._wait_for_demand(ended)
                 backoff_s = RECONNECT_MIN_S
@@ -363,18 +372,22 @@ class ConnectionPool:
         while True:
             await asyncio.sleep(TICK_S)
             ticks += 1
-            if self._router is not None:
-                self._router.tick()
-            if self.direct is not None:
-                self.direct.tick()
-            for lane in list(self._lanes):
-                lane.tick_lane()
-            for link in list(self.links.values()):
-                link.tick()
-                if self.idle_closed and link.has_requests:
-                    self.wake()
-                if ticks % PROBE_TICKS == 0 and link.is_open and not link.is_serving:
-                    self._probe(link)
+            with self._reporting_errors():
+                self._tick(ticks)
+
+    def _tick(self, ticks: int) -> None:
+        if self._router is not None:
+            self._router.tick()
+        if self.direct is not None:
+            self.direct.tick()
+        for lane in list(self._lanes):
+            lane.tick_lane()
+        for link in list(self.links.values()):
+            link.tick()
+            if self.idle_closed and link.has_requests:
+                self.wake()
+            if ticks % PROBE_TICKS == 0 and link.is_open and not link.is_serving:
+                self._probe(link)
 
     def _probe(self, link: NodeConnection) -> None:
         def on_status(future: asyncio.Future[Reply]) -> None:
@@ -382,5 +395,5 @@ class ConnectionPool:
             if isinstance(reply, Result) and reply.stats.get("state") == "serving":
                 link.note_serving(True)
 
-        if link.in_flight < link.in_flight_max:
+        with suppress(Overloaded):  # the next probe tries again
             link.send_request(Status(0), self.loop.time() + PROBE_TICKS * TICK_S).add_done_callback(on_status)
