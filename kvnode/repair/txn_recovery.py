@@ -79,7 +79,7 @@ class TxnRecovery:
         if tail.intent is not None and tail.intent.name in names:
             self._transactions.intent_resolver.resolve(key, tail.intent, is_older=False)
         elif key not in self._transactions.resolved_primaries:
-            for name in sorted(names & tail.commit_records.keys()):  # sorted, so that a simulator seed replays
+            for name in sorted(names.intersection(tail.commit_records)):  # sorted, so that a simulator seed replays
                 self._transactions.resolve_secondaries(key, tail.commit_records[name])
 
     def stats(self) -> TransactionStatus:

@@ -27,15 +27,14 @@ _RECEIVES_MAX: Final = 256
 _REPLIES: Final = frozenset(m.CLIENT_REPLIES)
 
 
-class _Transport(asyncio.Transport):
+class _Transport:
     """A socket with the part of a transport's interface that a protocol and the TLS layer use."""
 
     def __init__(self, socket: _socket.socket) -> None:
-        super().__init__()
         self.socket = socket
         self.is_broken = False
 
-    def write(self, data: bytes | bytearray | memoryview) -> None:
+    def write(self, data: bytes) -> None:
         try:
             self.is_broken = self.is_broken or self.socket.send(data) < len(data)
         except OSError:
@@ -59,7 +58,7 @@ class DirectConnection(asyncio.Protocol):
         self._socket = _socket.socket(_socket.AF_INET if len(peer) == 2 else _socket.AF_INET6)
         self.descriptor = self._socket.fileno()
         self._raw = _Transport(self._socket)
-        self._transport: asyncio.Transport = self._raw
+        self._transport: Any = self._raw
         self._poll = threads.native("select", "poll")()
         self._poll.register(self.descriptor, select.POLLIN)
         self._socket.setblocking(False)
@@ -79,7 +78,7 @@ class DirectConnection(asyncio.Protocol):
 
     def greet(self, hello: m.Hello) -> None:
         """Start the handshake."""
-        self._outer.connection_made(self._raw)
+        self._outer.connection_made(cast(Any, self._raw))
         self.send(hello)
 
     def send(self, message: m.Message) -> bool:
@@ -119,9 +118,9 @@ class DirectConnection(asyncio.Protocol):
         reply, self._reply = self._reply, None
         return LOST if reply is None and self._raw.is_broken else reply
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+    def connection_made(self, transport: Any) -> None:
         """Write to `transport`, which is the TLS layer if there is one."""
-        self._transport = cast(asyncio.Transport, transport)
+        self._transport = transport
 
     def data_received(self, data: bytes) -> None:
         """Decode the received bytes. Announcements are ignored, because the node's main connection gets them too."""

@@ -33,6 +33,7 @@ def warm(served: Any) -> Iterator[kvclient.sync.Kv]:
         yield kv
 
 
+@pytest.mark.patches
 def test_calls_on_one_key_do_not_need_the_event_loop(warm: kvclient.sync.Kv, monkeypatch: pytest.MonkeyPatch) -> None:
     thread, release = warm._shared.here(), threading.Event()
     monkeypatch.setattr(direct, "WAIT_S_MAX", 60.0)
@@ -92,6 +93,7 @@ def test_a_direct_request_is_hedged(served: Any, warm: kvclient.sync.Kv) -> None
     assert warm.add("k", 1, timeout=30).value == 1
 
 
+@pytest.mark.patches
 def test_an_interrupted_call_closes_its_connection_and_stays_incomplete(
     warm: kvclient.sync.Kv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
