@@ -20,6 +20,8 @@ from kvnode.util import files
 FORMAT = 2
 _FORMAT_OF_0_1 = 1
 _FILE_BYTES_MAX = 1 << 20
+_SECTOR_BYTES = 512
+"""A write of at most this size, at the start of a file, is all or nothing even in a power failure."""
 STEP = 64
 
 
@@ -56,6 +58,8 @@ class Checkpoint:
         """Number of lines between saves."""
         self._saved = 0
         self._locked_file: IO[bytes] | None = None  # the open file that holds the lock
+        self._file_bytes = 0
+        """The size of that file if this object has written it, and otherwise 0."""
 
     def advance(self, done: int) -> None:
         """Record that all lines up to `done` are done, saving every `step` lines. Raises ConfigError."""
@@ -73,21 +77,28 @@ class Checkpoint:
 
     def close(self) -> None:
         """Release the lock on the checkpoint file."""
-        file, self._locked_file = self._locked_file, None
+        file, self._locked_file, self._file_bytes = self._locked_file, None, 0
         if file is not None:
             file.close()
 
     def save(self) -> None:
-        """Replace the checkpoint file atomically. Raises ConfigError if it cannot be written."""
+        """Update the checkpoint file atomically. Raises ConfigError if it cannot be written.
+
+        A small file that keeps its size is overwritten, because replacing one takes as long as importing several lines.
+        """
         self._saved = self.done
         if self.path is None:
             return
         fields = {"format": FORMAT, "source": asdict(self.source), "done": self.done, "bad": self.bad}
+        data, file = json.dumps(fields).encode() + b"\n", self._locked_file
         try:
+            if file is not None and len(data) == self._file_bytes <= _SECTOR_BYTES:
+                os.pwrite(file.fileno(), data, 0)
+                return
             draft = self.path.with_name(self.path.name + ".new")
             file = _locked(draft, create=True)
             file.truncate(0)
-            file.write(json.dumps(fields, indent=1).encode() + b"\n")
+            file.write(data)
             file.flush()
             draft.replace(self.path)
         except OSError as error:
@@ -95,7 +106,7 @@ class Checkpoint:
                 f"cannot save progress to {self.path}: {error.strerror}; choose another file with --progress"
             ) from error
         self.close()
-        self._locked_file = file
+        self._locked_file, self._file_bytes = file, len(data)
 
 
 def _locked(path: Path, *, create: bool = False) -> IO[bytes]:

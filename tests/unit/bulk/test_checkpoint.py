@@ -41,6 +41,20 @@ def test_a_checkpoint_is_saved_every_step_and_at_the_end(path: Path) -> None:
     assert not path.exists(), "a complete import leaves no checkpoint"
 
 
+@pytest.mark.parametrize("nodes", [2, 100])
+def test_the_file_is_complete_after_every_save_and_only_a_small_one_is_overwritten(path: Path, nodes: int) -> None:
+    progress = Checkpoint(path, Source("digest", 10, "default", "strong", {f"n{at}": at for at in range(nodes)}))
+    replaced = []
+    for done in (100, 999, 1000, 1064):
+        before = path.stat().st_ino if path.exists() else None
+        progress.done = done
+        progress.save()
+        assert json.loads(path.read_text())["done"] == done
+        replaced.append(path.stat().st_ino != before)
+    progress.close()
+    assert replaced == ([True, False, True, False] if nodes == 2 else [True] * 4)
+
+
 def test_two_imports_never_share_a_checkpoint(path: Path) -> None:
     progress = Checkpoint(path, SOURCE)
     progress.save()
