@@ -214,12 +214,12 @@ class View:
 
     def of(self, name: bytes) -> Placement:
         """Return the placement of the name `store + 0x00 + key`. Raises BadName."""
-        store, separator, key = name.partition(b"\0")
-        if not separator or not 0 < len(key) <= KEY_BYTES_MAX or not 0 < len(store) <= STORE_BYTES_MAX:
-            raise BadName(_describe_bad_name(store, separator, key))
+        store_bytes: int = name.find(0)
+        if not 0 < store_bytes <= STORE_BYTES_MAX or not 0 < len(name) - store_bytes - 1 <= KEY_BYTES_MAX:
+            raise BadName(_describe_bad_name(*name.partition(b"\0")))
         if not name.isascii():
             _check_utf8(name)
-        return self._tables.get(store, self._default)[xxh3_64_intdigest(name) % self.partitions]
+        return self._tables.get(name[:store_bytes], self._default)[xxh3_64_intdigest(name) % self.partitions]
 
     def check_declared(self, name: bytes) -> None:
         """Raise BadName unless the store of a valid name is declared in the cluster file or in the ring."""

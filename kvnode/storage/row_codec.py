@@ -24,7 +24,7 @@ from typing import Final, NoReturn
 
 from crc32c import crc32c
 
-from kvclient.wire.values import BALLOT_BYTES, NO_BALLOT
+from kvclient.wire.values import BALLOT_BYTES, Ballot
 from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Entry, KeyState, Record
 from kvnode.storage.errors import DamagedRow
 
@@ -38,19 +38,17 @@ is always smaller.
 _HEAD: Final = struct.Struct(">BBIIIII")
 _CRC: Final = struct.Struct(">I")
 _pack_crc: Final = _CRC.pack
-_HEAD_BYTES: Final = _HEAD.size
-_CRC_BYTES: Final = _CRC.size
-_BALLOTS: Final = tuple(struct.Struct(f"{BALLOT_BYTES}s" * count) for count in range(4))
-_ROW_BYTES_MIN: Final = _HEAD_BYTES + _CRC_BYTES
+_HEAD_BYTES: Final[int] = _HEAD.size
+_CRC_BYTES: Final[int] = _CRC.size
+_ROW_BYTES_MIN: Final[int] = _HEAD_BYTES + _CRC_BYTES
 _ANCHOR: Final = struct.Struct(">Q")
+_ANCHOR_BYTES: Final[int] = _ANCHOR.size
 _PROMISED: Final = 1
 _ACCEPTED: Final = 2
 _COMMITTED: Final = 4
 _SETTLED: Final = 8
 _ANCHORED: Final = 16
 _FLAGS: Final = _PROMISED | _ACCEPTED | _COMMITTED | _SETTLED | _ANCHORED
-_BALLOT_FLAGS: Final = _PROMISED | _ACCEPTED | _COMMITTED
-_NO_PROPOSAL: Final = _PROMISED | _COMMITTED
 _pack_head: Final = _HEAD.pack
 _unpack: Final = _HEAD.unpack_from
 
@@ -104,25 +102,21 @@ def content(state: KeyState) -> bytes:
 def decode(key: bytes, row: bytes) -> KeyState:
     """Decode a row into a key's state. Raises DamagedRow unless `encode` produced the row for this key."""
     _check_crc(key, row, _ROW_BYTES_MIN)
-    form, flags, accepted_bytes, accepted_window, committed_bytes, committed_window, overlay_bytes = _unpack(row)
+    head: tuple[int, int, int, int, int, int, int] = _unpack(row)
+    form, flags, accepted_bytes, accepted_window, committed_bytes, committed_window, overlay_bytes = head
     if form != ROW_FORMAT or flags & ~_FLAGS:
         raise_damaged(key, f"has format {form} and flags {flags}, which this version does not support")
-    ballots = _BALLOTS[(flags & 1) + (flags >> 1 & 1) + (flags >> 2 & 1)]
-    anchor_at = _HEAD_BYTES + ballots.size
-    accepted_at = anchor_at + (_ANCHOR.size if flags & _ANCHORED else 0)
+    promised_end = _HEAD_BYTES + (BALLOT_BYTES if flags & _PROMISED else 0)
+    accepted_end = promised_end + (BALLOT_BYTES if flags & _ACCEPTED else 0)
+    anchor_at = accepted_end + (BALLOT_BYTES if flags & _COMMITTED else 0)
+    accepted_at = anchor_at + (_ANCHOR_BYTES if flags & _ANCHORED else 0)
     committed_at = accepted_at + accepted_bytes + accepted_window
     overlay_at = committed_at + committed_bytes + committed_window
     if overlay_at + overlay_bytes + _CRC_BYTES != len(row):
         raise_damaged(key, f"has {len(row)} bytes, which does not match its header")
-    found = ballots.unpack_from(row, _HEAD_BYTES)
-    if flags & _BALLOT_FLAGS == _NO_PROPOSAL:  # Fast path for the common case: no pending proposal.
-        promised, committed_ballot = found
-        accepted_ballot = NO_BALLOT
-    else:
-        left = iter(found)
-        promised = next(left) if flags & _PROMISED else NO_BALLOT
-        accepted_ballot = next(left) if flags & _ACCEPTED else NO_BALLOT
-        committed_ballot = next(left) if flags & _COMMITTED else NO_BALLOT
+    promised = Ballot(row[_HEAD_BYTES:promised_end])
+    accepted_ballot = Ballot(row[promised_end:accepted_end])
+    committed_ballot = Ballot(row[accepted_end:anchor_at])
     accepted = _record(row, accepted_at, accepted_bytes, committed_at) if committed_at > accepted_at else NO_RECORD
     committed = _record(row, committed_at, committed_bytes, overlay_at) if overlay_at > committed_at else NO_RECORD
     overlay = Entry(row[overlay_at:-_CRC_BYTES]) if overlay_bytes else NO_ENTRY
@@ -167,7 +161,7 @@ def decode_meta(key: bytes, row: bytes) -> bytes:
 def _check_crc(key: bytes, row: bytes, bytes_min: int) -> None:
     if len(row) < bytes_min:
         raise_damaged(key, f"has {len(row)} bytes and needs at least {bytes_min}")
-    if crc32c(row[:-_CRC_BYTES], crc32c(key)) != _CRC.unpack_from(row, len(row) - _CRC_BYTES)[0]:
+    if crc32c(row[:-_CRC_BYTES], crc32c(key)) != int.from_bytes(row[-_CRC_BYTES:], "big"):
         raise_damaged(key, "fails its CRC32C check")
 
 

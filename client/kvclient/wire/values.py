@@ -17,7 +17,7 @@ milliseconds since 1970, and an `expires_at` of 0 means never. The empty string 
 from __future__ import annotations
 
 import struct
-from base64 import urlsafe_b64decode, urlsafe_b64encode
+from binascii import a2b_base64, b2a_base64
 from typing import Final, NewType
 
 Ballot = NewType("Ballot", bytes)
@@ -59,6 +59,8 @@ _pack_times: Final = _TIMES.pack
 _EXPIRES_END: Final = VERSION_BYTES + 8
 _NEVER: Final = bytes(8)
 _PLACES: Final = 1 << 32
+_TO_URL: Final = bytes.maketrans(b"+/", b"-_")
+_FROM_URL: Final = bytes.maketrans(b"-_", b"+/")
 
 
 def body_pack(version: Version, expires_at_ms: int, created_at_ms: int, content: bytes) -> bytes:
@@ -155,13 +157,13 @@ def version_before(version: Version, place: int) -> Version:
 
 def format_etag(version: Version) -> str:
     """Return the ETag of a version: opaque, URL-safe, and equal only for equal versions."""
-    return urlsafe_b64encode(version).rstrip(b"=").decode("ascii")
+    return b2a_base64(version).translate(_TO_URL, b"=\n").decode("ascii")
 
 
 def parse_etag(etag: str) -> Version | None:
     """Return the version that `etag` encodes, or None if it is malformed, which checks treat as a mismatch."""
     try:
-        raw = urlsafe_b64decode(etag.encode("ascii") + b"==")
+        raw = a2b_base64(etag.encode("ascii").translate(_FROM_URL) + b"==")
     except (ValueError, UnicodeEncodeError):
         return None
     version = Version(raw)

@@ -19,7 +19,7 @@ from collections.abc import Callable, Container
 from functools import partial
 from typing import Final
 
-import msgpack  # type: ignore[import-untyped]
+from msgspec import msgpack
 from xxhash import xxh3_64_digest
 
 from kvclient.wire import codes
@@ -155,7 +155,7 @@ class Transactions:
         if not all(0 <= first_incomplete <= mutate.sequence for first_incomplete in work.first_incompletes):
             raise BadField("malformed transaction: a first incomplete sequence is negative or above its sequence")
         work.since_ms = min(since_ms, mutate.issued_at_ms) if since_ms > 0 else mutate.issued_at_ms
-        work.digest = xxh3_64_digest(msgpack.packb([[name for name, _, _ in parts], work.packed]))
+        work.digest = xxh3_64_digest(msgpack.encode([[name for name, _, _ in parts], work.packed]))
 
     # -- coordination
 

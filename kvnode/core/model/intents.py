@@ -13,14 +13,19 @@ Source: protocol R53-R56.
 from __future__ import annotations
 
 import zlib
+from collections.abc import Callable
 from typing import Any, ClassVar, Final, NamedTuple
 
-import msgpack  # type: ignore[import-untyped]
+from msgspec import DecodeError, msgpack
 
 from kvnode.core.model.value_object import ValueObject
 
 _LENGTH_BYTES: Final = 4
-_SMALL_WINDOW_BITS: Final = 9
+_STORED_HEADER: Final = b"\x78\x01\x01"
+"""The header of a zlib stream, and that of a final block without compression. The size and its complement follow."""
+_STORED_AT: Final = 7
+_STORED_BYTES_MAX: Final = 256
+_ADLER_BYTES: Final = 4
 _NIL: Final = 0xC0
 """The msgpack encoding of None."""
 _KEYS_BYTES_MAX: Final = 8 << 20
@@ -28,6 +33,10 @@ _KEYS_BYTES_MAX: Final = 8 << 20
 
 TxnId = tuple[bytes, int]
 """A transaction's id, which is its operation id: the client's series id and a sequence number."""
+
+_encode: Final[Callable[[object], bytes]] = msgpack.Encoder().encode
+_decode: Final[Callable[[bytes], list[Any]]] = msgpack.Decoder(list).decode
+_decode_keys: Final[Callable[[bytes], list[bytes]]] = msgpack.Decoder(list[bytes]).decode
 
 
 class Intent(ValueObject):
@@ -90,29 +99,41 @@ class Intent(ValueObject):
         return self.since_ms, self.series, self.sequence
 
 
-class CommitRecord(NamedTuple):
+class CommitRecord(ValueObject):
     """The secondaries of a committed transaction, kept at its primary until all their intents are resolved."""
 
-    series: bytes
-    sequence: int
-    packed: bytes
+    __slots__ = ("packed", "sequence", "series")
+    __match_args__: ClassVar[tuple[str, ...]] = ("series", "sequence", "packed")
+
+    def __init__(self, series: bytes, sequence: int, packed: bytes) -> None:
+        self.series = series
+        self.sequence = sequence
+        self.packed = packed
+        """The list of keys, as msgpack in a zlib stream."""
 
     @property
     def keys(self) -> list[bytes]:
         """The row keys of the secondaries. Raises ValueError if they cannot be decoded."""
         try:
-            return list(msgpack.unpackb(zlib.decompressobj().decompress(self.packed, _KEYS_BYTES_MAX)))
-        except (TypeError, zlib.error, msgpack.exceptions.UnpackException) as error:
+            listed = self.packed[_STORED_AT:-_ADLER_BYTES]
+            if len(listed) > _STORED_BYTES_MAX or self.packed != _stored(listed):
+                listed = zlib.decompressobj().decompress(self.packed, _KEYS_BYTES_MAX)
+            return _decode_keys(listed)
+        except (TypeError, zlib.error, DecodeError) as error:
             raise ValueError(f"malformed key list in a commit record: {error}") from None
 
 
 def make_commit_record(series: bytes, sequence: int, keys: list[bytes]) -> CommitRecord:
-    """Build a commit record. The keys are compressed, which shrinks related keys about twentyfold."""
-    packed: bytes = msgpack.packb(keys)
-    if len(packed) > 1 << _SMALL_WINDOW_BITS:
-        return CommitRecord(series, sequence, zlib.compress(packed, 1))
-    small = zlib.compressobj(1, zlib.DEFLATED, _SMALL_WINDOW_BITS, 1)  # the default state takes 256 KiB to set up
-    return CommitRecord(series, sequence, small.compress(packed) + small.flush())
+    """Build a commit record. A long list of keys is compressed, which shrinks related keys about twentyfold."""
+    listed = _encode(keys)
+    packed = _stored(listed) if len(listed) <= _STORED_BYTES_MAX else zlib.compress(listed, 1)
+    return CommitRecord(series, sequence, packed)
+
+
+def _stored(data: bytes) -> bytes:
+    """Return a zlib stream (RFC 1950) with `data` in one uncompressed block, without the cost of setting up zlib."""
+    sizes = ((len(data) ^ 0xFFFF) << 16 | len(data)).to_bytes(4, "little")
+    return _STORED_HEADER + sizes + data + zlib.adler32(data).to_bytes(_ADLER_BYTES, "big")
 
 
 class TxnState(NamedTuple):
@@ -130,10 +151,11 @@ def encode_txn_state(intent: Intent | None, commit_records: dict[TxnId, CommitRe
     """
     if intent is None and not commit_records:
         return b""
-    fields = [None if intent is None else list(intent), [list(record) for record in commit_records.values()]]
-    packed: bytes = msgpack.packb(fields)
+    records = [(record.series, record.sequence, record.packed) for record in commit_records.values()]
+    fields = [None if intent is None else list(intent), records]
+    packed = _encode(fields)
     if not (len(packed) + _LENGTH_BYTES) % entry_bytes:
-        packed = msgpack.packb([*fields, None])
+        packed = _encode([*fields, None])
     return packed + len(packed).to_bytes(_LENGTH_BYTES, "big")
 
 
@@ -144,12 +166,12 @@ def split_txn_state(encoded: bytes) -> tuple[bytes, TxnState]:
     """
     entries_end = len(encoded) - _LENGTH_BYTES - int.from_bytes(encoded[-_LENGTH_BYTES:], "big")
     try:
-        fields: Any = msgpack.unpackb(encoded[max(0, entries_end) : -_LENGTH_BYTES])
+        fields = _decode(encoded[max(0, entries_end) : -_LENGTH_BYTES])
         intent = None if fields[0] is None else Intent(*fields[0])
         commit_records = {
             (series, sequence): CommitRecord(series, sequence, keys) for series, sequence, keys in fields[1]
         }
-    except (TypeError, ValueError, KeyError, IndexError, msgpack.exceptions.UnpackException) as error:
+    except (TypeError, ValueError, KeyError, IndexError, DecodeError, RecursionError) as error:
         raise ValueError(f"malformed deduplication table of {len(encoded)} bytes: {error}") from None
     return encoded[:entries_end], TxnState(intent, commit_records)
 
@@ -169,5 +191,5 @@ def validate_txn_state(encoded: bytes, entry_bytes: int) -> None:
     intent, kinds = txn_state.intent, (bytes, int, int, int, int, int, int, bytes, bytes, bytes)
     if len(entries) % entry_bytes or (intent is not None and tuple(map(type, intent)) != kinds):
         raise ValueError("malformed deduplication table: invalid intent fields or a partial entry")
-    if any(type(key) is not bytes for record in txn_state.commit_records.values() for key in record.keys):
-        raise ValueError("malformed commit record: a key is not a byte string")
+    for record in txn_state.commit_records.values():
+        _ = record.keys  # raises if they are malformed

@@ -110,8 +110,8 @@ class Register:
 
         For an absent key it is also at least the purge floor, the ballot that preserves the promises of purged keys.
         """
-        floor = self.floor if self.floor and self.is_absent else NO_BALLOT
-        return max(self.promised, self.latest.committed_ballot, floor)  # `promised` is never below the accepted ballot.
+        promise = max(self.promised, self.latest.committed_ballot)  # `promised` is never below the accepted ballot.
+        return max(promise, self.floor) if self.floor and self.is_absent else promise
 
     # -- Paxos register
 
