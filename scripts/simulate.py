@@ -33,10 +33,14 @@ from rich.markup import escape
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
-# The simulator patches classes, which compiled modules do not allow, so it always runs the source of this clone.
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "client"))
+# The oracle patches classes, which compiled modules do not allow, so the source of this clone runs by default.
+if os.environ.get("KVNODE_COMPILE") == "1":
+    sys.path.append(str(Path(__file__).resolve().parents[1]))
+else:
+    sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+    sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "client"))
 
+from kvnode import is_compiled
 from scripts.harness.simulator import catches
 from scripts.harness.simulator.batch_counts import describe_batches
 from scripts.harness.simulator.campaign import Outcome, apply_mutant, campaign, get_bias, run_with_mutant
@@ -48,6 +52,7 @@ from scripts.harness.simulator.shrink import shrink
 from scripts.harness.simulator.swarm import draw
 
 SEEDS_MAX = 10_000_000
+COMPILED = "compiled build: client histories and convergence were checked, but not the oracle's invariants"
 FAILURES_PRINTED = 10
 STYLES = {"fault": "yellow", "client": "bold cyan", "message": "", "disk": "green", "verdict": "bold red"}
 
@@ -91,6 +96,8 @@ def main(
     if mutant == "list":
         list_mutants()
         return
+    if is_compiled() and (mutant or key is not None):
+        raise click.UsageError("--mutant and --explain patch the product, so run them without KVNODE_COMPILE=1")
     if mutant == "all":
         sys.exit(run_all_mutants(out, jobs, is_json=is_json))
     if mutant and mutant not in BY_NAME:
@@ -221,7 +228,7 @@ class Run:
                 f"{self.totals['unjudged']} keys unchecked (search budget exhausted)",
                 soft_wrap=True,
             )
-            console.print(describe_batches(self.batches), soft_wrap=True)
+            console.print(COMPILED if is_compiled() else describe_batches(self.batches), soft_wrap=True)
             for check, count in Counter(each.problem.check for each in self.failures if each.problem).most_common():
                 console.print(f"  [red]{count:5d}[/]  {escape(check)}")
             if not self.failures:
@@ -235,6 +242,8 @@ class Run:
 
 def replay_command(source: str, mutant: str) -> str:
     """Return the command line that replays a failure."""
+    if is_compiled():
+        return f"KVNODE_COMPILE=1 {sys.executable} scripts/simulate.py {source}"
     mutant_flag = f" --mutant {mutant}" if mutant else ""
     return f"scripts/simulate.py {source}{mutant_flag} --explain auto"
 

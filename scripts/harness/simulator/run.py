@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvclient.wire.values import parse_etag
+from kvnode import is_compiled
 from kvnode.config import Config, Limits, NodeConfig, StoreConfig, local
 from kvnode.core.paxos.register import InvariantViolation
 from kvnode.simulation.clocks import WALL_EPOCH_MS
@@ -25,6 +26,7 @@ from scripts.harness.checkers.check import check_history
 from scripts.harness.checkers.history import Operation
 from scripts.harness.checkers.operation import describe
 from scripts.harness.simulator.batch_counts import count_batches
+from scripts.harness.simulator.compiled import PassiveOracle, without_patches
 from scripts.harness.simulator.crdt_check import TYPES
 from scripts.harness.simulator.hints_only import disable_anti_entropy
 from scripts.harness.simulator.lock_check import QueueChecker, is_queue_workload
@@ -144,12 +146,12 @@ class Trial:
     """One run of a scenario: the simulated world with its oracle, nemesis and workload."""
 
     def __init__(self, scenario: Scenario, on_event: OnEvent | None = None) -> None:
-        self.scenario = scenario
+        self.scenario = scenario = without_patches(scenario) if is_compiled() else scenario
         cluster = scenario.cluster
         self.world = SimWorld(scenario.seed, make_config(cluster), spares=cluster.spares, fifo=cluster.is_fifo)
         self.world.on_event = on_event
         self.world.loop.step_max = _STEPS_MAX
-        self.oracle = Oracle(
+        self.oracle = (PassiveOracle if is_compiled() else Oracle)(
             cluster.q2,
             replicas=cluster.replicas,
             now_ms=lambda: WALL_EPOCH_MS + self.world.now_ms,
@@ -177,6 +179,8 @@ class Trial:
         """Attach the oracle to a node process that has just started, and disable anti-entropy if the
         scenario says so.
         """
+        if is_compiled():
+            return
         witness(host, self.oracle)
         count_batches(host, self.batches)
         if host.is_up and not self.scenario.cluster.compares and not self.nemesis.is_over:

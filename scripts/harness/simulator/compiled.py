@@ -1,0 +1,42 @@
+"""Simulation of a compiled build, whose methods cannot be intercepted and whose constants cannot be changed.
+
+The oracle and the mutants need both. A compiled run therefore checks only what is visible from outside: the client
+history, convergence, liveness, and that no node raises an exception. It finds what mypyc changes, such as a wrong
+annotation that raises TypeError on a rare path.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from kvclient.wire.values import Version
+from kvnode.core.model.record import KeyState, entry_version
+from scripts.harness.simulator.oracle import Oracle
+from scripts.harness.simulator.scenario import Scenario
+
+
+def without_patches(scenario: Scenario) -> Scenario:
+    """Return the scenario without quick purges and small deduplication tables, and with anti-entropy on."""
+    return replace(scenario, cluster=replace(scenario.cluster, gc_grace_s=0, outcomes=0, compares=True))
+
+
+class PassiveOracle(Oracle):
+    """An oracle that checks nothing. It only notes which disks held each eventual write, for `is_lost`."""
+
+    def on_durable(self, replica: int, key: bytes, key_state: KeyState, *, is_synced: bool = True) -> None:
+        """Note the row's eventual write."""
+        if key_state.overlay:
+            holders, version = self._keys[key].holders, entry_version(key_state.overlay)
+            holders[version] = holders.get(version, 0) | 1 << replica
+
+    def on_written(self, replica: int, key: bytes, key_state: KeyState) -> None:
+        """Ignore the row."""
+
+    def check_strong_write(self, key: bytes, version: Version) -> None:
+        """Leave the write to the history checkers."""
+
+    def check_eventual_write(self, key: bytes, version: Version, copies: int) -> None:
+        """Leave the write to the history checkers."""
+
+    def check_read(self, key: bytes, version: Version, *, is_strong: bool | None) -> None:
+        """Leave the read to the history checkers."""
