@@ -168,6 +168,7 @@ class Link(asyncio.Protocol):
     Attributes:
         kind: "client" or "node"; empty before the handshake.
         index: The peer node's index in the configuration, or -1.
+        address: The peer's IP address; empty if the connection was reset before it was accepted.
         greeting: The fields of the peer's HELLO or WELCOME.
         code: The error code with which the link ended.
         reason: The message with which the link ended.
@@ -207,6 +208,7 @@ class Link(asyncio.Protocol):
         "_pings",
         "_silence_s_max",
         "_transport",
+        "address",
         "closed_by_peer",
         "code",
         "greeting",
@@ -229,7 +231,7 @@ class Link(asyncio.Protocol):
         self.kind = ""
         self.index = dialled_index
         self.greeting: dict[str, Any] = {}
-        self.code = self.reason = ""
+        self.address = self.code = self.reason = ""
         self.requests = 0
         self.user: Any = None
         self.is_dialled = dialled_index >= 0
@@ -434,11 +436,6 @@ class Link(asyncio.Protocol):
         return self._transport.get_extra_info("peercert") or {}
 
     @property
-    def address(self) -> str:
-        """The peer's IP address."""
-        return str((self._transport.get_extra_info("peername") or ("",))[0])
-
-    @property
     def is_tls(self) -> bool:
         """Whether the connection uses TLS."""
         return self._transport.get_extra_info("ssl_object") is not None
@@ -453,6 +450,8 @@ class Link(asyncio.Protocol):
         """Open the link and notify its owner. Called by asyncio."""
         self._transport = cast("asyncio.Transport", transport)
         self._transport.set_write_buffer_limits(high=WRITE_HIGH_WATER_BYTES)
+        # Read the address now, because uvloop may raise if it is asked after the connection has ended.
+        self.address = str((self._transport.get_extra_info("peername") or ("",))[0])
         self.is_open = True
         self._is_blocked = False
         self._owner.on_connected(self)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import socket
+import struct
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
@@ -172,6 +173,23 @@ def test_hello_with_wrong_field_type_is_rejected(dial: Dial, name: str) -> None:
     for value in UNTYPED_VALUES:
         if type(value) is not type(HELLO[name]):
             assert dial(**{name: value}).greeting.code == "protocol"
+
+
+def test_a_broken_tls_record_from_a_connection_that_is_already_reset_does_not_stop_a_node(
+    attacked: RealCluster, dial: Dial
+) -> None:
+    node, before = attacked.config.nodes[0], attacked.node("n1").pid
+    attacked.control("pause", "n1")
+    try:
+        with socket.create_connection((node.host, node.port)) as connection:
+            connection.sendall(b"\x16\x03\x01\x00\x05hello")
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    finally:
+        attacked.control("resume", "n1")
+    client = dial()
+    for _ in range(5):
+        assert type(client.request(m.Ping(1))) is m.Pong
+    assert attacked.node("n1").pid == before
 
 
 def test_requests_with_extreme_values_do_not_crash_a_node(dial: Dial) -> None:
