@@ -89,6 +89,45 @@ async def test_all_nodes_stay_in_service_if_most_are_slow(world: SimWorld) -> No
     assert seen == {""}
 
 
+async def check_writes_on_slow_disks(world: SimWorld, sync_s: float, timeout_s: float) -> None:
+    """Write while most disks take `sync_s` for a sync. Hedges make several coordinators compete for each key."""
+
+    async def work(kv: kvclient.Kv) -> None:
+        puts = []
+        for number in range(40):
+            puts.append(asyncio.create_task(kv.put(f"k{number}", 1, consistency="strong", timeout=timeout_s)))
+            await asyncio.sleep(0.1)
+        results = await asyncio.gather(*puts, return_exceptions=True)
+        assert [result for result in results if not isinstance(result, kvclient.Item)] == []
+
+    for host in world.hosts[1:]:
+        host.disk.sync_s = sync_s
+    await world.run_client("c", work)
+
+
+SLOW_DISKS = [(0.4, 7.0, degraded.backoff_ignores_slow_rounds), (1.2, 30.0, degraded.retry_has_the_same_timeout)]
+
+
+@pytest.mark.parametrize(("sync_s", "timeout_s"), [case[:2] for case in SLOW_DISKS])
+@inside(serving)
+async def test_rounds_finish_on_slow_disks(world: SimWorld, sync_s: float, timeout_s: float) -> None:
+    """R18."""
+    await check_writes_on_slow_disks(world, sync_s, timeout_s)
+
+
+@pytest.mark.slow
+@pytest.mark.patches
+@pytest.mark.parametrize(("sync_s", "timeout_s", "mutant"), SLOW_DISKS)
+@inside(serving)
+async def test_slow_disks_catch_their_mutants(
+    world: SimWorld, sync_s: float, timeout_s: float, mutant: Callable[[Patcher], None]
+) -> None:
+    with Patcher() as patch:
+        mutant(patch)
+        with pytest.raises(AssertionError, match="OutcomeUnknown"):
+            await check_writes_on_slow_disks(world, sync_s, timeout_s)
+
+
 @inside(serving)
 async def test_the_peers_name_a_node_that_is_too_stalled_to_answer(world: SimWorld) -> None:
     async def work(kv: kvclient.Kv) -> None:

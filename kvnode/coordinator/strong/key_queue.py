@@ -56,9 +56,9 @@ class KeyQueue(KeyRpc):
     """The strong operations that wait for one key, and the batch that is currently running."""
 
     __slots__ = (
-        "attempts", "batch", "endings", "holder", "is_blocked", "is_paused", "is_starting", "key", "known", "placement",
-        "prewrites", "reading", "refusers", "rejection_code", "round", "seen", "since_s", "strong", "until_s",
-        "uses_reserve", "waiting",
+        "attempts", "batch", "endings", "has_timed_out", "holder", "is_blocked", "is_paused", "is_starting", "key",
+        "known", "placement", "prewrites", "reading", "refusers", "rejection_code", "round", "seen", "since_s",
+        "strong", "until_s", "uses_reserve", "waiting",
     )  # fmt: skip
 
     def __init__(self, strong: QueueOwner, key: bytes, placement: Placement) -> None:
@@ -90,6 +90,8 @@ class KeyQueue(KeyRpc):
         self.is_starting = False
         self.attempts = 0
         """Number of consecutive failed rounds."""
+        self.has_timed_out = False
+        """True if one of those rounds timed out without being preempted."""
         self.seen: Ballot = NO_BALLOT
         """The highest ballot encountered by the failed rounds."""
         self.rejection_code = ""
@@ -109,7 +111,7 @@ class KeyQueue(KeyRpc):
 
     def forget_failures(self) -> None:
         """Reset the retry state, so that the next round starts afresh."""
-        self.uses_reserve = False
+        self.uses_reserve = self.has_timed_out = False
         self.attempts, self.seen, self.rejection_code, self.refusers = 0, NO_BALLOT, "", 0
 
     def on_reply(self, index: int, reply: m.Message | NoReply) -> None:

@@ -68,7 +68,7 @@ _INTENT_WAIT_S: Final = 1.0
 """Maximum time for which an eventual operation waits for a transaction's intent to be resolved."""
 _SMOOTHING: Final = 0.05
 _SLACK: Final = 4.0
-"""A round times out no sooner than this multiple of the recent average round duration."""
+"""The factor by which timeouts and backoffs exceed the expected duration of a round."""
 
 _PREPARES: Final = RequestKind(lambda number, epoch, item: m.Prepare(number, epoch, item[0], item[1]), m.PrepareBatch)
 _RESERVE_PREPARES: Final = RequestKind(lambda number, epoch, item: m.PrepareInReserve(number, epoch, *item[:2]), None)
@@ -478,10 +478,11 @@ class Strong(QueueOwner):
     def _until_s(self, queue: KeyQueue) -> float:
         """Return the monotonic time at which the round times out (R18).
 
-        The timeout grows when rounds are slow, because retrying under load would add more load.
+        The timeout grows when rounds are slow, because a retry would add load and would be no faster.
         """
         timeout_s = self._round_timeout_s
-        return queue.since_s + max(timeout_s, _SLACK * min(self.round_s, timeout_s))
+        expected_s = timeout_s if queue.has_timed_out else min(self.round_s, timeout_s)
+        return queue.since_s + max(timeout_s, _SLACK * expected_s)
 
     def _vote(self, queue: KeyQueue, round_: Round, index: int, reply: m.Message | NoReply) -> Next:
         """Pass a replica's reply to the round, and return the next step."""
@@ -492,6 +493,8 @@ class Strong(QueueOwner):
         if isinstance(reply, m.Nack):
             return round_.on_nack(index, reply.promised)
         if isinstance(reply, NoReply):
+            if reply is EXPIRED and round_.seen == round_.ballot:
+                queue.has_timed_out = True
             return Next.RETRY if reply is EXPIRED else round_.on_lost(index)
         if isinstance(reply, m.Refused):
             queue.rejection_code = reply.code
@@ -551,12 +554,24 @@ class Strong(QueueOwner):
             queue.rejection_code, queue.refusers = "", 0
             queue.requeue(queue.batch)
             queue.batch = []
-            limits = self._limits
-            longest_s = min(limits.backoff_max_s, limits.backoff_min_s * 2.0 ** min(queue.attempts, 16))
-            return self._pause(queue, longest_s * self._rng.random(), partial(self._end_failed, queue, round_, ""))
+            return self._pause(queue, self._backoff_s(queue, round_), partial(self._end_failed, queue, round_, ""))
         if code == codes.OVERLOADED and any(op.may_be_chosen and not op.is_read for op in queue.batch):
             return self._pause(queue, _LAST_REFUSAL_S, partial(self._end_failed, queue, round_, code))
         return self._end_failed(queue, round_, code)
+
+    def _backoff_s(self, queue: KeyQueue, round_: Round) -> float:
+        """Return a random pause before the next round (R18).
+
+        A round that was preempted leaves its competitor time for a whole round. With slow disks, coordinators would
+        otherwise preempt each other until their deadlines. One slow replica does not lengthen the pause, because it
+        does not raise the average duration of a round.
+        """
+        limits = self._limits
+        longest_s = min(limits.backoff_max_s, limits.backoff_min_s * 2.0 ** min(queue.attempts, 16))
+        if round_.seen > round_.ballot:
+            took_s = min(self._batcher.now_s() - queue.since_s, self._round_timeout_s, _SLACK * self.round_s)
+            longest_s = max(longest_s, _SLACK * took_s)
+        return longest_s * self._rng.random()
 
     def _end_failed(self, queue: KeyQueue, round_: Round, code: str) -> bool:
         """Stop collecting the late replies of a failed round, and fail its batch if there is a `code`."""

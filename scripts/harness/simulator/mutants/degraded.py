@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 
 from kvnode.cluster.peers import Peers
+from kvnode.coordinator.strong.key_queue import KeyQueue
+from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.health import Slowness
 from kvnode.net import connection
 from scripts.harness.simulator.patching import Patcher
@@ -23,6 +25,23 @@ def coordinator_does_not_avoid_degraded_node(patch: Patcher) -> None:
 def large_message_blocks_its_link(patch: Patcher) -> None:
     """Send a large message in one piece, so that everything else waits behind it."""
     patch.setattr(connection, "LARGE_BYTES", math.inf)
+
+
+def backoff_ignores_slow_rounds(patch: Patcher) -> None:
+    """Retry a preempted round within `backoff_max_s`, however long rounds take."""
+    backoff_s = Strong._backoff_s
+    patch.setattr(Strong, "_backoff_s", lambda self, *rest: min(backoff_s(self, *rest), self._limits.backoff_max_s))
+
+
+def retry_has_the_same_timeout(patch: Patcher) -> None:
+    """Give the retry of a round that timed out no more time than that round had."""
+    until_s = Strong._until_s
+
+    def mutated(self: Strong, queue: KeyQueue) -> float:
+        queue.has_timed_out = False
+        return until_s(self, queue)
+
+    patch.setattr(Strong, "_until_s", mutated)
 
 
 def round_is_retried_during_transfer(patch: Patcher) -> None:
