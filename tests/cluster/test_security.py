@@ -317,7 +317,9 @@ def audit_entries(cluster: RealCluster, event: str = "") -> list[dict[str, Any]]
 def test_direct_connections_and_those_for_large_values_are_authenticated(guarded: RealCluster) -> None:
     with kvclient.sync.connect(guarded.addresses, **credentials_for(guarded.config, "admin")) as kv:
         direct = kv._shared.here().kv._cluster.direct
+        until_s = time.monotonic() + 60
         while not (idle := [each for node in list(direct._nodes.values()) for each in list(node.idle)]):
+            assert time.monotonic() < until_s, "no direct connection was opened"
             kv.get("over-tls")
         opened_s = idle[0].used_s
         while idle[0].used_s == opened_s and not idle[0].is_broken:

@@ -28,7 +28,7 @@ _REPLIES: Final = frozenset(m.CLIENT_REPLIES)
 
 
 class _Transport:
-    """A socket with the part of a transport's interface that a protocol and the TLS layer use."""
+    """A socket with the part of a transport's interface that a protocol and the TLS layer use. It never buffers."""
 
     def __init__(self, socket: _socket.socket) -> None:
         self.socket = socket
@@ -42,6 +42,21 @@ class _Transport:
 
     def close(self) -> None:
         self.is_broken = True
+
+    def abort(self) -> None:
+        self.close()
+
+    def get_write_buffer_size(self) -> int:
+        return 0
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        pass
+
+    def pause_reading(self) -> None:
+        pass
+
+    def resume_reading(self) -> None:
+        pass
 
 
 class DirectConnection(asyncio.Protocol):
@@ -101,7 +116,8 @@ class DirectConnection(asyncio.Protocol):
     def receive(self) -> Reply | None:
         """Process what has arrived, without waiting, and return the request's result if there is one.
 
-        This reads up to a reset that follows other data, because uvloop reports a reset only once.
+        This reads until the socket is empty, because uvloop calls a reader only once after a reset, which may follow
+        other data.
         """
         try:
             for _ in range(_RECEIVES_MAX):

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import socket
 from pathlib import Path
 
 import pytest
 
 from kvclient.errors import ConfigError, InvalidRequest
 from kvclient.net import credentials
-from kvclient.net.tls import make_uri
+from kvclient.net.direct_connection import DirectConnection
+from kvclient.net.tls import FIRST_BYTE, make_uri
+from kvclient.wire import messages as m
 from kvnode.config import Config, local
 from kvnode.security import certificates
 
@@ -24,6 +27,15 @@ def config(tmp_path: Path) -> Config:
     made = local(1, tmp_path)
     certificates.make(made, users=["shop"])
     return made
+
+
+def test_a_direct_connection_begins_a_tls_handshake_if_there_is_a_ca(config: Config) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        connection = DirectConnection(server.getsockname(), credentials.find(ca=str(config.ca)))
+        with server.accept()[0] as node:
+            connection.greet(m.Hello({}))
+            assert node.recv(1)[0] == FIRST_BYTE
+        connection.close()
 
 
 def test_arguments_override_the_environment_which_overrides_the_cluster_file(
