@@ -19,7 +19,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from kvclient import runtime
-from kvclient.errors import InvalidRequest, NotConnected, Overloaded
+from kvclient.errors import InvalidRequest, KvError, NotConnected, Overloaded
 from kvclient.net.addresses import Address, Seeds
 from kvclient.net.connection import BULK_BYTES, TICK_S, NodeConnection
 from kvclient.net.credentials import ANONYMOUS, Credentials
@@ -56,6 +56,13 @@ PROBE_TICKS = 2
 _log = logging.getLogger(__name__)
 
 
+def task_failure(error: BaseException) -> KvError:
+    """Return the error for the calls that wait for a background task which has raised the unexpected `error`."""
+    failure = KvError(f"a background task of the client failed with {error!r}; please report this bug")
+    failure.__cause__ = error
+    return failure
+
+
 class ConnectionPool:
     """One client's connections, routing table and shared state. Create it with `await ConnectionPool.open(...)`."""
 
@@ -89,6 +96,7 @@ class ConnectionPool:
         self._connect_timeout_s = connect_timeout_s
         self._dial_s = min(connect_timeout_s, DIAL_S)
         self._tasks: dict[asyncio.Task[None], None] = {}
+        """The background tasks. Unlike a set, a dictionary keeps the order of their cancellation deterministic."""
         self._is_closing = False
         self._reconnect_tasks: dict[Address, asyncio.Task[None]] = {}
         self.leases: dict[asyncio.Task[None], Callable[[], None]] = {}
@@ -272,7 +280,9 @@ class ConnectionPool:
             connected_at, ended = self.loop.time(), None
             with self._reporting_errors():
                 ended = await self._stay_connected(address)
-            if ended is not None and ended.was_idle and not self.is_closed:
+            if self.is_closed:  # a reported exception may have replaced the cancellation
+                return
+            if ended is not None and ended.was_idle:
                 await self._wait_for_demand(ended)
                 backoff_s = RECONNECT_MIN_S
                 continue

@@ -14,7 +14,7 @@ from typing import Final
 
 from kvclient.errors import KvError, NotConnected
 from kvclient.item import item_content
-from kvclient.net.pool import ConnectionPool
+from kvclient.net.pool import ConnectionPool, task_failure
 from kvclient.ops import results, write
 from kvclient.ops.write import Mutation
 from kvclient.state.session import SessionVersions
@@ -67,6 +67,9 @@ class _Heartbeat:
             await self._delete()
         except KvError as failure:  # if it was the delete that failed, the key expires instead
             error = failure
+        except Exception as unexpected:
+            error = task_failure(unexpected)
+            raise
         finally:
             if not self.started.done():
                 self.started.set_result(error)

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from kvclient import runtime
 from kvclient.errors import DeadlineExceeded, EtagMismatch, InvalidRequest, KvError, LockNotAcquired, NotConnected
 from kvclient.item import Item
-from kvclient.net.pool import ConnectionPool
+from kvclient.net.pool import ConnectionPool, task_failure
 from kvclient.ops.lock_keys import TOKENS as TOKENS  # noqa: PLC0414
 from kvclient.ops.lock_queue import RETRY_PAUSE_S, LockQueue, LockStore, Waiter, is_transient
 
@@ -94,6 +94,9 @@ class Lease:
             await self._renew()
         except KvError as failure:
             error = failure
+        except Exception as unexpected:
+            error = task_failure(unexpected)
+            raise
         finally:
             is_held = self.lost.remaining_s > 0
             self.lost.notify()

@@ -32,7 +32,7 @@ import msgspec
 from kvclient import runtime
 from kvclient.errors import EtagMismatch, InternalError, KvError, NotConnected, OutcomeUnknown
 from kvclient.item import Item
-from kvclient.net.pool import ConnectionPool
+from kvclient.net.pool import ConnectionPool, task_failure
 from kvclient.ops.lock_keys import presence_key, queue_key
 from kvclient.options import Concurrency, Consistency, Ttl
 
@@ -189,7 +189,7 @@ class LockQueue:
             publisher = self._cluster.start(self._publish())
             self._is_joined = True
             self._cluster.leases[publisher] = lambda: self._fail(NotConnected("the client is closed: connect again"))
-            publisher.add_done_callback(self._cluster.leases.pop)
+            publisher.add_done_callback(self._on_publisher_done)
         while self._failure is None and not (waiter.ticket and self._waiters[0] is waiter):
             waiter.woken.clear()
             await waiter.woken.wait()
@@ -256,6 +256,12 @@ class LockQueue:
             self._waiters[0].woken.set()
 
     # -- the background task, which makes all writes
+
+    def _on_publisher_done(self, publisher: asyncio.Task[None]) -> None:
+        del self._cluster.leases[publisher]
+        if not publisher.cancelled() and (unexpected := publisher.exception()) is not None:
+            self._fail(task_failure(unexpected))
+            self._retire()
 
     async def _publish(self) -> None:
         """Keep the presence key and the queue key up to date while there are waiters, and then clean up."""

@@ -11,10 +11,12 @@ from typing import Any
 import pytest
 import uvloop
 
+import kvclient
 from kvclient.net import pool
 from kvclient.net.credentials import ANONYMOUS
 from kvclient.net.direct_connection import DirectConnection
 from kvclient.net.replies import LOST
+from kvclient.ops import keep_alive, lock, lock_queue
 from kvclient.wire import frames
 from kvclient.wire import messages as m
 
@@ -79,6 +81,22 @@ async def test_a_bug_in_a_background_task_is_reported_and_the_client_still_recon
     assert reported == ["a bug"]
     assert sorted(connections.links) == ["n1", "n2", "n3"]
     assert (await kv.put("k", 1)).value == 1
+
+
+@pytest.mark.parametrize(
+    ("owner", "method"),
+    [(lock.Lease, "_write"), (lock_queue.LockQueue, "_write_presence"), (keep_alive._Heartbeat, "_write")],
+)
+async def test_a_call_learns_of_a_bug_in_its_background_task(
+    cluster: Any, kv: Any, owner: type, method: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    asyncio.get_running_loop().set_exception_handler(lambda *_: None)
+    async with (await cluster.connect()).lock("held", ttl=60), asyncio.timeout(60):
+        monkeypatch.setattr(owner, method, fail_once(getattr(owner, method)))
+        key = "held" if owner is lock_queue.LockQueue else "free"
+        with pytest.raises(kvclient.KvError, match=r"background task.*a bug"):
+            async with kv.keep_alive(key, 1, ttl=60) if owner is keep_alive._Heartbeat else kv.lock(key, ttl=60):
+                pass
 
 
 def test_a_direct_connection_sees_a_reset_behind_an_announcement() -> None:
