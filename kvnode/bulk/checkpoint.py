@@ -21,7 +21,7 @@ FORMAT = 2
 _FORMAT_OF_0_1 = 1
 _FILE_BYTES_MAX = 1 << 20
 _SECTOR_BYTES = 512
-"""A write of at most this size, at the start of a file, is all or nothing even in a power failure."""
+"""Disks write one sector atomically, so a file of at most this size can be overwritten safely."""
 STEP = 64
 
 
@@ -92,7 +92,7 @@ class Checkpoint:
         fields = {"format": FORMAT, "source": asdict(self.source), "done": self.done, "bad": self.bad}
         data, file = json.dumps(fields).encode() + b"\n", self._locked_file
         try:
-            if file is not None and len(data) == self._file_bytes <= _SECTOR_BYTES:
+            if file is not None and len(data) == self._file_bytes <= _SECTOR_BYTES and os.fstat(file.fileno()).st_nlink:
                 os.pwrite(file.fileno(), data, 0)
                 return
             draft = self.path.with_name(self.path.name + ".new")

@@ -21,10 +21,12 @@ from msgspec import DecodeError, msgpack
 from kvnode.core.model.value_object import ValueObject
 
 _LENGTH_BYTES: Final = 4
-_STORED_HEADER: Final = b"\x78\x01\x01"
+_UNCOMPRESSED_HEADER: Final = b"\x78\x01\x01"
 """The header of a zlib stream, and that of a final block without compression. The size and its complement follow."""
-_STORED_AT: Final = 7
-_STORED_BYTES_MAX: Final = 256
+_UNCOMPRESSED_AT: Final = 7
+"""The offset of the data in such a stream."""
+_UNCOMPRESSED_BYTES_MAX: Final = 256
+"""A key list up to this size is not worth compressing."""
 _ADLER_BYTES: Final = 4
 _NIL: Final = 0xC0
 """The msgpack encoding of None."""
@@ -115,8 +117,8 @@ class CommitRecord(ValueObject):
     def keys(self) -> list[bytes]:
         """The row keys of the secondaries. Raises ValueError if they cannot be decoded."""
         try:
-            listed = self.packed[_STORED_AT:-_ADLER_BYTES]
-            if len(listed) > _STORED_BYTES_MAX or self.packed != _stored(listed):
+            listed = self.packed[_UNCOMPRESSED_AT:-_ADLER_BYTES]
+            if len(listed) > _UNCOMPRESSED_BYTES_MAX or self.packed != _uncompressed(listed):
                 listed = zlib.decompressobj().decompress(self.packed, _KEYS_BYTES_MAX)
             return _decode_keys(listed)
         except (TypeError, zlib.error, DecodeError) as error:
@@ -126,14 +128,14 @@ class CommitRecord(ValueObject):
 def make_commit_record(series: bytes, sequence: int, keys: list[bytes]) -> CommitRecord:
     """Build a commit record. A long list of keys is compressed, which shrinks related keys about twentyfold."""
     listed = _encode(keys)
-    packed = _stored(listed) if len(listed) <= _STORED_BYTES_MAX else zlib.compress(listed, 1)
+    packed = _uncompressed(listed) if len(listed) <= _UNCOMPRESSED_BYTES_MAX else zlib.compress(listed, 1)
     return CommitRecord(series, sequence, packed)
 
 
-def _stored(data: bytes) -> bytes:
+def _uncompressed(data: bytes) -> bytes:
     """Return a zlib stream (RFC 1950) with `data` in one uncompressed block, without the cost of setting up zlib."""
     sizes = ((len(data) ^ 0xFFFF) << 16 | len(data)).to_bytes(4, "little")
-    return _STORED_HEADER + sizes + data + zlib.adler32(data).to_bytes(_ADLER_BYTES, "big")
+    return _UNCOMPRESSED_HEADER + sizes + data + zlib.adler32(data).to_bytes(_ADLER_BYTES, "big")
 
 
 class TxnState(NamedTuple):

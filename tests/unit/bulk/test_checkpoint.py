@@ -55,6 +55,15 @@ def test_the_file_is_complete_after_every_save_and_only_a_small_one_is_overwritt
     assert replaced == ([True, False, True, False] if nodes == 2 else [True] * 4)
 
 
+def test_a_file_that_was_deleted_during_the_import_is_created_again(path: Path) -> None:
+    progress = Checkpoint(path, SOURCE)
+    progress.save()
+    path.unlink()
+    progress.end(is_complete=False)
+    progress.close()
+    assert json.loads(path.read_text())["done"] == 0
+
+
 def test_two_imports_never_share_a_checkpoint(path: Path) -> None:
     progress = Checkpoint(path, SOURCE)
     progress.save()
