@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from kvnode import config as configuration
+from kvnode import is_compiled
 from kvnode.config import Config
 from kvnode.config.security import SecurityConfig, UserConfig
 from kvnode.local import daemon, plan, statefile
@@ -82,7 +83,8 @@ def own_packages() -> Iterator[None]:
     workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(plan, "FREE_PORTS", plan.FREE_PORTS[worker % workers :: workers])
-        patch.setenv("PYTHONPATH", os.pathsep.join((str(ROOT), str(ROOT / "client"))), prepend=os.pathsep)
+        if not is_compiled():  # otherwise the children must run the installed wheel too
+            patch.setenv("PYTHONPATH", os.pathsep.join((str(ROOT), str(ROOT / "client"))), prepend=os.pathsep)
         yield
 
 
