@@ -51,7 +51,8 @@ def packages_by_prefix(modules: Iterable[Path]) -> dict[str, str]:
     packages: dict[str, str] = {}
     for module in modules:
         names = [name.partition(".")[0] for name in module.parts if not name.startswith("__init__.")]
-        packages |= {"___".join(names[start:]): names[1] for start in range(len(names))}
+        package = "kvclient" if "kvclient" in names else names[1]  # a wheel has it in kvnode/_client
+        packages |= {"___".join(names[start:]): package for start in range(len(names))}
     return packages
 
 
