@@ -28,7 +28,10 @@ _REPLIES: Final = frozenset(m.CLIENT_REPLIES)
 
 
 class _Transport:
-    """A socket with the part of a transport's interface that a protocol and the TLS layer use. It never buffers."""
+    """A socket with the part of a transport's interface that a protocol and the TLS layer use.
+
+    It never buffers, and its owner decides when to read, so the flow-control methods do nothing.
+    """
 
     def __init__(self, socket: _socket.socket) -> None:
         self.socket = socket
