@@ -41,7 +41,7 @@ _LOG_PERIOD_S: Final = 1.0
 _PORT_MAX: Final = 65_535
 _UINT64_MAX: Final = (1 << 64) - 1
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("kvnode.net.listener")
 
 
 class AddressError(Exception):

@@ -34,7 +34,7 @@ _PASSES_MAX: Final = 8
 _DEAD_BLOB_PART: Final = 0.1
 _AFTER_ALL_KEYS: Final = b"\xff" * 4
 
-_log: Final = logging.getLogger(__name__)
+_log: Final = logging.getLogger("kvnode.repair.compaction")
 
 
 class Compaction:

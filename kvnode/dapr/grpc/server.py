@@ -24,7 +24,7 @@ from kvnode.dapr.errors import Call, Kind, StateError
 from kvnode.dapr.protos import pool
 from kvnode.dapr.settings import Bounds
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("kvnode.dapr.grpc.server")
 
 TEXT_BYTES_MAX = 1024
 """Maximum bytes of an error message, and of the list of failed items. The message is sent twice (percent-encoded and in

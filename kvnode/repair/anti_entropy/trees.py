@@ -66,7 +66,7 @@ _CHANGES_MAX: Final = 65_536
 _BARRIER_META: Final = "trees/barrier"
 
 
-_log: Final = logging.getLogger(__name__)
+_log: Final = logging.getLogger("kvnode.repair.anti_entropy.trees")
 
 
 class _Lag:
