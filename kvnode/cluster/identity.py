@@ -202,8 +202,8 @@ class Identities:
         if _version(fields) < MIN_VERSION_PEER:
             # Not IDENTITY_REJECTED, which would let one new node stop all the old ones.
             return codes.PROTOCOL_ERROR, (
-                f"{name} runs a release older than 0.3, which cannot share a cluster with 0.4; upgrade every node to"
-                " 0.3 first, or stop all nodes and upgrade them together (docs/how-to/upgrade.md)"
+                f"{name} runs a release older than 0.3, which cannot share a cluster with 0.4 or later; upgrade every"
+                " node to 0.3 first, or stop all nodes and upgrade them together (docs/how-to/upgrade.md)"
             )
         if _version(fields) < MIN_VERSION_STORES and self._view.membership.stores != NO_RECORD:
             return codes.IDENTITY_REJECTED, (

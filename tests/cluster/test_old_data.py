@@ -116,7 +116,8 @@ def roll_back_and_crash(old: OldData) -> None:
 
 def test_data_directories_open_with_their_values_etags_and_expiry(old: OldData) -> None:
     old = replace(old, items=dict(old.items))
-    killed, stopped, has_own_log = old.directory / ".kvnode/n1", old.directory / ".kvnode/n3", old.version == "0.3.0"
+    killed, stopped = old.directory / ".kvnode/n1", old.directory / ".kvnode/n3"
+    has_own_log, is_previous = old.version not in ("0.1.0", "0.2.0"), old.version == list(COMMITS)[-1]
     assert (json.loads((killed / "identity.json").read_text())["format"] == 4) == has_own_log
     assert bool(salvage(LogFolder(killed / "rows"), NO_CHECKPOINT, NO_CHECKPOINT)[0]) == has_own_log
     assert any(log.stat().st_size for log in killed.glob("rows/*.log")) != has_own_log
@@ -124,7 +125,7 @@ def test_data_directories_open_with_their_values_etags_and_expiry(old: OldData) 
     keys = stored_keys(old)
     assert {name for name, _ in keys} == {"n1", "n2", "n3", "n4"}
     for is_last_start in (False, True):
-        if is_last_start and has_own_log:
+        if is_last_start and is_previous:
             roll_back_and_crash(old)
         try:
             started = kvnode("up", "--detach", "--no-gateway", cwd=old.directory)

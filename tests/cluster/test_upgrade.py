@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import pickle
+import shutil
 import subprocess
 import sys
 from collections.abc import Callable
@@ -16,12 +17,15 @@ from typing import Any
 import pytest
 from processes import kvnode
 
+import kvclient.sync
 from kvnode import __version__ as now
+from kvnode import config
+from kvnode.local import statefile
 from kvnode.local.plan import free_ports
 from scripts.harness.checkers import promises
 from scripts.harness.checkers.promise_history import Conditions, Kind, Outage
 
-BEFORE = "0.3.0"
+BEFORE = "0.4.0"
 NAMES = ("n1", "n2", "n3")
 
 
@@ -31,17 +35,6 @@ def write_cluster_file(path: Path) -> None:
         for name, port in zip(NAMES, free_ports(len(NAMES)), strict=True)
     ]
     path.write_text("".join(['[cluster]\nname = "c"\n', *nodes, '[stores.counters]\ntype = "counter"\n']))
-
-
-def is_excused(breach: promises.Breach) -> bool:
-    """Return whether the previous release has this loss on its own.
-
-    It can lose an eventual write to an expiry or a touch that runs beside it. After a strong delete, it can bring back
-    an eventual write or one whose outcome was unknown.
-    """
-    if breach.check == promises.FINAL_DELETE:
-        return breach.others[0].outcome == "unknown" or not breach.others[0].is_strong
-    return breach.check == promises.HOUSEKEEPING and not breach.call.is_strong
 
 
 @pytest.mark.slow
@@ -91,4 +84,38 @@ def test_a_cluster_is_upgraded_and_rolled_back_under_load(
         calls = pickle.loads((tmp_path / f"calls-{version}.pickle").read_bytes())
         report = promises.check_promises(calls, Conditions([Outage(Kind.OTHER, -inf, inf, inf)]))
         assert report.write_results[promises.SURVIVED]
-        assert [f"{each.check}: {each}" for each in report.breaches if not is_excused(each)] == []
+        assert [f"{each.check}: {each}" for each in report.breaches] == []
+
+
+@pytest.mark.slow
+def test_a_local_cluster_is_controlled_and_stopped_after_its_release_was_replaced(
+    tmp_path: Path, install_release: Callable[[str], Path]
+) -> None:
+    """As after `pip install --upgrade`, the running processes can no longer import a module that has moved."""
+    installed = shutil.copytree(install_release(BEFORE), tmp_path / "installed")
+    write_cluster_file(tmp_path / "cluster.toml")
+
+    def succeed(*arguments: str) -> str:
+        done = kvnode(*arguments, cwd=tmp_path)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    up = [sys.executable, "-m", "kvnode", "up", "--detach", "--no-gateway"]
+    try:
+        subprocess.run(up, env=os.environ | {"PYTHONPATH": str(installed)}, cwd=tmp_path, timeout=120, check=True)
+        cluster = config.load(tmp_path / "cluster.toml")
+        state = statefile.load(cluster.data_dir)
+        shutil.rmtree(installed)
+        with kvclient.sync.connect([node.address for node in cluster.nodes], consistency="strong", timeout=60) as kv:
+            kv.put("kept", 1)
+            succeed("kill", "n1")
+            succeed("restart", "n1")
+            succeed("restart", "n2")
+            nodes = json.loads(succeed("status", "--wait", "100", "--json"))["nodes"]
+            assert {node["node"]: node["version"] for node in nodes} == {"n1": now, "n2": now, "n3": BEFORE}
+            assert kv.get("kept").value == 1
+        children = statefile.load(cluster.data_dir).nodes
+    finally:
+        succeed("down")
+    assert not any(child.is_alive for child in (*state.nodes, *children))
+    assert [log.name for log in cluster.data_dir.glob("logs/*") if "Traceback" in log.read_text()] == []

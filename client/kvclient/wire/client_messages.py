@@ -24,11 +24,12 @@ from kvclient.wire.integers import split_sum
 from kvclient.wire.values import Ballot, Version
 
 PROTOCOL_VERSION: Final = 1
-VERSION: Final = 7
+VERSION: Final = 8
 """The feature version within the protocol, sent by nodes in `Welcome` (1 if absent) and by clients in `Hello`.
 
 Version 2 adds ADD, `Watch`, `Merge` and `SessionGet`; 3 adds membership changes, which clients learn from a further
-`Welcome`; 4 adds ATOMIC; 5 adds SCAN_UNDECIDED; 6 and 7 add the features that the `MIN_VERSION_*` constants name.
+`Welcome`; 4 adds ATOMIC; 5 adds SCAN_UNDECIDED; 6 (release 0.3), 7 (0.4) and 8 (0.5) add the features that the
+`MIN_VERSION_*` constants name.
 """
 
 MIN_VERSION_MEMBERSHIP: Final = 3

@@ -35,7 +35,7 @@ from kvclient.wire.client_messages import (
 from kvclient.wire.values import Ballot, Version
 
 MIN_VERSION_PEER: Final = 6
-"""The oldest version with which a node links: that of the previous release, 0.3 (R137)."""
+"""The oldest version with which a node links: that of release 0.3 (R137)."""
 MIN_VERSION_CATCH_UP: Final = 7
 """First version in which nodes answer `BacklogQuery` (R113)."""
 
