@@ -5,6 +5,7 @@
     scripts/simulate.py --seeds 1000                 run 1,000 seeds on all cores but one
     scripts/simulate.py --seeds 5000:6000 --jobs 1   run this range, in order, in one process
     scripts/simulate.py --seconds 600                run seeds for ten minutes
+    scripts/simulate.py --seeds 1000 --marks         also list how often each coverage mark was reached
     scripts/simulate.py --seed 17                    replay one seed; print its scenario and result
     scripts/simulate.py --seed 17 --shrink           find a smaller scenario that fails the same check
     scripts/simulate.py --seed 17 --explain auto     print the timeline of the failing key (or name a key)
@@ -46,6 +47,7 @@ from scripts.harness.simulator import catches
 from scripts.harness.simulator.batch_counts import describe_batches
 from scripts.harness.simulator.campaign import Outcome, apply_mutant, campaign, get_bias, run_with_mutant
 from scripts.harness.simulator.explain import Line, explain, find_key
+from scripts.harness.simulator.marks import MarkTotals
 from scripts.harness.simulator.mutants.registry import BY_NAME, MUTANTS
 from scripts.harness.simulator.run import Verdict
 from scripts.harness.simulator.scenario import Action, Scenario
@@ -80,6 +82,7 @@ console = Console(highlight=False)
     type=click.Path(dir_okay=False, path_type=Path),
     help="File for the shrunk scenario (default: seed-N.json), or for the seeds of `--mutant all`.",
 )
+@click.option("--marks", "lists_marks", is_flag=True, help="List how often the seeds reached each coverage mark.")
 @click.option("--json", "is_json", is_flag=True, help="Print results as JSON lines.")
 def main(
     seeds: str,
@@ -91,6 +94,7 @@ def main(
     key: str | None,
     mutant: str,
     out: Path | None,
+    lists_marks: bool,
     is_json: bool,
 ) -> None:
     """Run a range of seeds or a single scenario."""
@@ -99,6 +103,8 @@ def main(
         return
     if is_compiled() and (mutant or key is not None):
         raise click.UsageError("--mutant and --explain patch the product, so run them without KVNODE_COMPILE=1")
+    if lists_marks and (is_compiled() or mutant == "all" or seed is not None or scenario is not None):
+        raise click.UsageError("--marks needs a range of seeds, such as --seeds 17:18, and no KVNODE_COMPILE=1")
     if mutant == "all":
         sys.exit(run_all_mutants(out, jobs, is_json=is_json))
     if mutant and mutant not in BY_NAME:
@@ -110,7 +116,10 @@ def main(
     if mutant and seconds is None and seeds == "200":
         seeds = str(BY_NAME[mutant].seeds)
     run = Run(parse_seeds(seeds, endless=seconds is not None), jobs, mutant, seconds, is_json=is_json)
-    sys.exit(run.execute())
+    status = run.execute()
+    if lists_marks and not is_json:  # every JSON line has the marks of its seed
+        list_marks(run.marks)
+    sys.exit(status)
 
 
 def load_scenario(path: Path) -> Scenario:
@@ -141,6 +150,14 @@ def list_mutants() -> None:
     table = Table("mutant", "rule", "symptom", "seeds", box=None, header_style="bold")
     for mutant in MUTANTS:
         table.add_row(mutant.name, mutant.rule, mutant.breaks, str(mutant.seeds))
+    console.print(table)
+
+
+def list_marks(totals: MarkTotals) -> None:
+    """Print a table of all coverage marks, the rarest first."""
+    table = Table("seeds", "times", "mark", box=None, header_style="bold")
+    for mark in totals.rarest_first():
+        table.add_row(str(totals.seeds[mark.name]), str(totals.times[mark.name]), mark.name)
     console.print(table)
 
 
@@ -177,6 +194,7 @@ class Run:
         self.totals: Counter[str] = Counter()
         self.batches: Counter[str] = Counter()
         self.write_results: Counter[str] = Counter()
+        self.marks = MarkTotals()
         self.slowest: Outcome | None = None
 
     def execute(self) -> int:
@@ -210,6 +228,7 @@ class Run:
         self.totals["unjudged"] += outcome.unjudged
         self.batches.update(outcome.batches)
         self.write_results.update(outcome.write_results)
+        self.marks.add(outcome.marks)
         if self.slowest is None or outcome.elapsed_s > self.slowest.elapsed_s:
             self.slowest = outcome
         if self.is_json:
@@ -233,6 +252,8 @@ class Run:
             )
             console.print(f"mixed levels: {describe_write_results(self.write_results)}", soft_wrap=True)
             console.print(COMPILED if is_compiled() else describe_batches(self.batches), soft_wrap=True)
+            if not is_compiled():
+                console.print(self.marks.describe(), soft_wrap=True)
             for check, count in Counter(each.problem.check for each in self.failures if each.problem).most_common():
                 console.print(f"  [red]{count:5d}[/] ", _text(check))
             if not self.failures:

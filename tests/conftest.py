@@ -15,6 +15,7 @@ import pytest
 from hypothesis import is_hypothesis_test, settings
 
 from kvnode import is_compiled
+from scripts.harness.simulator import marks
 
 settings.register_profile("ci", derandomize=True, deadline=None, database=None)
 """Examples are derived from the test, so every run gives the same result."""
@@ -64,20 +65,28 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_collection_finish() -> None:
-    """Exempt the modules and test items from garbage collection, which would otherwise cause long pauses in tests."""
+    """Install the coverage marks, before any test patches the product.
+
+    Then exempt the modules and test items from garbage collection, which would otherwise cause long pauses in tests.
+    """
+    marks.install()
     gc.collect()
     gc.freeze()
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call() -> Generator[None]:
-    """Fail a test that passed although one of its `schedule.catch` calls matched no message."""
+def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
+    """Fail a test that passed without running its schedule: a `catch` matched no message, or a mark was not reached."""
     try:
-        yield
+        with marks.counting() as reached:
+            yield
     finally:
         unmatched = sys.modules["schedule"].unmatched_catches() if "schedule" in sys.modules else []
     if unmatched:
         pytest.fail(f"no message matched the catch at {', '.join(unmatched)}", pytrace=False)
+    missed = [name for marker in item.iter_markers("reaches") for name in marker.args if name not in reached]
+    if missed and not is_compiled():
+        pytest.fail(f"the test did not reach the coverage marks {', '.join(missed)}", pytrace=False)
 
 
 def _is_repeated(item: pytest.Item) -> bool:

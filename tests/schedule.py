@@ -48,10 +48,16 @@ class Case:
 
 
 def both_ways(cases: list[Case]) -> tuple[Callable[..., None], Callable[..., None]]:
-    """Return two parametrized tests for `cases`: each scenario passes normally, and fails under its mutant."""
-    scenarios = {case.scenario.__name__: case.scenario for case in cases}
+    """Return two parametrized tests for `cases`: each scenario passes normally, and fails under its mutant.
 
-    @pytest.mark.parametrize("scenario", scenarios.values(), ids=scenarios)
+    The markers of a scenario, such as `reaches`, apply to the first test.
+    """
+    scenarios = [
+        pytest.param(scenario, id=scenario.__name__, marks=getattr(scenario, "pytestmark", ()))
+        for scenario in {case.scenario.__name__: case.scenario for case in cases}.values()
+    ]
+
+    @pytest.mark.parametrize("scenario", scenarios)
     def holds(scenario: Callable[[], object]) -> None:
         scenario()
 

@@ -258,8 +258,10 @@ class Admission:
             request.open_writes = None
         waited_s = self._clock.monotonic_s() - request.started_s
         if waited_s + _FENCE_POLL_S < min(_FENCE_WAIT_S, _timeout_s(message, self._clock.wall_ms()) / 2):
+            # mark: write-waits-for-fence
             self._rpcs.pause(partial(self._begin, request, message), _FENCE_POLL_S)
         else:
+            # mark: write-refused-by-fence
             request.fail(codes.NOT_CONNECTED, reason)
 
     def _queue_slow_request(
@@ -488,6 +490,7 @@ class Admission:
     def _forward(self, request: Request, placement: Placement, message: Any) -> None:
         request.kind = _operation_label(message)
         if request.is_forwarded or isinstance(message, m.Watch):
+            # mark: request-at-former-replica
             request.fail(
                 codes.NOT_CONNECTED, "this node is not a replica of the key; the ring may have changed, so retry"
             )
@@ -522,8 +525,10 @@ class Admission:
                 request.may_have_effect = False
                 continue
             elif has_effect:
+                # mark: forwarded-write-unanswered
                 request.reply_unknown()
             else:
+                # mark: forwarded-read-unanswered
                 request.fail(codes.DEADLINE_EXCEEDED if reply is EXPIRED else codes.QUORUM_UNREACHABLE)
             return
         placement = self._peers.view.of(message.name)

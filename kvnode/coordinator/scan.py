@@ -140,8 +140,10 @@ class Scans:
                 return
             is_cut_off = bool([voters for voters in lacking if not voters.old.can_scan(agreeing)]) and not is_changing
             if is_cut_off or self._clock.monotonic_s() >= until_s:
+                # mark: scan-ring-unconfirmed
                 request.fail(codes.QUORUM_UNREACHABLE, _NOT_CONFIRMED)
                 return
+            # mark: scan-waits-for-ring
             yield from sleep(MOVED_S)
 
     def _dispatch(self, request: Request, scan: m.Scan) -> None:
@@ -155,6 +157,7 @@ class Scans:
         has_ring = self._send_ring(request.link)  # the client needs the ring to know how many replicas to read [J18]
         if has_ring and all(self._view.of_partition(scan.store, number).is_local for number in scan.partitions):
             return True
+        # mark: scan-at-former-replica
         request.fail(codes.QUORUM_UNREACHABLE, _ELSEWHERE)
         return False
 
@@ -194,6 +197,7 @@ class Scans:
             stream.close()
         reading.finish()
         if fresh := frozenset(unrecovered) - attempted:
+            # mark: scan-waits-for-recovery
             self._recover(request, scan, fresh, attempted)
             return
         if scan.options & m.SCAN_TIMESTAMPS:
@@ -225,6 +229,7 @@ class Scans:
         )
         reading.finish()
         if fresh := frozenset(unrecovered) - attempted:
+            # mark: count-waits-for-recovery
             self._recover(request, scan, fresh, attempted)
         else:
             request.reply(m.Counted(request.number, keys, finished, after))
@@ -237,6 +242,7 @@ class Scans:
                 )
                 self._errors.run(request, again)
             else:
+                # mark: scan-recovery-fails
                 request.fail(codes.QUORUM_UNREACHABLE, _NOT_CONFIRMED)
 
         self._recovery.learn_all(sorted(keys), request.started_s + self._timeout_s, on_recovered)

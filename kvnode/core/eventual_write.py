@@ -35,6 +35,7 @@ def new_version(key_state: KeyState, token: Version, hlc: HybridClock, now_ms: i
     base, is_absent = committed, version_is_absent(committed) or key_state.settled
     held = entry_version(overlay)
     if version_base_ballot(held) > (version_base_ballot(committed) or NO_BASE_BALLOT):
+        # mark: write-builds-on-entry
         base, is_absent = held, entry_is_absent_based(overlay)  # the overlay is based on a later chosen change
     of_entries = max(entry_timestamp(overlay), version_timestamp(token))
     of_records = max(version_timestamp(committed), version_timestamp(key_state.accepted.version))
@@ -53,5 +54,6 @@ def is_stale(key_state: KeyState, version: Version, age_ms: int, grace_ms: int) 
     """
     if age_ms <= grace_ms:
         return False
+    # mark: entry-older-than-grace
     known = key_state.committed.version
     return key_state.settled or version_is_absent(known) or version_base_ballot(version) > version_base_ballot(known)

@@ -285,6 +285,7 @@ class Purge:
             else:
                 if missing >= 0:
                     self._blocked[key] = missing
+                # mark: purge-postponed
                 self._retry(key)
 
     def _is_urgent(self, placement: Placement) -> bool:
@@ -351,14 +352,17 @@ class Purge:
         if not body:
             self._forget(key)
         elif key_state.accepted_ballot:
+            # mark: purge-finds-proposal
             self._blocked.pop(key, None)
             # the resolver or the proposer must decide the proposal first
             self._retry(key, holds_value=_holds_value(key_state))
         elif key_state.settled and not key_state.overlay and key not in self._diverged:
+            # mark: purge-resumes-after-settle
             self._start(key, placement, key_state.committed_ballot, is_settled=True)
         elif not body_is_absent(body):
             self._await_expiry(key, placement, body_expires_ms(body), now_ms, held_bytes(key_state))
         elif key_state.overlay:
+            # mark: purge-finds-entry
             self._run_round(key, placement, RESOLVE, held_bytes(key_state))  # fold the eventual delete first
         else:
             self._await_grace(key, placement, key_state, now_ms)
@@ -366,6 +370,7 @@ class Purge:
     def _await_expiry(self, key: bytes, placement: Placement, expires_ms: int, now_ms: int, size_bytes: int) -> None:
         """Wait for a value to expire, then run a round that replaces it with a tombstone (R63)."""
         if not expires_ms:
+            # mark: purge-finds-new-value
             self._forget(key)
         elif expires_ms <= now_ms:
             self._expiries.deletes += 1
@@ -389,6 +394,7 @@ class Purge:
         self._running += 1
         self._running_bytes += size_bytes
         if not self._strong.resolve(key, placement, identity, partial(self._on_round, key, placement, size_bytes)):
+            # mark: purge-finds-key-busy
             self._running -= 1
             self._running_bytes -= size_bytes
             self._retry(key, holds_value=size_bytes > 0)
@@ -400,6 +406,7 @@ class Purge:
             self._blocked.pop(key, None)
             self._start(key, placement, result.anchor, is_settled=False)
         elif result.code:
+            # mark: purge-round-fails
             self._retry(key, holds_value=size_bytes > 0)
         elif body_is_absent(result.body):
             self._wait_ms(key, max(200, self._idle_ms(key, self._registers.known(key))))
@@ -432,12 +439,15 @@ class Purge:
                     self._wait_ms(key, missing_ms)
                 return
         if (yield from self._run_step(rpc, placement.owners, m.Settle, key, ballot)) < 0:
+            # mark: purge-stops-at-settle
             return
         if placement.others and (yield from self._run_step(rpc, placement.others, m.Remove, key, ballot)) < 0:
+            # mark: purge-stops-at-remove
             return
         # this node removes its copy last, so that it can retry
         is_here = self._registers.get(key).latest.committed_ballot == ballot
         if is_here and (yield from self._run_step(rpc, (self._view.local,), m.Remove, key, ballot)) < 0:
+            # mark: purge-stops-at-own-remove
             return
         self.purged += 1
         self._forget(key)
@@ -460,6 +470,7 @@ class Purge:
             elif outcome != m.PURGE_GONE or kind is m.Anchor or not self._has_settled(key, ballot):
                 is_new = outcome == m.PURGE_SOON and kind is m.Settle and self._has_settled(key, ballot)
                 if outcome == m.PURGE_OTHER or is_new:  # start over with a round that all N accept
+                    # mark: purge-starts-over
                     self._diverged.add(key)
                 self._blocked[key] = index
                 self._retry(key)

@@ -188,6 +188,7 @@ class Acceptor:
         if epoch != self._view.epoch or (
             self.disk.is_write_stalled and not self.disk.may_prepare(self._registers.get(key).latest, ballot, now_ms)
         ):
+            # mark: prepare-refused
             self.refuse(link, number, epoch)
             return
         register = self._registers.get(key)
@@ -244,6 +245,7 @@ class Acceptor:
         if epoch != self._view.epoch or (
             self.disk.is_write_stalled and not self.disk.may_accept(self._registers.get(key).latest, ballot, record)
         ):
+            # mark: accept-refused
             self.refuse(link, number, epoch)
             return
         if not is_body(body) or next_ballot <= ballot or len(next_ballot) != BALLOT_BYTES:
@@ -293,8 +295,10 @@ class Acceptor:
         key, ballot, body, dedup_table = commit.key, commit.ballot, commit.body, commit.dedup_table
         check_ballot(key, ballot)
         if commit.epoch != self._view.epoch:
+            # mark: commit-from-other-epoch
             return
         if body and self.disk.is_write_stalled and not self._may_delete(key, body):
+            # mark: commit-dropped-by-stalled-disk
             self._registers.has_missed = True
             return
         if body:
@@ -305,6 +309,7 @@ class Acceptor:
     def on_commits(self, link: Link, message: m.Commits) -> None:
         """Handle a batch of commit notifications for records that this replica should have accepted (R12)."""
         if message.epoch != self._view.epoch:
+            # mark: commits-from-other-epoch
             return
         commits = message.commits
         if len(commits) % 2:
@@ -328,12 +333,14 @@ class Acceptor:
         """Handle Read: reply with the last durable state, in full or as a digest, without a sync (R6, R20)."""
         number, epoch, key, what = read.number, read.epoch, read.key, read.what
         if epoch != self._view.epoch or len(key) < KEY_BYTES_MIN:
+            # mark: read-from-other-epoch
             self.refuse(link, number, epoch)
             return
         register = self._registers.get(key)
         if what == m.READ_DIGEST:
             link.send(m.Digest(number, register.digest or self._registers.digest(register)))
         elif what == m.READ_RECOVERED and register.needs_recovery:
+            # mark: read-waits-for-recovery
             again = partial(self.on_read, link, m.Read(number, epoch, key, m.READ_STATE))
             self._learn(key, self._clock.monotonic_s() + RECOVERY_S, again)
         else:
@@ -342,6 +349,7 @@ class Acceptor:
     def on_read_batch(self, link: Link, batch: m.ReadBatch) -> None:
         """Handle a digest Read for each key of a batch (R20, R97)."""
         if batch.epoch != self._view.epoch:
+            # mark: read-batch-from-other-epoch
             self.refuse(link, batch.number, batch.epoch)
             return
         registers = self._registers
@@ -350,6 +358,7 @@ class Acceptor:
     def on_read_many(self, link: Link, read: m.ReadMany) -> None:
         """Handle ReadMany: reply with the digests of many keys, without loading them into the cache (R20, R65)."""
         if read.epoch != self._view.epoch:
+            # mark: recovery-query-from-other-epoch
             self.refuse(link, read.number, read.epoch)
             return
         registers, keys = self._registers, read.keys
@@ -366,6 +375,7 @@ class Acceptor:
         register = self._registers.get(key)
         verdict = self._take_entry(register, entry, self._clock.wall_ms(), type(message) is m.Entry)
         if verdict is Verdict.STALE:
+            # mark: entry-stale
             text = "the write is older than gc_grace, and the key may have been purged"
             link.send(m.Refused(number, "stale", text))
         else:
@@ -385,6 +395,7 @@ class Acceptor:
             register = self._registers.get(key)
             verdict = self._take_entry(register, Entry(entries[at]), now_ms, True)
             if verdict is Verdict.STALE:
+                # mark: batched-entry-stale
                 outcomes[at] = m.ENTRY_STALE
                 continue
             if verdict is Verdict.SUPERSEDED:
@@ -446,8 +457,10 @@ class Acceptor:
             register, entry = self._registers.get(key), Entry(held)
             outcome, is_stored = m.HINT_TAKEN, False
             if is_hint and verdict is Verdict.FLOOR:
+                # mark: hint-below-floor
                 outcome = m.HINT_LATER  # the sender must first get the record accepted above the floor
             elif is_hint and entry and self._is_stale(key, register, entry_version(entry), now_ms):
+                # mark: hint-stale
                 outcome = m.HINT_STALE
                 self.stale += 1
             elif entry:
@@ -485,6 +498,7 @@ class Acceptor:
         has_room = self.disk.may_free if frees_space else not self.disk.is_write_stalled
         is_taken = has_room and epoch == self._view.epoch
         if not is_taken:
+            # mark: write-refused
             self.refuse(link, number, epoch)
         return is_taken
 

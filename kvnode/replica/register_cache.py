@@ -191,6 +191,7 @@ class Registers:
         key, before = register.key, register.latest  # dictionaries find the identical object faster
         was_held = before.accepted_ballot == ballot
         if not was_held and ballot > before.committed_ballot and not self.owns(key):
+            # mark: commit-at-former-replica
             return register, Verdict.REPEAT
         verdict = register.commit(ballot, record)
         if verdict is Verdict.DONE:
@@ -208,6 +209,7 @@ class Registers:
             elif len(self._dirty) > _UNWRITTEN_MAX:
                 self._write_oldest(_WRITTEN_TOGETHER, _BYTES_TOGETHER)
             if not before.committed_ballot and register.pins:
+                # mark: commit-before-first-row
                 self.scans.rowless.setdefault(key[:2], set()).add(key)
         return register, verdict
 
@@ -398,4 +400,5 @@ class Registers:
         self._total_bytes -= register.size_bytes
         if register.promised > register.latest.promised:
             partition = key[:2]
+            # mark: promise-outlives-cache-entry
             self.promise_base[partition] = max(register.promised, self.promise_base.get(partition, NO_BALLOT))

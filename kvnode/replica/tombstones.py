@@ -67,6 +67,7 @@ class Tombstones:
         The commit discards any older proposal or eventual write that the tombstone supersedes.
         """
         if not self._takes(link, step):
+            # mark: anchor-refused
             return
         key, ballot = step.key, step.ballot
         self._registers.commit(key, ballot, NO_RECORD)
@@ -76,6 +77,7 @@ class Tombstones:
     def on_settle(self, link: Link, step: m.Settle) -> None:
         """Purge step 2: mark the tombstone as ready to remove, if step 1 was long enough ago by this node's clock."""
         if not self._takes(link, step):
+            # mark: settle-refused
             return
         key, ballot = step.key, step.ballot
         register = self._registers.get(key)
@@ -91,6 +93,7 @@ class Tombstones:
         The purge floor is the ballot that acts as the promise of all absent keys in the partition.
         """
         if not self._takes(link, step):
+            # mark: remove-refused
             return
         key, ballot = step.key, step.ballot
         register = self._registers.get(key)
@@ -127,6 +130,7 @@ class Tombstones:
         if ballot_ms(key_state.promised) < old_ms:
             register = self._registers.get(key)
             if register.forget_promise(ballot_greatest_at(timestamp_from_ms(old_ms))) is Verdict.DONE:
+                # mark: promise-row-removed
                 self._generation.note()
                 self._registers.remove(register, lambda: None)
 

@@ -31,6 +31,7 @@ def a_put_that_the_round_sees_stays() -> None:
     claim(world.read("k", a) == b"new", "the newer value stays")
 
 
+@pytest.mark.reaches("value-evicted")
 def a_put_that_the_round_misses_stays() -> None:
     world, a, _, c = trio(old=b"old")
     settle(world)

@@ -6,6 +6,7 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 
 from __future__ import annotations
 
+import pytest
 from schedule import Case, both_ways, catch, claim, isolated, propose_and_die, read_local, settle, trio
 from world import EPOCH, World, WorldLink, body
 
@@ -50,6 +51,7 @@ def a_hint_carries_no_proposal() -> None:
     claim({read_local(world, index) for index in (a, b, c)} == {b"other"}, "the replicas differ")
 
 
+@pytest.mark.reaches("hint-stale")
 def an_old_hint_does_not_revive_a_deleted_key() -> None:
     """R37: the key was deleted and its tombstone purged while a fallback node held a hint for it."""
     world = World(3, store=StoreConfig("default", replicas=3, gc_grace_s=60))
@@ -63,6 +65,7 @@ def an_old_hint_does_not_revive_a_deleted_key() -> None:
     claim(read_local(world, a) is None, "a deleted key came back")
 
 
+@pytest.mark.reaches("hint-batch-fails")
 def a_hint_is_kept_until_it_has_arrived() -> None:
     """R32: the connection fails while the hint is in flight."""
     world, a, b, c = trio()
@@ -83,6 +86,7 @@ def a_hint_is_kept_until_it_has_arrived() -> None:
     claim(read_local(world, c) == b"v", "a hint was lost")
 
 
+@pytest.mark.reaches("write-asks-for-stand-ins")
 def a_stand_in_returns_the_write_to_its_coordinator() -> None:
     """R29, R65: the coordinator acknowledges a write while its disk hangs, and crashes before its sync."""
     world, a, _, _ = trio(old=b"old")

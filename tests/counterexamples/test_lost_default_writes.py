@@ -5,6 +5,7 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 
 from __future__ import annotations
 
+import pytest
 from schedule import (
     Case,
     applied,
@@ -122,6 +123,7 @@ def test_a_retried_touch_reports_a_version_that_the_key_has() -> None:
     assert again.etag == first.etag == finished(world, world.get("k")).etag
 
 
+@pytest.mark.reaches("round-retried-in-reserve")
 def test_full_disks_write_no_tombstone_for_an_absent_key() -> None:
     """R110, R68: such deletes would use up the reserve, which the deletes that free space need."""
     world, a, _b, _c = trio(old=b"v")

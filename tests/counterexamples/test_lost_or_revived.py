@@ -5,6 +5,7 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 
 from __future__ import annotations
 
+import pytest
 from schedule import Case, both_ways, catch, claim, isolated, propose_and_die, put, read_local, settle, trio
 from world import World
 
@@ -131,6 +132,7 @@ def a_primary_does_not_serve_a_strong_read_alone() -> None:
     claim(call.value == b"new", "a strong read was stale")
 
 
+@pytest.mark.reaches("quorum-read-stalls")
 def a_read_proves_what_it_returns() -> None:
     """M4b: a value returned without proof that it is chosen disappears when its only holder crashes."""
     world, a, b, c = trio(old=b"old")
@@ -148,6 +150,7 @@ def a_read_proves_what_it_returns() -> None:
     )
 
 
+@pytest.mark.reaches("fetched-state-lacks-record")
 def lagging_replicas_prove_nothing() -> None:
     """R20, M10a: two of five replicas missed a write. A read that reaches those two first must query more replicas."""
     for seed in range(4):

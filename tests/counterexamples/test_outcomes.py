@@ -5,6 +5,7 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 
 from __future__ import annotations
 
+import pytest
 from schedule import Case, both_ways, catch, claim, finished, isolated, put, settle, trio
 
 from kvclient.wire import messages as m
@@ -30,6 +31,7 @@ def a_lone_accept_is_unknown_after_a_disconnect() -> None:
     claim(call.outcome != "not applied" or now == b"old", str(call.reply))
 
 
+@pytest.mark.reaches("background-round-finds-key-busy")
 def a_lone_accept_is_unknown_at_the_deadline() -> None:
     """R21: a missing reply is not a rejection."""
     world, a, _b, _c = trio(old=b"old")
@@ -96,6 +98,7 @@ def a_deadline_is_kept_on_any_clock() -> None:
     )
 
 
+@pytest.mark.reaches("late-retry-outcome-expired")
 def an_expired_outcome_is_reported_as_unknown() -> None:
     """R24: an applied operation whose outcome has expired must not be reported as not applied."""
     world, a, b, _c = trio()

@@ -5,6 +5,7 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 
 from __future__ import annotations
 
+import pytest
 from schedule import Case, both_ways, catch, claim, isolated, propose_and_die, put, read_local, settle, trio, write
 from world import Call
 
@@ -76,6 +77,7 @@ def a_write_on_a_strong_one_carries_its_ballot() -> None:
     claim(world.read("k", c) == b"w", "an acknowledged write was dropped silently")
 
 
+@pytest.mark.reaches("quorum-read-repeated")
 def a_strong_read_makes_a_w1_write_permanent() -> None:
     """C1, M8d: after a write with W=1, a strong read without that replica returns the old value, as documented.
 
@@ -153,6 +155,7 @@ def the_base_of_an_entry_is_chosen() -> None:
     claim(world.read("k", a) == b"strong", "an eventual write overrode a strong one that it had not seen")
 
 
+@pytest.mark.reaches("write-waits-for-commit")
 def a_write_waits_for_the_commit_that_its_client_knows() -> None:
     """R7: a strong write is acknowledged, but its commit is in flight. The client's next write must be based on it."""
     world, a, b, c = trio(old=b"old")
@@ -198,6 +201,7 @@ def a_token_is_confirmed_before_it_is_a_base() -> None:
     claim(read_local(world, b) == b"next", "a write lost to one that its client had seen")
 
 
+@pytest.mark.reaches("token-unconfirmed")
 def a_forged_token_is_not_used_as_a_base() -> None:
     """R7: a base ballot known only from a token is verified first, and is not used unless a chosen change has it."""
     world, a, b, c = trio(old=b"old")

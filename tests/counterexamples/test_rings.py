@@ -7,6 +7,7 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 
 from __future__ import annotations
 
+import pytest
 from membership_changes import STREAMING, MembershipWorld, delay, four, shows, stall_before_activation, step_disk
 from schedule import Case, both_ways, catch, claim, finished, isolated, put, read_local, settle, write
 from world import Call, World, name_of
@@ -21,6 +22,7 @@ from scripts.harness.simulator.mutants import membership as mutants
 # -- R39: each ring has exactly one successor, even if nodes are down
 
 
+@pytest.mark.reaches("coordinator-no-longer-replica")
 def two_rings_never_have_one_number() -> None:
     """R39: a change is aborted at a node that is not yet active. That node crashes, and the others
     finish the change.
@@ -139,6 +141,7 @@ def _scan(world: World, at: int, store: str = "default") -> Call:
     return world.request(at, m.Scan, store, "", [partition], "", 10, m.SCAN_VALUES | m.SCAN_COMPLETE)
 
 
+@pytest.mark.reaches("scan-ring-unconfirmed")
 def a_complete_scan_fails_in_an_outdated_joint_ring() -> None:
     """J18: two replicas form a quorum of the old ring, but the others have finished the change without them."""
     world, a, b, c, d = four()
@@ -164,6 +167,7 @@ def a_complete_scan_fails_after_a_missed_change() -> None:
         claim(finished(world, _scan(world, c)).kind is m.Failed, "a backup lacks an acknowledged write")
 
 
+@pytest.mark.reaches("scan-waits-for-ring", "recovery-query-from-other-epoch")
 def test_a_complete_scan_waits_for_replicas_that_are_about_to_adopt_its_ring() -> None:
     world, a, b, c, d = four()
     catch(world, m.Ring, optional=True)
@@ -234,6 +238,7 @@ def a_stored_accept_is_not_reported_as_rejected() -> None:
     claim(not is_applied or call.outcome != "not applied", "a write reported as not applied took effect")
 
 
+@pytest.mark.reaches("read-from-other-epoch", "read-batch-from-other-epoch")
 def one_replica_in_another_epoch_blocks_no_request() -> None:
     """R40: a joining node stays inactive, and its rejection arrives before the replies of the slower replicas."""
     world, a, b, c, d = four()
@@ -247,6 +252,7 @@ def one_replica_in_another_epoch_blocks_no_request() -> None:
     claim([call.kind for call in calls] == [m.Applied, m.ItemReply], f"requests wait for the inactive replica: {calls}")
 
 
+@pytest.mark.reaches("entry-refused-for-epoch")
 def a_write_rejected_for_its_epoch_gets_a_hint() -> None:
     """R40: an eventual write goes to the only replica that missed both a change and its abort."""
     world, a, b, c, d = four()
@@ -259,6 +265,7 @@ def a_write_rejected_for_its_epoch_gets_a_hint() -> None:
     claim(read_local(world, b) == b"new", "a replica never received the write that it rejected")
 
 
+@pytest.mark.reaches("write-follows-new-ring", "replication-follows-new-ring")
 def test_an_inactive_node_coordinates_writes_during_a_join() -> None:
     """The coordinator is itself a new replica of some keys, and is not connected to the joining node."""
     world = MembershipWorld(store=StoreConfig("default", replicas=2))
@@ -289,6 +296,7 @@ def a_read_in_a_joint_ring_queries_both_sets() -> None:
     claim(shows(finished(world, world.get("k", a)), b"new"), "a stale value was read")
 
 
+@pytest.mark.reaches("round-waits-for-joining-node")
 def a_write_of_a_joint_ring_is_held_by_both_sets() -> None:
     """J11: the new replicas have received all streamed data, and then miss a write."""
     world, a, b, c, d = four()

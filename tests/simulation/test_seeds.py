@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import cache
 
 import pytest
+from reaching import declared_marks
 
 from scripts.harness.simulator.campaign import run_seed
+from scripts.harness.simulator.marks import product_marks
 from scripts.harness.simulator.run import run
 from scripts.harness.simulator.swarm import STEADY, Bias, draw
 
@@ -14,10 +17,16 @@ CHUNK = 6
 CHUNKS = 10
 
 
+@pytest.fixture(scope="module")
+def outcome_of():
+    """Run each seed only once for the tests that share it."""
+    return cache(run_seed)
+
+
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("start", range(0, CHUNKS * CHUNK, CHUNK))
-def test_no_seed_violates_a_guarantee(start: int) -> None:
-    outcomes = [run_seed(seed) for seed in range(start, start + CHUNK)]
+def test_no_seed_violates_a_guarantee(start: int, outcome_of) -> None:
+    outcomes = [outcome_of(seed) for seed in range(start, start + CHUNK)]
     failed = [
         f"{outcome.problem.text} (scripts/simulate.py --seed {outcome.seed} --explain auto)"
         for outcome in outcomes
@@ -26,6 +35,14 @@ def test_no_seed_violates_a_guarantee(start: int) -> None:
     assert not failed, "\n".join(failed)
     completed = sum(outcome.answered + sum(outcome.write_results.values()) for outcome in outcomes)
     assert completed > 20 * CHUNK, "too few operations completed to test anything"
+
+
+@pytest.mark.slow
+@pytest.mark.patches
+def test_every_mark_is_reached_by_a_seed_or_by_a_fixed_schedule(outcome_of) -> None:
+    reached = {name for seed in range(CHUNKS * CHUNK) for name in outcome_of(seed).marks} | declared_marks().keys()
+    missed = [f"{name} ({mark.place})" for name, mark in product_marks().items() if name not in reached]
+    assert not missed, f"no seed reaches {', '.join(missed)}; add a test with the marker `reaches` for each"
 
 
 @pytest.mark.slow

@@ -123,6 +123,7 @@ class Evictor:
         self._running_bytes += size_bytes
         if self._strong.resolve(key, placement, EVICT, partial(self._on_round, key, version, size_bytes), version):
             return True
+        # mark: eviction-finds-key-busy
         self._running -= 1
         self._running_bytes -= size_bytes
         self.recency.use(key)
@@ -132,6 +133,7 @@ class Evictor:
         self._running -= 1
         self._running_bytes -= size_bytes
         if result.code or not body_is_absent(result.body):
+            # mark: eviction-spares-key
             self.recency.use(key)
             if result.code or body_version(result.body) == version:  # no quorum, or a transaction has locked the key
                 self._is_paused = True

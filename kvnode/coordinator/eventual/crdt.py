@@ -104,22 +104,26 @@ class CrdtWrites:
         # Without these waits, a removal could miss elements that this node served before a restart (R65), or that a
         # committed transaction added.
         if self._registers.get(key).needs_recovery:
+            # mark: merge-waits-for-recovery
             yield from self._recovery.until_learned(rpc, key, deadline_s)
         if has_write_intent(self._registers.get(key).latest):
             yield from self._strong.until_free(rpc, key, deadline_s)
         # only a Paxos round can expire the value on all replicas; operations that it missed then count towards a new
         # value
         if self._has_expired(key):
+            # mark: merge-finds-expired-value
             left_s = deadline_s - self._clock.monotonic_s()
             result = yield from self._strong.read(rpc, key, placement, max(0, int(left_s * 1000)))
             # the expired value may not be durable yet, so the round may have missed it
             if result.code or self._has_expired(key):
+                # mark: merge-cannot-expire-value
                 request.fail(result.code or codes.OVERLOADED, error_text(result, is_write=True) if result.code else "")
                 return
 
         if placement.epoch != self._peers.view.epoch:
             placement = rpc.place(key)
             if not placement.is_local:
+                # mark: merge-at-former-replica
                 request.fail_no_quorum(self._peers, placement, w, is_write=True)
                 return
         # No other operation may run between this read and the write below, or both would get the same operation number.
@@ -143,6 +147,7 @@ class CrdtWrites:
         self._replication.store_locally(rpc, batch)
         # rejected locally; other replicas must not get an operation that this node lacks
         if entry_version(register.latest.overlay) != body_version(body):
+            # mark: merge-refused-locally
             _, refusal = yield NEXT_REPLY
             is_elsewhere = rpc.has_moved(refusal)  # this node is not active in the current ring yet
             code = refusal.code if isinstance(refusal, m.Refused) else codes.OVERLOADED

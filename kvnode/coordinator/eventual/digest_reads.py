@@ -51,6 +51,7 @@ class DigestRead(KeyRpc):
     def on_ack(self, index: int, ack: bytes) -> None:
         """Compare the digest `ack` of node `index` with the local one."""
         if ack != self.digest:
+            # mark: eventual-digests-differ
             self._finish(False)
             return
         self.agreeing |= 1 << index
@@ -68,6 +69,7 @@ class DigestRead(KeyRpc):
         if voters.includes_at_least(self.agreeing, self.r):
             self._finish(True)
         elif not voters.includes_at_least(self.agreeing | self.pending, self.r):
+            # mark: eventual-digests-too-few
             self._finish(False)
 
     def _finish(self, is_agreed: bool) -> None:

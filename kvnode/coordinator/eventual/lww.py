@@ -143,6 +143,7 @@ class Eventual:
                 return
             write.assign(version, is_absent)
             if is_unconfirmed(version, self._registers.get(write.key).latest):
+                # mark: timestamp-unconfirmed
                 rpc = self._rpcs.begin(write.request)
                 rpc.run(self._write_when_confirmed(rpc, write, version))
             else:
@@ -206,6 +207,7 @@ class Eventual:
         if request.is_open and has_write_intent(self._registers.get(key).latest):
             yield from self._strong.until_free(rpc, key, write.deadline_s)
         if request.is_open and is_unconfirmed(write.token, self._registers.get(key).latest):
+            # mark: token-unconfirmed
             yield from self._read_strongly(rpc, write)
             if is_unconfirmed(write.token, self._registers.get(key).latest):
                 write.token = NO_VERSION  # not a chosen change of this cluster, so it must not be a base
@@ -219,6 +221,7 @@ class Eventual:
         """
         placement = write.placement
         if placement.epoch != self._peers.view.epoch:
+            # mark: write-follows-new-ring
             placement = write.placement = self._peers.view.of_key(write.key)
         if placement.is_local and placement.voters.includes_at_least(self._peers.up, write.w):
             return True
@@ -236,11 +239,14 @@ class Eventual:
         grace_until_s = now_s + self._undecided_wait_s
         while register.latest.committed_ballot < awaited:
             if register.needs_recovery or now_s >= grace_until_s:
+                # mark: write-queries-undecided-proposal
                 yield from self._recovery.until_learned(rpc, write.key, write.deadline_s)
                 return
+            # mark: write-waits-for-commit
             yield from sleep(_UNDECIDED_STEP_S)
             register, now_s = self._registers.get(write.key), self._clock.monotonic_s()
             if now_s > write.deadline_s:
+                # mark: write-expires-before-commit
                 write.request.fail(codes.DEADLINE_EXCEEDED)
             if not (write.request.is_open and self._can_reach(write)):
                 return
@@ -253,6 +259,7 @@ class Eventual:
         remaining_ms = max(0, int((write.deadline_s - self._clock.monotonic_s()) * 1000))
         result = yield from self._strong.read(rpc, write.key, write.placement, remaining_ms)
         if result.code:
+            # mark: confirming-read-fails
             write.request.fail(result.code, error_text(result, is_write=True))
             return None
         return result.body
@@ -396,6 +403,7 @@ class Eventual:
 
     def _read_when_recovered(self, rpc: Rpc, request: Request, key: bytes, deadline_s: float) -> Steps:
         if self._registers.get(key).needs_recovery:
+            # mark: local-read-waits-for-recovery
             yield from self._recovery.until_learned(rpc, key, deadline_s)
         if has_write_intent(self._registers.get(key).latest):
             yield from self._strong.until_free(rpc, key, deadline_s)
@@ -434,11 +442,13 @@ class Eventual:
                 if reply is EXPIRED:
                     request.fail(codes.DEADLINE_EXCEEDED)
                 elif is_over and has_moved and self._clock.monotonic_s() < deadline_s:
+                    # mark: eventual-read-follows-new-ring
                     yield from sleep(MOVED_S)
                     placement, has_moved = rpc.place(key), False
                     left, responders, states = placement.members, 0, {}
                     rpc.send(placement.owners, deadline_s, m.Read, key, m.READ_RECOVERED)
                 elif is_over:
+                    # mark: eventual-read-loses-quorum
                     request.fail_no_quorum(self._peers, placement, r, is_write=False)
                 elif self._states_bytes > _STATES_BYTES_MAX and not placement.voters.includes_at_least(responders, r):
                     request.fail(codes.OVERLOADED)
@@ -447,6 +457,7 @@ class Eventual:
         finally:
             self._states_bytes -= held
         if not has_waited and any(has_write_intent(to_key_state(state)) for state in states.values()):
+            # mark: eventual-read-finds-intent
             yield from self._strong.until_free(rpc, key, deadline_s)
             yield from self._read(rpc, request, key, rpc.place(key), r, deadline_s, has_waited=True)
             return

@@ -190,9 +190,11 @@ class Replication:
                 acks = batch.acks
                 if reply is NoReply.SLOW:
                     if acks.awaits_local and not batch.asks_stand_ins:
+                        # mark: write-asks-for-stand-ins
                         self._resend(rpc, batch)
                     continue
                 if reply is EXPIRED and len(batch.writes) > 1:  # the other writes may still wait for the local disk
+                    # mark: expired-batch-split
                     acks.abandon()
                     self._split(batch)
                     return
@@ -205,12 +207,14 @@ class Replication:
                     continue
                 acks.abandon()
                 if len(batch.writes) > 1:
+                    # mark: failed-batch-split
                     self._split(batch)
                     return
                 if self._clock.monotonic_s() >= batch.deadline_s or (batch.asks_others and not batch.has_moved):
                     self._give_up(batch)
                     return
                 if batch.has_moved:
+                    # mark: replication-follows-new-ring
                     yield from sleep(MOVED_S)
                     write = batch.writes[0]
                     write.placement = rpc.place(write.key)
@@ -246,6 +250,7 @@ class Replication:
             rpc.protocol_error = m.MessageError(f"invalid reply to {len(writes)} entries: {len(outcomes)} outcomes")
             batch.acks.on_unknown(index)
         elif m.ENTRY_STALE in outcomes:
+            # mark: batch-has-stale-entry
             batch.acks.on_unknown(index)
         else:
             batch.acks.on_stored(index, reply.is_standing_in != 0)
@@ -257,6 +262,7 @@ class Replication:
         acks = batch.acks
         if not acks.holders & self._view.local_bit and (acks.stand_ins or self._is_sync_overdue):
             for write in batch.writes:
+                # mark: write-acknowledged-before-local-sync
                 self._unsynced.add(write.key, entry_version(write.entry), acks.holders)
         for write in batch.writes:
             write.reply_applied()
@@ -274,8 +280,10 @@ class Replication:
     def _give_up(self, batch: Batch) -> None:
         write = batch.writes[0]
         if batch.acks.may_be_kept:
+            # mark: write-outcome-unknown
             write.reply_unknown()
         elif batch.refusal in _REFUSALS:
+            # mark: write-refused-by-all
             write.request.fail(batch.refusal)
         else:
             write.request.fail_no_quorum(self._peers, batch.placement, batch.w, is_write=True)

@@ -102,6 +102,7 @@ class UnsyncedWrites:
         if key not in passed:
             return False
         if body_version(visible_body(self._registers.get(key).durable)) < passed[key].version:
+            # mark: acknowledged-write-missing-locally
             return True
         del passed[key]
         return False
@@ -118,13 +119,16 @@ class UnsyncedWrites:
             unsynced = self.keys[key] if is_pending else self._passed[key]
             now_s = self._clock.monotonic_s()
             if now_s >= deadline_s:
+                # mark: unsynced-read-expires
                 request.fail(codes.DEADLINE_EXCEEDED)
                 return
             untried = 0 if request.is_forwarded else unsynced.holders & self._peers.up & ~tried
             if not untried and not is_pending:
+                # mark: unsynced-read-falls-back
                 del self._passed[key]
                 break
             if not untried:
+                # mark: unsynced-read-waits-for-disk
                 tried = 0
                 yield from sleep(_POLL_S)
                 continue
@@ -135,6 +139,7 @@ class UnsyncedWrites:
             if not isinstance(reply, m.ForwardReply):
                 continue
             if isinstance(reply.answer, m.ItemReply) or (is_pending and isinstance(reply.answer, m.Failed)):
+                # mark: unsynced-read-relayed
                 _relay(request, reply)
                 return
         read_locally()
@@ -146,6 +151,7 @@ class UnsyncedWrites:
         )
         if request.is_forwarded or not healthy:
             return False
+        # mark: merge-forwarded
         rpc = self._rpcs.begin(request)
         rpc.run(self._merge(rpc, request, key, healthy.bit_length() - 1, merge))
         return True
@@ -161,6 +167,7 @@ class UnsyncedWrites:
         elif reply is UNSENT:
             request.fail(codes.OVERLOADED)
         else:
+            # mark: forwarded-merge-unanswered
             request.reply_unknown(codes.NOT_RETRYABLE)
 
 

@@ -165,6 +165,7 @@ class Hints:
     def on_refused(self, link: Link, refused: m.Refused) -> None:
         """Handle a rejection: arrange hints for updates that the node may have missed, and notify the RPC."""
         if refused.code == codes.STALE_EPOCH and not refused.number:  # an entry that no RPC waits for
+            # mark: entry-refused-for-epoch
             self._refusing |= 1 << link.index
         if refused.code in (codes.OVERLOADED, codes.CLOCK_SKEW):
             self._peers.on_refusal(link.index, self._clock.monotonic_s())
@@ -301,6 +302,7 @@ class Hints:
         """
         queue = self.queues.by_node[target]
         if not isinstance(reply, m.HintsReply) or len(reply.outcomes) != len(keys) or reply.wait_ms < 0:
+            # mark: hint-batch-fails
             for key in reversed(keys):
                 queue.requeue(key, first=True)
             if isinstance(reply, m.HintsReply):
@@ -310,6 +312,7 @@ class Hints:
             return TICK_S
         for key, outcome in zip(keys, reply.outcomes, strict=True):
             if outcome == m.HINT_LATER:
+                # mark: hint-deferred
                 queue.requeue(key, first=False)
                 continue
             if outcome == m.HINT_STALE:
@@ -338,11 +341,13 @@ class Hints:
             placement = view.of_key(key)
             if placement.epoch != view.epoch or not placement.members >> target & 1:
                 if hint.version and (entry := self._rows.entry(target, key)):
+                    # mark: hinted-write-redirected
                     self._redirect(key, entry)
                 self._complete(target, queue, key)
                 continue
             age_ms = now_ms - hint.since_ms
             if age_ms > view.grace_ms_min and age_ms > view.grace_ms(key):
+                # mark: hint-older-than-grace
                 queue.expired += 1  # it could resurrect a key that was deleted since (R37)
                 self._complete(target, queue, key)
                 continue
@@ -367,9 +372,11 @@ class Hints:
         """Return the local replica's state of `key` as a repair record, or None if it cannot be sent yet."""
         register = self._registers.peek(key)
         if register is not None and register.pins:
+            # mark: hint-waits-for-sync
             return None  # the latest state is not durable yet, and must not be exposed (R6)
         key_state = self._registers.durable(key)
         if key_state.accepted_ballot:
+            # mark: hint-waits-for-proposal
             self._registers.undecided.hurry(key)
             return None
         return make_repair_record(key, key_state)

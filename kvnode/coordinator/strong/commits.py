@@ -92,8 +92,10 @@ class Commits:
         key = unknown.key
         key_state = self._registers.get(key).durable
         if key_state.committed_ballot < unknown.ballot or not self._registers.owns(key):
+            # mark: unknown-ballot-not-answered
             return  # a former replica may not know that the key was deleted since (R43)
         if not self.repair(link.index, key, key_state.committed_ballot, key_state.committed):
+            # mark: unknown-ballot-hinted
             self._hints.note(key, 1 << link.index)
 
     def _arm(self, delay_s: float) -> None:
@@ -116,6 +118,7 @@ class Commits:
             oldest, self._pending = self._pending, {}
         for key, (ballot, placement) in oldest.items():
             if placement.epoch != view.epoch:  # a node that has just dropped the key would be left with a row for it
+                # mark: commit-follows-new-ring
                 placement = view.of_key(key)
             self._hints.on_send(key, placement.members)
             for index in placement.others:

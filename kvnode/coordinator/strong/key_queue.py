@@ -148,6 +148,7 @@ class KeyQueue(KeyRpc):
         if isinstance(part, Prewrite):
             self._fence(name, part.run)
             if (later := self.prewrites.get(name)) is not None:
+                # mark: prewrite-behind-later-run
                 assert isinstance(later.part, Prewrite)
                 operation.complete(Result(FENCED, run=later.part.run))
             elif len(self.prewrites) >= prewrites_max and not self._is_locked_by(name):
@@ -169,6 +170,7 @@ class KeyQueue(KeyRpc):
         """Reply FENCED (aborted) to the transaction's queued prewrite, if its run (try) number is at most `run`."""
         waiting = self.prewrites.get(name)
         if waiting is not None and isinstance(waiting.part, Prewrite) and waiting.part.run <= run:
+            # mark: queued-prewrite-fenced
             del self.prewrites[name]
             waiting.complete(Result(FENCED, run=waiting.part.run))
 
@@ -219,6 +221,7 @@ class KeyQueue(KeyRpc):
         """Fail the blocked operations and prewrites whose deadline is before `before_ms` (by default, all of them)."""
         for operation in (*self.prewrites.values(), *(self.waiting if self.is_blocked else ())):
             if operation.deadline_ms < before_ms:
+                # mark: blocked-operation-fails
                 fail(operation, code)
         self.prewrites = {name: each for name, each in self.prewrites.items() if each.on_result is not None}
         self.waiting = [each for each in self.waiting if each.on_result is not None]
@@ -250,6 +253,7 @@ def fail(operation: Operation, code: str, *, is_final: bool = False, result: Res
     `result`, if given, replaces the plain "not applied" result with `code`.
     """
     if operation.may_be_chosen and not operation.is_read:
+        # mark: operation-fails-in-doubt
         operation.complete(_UNKNOWN)
     else:
         operation.complete(result or Result(NOT_APPLIED, code=code, is_final=is_final))

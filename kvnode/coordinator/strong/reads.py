@@ -176,6 +176,7 @@ class StrongReads:
     def begin_again(self, reading: Reading) -> Found:
         """Start the second try, after the pause that AGAIN asks for."""
         if reading.placement.epoch != self._peers.view.membership.number:
+            # mark: ring-changes-between-reads
             return ROUND  # the ring has changed, and the local copy may have been dropped (R40)
         reading.queried, reading.proof, reading.missing = 0, None, NO_BALLOT
         reading.is_second = reading.is_hedged = True
@@ -198,6 +199,7 @@ class StrongReads:
             self._hedge(reading)
             return WAIT
         if reply is _STALLED or (isinstance(reply, m.Refused) and reply.code == codes.STALE_EPOCH):
+            # mark: quorum-read-stalls
             return ROUND  # a round retries until this node has the newer ring
         if reply is UNSENT:
             reading.unsent |= 1 << index
@@ -266,8 +268,10 @@ class StrongReads:
                 self._commits.remind(key, proof.ballot, placement)
             return self._record(reading, proof.ballot)
         if verdict is Evidence.ROUND:
+            # mark: quorum-read-needs-round
             return ROUND
         if verdict is Evidence.UNPROVED:
+            # mark: quorum-read-unproved
             return AGAIN
         if proof.is_inconclusive and not self._query(reading, len(placement.others)):
             return self._on_no_candidates(reading)
@@ -275,6 +279,7 @@ class StrongReads:
 
     def _without(self, reading: Reading, index: int) -> Found:
         """Query another replica in place of node `index`, which was lost or rejected the request."""
+        # mark: quorum-read-loses-replica
         reading.queried &= ~(1 << index)
         return WAIT if self._query(reading, 1) else self._on_no_candidates(reading)
 
@@ -282,6 +287,7 @@ class StrongReads:
         """Choose the next step when no replica is left to query: wait for outstanding replies, try again, or fail."""
         queried = reading.queried.bit_count()
         if queried + 1 < reading.needed:
+            # mark: quorum-read-loses-quorum
             return codes.QUORUM_UNREACHABLE
         return AGAIN if reading.proof is not None and reading.proof.replies > queried else WAIT
 
@@ -296,9 +302,11 @@ class StrongReads:
         if key_state.committed_ballot >= ballot:
             return self._result(reading, key_state.committed.body)
         if key_state.accepted_ballot == ballot:
+            # mark: quorum-read-commits-proposal
             self._registers.commit(key, ballot, key_state.accepted)  # the digests proved it chosen
             return self._result(reading, key_state.accepted.body)
         if not reading.missing:
+            # mark: quorum-read-fetches-record
             reading.missing = ballot
             reading.rpc.end()
             for index in reading.placement.others:
@@ -314,8 +322,10 @@ class StrongReads:
         if state.committed_ballot >= missing:
             ballot, record = state.committed_ballot, state.committed
         elif state.accepted_ballot == missing:
+            # mark: fetched-record-only-accepted
             ballot, record = missing, state.accepted
         else:
+            # mark: fetched-state-lacks-record
             return WAIT
         self._registers.commit(reading.key, ballot, record)
         self._statistics.repairs += 1
@@ -323,6 +333,7 @@ class StrongReads:
 
     def _result(self, reading: Reading, body: bytes) -> Found:
         if body and 0 < expiry_ms(body) <= self._batcher.now_ms() and not body_is_absent(body):
+            # mark: quorum-read-finds-expired-value
             return ROUND  # expired by the local clock; a round decides by its ballot's time (R63)
         self._completed += 1
         if not self._completed & 7 and not reading.is_second:
@@ -357,6 +368,7 @@ class StrongReads:
         elif key_state.accepted_ballot == ballot:
             record = key_state.accepted
         else:
+            # mark: read-repair-lacks-record
             return  # the local replica is behind too; it is repaired once the record has been fetched
         if self._commits.repair(laggard, reading.key, ballot, record):
             self._statistics.repairs += 1

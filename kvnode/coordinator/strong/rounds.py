@@ -216,6 +216,7 @@ class Strong(QueueOwner):
         The client may already know that the transaction has committed. Without a quorum, or after a second, the
         operation continues with the locally committed value.
         """
+        # mark: eventual-operation-waits-for-intent
         rpc.renew(inf)
         left_s = min(INTENT_WAIT_S, deadline_s - self._clock.monotonic_s())
         yield from self.read(rpc, key, rpc.place(key), max(1, int(left_s * 1000)))
@@ -256,6 +257,7 @@ class Strong(QueueOwner):
         if queue is None and len(self._queues) < self._queues_max // 2:
             queue = self._queues[key] = KeyQueue(self, key, placement)
         elif queue is None or not queue.is_blocked:
+            # mark: background-round-finds-key-busy
             return False
         queue.is_blocked = False  # resolving a proposal does not wait for a transaction
         copies = 0
@@ -301,6 +303,7 @@ class Strong(QueueOwner):
 
     def _begin_batch(self, queue: KeyQueue) -> bool:
         if queue.epoch != self._peers.view.epoch and not self._follow(queue):
+            # mark: coordinator-no-longer-replica
             return self._give_up(queue, codes.QUORUM_UNREACHABLE)  # the client retries at one of the new replicas
         if queue.attempts or queue.placement.voters.joining or not _are_reads(queue.batch):
             return self._begin_round(queue)
@@ -312,6 +315,7 @@ class Strong(QueueOwner):
         round_, reading = queue.round, queue.reading
         if queue.is_paused:
             if round_ is not None and not isinstance(reply, m.Accepted | NoReply):
+                # mark: refusal-after-failed-round
                 round_.on_refused(index)
         elif round_ is not None:
             if self._on_step(queue, round_, self._vote(queue, round_, index, reply)):
@@ -366,6 +370,7 @@ class Strong(QueueOwner):
         if isinstance(found, str):
             return self._give_up(queue, found, is_quorum_read=True)
         if found is AGAIN and not reading.is_second:
+            # mark: quorum-read-repeated
             self.contention.mark(queue.key)  # another coordinator is writing
             return self._pause(queue, self._limits.hedge_min_s, partial(self._read_again, queue, reading))
         self._take_more(queue)
@@ -422,9 +427,11 @@ class Strong(QueueOwner):
         if operation.deadline_ms >= self._clock.wall_ms():
             return False
         if operation.attempt > 1:
+            # mark: late-retry-kept
             # a cached ballot may predate the deadline, and then cannot prove the outcome
             self._promises.take(queue.key)
             return False
+        # mark: queued-operation-late
         fail(operation, codes.DEADLINE_EXCEEDED, is_final=True)  # there was no earlier attempt
         return True
 
@@ -436,6 +443,7 @@ class Strong(QueueOwner):
         if not placement.voters.can_complete_round(self._peers.up, min_replies):
             if not placement.voters.lacks_only_joining(self._peers.up, min_replies):
                 return self._give_up(queue, codes.QUORUM_UNREACHABLE)
+            # mark: round-waits-for-joining-node
             queue.requeue(queue.batch)
             queue.batch = []
             return self._pause(queue, MOVED_S)
@@ -517,6 +525,7 @@ class Strong(QueueOwner):
             return round_.on_nack(index, reply.promised)
         if isinstance(reply, NoReply):
             if reply is EXPIRED and round_.seen == round_.ballot:
+                # mark: round-times-out
                 queue.has_timed_out = True
             return Next.RETRY if reply is EXPIRED else round_.on_lost(index)
         if isinstance(reply, m.Refused):
@@ -558,6 +567,7 @@ class Strong(QueueOwner):
                 result.anchor = round_.anchor()
             operation.complete(result)
         if held:
+            # mark: round-finds-intent
             queue.holder = decode_txn_state((round_.record if round_.sent else round_.base).dedup_table).intent
             queue.requeue(held)
         queue.forget_failures()
@@ -581,6 +591,7 @@ class Strong(QueueOwner):
             queue.batch = []
             return self._pause(queue, self._backoff_s(queue, round_), partial(self._end_failed, queue, round_, ""))
         if code == codes.OVERLOADED and any(op.may_be_chosen and not op.is_read for op in queue.batch):
+            # mark: round-awaits-last-refusal
             return self._pause(queue, _LAST_REFUSAL_S, partial(self._end_failed, queue, round_, code))
         return self._end_failed(queue, round_, code)
 
@@ -608,11 +619,14 @@ class Strong(QueueOwner):
         """Return the error code with which to fail the batch if no retry can succeed now, and otherwise ""."""
         voters = queue.placement.voters
         if not (voters.can_complete_round(self._peers.up) or voters.lacks_only_joining(self._peers.up)):
+            # mark: round-loses-quorum
             return codes.QUORUM_UNREACHABLE
         if round_.operations[0].identity == ANCHOR and round_.seen == round_.ballot:
+            # mark: anchor-round-lacks-replica
             # anchoring needs all N replicas; other operations must not wait for a silent one
             return codes.QUORUM_UNREACHABLE
         if queue.rejection_code == codes.OVERLOADED and not queue.uses_reserve and _add_no_data(queue.batch):
+            # mark: round-retried-in-reserve
             # the disks may be full, and then still take reads and deletes (R68)
             queue.uses_reserve = True
             return ""
@@ -620,6 +634,7 @@ class Strong(QueueOwner):
             return ""
         horizon_ms = self._clock.wall_ms() + self._limits.max_offset_ms
         if queue.rejection_code == codes.CLOCK_SKEW and ballot_ms(round_.ballot) > horizon_ms:
+            # mark: round-returns-to-local-time
             # the ballot had outbid one from a clock that is far ahead; return to local time (R5)
             queue.seen = NO_BALLOT
             return ""

@@ -89,6 +89,7 @@ class IntentResolver:
         if key in self._resolving:
             return
         if is_older:
+            # mark: older-transaction-wounds
             self._resolving.add(key)
             self._timers.call_soon(partial(self._begin, key, intent, is_older=True))
         elif key not in self._polling:
@@ -108,6 +109,7 @@ class IntentResolver:
         ):
             self._timers.call_later(_POLL_S, partial(self._poll, key))
         else:
+            # mark: intent-outlasts-grace
             self._begin(key, intent, is_older=False)
 
     def _begin(self, key: bytes, intent: Intent, *, is_older: bool) -> None:
@@ -128,6 +130,7 @@ class IntentResolver:
             self._strong.execute(key, self._peers.view.of_key(key), operation)
             yield from results.get_before_deadline()
         elif status.code != codes.TXN_IN_PROGRESS:
+            # mark: primary-unreachable
             code = codes.QUORUM_UNREACHABLE
         self._resolving.discard(key)
         self._strong.on_ended(key, code)
@@ -177,6 +180,7 @@ class IntentResolver:
             if isinstance(reply, m.ForwardReply):
                 return parse_reply(reply.answer)
             if reply is not EXPIRED:
+                # mark: participant-call-retried
                 refusals += not rpc.has_moved(reply)
                 yield from sleep(MOVED_S)
         return Result(NOT_APPLIED, code=codes.DEADLINE_EXCEEDED)
@@ -198,6 +202,7 @@ class IntentResolver:
     def _on_check_status(self, link: Link, check: m.CheckTxnStatus) -> None:
         is_late = self._clock.wall_ms() > check.deadline_ms
         if self.coordinating.get((check.series, check.sequence), 0) >= check.run and not (check.is_older or is_late):
+            # mark: status-check-finds-coordinator
             _send_result(link, check.number, Result(NOT_APPLIED, code=codes.TXN_IN_PROGRESS))
         else:
             self._take(link, check, CheckTxnStatus(check.run, check.deadline_ms))
@@ -214,6 +219,7 @@ class IntentResolver:
             raise m.MessageError("invalid row key in a transaction message")
         placement = view.of_key(key)
         if message.epoch != view.epoch or not placement.is_local:
+            # mark: transaction-step-from-other-epoch
             link.send(
                 m.Refused(
                     number,
@@ -224,6 +230,7 @@ class IntentResolver:
             return
         name = key[len(placement.prefix) :]
         if packed and view.fence.blocks(name):
+            # mark: prewrite-finds-store-fenced
             _send_result(link, number, Result(NOT_APPLIED, code=codes.QUORUM_UNREACHABLE))
             return
         try:

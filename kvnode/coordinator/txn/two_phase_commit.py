@@ -185,6 +185,7 @@ class Transactions:
         if sum([len(each) for each in txn.versions if len(each) > VERSION_BYTES]) > 2 * self._bytes_max:
             txn.versions = [body_version(each) for each in txn.versions]  # the values would not fit into the reply
         if step is Next.APPLIED and txn.lacks_versions:
+            # mark: commit-lacks-versions
             yield from self._resolve(rpc, work.keys[0], work.name, work.keys[1:], txn.versions, work.is_near)
             request.reply(_make_final_reply(request.number, txn, step))
             return
@@ -344,5 +345,6 @@ def _make_final_reply(number: int, txn: TxnStateMachine, step: Next) -> m.Messag
         return m.ConflictAt(number, position, result.body)
     # a prewrite's outcome is unknown, but no run can commit any more
     if step is Next.REFUSED and result.kind is UNKNOWN:
+        # mark: aborted-with-unknown-prewrite
         result = Result(NOT_APPLIED, code=codes.QUORUM_UNREACHABLE)
     return make_reply(number, result)

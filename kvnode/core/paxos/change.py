@@ -78,20 +78,26 @@ def apply(
     """
     key = WorkingState(ballot, base, now_ms)
     if key.is_locked:  # A locked key keeps its value: no fold and no expiry (R54).
+        # mark: entry-not-folded-under-lock
         entry = NO_ENTRY
     elif entry:
+        # mark: entry-folded
         _fold(key, base, entry)
     if key.content and not key.is_locked and 0 < expiry_ms(key.body) <= key.ballot_ms:
         if content_tag(key.content) in crdt.DELETES:
+            # mark: crdt-expired-in-round
             key.do(crdt.DELETES[content_tag(key.content)])
         else:
+            # mark: value-expired-in-round
             key.follow(TOMBSTONE, 0, key.ballot_ms)
     key.dedup_table.expire(key.ballot_ms)
     results = [_run(key, operation) for operation in operations]
     needs_accept = key.must_accept or key.changes > 0 or bool(entry)
     if is_settled and needs_accept and not (key.changes or entry):
         if not any(operation.part for operation in operations):
+            # mark: settled-tombstone-not-accepted-again
             return Change(base, [_unrecorded(*each) for each in zip(operations, results, strict=True)], False)
+        # mark: transaction-step-on-settled-tombstone
         key.body = b""  # Transaction state must be stored, so proceed as if the purge had finished.
     # The deduplication table needs a record to hold it. This tombstone is not a change (R7), so it supersedes nothing.
     if needs_accept and not key.body:
@@ -118,6 +124,7 @@ def _run(key: WorkingState, operation: Operation) -> Result:
         return operation.part.do(key, operation)
     if operation.is_read:
         if key.is_locked and not operation.identity:
+            # mark: read-finds-lock
             return LOCKED
         if operation.identity == ACCEPT_AGAIN or (operation.identity == ANCHOR and key.body and not key.content):
             key.must_accept = True  # Also for an absent key; otherwise an abandoned proposal would remain (R65).
@@ -130,6 +137,7 @@ def _run(key: WorkingState, operation: Operation) -> Result:
 def evict(key: WorkingState, version: Version) -> None:
     """Let the value with `version` expire now. Repeating this changes nothing, so it needs no deduplication (R131)."""
     if key.content and key.version == version and not key.is_locked:
+        # mark: value-evicted
         key.follow(TOMBSTONE, 0, key.ballot_ms)
 
 
@@ -142,8 +150,10 @@ def mutate(key: WorkingState, operation: Operation) -> Result:
             return Result(APPLIED, merged_version(key, op))
         return _with_expiry(key, result.payload) if result.kind == APPLIED and _keeps_expiry(operation) else result
     if key.dedup_table.is_acknowledged(operation.series, operation.sequence):
+        # mark: operation-already-completed
         return Result(UNKNOWN, code=codes.ALREADY_COMPLETED)
     if key.is_locked:
+        # mark: mutation-finds-lock
         return LOCKED
     if max(key.ballot_ms, key.now_ms) > operation.deadline_ms:
         return _reject_late(key, operation)
@@ -152,6 +162,7 @@ def mutate(key: WorkingState, operation: Operation) -> Result:
     if not key.dedup_table.make_room(
         operation.series, operation.first_incomplete, operation.created_at_ms, key.ballot_ms
     ):
+        # mark: deduplication-table-full
         # An earlier Accept for this operation may be in flight, so NOT_APPLIED is safe only once a record is chosen at
         # a higher ballot (R17, R21).
         key.must_accept = key.must_accept or not operation.is_first_try
@@ -164,8 +175,10 @@ def _repeat(key: WorkingState, known: Completed) -> Result:
 
     The round must then run its accept phase, because the record that holds the result may not be chosen yet (R18).
     """
+    # mark: retry-finds-result
     key.must_accept = True
     if known.result == dedup.REFUSED:
+        # mark: retry-finds-conflict
         return Result(CONFLICT, body=key.body)
     is_known = known.result in (dedup.APPLIED, dedup.ADDED)
     return Result(APPLIED, known.version if is_known else key.version)
@@ -178,14 +191,18 @@ def _reject_late(key: WorkingState, operation: Operation) -> Result:
     the outcome is UNKNOWN.
     """
     if operation.is_first_try:
+        # mark: first-attempt-late
         return Result(NOT_APPLIED, code=codes.DEADLINE_EXCEEDED, is_final=True)
     is_forgotten = key.dedup_table.may_have_forgotten(operation.created_at_ms, operation.deadline_ms, key.ballot_ms)
     if is_forgotten or key.ballot_ms >= operation.deadline_ms + dedup.KEEP_AFTER_DEADLINE_MS:
+        # mark: late-retry-outcome-expired
         return Result(UNKNOWN, code=codes.OUTCOME_EXPIRED)
     if key.ballot_ms <= operation.deadline_ms:
+        # mark: retry-late-by-local-clock
         # Late only by this node's clock. A node whose clock is behind could still run it at a higher ballot with the
         # same time.
         return Result(UNKNOWN, code=codes.IN_DOUBT)
+    # mark: late-retry-rejected
     key.must_accept = True
     return Result(NOT_APPLIED, code=codes.DEADLINE_EXCEEDED, is_final=True)
 
@@ -196,7 +213,9 @@ def _reject_evicted(operation: Operation) -> Result:
     The operation is within its deadline, but the deduplication table can no longer show whether it already ran.
     """
     if operation.is_first_try:
+        # mark: first-attempt-behind-eviction
         return Result(NOT_APPLIED, code=codes.OVERLOADED, is_final=True)
+    # mark: retry-outcome-evicted
     return Result(UNKNOWN, code=codes.OUTCOME_EVICTED)
 
 

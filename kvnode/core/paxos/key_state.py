@@ -76,6 +76,7 @@ class WorkingState:
     def follow(self, content: bytes, expires_at_ms: int, created_at_ms: int) -> None:
         """Replace the key's content under the successor of its version, which supersedes no other write (R109)."""
         if self.version.startswith(self.ballot):  # no eventual write can be based on this round yet
+            # mark: successor-within-round
             self.set(content, expires_at_ms, created_at_ms)
             return
         self.version = version_successor(self.version)

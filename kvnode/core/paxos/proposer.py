@@ -173,6 +173,7 @@ class Round:
             }
         entry, stale = entry_to_fold(reports, base, is_absent, self.ballot)
         if stale:
+            # mark: promise-has-newer-entry
             self.seen = max(self.seen, stale)
             return Next.RETRY
         outcome = change.apply(self.ballot, base, entry, self.operations, now_ms, is_settled=is_settled)
@@ -214,8 +215,10 @@ class Round:
             if entry_counts(candidate, base.version, False):
                 entry = combine_entries(base.body, entry, candidate)
             elif entry_is_above(candidate, base.version):
+                # mark: cached-promise-behind-entry
                 return Next.RETRY
         if 0 < base.expires_at_ms <= now_ms or (entry and 0 < expiry_ms(entry, ENTRY_BODY_AT) <= now_ms):
+            # mark: cached-promise-behind-expiry
             return Next.RETRY  # The cached ballot's time may be too old to apply the expiry (R63).
         # A locked key folds no overlay entry, so acceptors need not check for unseen ones.
         if not has_txn_state(base.dedup_table):
@@ -263,6 +266,7 @@ class Round:
 
     def on_nack(self, replica: int, promised: Ballot) -> Next:
         """Handle a rejection due to the greater ballot `promised`. Return RETRY once a quorum is impossible (R18)."""
+        # mark: round-preempted
         self.seen = max(self.seen, promised)
         return self.on_refused(replica)
 
@@ -289,6 +293,7 @@ class Round:
         """
         if not reached & ~self.refused:
             for operation in self._newly_proposed:
+                # mark: proposal-refused-by-all
                 operation.may_be_chosen = False
 
     def invariants(self) -> None:

@@ -123,8 +123,10 @@ class Register:
         """
         current = self.promise
         if ballot <= current:
+            # mark: prepare-below-promise
             return Verdict.NACK
         if ballot_ms(ballot) > physical_ms + max_offset_ms and ballot_timestamp(ballot) > ballot_timestamp(current) + 1:
+            # mark: prepare-skewed
             return Verdict.SKEW
         self.promised = ballot
         return Verdict.DONE
@@ -154,12 +156,16 @@ class Register:
         if ballot in (state.accepted_ballot, state.committed_ballot):
             return self._repeat(ballot, record)
         if ballot < self.promised or ballot <= state.committed_ballot:
+            # mark: accept-below-promise
             return Verdict.NACK
         if self.floor and ballot <= self.floor and self.is_absent:
+            # mark: accept-below-floor
             return Verdict.NACK
         if base and state.overlay and _is_unseen(state.overlay, record, base):
+            # mark: accept-misses-entry
             return Verdict.UNSEEN
         if next_ballot > horizon and ballot_timestamp(next_ballot) > ballot_timestamp(ballot) + 1:
+            # mark: accept-skewed
             return Verdict.SKEW
         self.promised = next_ballot
         self.latest = KeyState(
@@ -172,6 +178,7 @@ class Register:
         stored = state.accepted if ballot == state.accepted_ballot else state.committed
         if stored != record:
             raise ConflictingRecords(f"two records with one ballot {ballot.hex()}: {stored!r:.200} and {record!r:.200}")
+        # mark: accept-repeated
         return Verdict.REPEAT
 
     def commit(self, ballot: Ballot, record: Record) -> Verdict:
@@ -184,6 +191,7 @@ class Register:
         if ballot <= state.committed_ballot:
             return Verdict.REPEAT
         if self.floor and ballot <= self.floor and self.is_absent:
+            # mark: commit-below-floor
             return Verdict.FLOOR
         if ballot == state.accepted_ballot:
             if record is not NO_RECORD and record.body and record != state.accepted:
@@ -192,6 +200,7 @@ class Register:
                 )
             record = state.accepted
         elif not record.body:
+            # mark: commit-of-unknown-ballot
             return Verdict.UNKNOWN
         durable = self.durable
         self.latest = _committed(state, ballot, record)
@@ -210,8 +219,10 @@ class Register:
             entry = crdt.merge_overlay(state.committed.body, state.overlay, entry)
         version, stored = entry_version(entry), entry_version(state.overlay)
         if stored >= version:
+            # mark: entry-not-above-entry
             return Verdict.REPEAT if stored == version else Verdict.SUPERSEDED
         if not entry_visible(entry, state.committed.version, state.settled):
+            # mark: entry-below-record
             return Verdict.SUPERSEDED
         self.latest = KeyState(
             state.promised, state.accepted_ballot, state.accepted, state.committed_ballot, state.committed, entry,
@@ -230,6 +241,7 @@ class Register:
         if verdict is not Verdict.DONE:
             return verdict
         if self.latest.anchored_ms or self.latest.settled:
+            # mark: anchor-repeated
             return Verdict.REPEAT
         self.latest = self.latest._replace(anchored_ms=now_ms)
         return Verdict.DONE
@@ -244,8 +256,10 @@ class Register:
             return verdict
         state = self.latest
         if state.settled:
+            # mark: settle-repeated
             return Verdict.REPEAT
         if not state.anchored_ms or now_ms < state.anchored_ms + grace_ms:
+            # mark: settle-too-early
             return Verdict.TOO_EARLY
         self.latest = state._replace(settled=True, overlay=NO_ENTRY)  # Any remaining overlay entry is superseded.
         return Verdict.DONE
@@ -264,6 +278,7 @@ class Register:
         if verdict is not Verdict.DONE:
             return verdict
         if not self.latest.settled or self.latest.overlay:
+            # mark: remove-before-settle
             return Verdict.MISMATCH
         return self._raise_floor(ballot, horizon)
 
@@ -273,12 +288,14 @@ class Register:
         The floor acts as the promise of all absent keys in the partition.
         """
         if not self.is_absent or self.latest.overlay or self.pins:
+            # mark: promise-row-in-use
             return Verdict.MISMATCH
         return self._raise_floor(NO_BALLOT, horizon)
 
     def _raise_floor(self, ballot: Ballot, horizon: Ballot) -> Verdict:
         floor = max(self.floor, self.promised, ballot)
         if floor > horizon:
+            # mark: floor-beyond-horizon
             return Verdict.TOO_EARLY
         self.floor = floor
         self.latest = EMPTY_KEY_STATE
@@ -294,6 +311,7 @@ class Register:
         """
         state = self.latest
         if self.is_absent and self.floor >= ballot:
+            # mark: purge-step-after-removal
             return Verdict.GONE
         committed = state.committed
         if (
@@ -302,9 +320,11 @@ class Register:
             or committed.dedup_table
             or not committed.is_tombstone
         ):
+            # mark: purge-step-finds-other-record
             return Verdict.MISMATCH
         overlay, version = state.overlay, committed.version
         if overlay and (entry_counts(overlay, version, state.settled) or entry_is_above(overlay, version)):
+            # mark: purge-step-finds-entry
             return Verdict.MISMATCH
         return Verdict.DONE
 
@@ -331,6 +351,7 @@ class Register:
         if not self.pins:
             self.durable = self.latest
         elif state.committed_ballot < self.durable.committed_ballot and not self.durable.settled:
+            # mark: commit-overtakes-row-write
             self.durable = _committed(state, self.durable.committed_ballot, self.durable.committed)
         else:
             self.durable = state

@@ -85,6 +85,7 @@ class TxnStateMachine:
         The result is ignored unless `run` is the transaction's current run (try).
         """
         if run != self.run or not self._is_prewriting:
+            # mark: prewrite-result-outdated
             return Next.WAIT
         if result.kind is not APPLIED:
             return self._on_refusal(position, result)
@@ -100,14 +101,18 @@ class TxnStateMachine:
         if result.kind is APPLIED:
             return self._on_applied(result)
         if result.kind is CONFLICT:  # The conflict is recorded, so no run can ever commit.
+            # mark: primary-conflicts
             self.failure, self.refused_up_to = (0, result), RUN_MAX
             return Next.REFUSED
         if result.kind is not UNKNOWN:
+            # mark: primary-refuses-commit
             return self._on_refusal(0, result)
         self._is_sure, self._is_in_doubt = False, True
         self.failure = (0, result)
         if result.code != codes.IN_DOUBT:
+            # mark: commit-outcome-unknown
             return Next.UNKNOWN
+        # mark: commit-in-doubt
         self.failure, self.run_to_fence = None, self.run
         return Next.CHECK_STATUS
 
@@ -117,11 +122,13 @@ class TxnStateMachine:
             return self._on_applied(result)
         # It may have committed, but the outcome is no longer on record (R24).
         if result.kind is FENCED and not result.is_final:
+            # mark: transaction-outcome-expired
             self.failure = (0, Result(UNKNOWN, code=codes.OUTCOME_EXPIRED))
             return Next.UNKNOWN
         if result.kind is not FENCED:
             if self.failure is None or self._is_in_doubt or self.failure[1].kind is not NOT_APPLIED:
                 self.failure = (0, Result(UNKNOWN, code=codes.IN_DOUBT))
+            # mark: status-check-fails
             return Next.UNKNOWN  # A NOT_APPLIED failure covers only this attempt; others may have taken effect.
         self.refused_up_to = result.run
         return self._restart(result.run) if self.failure is None else Next.REFUSED
@@ -138,6 +145,7 @@ class TxnStateMachine:
         if self._is_sure:
             self.refused_up_to = last_run(self._attempt)
             return Next.REFUSED
+        # mark: refusal-needs-status-check
         # A later retry must get the same conflict.
         self.run_to_fence = RUN_MAX if result.kind is CONFLICT else self.run
         return Next.CHECK_STATUS
@@ -150,8 +158,10 @@ class TxnStateMachine:
         """
         run = 1 + (self.run if fence == RUN_MAX else max(self.run, fence))
         if run > last_run(self._attempt):
+            # mark: transaction-taken-over
             self.failure = (0, Result(UNKNOWN, code=codes.IN_DOUBT))
             return Next.UNKNOWN
+        # mark: transaction-restarts
         self.run, self._is_prewriting = run, True
         self._ready.clear()
         return Next.PREWRITE

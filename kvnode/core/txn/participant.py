@@ -76,13 +76,16 @@ class Prewrite(ValueObject):
         table, intent = key.dedup_table, key.dedup_table.intent
         known = table.find(*operation.name)
         if known is not None:
+            # mark: prewrite-after-resolution
             key.must_accept = True
             return Result(APPLIED, _written_version(known))
         if intent is not None and intent.name == operation.name:
             return self._renew(key, operation, intent)
         if key.is_locked:
+            # mark: prewrite-finds-lock
             return LOCKED
         if code := _rejection_code(key, operation):
+            # mark: prewrite-rejected
             return Result(NOT_APPLIED, code=code)
         before, changes = key.body, key.changes
         outcome, _ = key.edit(operation.steps, operation.created_at_ms)
@@ -106,6 +109,7 @@ class Prewrite(ValueObject):
         if intent.digest != self.digest:
             return Result(NOT_APPLIED, code=codes.OPERATION_ID_REUSED)
         if self.run > intent.run:
+            # mark: intent-renewed
             key.dedup_table.intent = intent._replace(run=self.run)
         key.must_accept = True
         return _ready(key, operation, intent.body)
@@ -165,12 +169,15 @@ class CommitPrimary(ValueObject):
         table, name = key.dedup_table, operation.name
         known = table.find(*name)
         if known is None and name in table.commit_records:
+            # mark: commit-record-outlives-result
             key.must_accept = True
             return Result(APPLIED)
         if known is not None and known.result == dedup.FENCED:
             if self.run <= known.run:
+                # mark: commit-fenced
                 key.must_accept = True
                 return Result(FENCED, run=known.run)
+            # mark: commit-above-fence
             known = None
         if (
             known is None
@@ -222,10 +229,13 @@ class CheckTxnStatus(ValueObject):
         # Even if nothing is recorded: a commit accepted by one replica could otherwise be chosen later.
         key.must_accept = True
         if has_committed(table, name):
+            # mark: status-check-finds-commit
             return Result(APPLIED, _written_version(known))
         if known is None and self._is_forgotten(key, operation):
+            # mark: status-check-finds-no-outcome
             return Result(FENCED, run=RUN_MAX)
         if known is not None and known.result == dedup.REFUSED:
+            # mark: status-check-finds-conflict
             return Result(FENCED, run=RUN_MAX, is_final=True)
         run = max(self.run, known.run if known is not None else 0)
         times = operation.created_at_ms, self.deadline_ms
@@ -235,6 +245,7 @@ class CheckTxnStatus(ValueObject):
         if known is None:
             table.make_room(b"", 0, operation.created_at_ms, key.ballot_ms)
         table.record(operation.series, 0, operation.sequence, refused)
+        # mark: status-check-fences
         return Result(FENCED, run=run, is_final=True)
 
     def _is_forgotten(self, key: WorkingState, operation: Operation) -> bool:
@@ -270,6 +281,7 @@ class ResolveIntent(ValueObject):
         table, intent = key.dedup_table, key.dedup_table.intent
         key.must_accept = True
         if intent is None or intent.name != operation.name:
+            # mark: intent-already-resolved
             return Result(APPLIED, _written_version(table.find(*operation.name)))
         if self.is_applied:
             outcome = dedup.APPLIED if intent.body else dedup.UNCHANGED
@@ -279,6 +291,7 @@ class ResolveIntent(ValueObject):
             done = dedup.completed(outcome, intent.issued_ms, intent.deadline_ms, version)
             table.record(intent.series, intent.first_incomplete, intent.sequence, done)
         elif intent.run > self.run:
+            # mark: abort-spares-later-intent
             return Result(APPLIED)
         table.intent = None
         return Result(APPLIED, body_version(intent.body) if self.is_applied else NO_VERSION)

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 
+from scripts.harness.simulator.marks import counting
 from scripts.harness.simulator.mutants.registry import BY_NAME
 from scripts.harness.simulator.patching import Patcher
 from scripts.harness.simulator.run import EXCEPTION, Problem, Verdict, run
@@ -40,6 +41,8 @@ class Outcome:
     """The counts of `batch_counts`."""
     write_results: dict[str, int] = field(default_factory=dict)
     """The results of the acknowledged writes of `promise_check`."""
+    marks: dict[str, int] = field(default_factory=dict)
+    """How often the run reached each coverage mark that it reached at all."""
 
     @property
     def is_mutant_caught(self) -> bool:
@@ -74,7 +77,8 @@ def run_with_mutant(scenario: Scenario, mutant: str = "") -> Verdict:
 def run_seed(seed: int, mutant: str = "") -> Outcome:
     """Generate the scenario for `seed`, run it, and return the summary."""
     started_s = time.perf_counter()
-    verdict = run_with_mutant(draw(seed, get_bias(mutant)), mutant)
+    with counting() as marks:
+        verdict = run_with_mutant(draw(seed, get_bias(mutant)), mutant)
     return Outcome(
         seed,
         verdict.problem,
@@ -87,6 +91,7 @@ def run_seed(seed: int, mutant: str = "") -> Outcome:
         verdict.unjudged,
         batches=verdict.batches,
         write_results=verdict.write_results,
+        marks=dict(marks),
     )
 
 

@@ -232,7 +232,14 @@ def test_a_request_fails_immediately_if_no_replica_is_up() -> None:
     assert (call.code, call.outcome) == ("quorum-unreachable", "not applied")
 
 
-@pytest.mark.parametrize("kind", ["put", "write", "get"])
+@pytest.mark.parametrize(
+    "kind",
+    [
+        pytest.param("put", marks=pytest.mark.reaches("forwarded-write-unanswered")),
+        "write",
+        pytest.param("get", marks=pytest.mark.reaches("forwarded-read-unanswered")),
+    ],
+)
 def test_a_link_lost_after_forwarding_makes_a_write_unknown_but_not_a_read(kind: str) -> None:
     world, outside, owners = outsider()
     catch(world, m.ForwardReply)
@@ -393,6 +400,7 @@ def test_a_node_that_is_not_serving_rejects_requests() -> None:
     assert put(world, b"v", a).kind is m.Applied
 
 
+@pytest.mark.reaches("recovery-outlasts-request", "write-builds-on-entry")
 def test_no_request_stays_in_flight_after_partitions() -> None:
     world, a, b, c = trio()
     for number in range(30):

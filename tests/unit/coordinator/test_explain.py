@@ -111,6 +111,7 @@ def test_a_scan_never_returns_an_undecided_proposal() -> None:
         assert "fresh" not in scanned(world, at=1)
 
 
+@pytest.mark.reaches("read-repair-lacks-record")
 def test_a_scan_includes_a_key_stored_by_read_repair() -> None:
     world, a, _, c = trio()
     with isolated(world, c):

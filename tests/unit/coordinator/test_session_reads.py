@@ -51,7 +51,12 @@ def delete(world: World, at: int) -> None:
     [
         (lambda world, a: None, "it has no record of the key", None),
         (lambda world, a: write(world, b"eventual", a), "it has no record of the key", b"eventual"),
-        (lambda world, a: [put(world, b"1", a), settle(world), write(world, b"2", a)], "an eventual write", b"2"),
+        pytest.param(
+            lambda world, a: [put(world, b"1", a), settle(world), write(world, b"2", a)],
+            "an eventual write",
+            b"2",
+            marks=pytest.mark.reaches("session-read-finds-entry"),
+        ),
         (lambda world, a: [put(world, b"1", a, ttl_ms=100), settle(world, 0.5)], "has expired", None),
         (lambda world, a: [put(world, b"1", a), settle(world), delete(world, a)], "", None),
     ],
@@ -88,6 +93,7 @@ def test_a_session_that_deleted_an_already_deleted_key_does_not_read_the_old_val
     assert session_get(world, b, again.reply.version).value is None
 
 
+@pytest.mark.reaches("session-read-behind-session")
 def test_a_forged_session_version_only_causes_a_strong_read() -> None:
     world, a, _, _ = trio(old=b"v")
     for claimed in (b"\xff" * 44, b"\xff" * 1000, b"x"):

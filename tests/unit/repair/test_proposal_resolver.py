@@ -46,6 +46,7 @@ def test_abandoned_proposal_is_decided_without_a_read() -> None:
     assert proposals(world, a)["undecided"] == 0
 
 
+@pytest.mark.reaches("recovery-given-up")
 def test_proposal_counts_as_undecided_while_its_outcome_is_queried() -> None:
     world, a, b, c = trio(old=b"old")
     accepts = catch(world, m.Accept, source=c, target=a)

@@ -162,6 +162,7 @@ def test_primary_detects_a_missed_round_with_the_same_version(is_settled: bool) 
     assert absent_everywhere(world), "the tombstone was never purged"
 
 
+@pytest.mark.reaches("purge-step-after-removal", "purge-stops-at-remove")
 def test_competing_primaries_purge_safely() -> None:
     """Two nodes with different configurations can both start a purge."""
     world, a, b, c = purge_world()
@@ -179,6 +180,7 @@ def test_competing_primaries_purge_safely() -> None:
     put(world, b"again", a, create=True)
 
 
+@pytest.mark.reaches("purge-step-finds-other-record")
 def test_step_for_another_ballot_does_nothing() -> None:
     """A purge stops if another round has superseded its tombstone."""
     world, a, b, _c, caught = purge_world_at_step(m.Settle)
@@ -192,6 +194,7 @@ def test_step_for_another_ballot_does_nothing() -> None:
     assert [message.outcome for _, _, message in answers.messages] == [m.PURGE_OTHER] * 3
 
 
+@pytest.mark.reaches("remove-before-settle")
 def test_replica_does_not_settle_before_its_own_grace_period_ends() -> None:
     """R35: a coordinator whose clock jumped ahead sends the step too early, so each replica checks its own clock."""
     world, a, b, _c = purge_world()
@@ -232,6 +235,7 @@ def test_no_round_starts_while_a_replica_is_suspected() -> None:
     assert absent_everywhere(world)
 
 
+@pytest.mark.reaches("purge-postponed")
 def test_rewritten_key_is_no_longer_reported_as_blocked() -> None:
     """The key was blocked by a partitioned replica and is then rewritten. It is still tracked, but not as blocked."""
     world, a, _b, c = purge_world()
@@ -282,6 +286,7 @@ def test_purge_frees_space_on_a_full_disk(full: int, how: str) -> None:
     world.invariants()
 
 
+@pytest.mark.reaches("anchor-refused")
 def test_purge_stops_below_half_of_the_disk_reserve() -> None:
     world, a, b, c = purge_world()
     world.run(WINDOW_S + 20.0)
@@ -355,6 +360,7 @@ def test_purge_completes_across_restarts() -> None:
     assert absent_everywhere(world)
 
 
+@pytest.mark.reaches("promise-row-removed")
 def test_row_with_only_a_promise_is_replaced_by_the_floor() -> None:
     """R6: the row is removed, and the floor preserves its promise.
 
@@ -375,6 +381,7 @@ def test_row_with_only_a_promise_is_replaced_by_the_floor() -> None:
     assert world.register(a, "k").promise >= ballot
 
 
+@pytest.mark.reaches("purge-resumes-after-settle")
 def test_floor_is_never_raised_far_ahead_of_the_clock() -> None:
     """A promise from a fast clock would, as a floor, block all new keys in the partition."""
     world, a, b, c, caught = purge_world_at_step(m.Remove)
@@ -414,6 +421,7 @@ def test_read_repair_is_accepted_regardless_of_age() -> None:
     assert read_local(world, c) == b"old"
 
 
+@pytest.mark.reaches("accept-below-floor")
 def test_live_record_below_a_floor_is_accepted_again() -> None:
     """R12: a replica that missed a record and has a higher floor gets the record through a new round."""
     world, a, _b, c = purge_world(deleted=False, put_first=False)
@@ -506,7 +514,14 @@ def test_malformed_step_is_rejected(kind: type[m.PurgeStep], key: bytes, ballot:
 
 
 @pytest.mark.sampled(2)
-@pytest.mark.parametrize("kind", STEPS)
+@pytest.mark.parametrize(
+    "kind",
+    [
+        m.Anchor,
+        pytest.param(m.Settle, marks=pytest.mark.reaches("settle-refused")),
+        pytest.param(m.Remove, marks=pytest.mark.reaches("remove-refused")),
+    ],
+)
 def test_step_from_another_epoch_is_rejected(kind: type[m.PurgeStep]) -> None:
     """R40"""
     world, a, b, _c, caught = purge_world_at_step(m.Settle)

@@ -43,6 +43,7 @@ def begin(world: World, lost: type[m.Message]) -> tuple[Call, str, str]:
 
 
 @pytest.mark.parametrize(("lost", "expected"), [(m.ForwardReply, None), (m.ResolveIntent, b"1")])
+@pytest.mark.reaches("participant-call-retried")
 def test_replica_resolves_the_transaction_of_a_failed_coordinator(
     lost: type[m.Message], expected: bytes | None
 ) -> None:

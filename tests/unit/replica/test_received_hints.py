@@ -97,7 +97,10 @@ def test_an_outdated_hint_changes_nothing_and_is_acknowledged() -> None:
     assert world.register(a, "k").latest == before
 
 
-@pytest.mark.parametrize(("age_ms", "is_taken"), [(59_000, True), (61_000, False)])
+@pytest.mark.parametrize(
+    ("age_ms", "is_taken"),
+    [(59_000, True), pytest.param(61_000, False, marks=pytest.mark.reaches("entry-older-than-grace"))],
+)
 def test_an_entry_older_than_gc_grace_is_rejected(age_ms: int, *, is_taken: bool) -> None:
     """R37: the delete that superseded it may have been purged on this replica."""
     world = World(3, store=StoreConfig("default", replicas=3, gc_grace_s=60))
@@ -116,6 +119,7 @@ def test_an_entry_from_a_clock_far_ahead_is_stored_without_advancing_the_hlc() -
     assert timestamp_to_ms(world.hosts[a].node.hlc.last) <= world.now_ms(a)
 
 
+@pytest.mark.reaches("commit-below-floor", "hint-below-floor")
 def test_a_record_at_or_below_the_floor_is_deferred() -> None:
     """R12, R36."""
     world, a, _, _ = trio()

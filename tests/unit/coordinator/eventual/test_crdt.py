@@ -204,6 +204,7 @@ def test_a_no_op_is_acknowledged_once_w_replicas_have_the_current_value() -> Non
     assert values(world) == [[]] * 3
 
 
+@pytest.mark.reaches("merge-refused-locally")
 def test_an_operation_rejected_by_a_full_disk_is_not_sent_to_other_replicas() -> None:
     """R88: other replicas must not hold an operation that its coordinator lacks."""
     world = a_world()
@@ -245,6 +246,7 @@ def test_siblings_are_kept_until_a_put_has_read_them() -> None:
     assert values(world) == [[b"\0other", b"\0next"]] * 3
 
 
+@pytest.mark.reaches("merge-finds-expired-value", "crdt-expired-in-round")
 def test_an_expired_value_is_deleted_on_all_replicas_before_it_is_modified() -> None:
     """R63, R88."""
     world = a_world()
@@ -253,6 +255,7 @@ def test_an_expired_value_is_deleted_on_all_replicas_before_it_is_modified() -> 
     assert add(world, 1, 1) == 1
 
 
+@pytest.mark.reaches("purge-round-fails")
 def test_an_add_concurrent_with_an_expiry_still_expires() -> None:
     """R86: the add keeps the expiry time that it found."""
     world = a_world()
@@ -340,6 +343,7 @@ def test_forged_causal_contexts_stop_no_node() -> None:
 
 
 @pytest.mark.parametrize("was_away", [True, False])
+@pytest.mark.reaches("merge-waits-for-recovery")
 def test_a_removal_after_a_restart_covers_missed_and_uncommitted_elements(*, was_away: bool) -> None:
     """R65, R88."""
     world = a_world("set", commit_delay_s=5.0)

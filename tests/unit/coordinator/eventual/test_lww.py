@@ -62,6 +62,7 @@ def test_an_acknowledged_write_survives_a_crash_of_all_replicas() -> None:
     assert world.read("k", c) == b"v"
 
 
+@pytest.mark.reaches("write-outcome-unknown")
 def test_a_write_stored_on_fewer_than_w_replicas_is_unknown() -> None:
     """R21: a write stored on one replica spreads to the others, so it must not be reported as failed."""
     world, a, b, c = trio()
@@ -117,7 +118,10 @@ def test_a_read_reports_only_the_repairs_that_the_budget_allowed() -> None:
     assert read_local(world, c) is None
 
 
-@pytest.mark.parametrize("is_lost_late", [False, True])
+@pytest.mark.parametrize(
+    "is_lost_late",
+    [False, pytest.param(True, marks=pytest.mark.reaches("eventual-digests-too-few", "eventual-read-loses-quorum"))],
+)
 def test_a_read_with_too_few_replicas_fails_immediately(is_lost_late: bool) -> None:
     """One replica is down before the read; the other is lost before or during it."""
     world, a, b, c = trio()
@@ -232,6 +236,7 @@ def test_other_replicas_acknowledge_a_write_if_the_coordinators_disk_is_full() -
 
 
 @pytest.mark.parametrize("w", [1, 2, 3])
+@pytest.mark.reaches("write-refused-by-all")
 def test_a_write_is_not_applied_if_all_disks_are_full(w: int) -> None:
     """R21, R68: a coordinator with a full disk waits for the other replicas, so the outcome is definite."""
     world, a, b, c = trio()
@@ -261,6 +266,7 @@ def stamp_with(world: World, base_ballot: bytes) -> bytes:
     return b"\0" + base_ballot + (world.now_ms() << 16).to_bytes(8, "big") + bytes(8)
 
 
+@pytest.mark.reaches("timestamp-unconfirmed")
 def test_a_forged_timestamp_is_rejected_before_anything_is_sent() -> None:
     """R7: as the base of an entry, it would outrank every future ballot."""
     world, a, b, _ = trio()
@@ -292,6 +298,7 @@ def test_a_replica_that_missed_the_base_of_a_timestamp_still_accepts_it(value: b
     assert world.read("k", b) == value
 
 
+@pytest.mark.reaches("write-expires-before-commit")
 def test_a_write_waiting_for_an_undecided_proposal_fails_at_its_deadline() -> None:
     """R7: the wait for an undecided proposal does not outlast the request."""
     world, a, _, _ = trio()

@@ -59,6 +59,7 @@ def test_a_batch_of_small_writes_is_never_a_large_message() -> None:
     assert max(len(pack(message)) for *_, message in sent) < LARGE_BYTES
 
 
+@pytest.mark.reaches("expired-batch-split")
 def test_a_short_timeout_does_not_fail_the_rest_of_its_batch() -> None:
     world = World(3)
     with world.silenced(1, 2):
@@ -92,6 +93,7 @@ def test_a_batch_is_not_applied_only_if_every_replica_rejects_it(full: tuple[int
     assert [call.outcome for call in burst(world, 0, [5000] * 3, w=2)] == [outcome] * 3
 
 
+@pytest.mark.reaches("failed-batch-split")
 def test_a_lost_batch_stays_unknown_although_its_writes_are_then_rejected() -> None:
     """R21."""
     world = World(3)
@@ -129,6 +131,7 @@ def test_a_quorum_read_of_silent_replicas_fails_at_its_deadline() -> None:
 
 
 @pytest.mark.parametrize("strong", [False, True])
+@pytest.mark.reaches("write-acknowledged-before-local-sync", "unsynced-read-relayed")
 def test_a_coordinator_with_a_hanging_disk_shows_the_write_that_it_acknowledged(strong: bool) -> None:
     world, a, _, _ = trio(old=b"old")
     acknowledged_by_stand_ins(world, a)
@@ -145,6 +148,7 @@ def test_reads_are_local_again_once_the_disk_has_caught_up() -> None:
     assert not forwarded
 
 
+@pytest.mark.reaches("unsynced-read-expires", "unsynced-read-waits-for-disk")
 def test_a_read_waits_for_the_disk_if_no_stand_in_is_reachable() -> None:
     world, a, b, c = trio(old=b"old")
     acknowledged_by_stand_ins(world, a)
@@ -158,7 +162,11 @@ def test_a_read_waits_for_the_disk_if_no_stand_in_is_reachable() -> None:
     assert long.value == b"new"
 
 
-@pytest.mark.parametrize(("is_cut_off", "value"), [(False, b"new"), (True, b"old")])
+@pytest.mark.parametrize(
+    ("is_cut_off", "value"),
+    [(False, b"new"), pytest.param(True, b"old", marks=pytest.mark.reaches("unsynced-read-falls-back"))],
+)
+@pytest.mark.reaches("acknowledged-write-missing-locally")
 def test_a_write_that_the_hanging_disk_rejected_is_read_elsewhere_if_possible(is_cut_off: bool, value: bytes) -> None:
     world, a, b, c = trio(old=b"old")
     catch(world, m.Hints)
@@ -186,7 +194,7 @@ def test_no_replica_stands_in_while_all_disks_are_slow() -> None:
     assert [host.node.hints.queues.total for host in world.hosts] == [0, 0, 0]
 
 
-@pytest.mark.parametrize("is_backlog_full", [False, True])
+@pytest.mark.parametrize("is_backlog_full", [False, pytest.param(True, marks=pytest.mark.reaches("merge-forwarded"))])
 def test_a_counter_add_is_applied_once_while_its_coordinator_has_a_hanging_disk(is_backlog_full: bool) -> None:
     """R88."""
     world = World(3, merging=("counter",))
@@ -204,6 +212,18 @@ def test_a_counter_add_is_applied_once_while_its_coordinator_has_a_hanging_disk(
     assert item.value == 3
     traffic = [host.node.view.traffic["counter"] for host in world.hosts]
     assert (sum(each.requests for each in traffic), sum(each.hits for each in traffic)) == (4, 1), "R134"
+
+
+@pytest.mark.reaches("forwarded-merge-unanswered")
+def test_a_forwarded_counter_add_is_unknown_and_not_repeated_if_its_reply_is_lost() -> None:
+    """R88."""
+    world = World(3, merging=("counter",))
+    acknowledged_by_stand_ins(world, 0)
+    world.hosts[0].engine.groups.backlog_bytes += BACKLOG_BYTES_MAX
+    replies = catch(world, m.ForwardReply)
+    add = world.request(0, m.Merge, name_of("k", "counter"), 1, 500, m.ADD, b"\x011", 0, b"")
+    world.run(1.0)
+    assert (add.outcome, len(replies.messages)) == ("unknown", 1)
 
 
 @pytest.mark.patches

@@ -121,6 +121,7 @@ def test_a_continuously_written_key_is_checked_once_per_iteration(monkeypatch: p
     assert 0 < checks <= 100
 
 
+@pytest.mark.reaches("request-at-former-replica")
 def test_a_key_can_be_watched_only_at_a_replica() -> None:
     world = World(5)
     outside = next(index for index in range(5) if index not in world.owners("k"))

@@ -215,6 +215,7 @@ def test_a_replica_whose_disk_was_full_later_receives_the_rejected_write() -> No
     assert pending(world, a) == 0
 
 
+@pytest.mark.reaches("hint-waits-for-sync", "hint-waits-for-proposal")
 def test_a_hint_never_carries_a_proposal() -> None:
     """R13: the hint waits until its node has resolved the proposal, and then carries the committed record."""
     world, a, b, c = trio()
@@ -428,6 +429,7 @@ def test_a_batch_is_also_limited_by_its_size_in_bytes() -> None:
     assert [len(message.fields) for _, _, message in held.messages] == [2 * m.RECORD_FIELDS]
 
 
+@pytest.mark.reaches("hint-deferred")
 def test_a_deferred_hint_is_resent_shortly_afterwards() -> None:
     """The other hints of its batch count as delivered."""
     world, a, c = with_pending(3)
@@ -513,6 +515,7 @@ def test_writes_lost_with_a_link_become_hints_despite_an_immediate_reconnect() -
     assert read_local(world, c) == b"v"
 
 
+@pytest.mark.reaches("recovery-finds-newer-data")
 def test_after_hints_expired_a_restarted_node_recovers_keys_until_anti_entropy_ran() -> None:
     """R65."""
     world = World(3, limits=Limits(hint_age_s=60))

@@ -69,6 +69,7 @@ def test_an_unknown_ballot_is_repaired_with_the_latest_record() -> None:
     assert world.register(c, "k").latest.committed.content == b"\0002"
 
 
+@pytest.mark.reaches("unknown-ballot-hinted")
 def test_a_repair_becomes_a_hint_while_the_repair_budget_is_spent() -> None:
     world, a, _, c = trio()
     lost, records = catch(world, m.Accept, target=c), catch(world, m.Commit)

@@ -196,7 +196,10 @@ def test_an_expired_value_is_deleted_by_a_round() -> None:
     assert world.register(b, "k").latest.committed.is_tombstone
 
 
-@pytest.mark.parametrize("is_lost_late", [False, True])
+@pytest.mark.parametrize(
+    "is_lost_late",
+    [False, pytest.param(True, marks=pytest.mark.reaches("quorum-read-loses-replica", "quorum-read-loses-quorum"))],
+)
 def test_a_read_without_a_connected_quorum_fails_immediately(is_lost_late: bool) -> None:
     world, a, b, c = trio(old=b"v")
     world.cut(a, c)
@@ -241,6 +244,7 @@ def test_every_quorum_configuration_reads_its_writes(nodes: int, replicas: int, 
 
 
 @pytest.mark.parametrize("full", ["none", "coordinator", "holder"])
+@pytest.mark.reaches("quorum-read-fetches-record")
 def test_a_lagging_coordinator_fetches_the_record_promptly_with_a_replica_down(full: str) -> None:
     """An unreachable replica does not count as a rejection, and a full disk does not block reads (R68)."""
     world = World(3, limits=Limits(hint_bytes_max=0))

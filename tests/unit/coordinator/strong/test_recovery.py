@@ -40,6 +40,7 @@ def test_a_value_that_was_readable_is_still_readable_after_a_crash(count: int) -
     assert [read_local(world, index) for index in owners] == [b"v"] * 3
 
 
+@pytest.mark.reaches("read-waits-for-recovery")
 def test_a_quorum_read_waits_for_the_recovery_of_the_other_replicas() -> None:
     world, a, b, c = trio()
     with isolated(world, c):
@@ -136,6 +137,7 @@ def test_a_scan_after_a_crash_returns_the_same_keys_and_values() -> None:
         assert {body_content(body) for _, body in page.rows} == {b"\0v"}
 
 
+@pytest.mark.reaches("recovery-without-quorum")
 def test_an_undecided_proposal_is_not_served_without_a_quorum() -> None:
     """No dirty reads: without a quorum, the restarted node serves the value that it knows to be chosen."""
     world, a, b, c = trio()
@@ -150,6 +152,7 @@ def test_an_undecided_proposal_is_not_served_without_a_quorum() -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
+@pytest.mark.reaches("recovery-runs-round")
 def test_an_undecided_proposal_is_decided_before_it_is_read_or_overwritten(seed: int) -> None:
     """Otherwise it could be chosen later, and undo a write that was acknowledged meanwhile."""
     world, a, b, c = trio(seed)
@@ -203,6 +206,7 @@ def test_recovery_works_with_any_quorum_sizes(n: int, q1: int, q2: int) -> None:
     assert [read_local(world, index) for index in owners] == [b"v"] * n
 
 
+@pytest.mark.reaches("fetched-record-only-accepted")
 def test_a_restarted_node_immediately_serves_writes_that_it_missed() -> None:
     """Until its hints have been delivered, it queries the other replicas for each key."""
     world, a, b, _c = trio()

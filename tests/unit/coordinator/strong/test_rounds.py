@@ -118,6 +118,7 @@ def test_with_a_silent_majority_a_write_is_unknown_only_if_an_accept_was_sent(
     ("last", "kind", "refusal"),
     [(0, m.Accepted, ("outcome-unknown", "unknown")), (1, m.BatchReply, ("quorum-unreachable", "not applied"))],
 )
+@pytest.mark.reaches("round-loses-quorum")
 def test_a_write_fails_immediately_when_the_other_replicas_are_lost(
     last: int, kind: type[m.Message], refusal: tuple[str, str]
 ) -> None:
@@ -135,6 +136,7 @@ def test_a_write_fails_immediately_when_the_other_replicas_are_lost(
 
 
 @pytest.mark.parametrize(("comes", "outcome"), [(True, "not applied"), (False, "unknown")])
+@pytest.mark.reaches("recovery-digests-prove-nothing")
 def test_a_late_rejection_still_proves_that_a_write_was_not_applied(comes: bool, outcome: str) -> None:
     """R21: the round fails with the second rejection, and the third proves that it had no effect."""
     world, a, b, c = trio(old=b"old")
@@ -176,6 +178,7 @@ def test_full_disks_on_a_majority_reject_a_write_immediately() -> None:
 
 
 @pytest.mark.parametrize("full", [2, 3])
+@pytest.mark.reaches("round-awaits-last-refusal")
 def test_an_accept_rejected_by_full_disks_is_not_applied_only_if_all_reject_it(full: int) -> None:
     """R21, R68: the cached promise skips the Prepare, so the Accept itself is rejected.
 
@@ -196,6 +199,7 @@ def test_an_accept_rejected_by_full_disks_is_not_applied_only_if_all_reject_it(f
     assert world.read("k", a) == b"newer"
 
 
+@pytest.mark.reaches("round-returns-to-local-time")
 def test_a_clock_far_ahead_affects_only_its_own_coordinator() -> None:
     """R5: other coordinators meet its promise, outbid it once, are rejected for skew, and return to their own time."""
     world, a, b, c = trio()
@@ -226,6 +230,7 @@ def test_a_node_can_write_immediately_after_its_clock_is_corrected() -> None:
     assert world.read("k", b) == b"set back"
 
 
+@pytest.mark.reaches("late-retry-kept")
 def test_a_late_retry_learns_the_outcome_of_the_first_attempt() -> None:
     """R24: an operation never runs after its deadline.
 
@@ -258,6 +263,7 @@ def test_a_late_retry_of_an_operation_that_never_ran_is_finally_not_applied() ->
 
 
 @pytest.mark.parametrize("timeout_ms", [5000, 3_600_000])
+@pytest.mark.reaches("retry-outcome-evicted")
 def test_many_clients_with_one_write_each_cannot_block_a_key(timeout_ms: int) -> None:
     """R24: no write is rejected.
 
@@ -328,6 +334,7 @@ def test_many_operations_that_require_a_dead_replica_are_all_rejected(is_read: b
     assert {call.code for call in calls} == {"quorum-unreachable"}
 
 
+@pytest.mark.reaches("queued-operation-late")
 def test_a_clock_jump_does_not_poison_a_key_through_the_next_ballot_of_an_accept() -> None:
     """R5, R19: a promise an hour ahead would block the key's ballots for an hour, on every node."""
     world, a, b, _c = trio()
@@ -405,6 +412,7 @@ def test_a_first_attempt_after_its_deadline_is_finally_not_applied() -> None:
     assert world.read("k", a) is None
 
 
+@pytest.mark.reaches("round-times-out")
 def test_a_process_pause_does_not_inflate_the_average_round_time() -> None:
     """Otherwise later requests would be rejected for lack of time."""
     world, a, _, _ = trio()

@@ -76,6 +76,9 @@ def test_one_failed_check_aborts_the_transaction_and_reports_its_position(
     assert not txn_state(world)
 
 
+@pytest.mark.reaches(
+    "older-transaction-wounds", "primary-refuses-commit", "transaction-restarts", "commit-fenced", "commit-above-fence"
+)
 def test_two_conflicting_transactions_commit_one_after_the_other(world: World) -> None:
     """R54: the older one goes first, and the other restarts."""
     one, other = key_at(world, 0), key_at(world, 1)
@@ -85,6 +88,7 @@ def test_two_conflicting_transactions_commit_one_after_the_other(world: World) -
     assert world.read(one) == world.read(other)
 
 
+@pytest.mark.reaches("intent-renewed")
 def test_many_conflicting_transactions_all_commit(world: World) -> None:
     keys = [key_at(world, index, number) for index in range(3) for number in range(2)]
     calls = [
@@ -151,7 +155,7 @@ def test_a_strong_write_waits_for_the_transaction_that_locks_the_key(world: Worl
     assert world.read(secondary) == b"2"
 
 
-@pytest.mark.parametrize("r", [1, 2])
+@pytest.mark.parametrize("r", [1, pytest.param(2, marks=pytest.mark.reaches("eventual-read-finds-intent"))])
 def test_an_eventual_read_after_the_commit_sees_the_new_value(world: World, r: int) -> None:
     """R56: this holds although the secondary still has the intent."""
     primary, secondary = key_at(world, 0), key_at(world, 1)
@@ -166,6 +170,7 @@ def test_an_eventual_read_after_the_commit_sees_the_new_value(world: World, r: i
     assert [read.value for read in reads] == [b"1"] * 3
 
 
+@pytest.mark.reaches("session-read-finds-intent")
 def test_a_session_that_received_no_version_sees_the_new_value(world: World) -> None:
     """R49, R56: a client that retries a transaction may learn that it was applied without getting the versions."""
     primary, secondary = key_at(world, 0), key_at(world, 1)
@@ -192,6 +197,7 @@ def test_an_eventual_write_after_the_commit_is_not_superseded(world: World) -> N
     assert world.read(secondary) == b"later"
 
 
+@pytest.mark.reaches("intent-outlasts-grace")
 def test_an_intent_that_only_checks_a_key_does_not_block_reads(world: World) -> None:
     """R54: it blocks only writes."""
     primary, checked = key_at(world, 0), key_at(world, 1)
@@ -208,6 +214,7 @@ def test_an_intent_that_only_checks_a_key_does_not_block_reads(world: World) -> 
     assert other.kind is m.Applied
 
 
+@pytest.mark.reaches("prewrite-after-resolution")
 def test_a_retried_transaction_returns_the_same_versions(world: World) -> None:
     """R55."""
     fields = {"sequence": 77, "issued_at_ms": world.now_ms()}
@@ -220,6 +227,7 @@ def test_a_retried_transaction_returns_the_same_versions(world: World) -> None:
     assert not txn_state(world)
 
 
+@pytest.mark.reaches("abort-spares-later-intent")
 def test_a_slow_transaction_commits_although_waiters_query_another_node(world: World) -> None:
     """R54: the round-trip time is 100 ms, and the coordinator is not the primary key's first replica."""
     _, *secondaries = keys = key_at(world, 0), key_at(world, 1), key_at(world, 2)
@@ -277,7 +285,14 @@ def test_a_crdt_in_a_transaction_keeps_concurrent_operations() -> None:
     assert [item_from_body("k", each.reply.body).value for each in expected] == [5, 7]  # type: ignore[union-attr]
 
 
-@pytest.mark.parametrize("attempt", [1, 2])
+@pytest.mark.parametrize(
+    "attempt",
+    [
+        pytest.param(1, marks=pytest.mark.reaches("queued-prewrite-fenced")),
+        pytest.param(2, marks=pytest.mark.reaches("prewrite-behind-later-run", "transaction-taken-over")),
+    ],
+)
+@pytest.mark.reaches("status-check-finds-coordinator")
 def test_two_coordinators_of_one_transaction_do_not_livelock(world: World, attempt: int) -> None:
     """R53, R54: each run fences the other coordinator's waiting run, which then restarts."""
     primary, secondary = key_at(world, 0), key_at(world, 1)
@@ -347,7 +362,7 @@ def test_an_excessive_attempt_number_is_rejected_before_anything_is_sent(world: 
     assert call.code == "invalid-request"
 
 
-@pytest.mark.parametrize("attempt", [1, 2])
+@pytest.mark.parametrize("attempt", [1, pytest.param(2, marks=pytest.mark.reaches("status-check-fails"))])
 def test_an_isolated_coordinator_reports_that_nothing_was_applied(world: World, attempt: int) -> None:
     """R55: the rejection covers only this attempt."""
     world.crash(1)
@@ -357,6 +372,7 @@ def test_an_isolated_coordinator_reports_that_nothing_was_applied(world: World, 
     assert call.refusal == ("quorum-unreachable", "not applied", 0)
 
 
+@pytest.mark.reaches("eventual-operation-waits-for-intent")
 def test_an_eventual_read_sees_the_new_value_while_the_intent_is_being_resolved(world: World) -> None:
     """R56: the accepted record no longer has the intent, but the committed record that reads use still does."""
     primary, secondary = key_at(world, 0), key_at(world, 1)

@@ -143,6 +143,7 @@ def test_a_successor_is_no_version_that_its_writer_issues_after_a_restart() -> N
     assert version_successor(written) > version_eventual(at, 99, writer_id(node_id, 0xFFFF) | 0xFF)
 
 
+@pytest.mark.reaches("successor-within-round")
 def test_a_touch_between_two_puts_of_one_round_keeps_the_versions_rising() -> None:
     """R7, R109."""
     touch = Edit(CHECK_NONE, NO_VERSION, b"", MS + 9000, keeps_content=True)
@@ -305,6 +306,7 @@ def test_a_retry_past_its_deadline_still_gets_its_recorded_outcome() -> None:
     assert change.results[0].kind == APPLIED
 
 
+@pytest.mark.reaches("operation-already-completed")
 def test_an_operation_below_the_first_incomplete_sequence_is_never_run() -> None:
     """R23: the client has already received its result."""
     base = remembered((5, 5, completed(dedup.APPLIED, MS, MS + 5000, version(3))))
@@ -326,6 +328,7 @@ def test_two_attempts_in_one_batch_have_one_effect() -> None:
 
 
 @pytest.mark.parametrize(("now_ms", "at_ms"), [(MS + 101, MS), (MS, MS + 101)])
+@pytest.mark.reaches("first-attempt-late")
 def test_a_first_try_that_is_late_by_ballot_or_clock_is_rejected_without_an_accept(now_ms: int, at_ms: int) -> None:
     """R24."""
     change = run(operation(put(), deadline_ms=MS + 100), now_ms=now_ms, at_ms=at_ms)
@@ -341,6 +344,7 @@ def test_an_operation_runs_until_its_deadline() -> None:
 
 
 @pytest.mark.parametrize("was_proposed", [True, False])
+@pytest.mark.reaches("late-retry-rejected")
 def test_a_late_retry_is_finally_rejected_by_an_identity_round(was_proposed: bool) -> None:
     """R24: once that ballot is chosen, no round can run the operation any more."""
     made = operation(put(), attempt=1 if was_proposed else 2, deadline_ms=MS + 100)
@@ -352,6 +356,7 @@ def test_a_late_retry_is_finally_rejected_by_an_identity_round(was_proposed: boo
 
 
 @pytest.mark.parametrize("was_proposed", [True, False])
+@pytest.mark.reaches("retry-late-by-local-clock")
 def test_a_retry_that_is_late_only_by_the_local_clock_stays_in_doubt(was_proposed: bool) -> None:
     """R24: a node whose clock is behind can still run an earlier attempt, so "not applied" would be wrong.
 
@@ -416,7 +421,11 @@ def test_a_full_dedup_table_evicts_the_earliest_outcomes() -> None:
 
 @pytest.mark.parametrize(
     ("attempt", "kind", "code"),
-    [(1, NOT_APPLIED, "overloaded"), (2, UNKNOWN, "crowded out"), (3, UNKNOWN, "crowded out")],
+    [
+        pytest.param(1, NOT_APPLIED, "overloaded", marks=pytest.mark.reaches("first-attempt-behind-eviction")),
+        (2, UNKNOWN, "crowded out"),
+        (3, UNKNOWN, "crowded out"),
+    ],
 )
 def test_an_evicted_operation_is_never_rerun_and_its_retry_is_unknown(attempt: int, kind: str, code: str) -> None:
     """R21, R24: for a first attempt, "not applied" covers only that attempt."""
@@ -432,6 +441,7 @@ def test_an_evicted_operation_is_never_rerun_and_its_retry_is_unknown(attempt: i
     )
 
 
+@pytest.mark.reaches("deduplication-table-full")
 def test_a_table_full_of_recent_outcomes_rejects_new_operations_as_overloaded() -> None:
     """R24: evicting them would also reject queued operations. A first try was never proposed, so it needs no accept."""
     change = run(operation(put()), base=filled(dedup.ENTRIES_MAX, issued_ms=MS - 400))

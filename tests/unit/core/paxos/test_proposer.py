@@ -128,6 +128,7 @@ def test_an_entry_that_had_not_seen_the_base_is_superseded(late: Entry) -> None:
     assert round_.results[0].body == record(3).body
 
 
+@pytest.mark.reaches("promise-has-newer-entry")
 def test_an_entry_based_on_a_missed_change_proves_the_round_stale() -> None:
     """R15: the proposer retries above that change's ballot."""
     round_ = make_round(operation(put()), number=2)
@@ -430,6 +431,7 @@ def test_a_cached_round_ignores_entries_that_had_not_seen_its_base(late: Entry) 
 @pytest.mark.parametrize(
     ("local", "acks"), [(entry(5, 1), NO_ENTRY), (NO_ENTRY, entry(5, 1)), (entry(3, 1), entry(5, 1))]
 )
+@pytest.mark.reaches("cached-promise-behind-entry")
 def test_a_cached_promise_is_not_used_if_an_entry_is_based_on_a_later_change(local: Entry, acks: Entry) -> None:
     """R15, R19."""
     round_ = make_round(operation(put()))

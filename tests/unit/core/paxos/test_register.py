@@ -90,6 +90,7 @@ def test_the_floor_does_not_apply_to_an_existing_key() -> None:
     assert commit(register(key_state(accepted=4), floor=5), 4) is Verdict.DONE
 
 
+@pytest.mark.reaches("prepare-skewed")
 def test_a_prepare_from_a_clock_too_far_ahead_is_rejected_and_changes_nothing() -> None:
     """R5: this bounds how far a wrong clock can raise the promise."""
     acceptor = register(promised=3)
@@ -154,6 +155,7 @@ def test_a_different_record_at_the_same_ballot_violates_an_invariant(state: KeyS
 
 
 @pytest.mark.parametrize("state", [key_state(accepted=4), key_state(committed=4), key_state(6, 4)])
+@pytest.mark.reaches("accept-repeated")
 def test_a_repeated_accept_is_acknowledged_and_changes_nothing(state: KeyState) -> None:
     """R10: this holds even below a greater promise, because the record was accepted earlier."""
     acceptor = register(state, promised=9)
@@ -181,6 +183,7 @@ def test_an_accept_replaces_an_older_accepted_record() -> None:
 
 
 @pytest.mark.parametrize("late", [entry(3, 1), entry(4, 1)])
+@pytest.mark.reaches("accept-misses-entry")
 def test_an_accept_without_a_prepare_is_rejected_if_an_entry_is_later_than_its_base(late: Entry) -> None:
     """R10: otherwise consecutive strong writes could overwrite eventual writes that all N replicas hold."""
     acceptor = register(key_state(committed=3, overlay=late))
@@ -335,6 +338,7 @@ def test_a_commit_drops_exactly_the_entries_that_it_supersedes(held: object, sta
     assert acceptor.latest.overlay == acceptor.durable.overlay
 
 
+@pytest.mark.reaches("entry-below-record")
 def test_an_entry_flagged_absent_is_stored_over_a_settled_tombstone() -> None:
     """R8."""
     acceptor = register(key_state(committed=3, value=b"", settled=True))
@@ -514,3 +518,11 @@ def test_digests_agree_only_on_a_local_commit_and_the_same_greatest_ballot(other
     agrees = other in (key_state(accepted=3), key_state(committed=3))
     assert digests_agree(local, make_digest(other, NO_BALLOT)) is agrees
     assert not digests_agree(make_digest(other, NO_BALLOT), make_digest(key_state(committed=4), NO_BALLOT))
+
+
+@pytest.mark.reaches("accept-skewed")
+def test_an_accept_whose_next_ballot_is_beyond_the_horizon_changes_nothing() -> None:
+    """R5."""
+    acceptor, horizon = register(), ballot(0, ms=MS + 500)[:8]
+    assert acceptor.accept(ballot(1), record(1), b"", ballot(2, ms=MS + 3_600_000), horizon) is Verdict.SKEW
+    assert (acceptor.is_absent, acceptor.promise) == (True, b"")

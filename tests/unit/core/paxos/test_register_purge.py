@@ -29,6 +29,7 @@ def test_the_three_steps_leave_nothing_but_a_floor() -> None:
     assert acceptor.floor == acceptor.promise == ballot(9), "C11: the floor is not below the promise"
 
 
+@pytest.mark.reaches("anchor-repeated", "settle-repeated")
 def test_repeated_steps_are_acknowledged_and_keep_their_time() -> None:
     acceptor = register(ANCHORED)
     assert acceptor.anchor(ballot(5), MS + 500) is Verdict.REPEAT
@@ -39,6 +40,7 @@ def test_repeated_steps_are_acknowledged_and_keep_their_time() -> None:
 
 
 @pytest.mark.parametrize("elapsed_ms", [-10_000, 0, GRACE_MS - 1])
+@pytest.mark.reaches("settle-too-early")
 def test_a_tombstone_is_not_settled_before_the_grace_period_ends(elapsed_ms: int) -> None:
     acceptor = register(ANCHORED)
     assert acceptor.settle(ballot(5), MS + elapsed_ms, GRACE_MS) is Verdict.TOO_EARLY
@@ -82,6 +84,7 @@ def test_a_purge_step_leaves_any_other_state_unchanged(state: KeyState, settled:
     assert acceptor.latest == state
 
 
+@pytest.mark.reaches("purge-step-finds-entry")
 def test_an_entry_based_on_an_absent_key_prevents_removing_a_settled_tombstone() -> None:
     acceptor = register(SETTLED)
     assert acceptor.store(entry(0, 1)) is Verdict.DONE
@@ -97,6 +100,7 @@ def test_a_purge_step_reports_an_already_removed_key_as_gone(floor: int, verdict
     assert acceptor.remove(ballot(5), HORIZON) is verdict
 
 
+@pytest.mark.reaches("floor-beyond-horizon")
 def test_a_far_future_promise_does_not_become_a_floor() -> None:
     acceptor = register(SETTLED)
     acceptor.promised = ballot(9, ms=MS + 60_000)
@@ -223,6 +227,7 @@ def test_a_key_with_a_record_or_an_entry_keeps_its_row(state: KeyState) -> None:
     assert acceptor.latest == state
 
 
+@pytest.mark.reaches("promise-row-in-use")
 def test_a_promise_is_not_dropped_while_a_row_write_is_pending() -> None:
     acceptor = register(EMPTY_KEY_STATE._replace(promised=ballot(7)))
     acceptor.pins = 1

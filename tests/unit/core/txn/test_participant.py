@@ -26,12 +26,14 @@ def run(
     return change.apply(ballot(number, ms=ms), base, NO_ENTRY, [operation], ms)
 
 
+@pytest.mark.reaches("status-check-fences")
 def test_a_fence_expires_with_the_deadline_of_its_transaction() -> None:
     """R24: otherwise every primary's deduplication table would fill up, and its tombstone could never be purged."""
     fenced = run(NO_RECORD, CheckTxnStatus(first_run(1), DEADLINE_MS)).record
     assert DedupTable.decode(fenced.dedup_table).ends_ms == DEADLINE_MS + KEEP_AFTER_DEADLINE_MS
 
 
+@pytest.mark.reaches("status-check-finds-no-outcome")
 def test_a_commit_that_is_no_longer_on_record_is_not_reported_as_aborted() -> None:
     """R24, R55: a status check minutes later gets a result that is not final."""
     decided = run(NO_RECORD, CommitPrimary(first_run(1), MS, [b"k"]), put()).record
@@ -41,6 +43,7 @@ def test_a_commit_that_is_no_longer_on_record_is_not_reported_as_aborted() -> No
     assert (status.kind, status.run, status.is_final) == (FENCED, RUN_MAX, False)
 
 
+@pytest.mark.reaches("status-check-finds-commit")
 def test_a_commit_record_outlives_the_dedup_entry() -> None:
     """R55."""
     decided = run(NO_RECORD, CommitPrimary(first_run(1), MS, [b"k"]), put()).record
@@ -77,6 +80,7 @@ def test_fences_respect_the_size_limit_of_the_dedup_table(series: int) -> None:
     assert DedupTable.decode(latest.dedup_table).size <= ENTRIES_MAX
 
 
+@pytest.mark.reaches("retry-finds-conflict")
 def test_a_conflict_at_the_primary_applies_to_every_run() -> None:
     """R55: a retry gets the same result."""
     refused = run(record(1), CommitPrimary(first_run(1), MS, [b"k"]), create(), number=2)
@@ -85,7 +89,14 @@ def test_a_conflict_at_the_primary_applies_to_every_run() -> None:
     assert again.results[0].kind is CONFLICT
 
 
-@pytest.mark.parametrize("status", [Result(UNKNOWN, code="in doubt"), Result(FENCED, run=RUN_MAX)])
+@pytest.mark.parametrize(
+    "status",
+    [
+        Result(UNKNOWN, code="in doubt"),
+        pytest.param(Result(FENCED, run=RUN_MAX), marks=pytest.mark.reaches("transaction-outcome-expired")),
+    ],
+)
+@pytest.mark.reaches("refusal-needs-status-check")
 def test_a_retry_reports_a_conflict_only_if_every_run_is_known_to_be_fenced(status: Result) -> None:
     """R55: an earlier attempt may have committed."""
     transaction = TxnStateMachine(2, 2)

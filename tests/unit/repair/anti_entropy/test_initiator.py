@@ -531,6 +531,7 @@ def test_coordinator_with_a_full_disk_later_fetches_its_own_writes(at: int) -> N
 
 
 @pytest.mark.parametrize("at", [0, 1, 2])
+@pytest.mark.reaches("commit-dropped-by-stalled-disk")
 def test_record_dropped_on_a_full_disk_is_fetched_once_there_is_space(at: int) -> None:
     world = repairing_world(replace(LIMITS, repair_interval_s=1e6))
     world.run(5.0)
