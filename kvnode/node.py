@@ -248,7 +248,7 @@ class Node:
         if identity.incarnation > 1:
             registers.behind = sum(1 << index for index in view.others)
 
-        self.hints = hints = Hints(rpcs, registers, engine, budget, runtime, limits)
+        self.hints = hints = Hints(rpcs, registers, engine, disk, budget, runtime, limits)
         self.commits = commits = Commits(peers, registers, hints, budget, runtime.timers, limits)
         reads = StrongReads(rpcs, registers, commits, statistics, runtime, limits)
         self.contention = Contention(peers, clock)

@@ -5,6 +5,7 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 
 from __future__ import annotations
 
+import pytest
 from membership_changes import STREAMING, MembershipWorld, four, neighbour, shows, stall_before_activation, step_disk
 from reaping import removed_at
 from schedule import Case, both_ways, catch, claim, finished, isolated, put, read_local, settle, write
@@ -58,6 +59,7 @@ def a_former_replica_stores_no_late_commit() -> None:
     claim(removed_at(world, c), "the former replica kept a row that will never be removed")
 
 
+@pytest.mark.reaches("scan-at-former-replica")
 def a_former_replica_serves_no_scan() -> None:
     """R43: a client with an outdated ring scans a former replica. An empty page would wrongly mean that there are no
     keys.
@@ -145,6 +147,7 @@ def hint_for_leaving_replica() -> tuple[MembershipWorld, int, int]:
     return world, 3, holder
 
 
+@pytest.mark.reaches("hinted-write-redirected")
 def a_hint_for_a_leaving_node_reaches_its_replacement() -> None:
     """J6: the hint is the only copy of the write."""
     world, owner, _ = hint_for_leaving_replica()
@@ -165,20 +168,24 @@ def a_hint_for_a_former_member_survives_a_crash() -> None:
 
 
 def a_hint_is_kept_while_its_holder_is_inactive() -> None:
-    """R42: the target returns while the node with the hint is inactive, clearing its old rows of other keys."""
-    world = MembershipWorld(store=StoreConfig("default", replicas=1))
-    (owner,) = world.owners("k")
-    holder, leaver = (owner + 1) % 3, (owner + 2) % 3
-    world.cut(owner, holder)
-    write(world, b"v", holder, w=0)
-    left = membership.begin_leave(world.membership, world.config.nodes[leaver].id, is_dead=False)
-    stall_before_activation(world, holder, left)
-    world.reconnect(owner, holder)
-    world.run(1.0)
-    world.release_disk(holder)
-    world.adopt(left, owner, leaver)
-    world.run(2.0)
-    claim(read_local(world, owner) == b"v", "a write was lost")
+    """R42: the target returns while the node with the hint is inactive, clearing its old rows of other keys.
+
+    With one replica, the hint is the only copy of the write. With two, it refers to the holder's own copy.
+    """
+    for replicas in (1, 2):
+        world = MembershipWorld(store=StoreConfig("default", replicas=replicas))
+        owner, holder, leaver = dict.fromkeys((*world.owners("k"), 0, 1, 2))
+        world.cut(owner, holder)
+        write(world, b"v", holder, w=0)
+        left = membership.begin_leave(world.membership, world.config.nodes[leaver].id, is_dead=False)
+        stall_before_activation(world, holder, left)
+        world.reconnect(owner, holder)
+        world.run(1.0)
+        claim(world.hosts[holder].node.hints.has_pending_for(owner), "a hint was dropped")
+        world.release_disk(holder)
+        world.adopt(left, owner, leaver)
+        world.run(2.0)
+        claim(read_local(world, owner) == b"v", "a write was lost")
 
 
 CASES = [

@@ -407,7 +407,11 @@ class Eventual:
             yield from self._recovery.until_learned(rpc, key, deadline_s)
         if has_write_intent(self._registers.get(key).latest):
             yield from self._strong.until_free(rpc, key, deadline_s)
-        self._reply_from_local(request, key)
+        if self._peers.view.of_key(key).is_local:
+            self._reply_from_local(request, key)
+        else:  # the local copy may have been dropped (R43)
+            # mark: local-read-at-former-replica
+            request.fail(codes.QUORUM_UNREACHABLE)
 
     def _reply_from_local(self, request: Request, key: bytes) -> None:
         self._reply(request, visible_body(self._registers.get(key).durable), self._local_only, ())

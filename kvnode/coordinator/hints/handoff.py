@@ -40,6 +40,7 @@ from kvnode.core.hint_queue import HINT_BYTES, EnqueueResult, Hint, HintQueue, H
 from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, entry_version
 from kvnode.core.rate_limiter import DEFICIT_MAX_S
 from kvnode.replica.acceptor import make_repair_record
+from kvnode.replica.disk_space import DiskSpace
 from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
 from kvnode.storage.engine import Engine
@@ -75,6 +76,7 @@ class Hints:
         rpcs: RpcTable,
         registers: Registers,
         engine: Engine,
+        disk: DiskSpace,
         budget: RepairBudget,
         runtime: Runtime,
         limits: Limits,
@@ -83,6 +85,7 @@ class Hints:
         self._peers = peers = rpcs.peers
         self._view = view = peers.view
         self._registers = registers
+        self._disk = disk
         self._budget = budget
         self._clock = runtime.clock
         self._age_ms = round(limits.hint_age_s * 1000)
@@ -340,10 +343,7 @@ class Hints:
             key, hint = taken
             placement = view.of_key(key)
             if placement.epoch != view.epoch or not placement.members >> target & 1:
-                if hint.version and (entry := self._rows.entry(target, key)):
-                    # mark: hinted-write-redirected
-                    self._redirect(key, entry)
-                self._complete(target, queue, key)
+                self._end_obsolete(target, queue, key, hint)
                 continue
             age_ms = now_ms - hint.since_ms
             if age_ms > view.grace_ms_min and age_ms > view.grace_ms(key):
@@ -360,6 +360,20 @@ class Hints:
                 records.append(record)
                 size_bytes += HINT_BYTES + sum(map(len, record)) - len(record[1])  # HINT_BYTES covers the ballot
         return records, size_bytes
+
+    def _end_obsolete(self, target: int, queue: HintQueue, key: bytes, hint: Hint) -> None:
+        """End a hint whose target is no longer a replica. A write that it stores is passed on first (R43)."""
+        if hint.version:
+            entry, is_replica = self._rows.entry(target, key), self._view.of_key(key).members & self._view.local_bit
+            # the hint is not on disk yet, or the local replica would reject the write
+            if entry_version(entry) != hint.version or (is_replica and self._disk.is_write_stalled):
+                # mark: redirection-waits
+                queue.requeue(key, first=False)
+                return
+            # mark: hinted-write-redirected
+            queue.acknowledge(key)  # the new hint may need its place
+            self._redirect(key, entry)
+        self._complete(target, queue, key)
 
     def _redirect(self, key: bytes, entry: Entry) -> None:
         """Redirect a hinted write to the key's current replicas, because its target is no longer one of them (R43)."""

@@ -87,11 +87,11 @@ class Commits:
     def on_unknown_ballot(self, link: Link, unknown: m.UnknownBallot) -> None:
         """Send the committed record to a replica that was notified of a ballot that it does not hold (R12).
 
-        If the record cannot be sent now, store a hint instead.
+        If the record cannot be sent now, store a hint instead. A settled tombstone is never sent (R38).
         """
         key = unknown.key
         key_state = self._registers.get(key).durable
-        if key_state.committed_ballot < unknown.ballot or not self._registers.owns(key):
+        if key_state.committed_ballot < unknown.ballot or key_state.settled or not self._registers.owns(key):
             # mark: unknown-ballot-not-answered
             return  # a former replica may not know that the key was deleted since (R43)
         if not self.repair(link.index, key, key_state.committed_ballot, key_state.committed):

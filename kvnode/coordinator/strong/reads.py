@@ -154,6 +154,9 @@ class StrongReads:
 
     def begin(self, reading: Reading) -> Found:
         """Send digest requests to a quorum, or to all replicas on the second try (R20)."""
+        if not reading.placement.is_local:  # the local digest counts towards the quorum (R40)
+            # mark: quorum-read-at-former-replica
+            return codes.QUORUM_UNREACHABLE
         now_s, rpc = self._batcher.now_s(), reading.rpc
         reading.local = self._registers.digest(self._registers.get(reading.key))
         if reading.is_second:
