@@ -283,20 +283,21 @@ class Store(Generic[V]):
         after: str = "",
         values: bool = True,
         limit: int | None = None,
-        complete: bool = False,
+        complete: bool | None = None,
         internal: bool = False,
         timeout: Seconds | None = None,
     ) -> Iterator[Item[V]]:
         """Iterate over the store's items in key order.
 
-        By default the scan is eventually consistent: each partition is read page by page from one replica. A key that
+        Unless it is complete, the scan is eventually consistent: each partition is read from one replica. A key that
         exists throughout the scan is returned if that replica has it. A key that changes during the scan may be
         returned with its old value, with its new value, or not at all. A replica that was down lacks recent writes
         until it is repaired, and one that crashed may not know the outcome of its last writes. If a node fails, its
-        partitions continue on the next replica after the last key received.
+        partitions continue on the next replica after the last key received. A key for which that replica lags behind
+        this client, as it does just after a transaction, is read again as by `get`.
 
-        With `complete=True`, each partition is read from a read quorum, and keys on which the replicas disagree are
-        read strongly. This takes about twice the work.
+        A complete scan reads each partition from a read quorum, and reads the keys on which the replicas disagree
+        strongly. This takes about twice the work.
 
         Args:
             prefix: Return only keys that start with this prefix.
@@ -304,7 +305,8 @@ class Store(Generic[V]):
                 next page.
             values: If False, only `Item.key` is filled in.
             limit: Maximum number of items. None means no limit.
-            complete: Include every write that a quorum acknowledged before the scan started.
+            complete: Include every write that a quorum acknowledged before the scan started. None does so if the
+                store's consistency is "strong", but logs a warning and continues eventually if there is no quorum.
             internal: Include "lock-tokens", the store's fencing token counter. Set this when you copy a store, so that
                 tokens keep increasing in the copy.
             timeout: Seconds allowed for each page. None uses the store's default.
@@ -314,7 +316,7 @@ class Store(Generic[V]):
 
         Raises:
             InvalidRequest: An argument is invalid. Raised at once; all other errors are raised during iteration.
-            QuorumUnreachable: `complete` is set and a partition has no read quorum.
+            QuorumUnreachable: `complete` is True and a partition has no read quorum.
             KvError: A page could not be read, for example because of `NotConnected` or `DeadlineExceeded`.
         """
         thread, store = self._here(timeout)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 import click
@@ -156,43 +158,75 @@ def watch(key: str | None, prefix: str | None, cluster: ClusterOptions, as_json:
         cluster.use(work, wait_s=None)
 
 
+_complete_option = click.option(
+    "--complete/--no-complete",
+    default=None,
+    help="Reflect every write that a quorum has acknowledged, or fail. This is slower. Default: complete if the"
+    " store's consistency is strong, but with only a warning if there is no quorum.",
+)
+
+
+class _Notices(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        output.notice(record.getMessage())
+
+
+@contextmanager
+def _showing_warnings() -> Iterator[None]:
+    """Print the client's warning that a listing is not complete."""
+    log, handler = logging.getLogger("kvclient.ops.scan"), _Notices(logging.WARNING)
+    log.addHandler(handler)
+    try:
+        yield
+    finally:
+        log.removeHandler(handler)
+
+
 @command(short_help="List keys by prefix.")
 @click.argument("prefix", default="")
 @store_options
 @click.option("--limit", type=click.IntRange(1), metavar="N", help="Stop after N keys.")
 @click.option("--values", is_flag=True, help="Also print values, as key, tab, value.")
+@_complete_option
 @json_option
-def scan(prefix: str, cluster: ClusterOptions, limit: int | None, values: bool, as_json: bool) -> None:
+def scan(
+    prefix: str, cluster: ClusterOptions, limit: int | None, values: bool, complete: bool | None, as_json: bool
+) -> None:
     """List the keys that start with PREFIX, in order.
 
-    The list is eventually consistent: it may miss a write that is in progress or has reached only another replica. With
-    --json, each line is one object.
+    Unless it is complete, the list is eventually consistent: it may miss a write that is in progress or has reached
+    only another replica. With --json, each line is one object.
     """
 
     async def work(kv: Kv) -> None:
         has_any = False
-        async for item in kv.store(cluster.store).scan(prefix, values=values or as_json, limit=limit):
+        async for item in kv.store(cluster.store).scan(
+            prefix, values=values or as_json, limit=limit, complete=complete
+        ):
             has_any = True
             output.echo(item_line(item, values, as_json))
         if not has_any:
             await warn_if_unknown_store(kv, cluster.store)
 
     if output.is_terminal(sys.stdout):
-        output.echo("keys (eventually consistent):", err=True)
-    cluster.run(work)
+        output.echo("keys:" if complete else "keys (eventually consistent, unless the store is strong):", err=True)
+    with _showing_warnings():
+        cluster.run(work)
 
 
 @command(short_help="Count keys by prefix.")
 @click.argument("prefix", default="")
 @store_options
-@click.option("--complete", is_flag=True, help="Reflect every write that a quorum has acknowledged. This is slower.")
+@_complete_option
 @json_option
-def count(prefix: str, cluster: ClusterOptions, complete: bool, as_json: bool) -> None:
+def count(prefix: str, cluster: ClusterOptions, complete: bool | None, as_json: bool) -> None:
     """Print the number of keys that start with PREFIX.
 
-    The count is eventually consistent. A key that is created or deleted meanwhile is counted once or not at all.
+    Unless it is complete, the count is eventually consistent. A key that is created or deleted meanwhile is counted
+    once or not at all.
     """
-    keys = cluster.use(lambda store: store.count(prefix, complete=complete))
+    with _showing_warnings():
+        keys = cluster.use(lambda store: store.count(prefix, complete=complete))
     output.echo(output.as_json({"prefix": prefix, "count": keys} if as_json else keys))
 
 

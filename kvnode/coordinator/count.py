@@ -10,6 +10,7 @@ from typing import Final
 
 from kvclient.ops.lock_keys import TOKENS, is_queue_key
 from kvclient.wire import messages as m
+from kvclient.wire.values import body_without_payload
 from kvnode.replica.live_rows import LiveRows
 from kvnode.replica.register_cache import Registers
 from kvnode.replica.row_traits import held_bytes
@@ -18,22 +19,25 @@ STEPS: Final = 2048
 """Work limit for one reply, in the steps of a scan: one for each row, and one for every `_STEP_BYTES` of it."""
 _STEP_BYTES: Final = 16 * 1024
 _SEEK_STEPS: Final = 16
+_UNDECIDED_STEPS: Final = 4
+"""Extra steps for a key that is returned, which keep a reply with the longest keys below half a megabyte."""
 _TOKENS: Final = TOKENS.encode()
 _QUEUE_MARK: Final = b"\x1f"
 
 
 def count_keys(
     registers: Registers, reading: LiveRows, scan: m.Scan, now_ms: int, has_locks: bool, unrecovered: list[bytes]
-) -> tuple[int, int, str]:
-    """Return the fields of `Counted` for one batch of work. The keys that locks use internally are not counted.
+) -> tuple[int, int, str, list[tuple[str, bytes]]]:
+    """Return the fields of `CountedInPart` for one batch of work. The internal keys of locks are not counted.
 
     Row keys that need recovery are appended to `unrecovered` (R65).
     """
     prefix, after = scan.prefix.encode(), scan.after.encode()
-    keys, steps = 0, 0
+    keys, steps, with_marks = 0, 0, scan.options & m.SCAN_MARKS
+    undecided: list[tuple[str, bytes]] = []
     for finished, partition in enumerate(scan.partitions):
         if steps >= STEPS:
-            return keys, finished, ""
+            return keys, finished, "", undecided
         base = partition.to_bytes(2, "big") + scan.store.encode() + b"\0"
         start = after + b"\0" if after and after >= prefix and not finished else prefix
         tokens = base + _TOKENS if has_locks else b""
@@ -43,11 +47,18 @@ def count_keys(
             for row_key, key_state in rows:
                 if registers.scans.needs_recovery(row_key, key_state):
                     unrecovered.append(row_key)
-                if registers.scans.visible(row_key, key_state, now_ms) and row_key != tokens:
-                    keys += 0 if _QUEUE_MARK in row_key and is_queue_key(row_key[len(base) :].decode()) else 1
+                body = registers.scans.visible(row_key, key_state, now_ms)
+                if row_key == tokens or (_QUEUE_MARK in row_key and is_queue_key(row_key[len(base) :].decode())):
+                    pass
+                elif with_marks and registers.scans.may_hide(row_key, key_state):
+                    header = body and body_without_payload(body)
+                    undecided.append((row_key[len(base) :].decode(), m.UNDECIDED_MARK + header))
+                    steps += _UNDECIDED_STEPS
+                elif body:
+                    keys += 1
                 steps += 1 + held_bytes(key_state) // _STEP_BYTES
                 if steps >= STEPS:
-                    return keys, finished, row_key[len(base) :].decode()
+                    return keys, finished, row_key[len(base) :].decode(), undecided
         finally:
             rows.close()
-    return keys, len(scan.partitions), ""
+    return keys, len(scan.partitions), "", undecided

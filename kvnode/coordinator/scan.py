@@ -224,13 +224,15 @@ class Scans:
         unrecovered: list[bytes] = []
         has_locks = self._view.of_partition(scan.store, 0).store.type == "value"
         reading = LiveRows(self._registers)
-        keys, finished, after = count_keys(
+        keys, finished, after, undecided = count_keys(
             self._registers, reading, scan, self._clock.wall_ms(), has_locks, unrecovered
         )
         reading.finish()
         if fresh := frozenset(unrecovered) - attempted:
             # mark: count-waits-for-recovery
             self._recover(request, scan, fresh, attempted)
+        elif undecided:
+            request.reply(m.CountedInPart(request.number, keys, finished, after, undecided))
         else:
             request.reply(m.Counted(request.number, keys, finished, after))
 
@@ -252,10 +254,11 @@ class Scans:
     ) -> Generator[tuple[bytes, bytes | None, int], None, None]:
         """Yield (key, visible body, row size) for each matching row of one partition.
 
-        The body is None for an absent key, and empty for a key whose latest write is undecided (see SCAN_UNDECIDED).
-        Row keys that need recovery are appended to `unrecovered`.
+        The body is None for an absent key, and empty for a key whose latest write is undecided (see SCAN_UNDECIDED)
+        unless the scan asks for marks. Row keys that need recovery are appended to `unrecovered`.
         """
         prefix, after, with_undecided = scan.prefix.encode(), scan.after.encode(), scan.options & m.SCAN_UNDECIDED
+        with_marks = scan.options & m.SCAN_MARKS
         base = partition.to_bytes(2, "big") + scan.store.encode() + b"\0"
         start = base + (after + b"\0" if after >= prefix and after else prefix)
         now_ms = self._clock.wall_ms()
@@ -264,7 +267,8 @@ class Scans:
             for row_key, key_state in rows:
                 if self._registers.scans.needs_recovery(row_key, key_state):
                     unrecovered.append(row_key)
-                if with_undecided and self._registers.scans.may_hide(row_key, key_state):
+                is_undecided = (with_undecided or with_marks) and self._registers.scans.may_hide(row_key, key_state)
+                if is_undecided and not with_marks:
                     body: bytes | None = b""
                 else:
                     body = self._registers.scans.visible(row_key, key_state, now_ms) or None
@@ -272,6 +276,8 @@ class Scans:
                     body = (len(row_key) + len(body) - FRAMING_BYTES).to_bytes(4, "big")
                 elif body and scan.options & m.SCAN_HEADERS:
                     body = body_without_payload(body)
+                if is_undecided and with_marks:
+                    body = m.UNDECIDED_MARK + (body or b"")
                 yield row_key[len(base) :], body, held_bytes(key_state)
         finally:
             rows.close()

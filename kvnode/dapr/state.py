@@ -207,9 +207,9 @@ class StateStore:
         """Return one sorted page of the keys that start with `prefix`, and the next page's token ("" after the last
         page).
 
-        The listing is eventually consistent. `token` comes from the previous page. Keys under another app's key prefix
-        are omitted, because the caller could not read them. If `folder_of` returns a prefix of a key, the page has that
-        prefix once, instead of all keys that start with it.
+        The listing is eventually consistent unless the store is strong (R140). `token` comes from the previous page.
+        Keys under another app's key prefix are omitted, because the caller could not read them. If `folder_of` returns
+        a prefix of a key, the page has that prefix once, instead of all keys that start with it.
         """
         if limit < 1:
             raise errors.malformed(f"page_limit must be a positive integer, not {limit}")

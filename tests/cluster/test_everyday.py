@@ -66,6 +66,23 @@ def test_the_commands_use_the_cluster_and_store_of_the_url(url: str, monkeypatch
 
 
 @pytest.mark.slow
+@pytest.mark.patches
+@pytest.mark.parametrize(("command", "printed"), [("scan", "only"), ("count", "1")])
+def test_listing_a_strong_store_without_a_quorum_warns(
+    url: str, monkeypatch: pytest.MonkeyPatch, command: str, printed: str
+) -> None:
+    with kvclient.sync.connect(url) as kv:
+        kv.store("listed").put("only", 1, w=3)
+    monkeypatch.setattr("kvclient.ops.scan.read_quorum", lambda *_: 4)
+    monkeypatch.setenv("KVNODE_URL", f"{url}{'&' if '?' in url else '?'}consistency=strong")
+    line = f"{command} --store listed --timeout 2"
+    default, eventual = run(line), run(f"{line} --no-complete")
+    assert (default.stdout.strip(), eventual.stdout.strip(), eventual.stderr) == (printed, printed, "")
+    assert "is not complete" in default.stderr
+    assert isinstance(run(f"{line} --complete").exception, kvclient.QuorumUnreachable)
+
+
+@pytest.mark.slow
 def test_deleting_a_prefix_asks_on_a_terminal(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(output, "is_terminal", lambda stream: stream is not sys.stdout)
     with kvclient.sync.connect(url) as kv:

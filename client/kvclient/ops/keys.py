@@ -17,14 +17,15 @@ from kvclient.ops.batch import each
 from kvclient.ops.call import Call, EventualWrite
 from kvclient.ops.context import ClientContext
 from kvclient.ops.first_error import raise_first_error
-from kvclient.ops.read import cached_or_session
+from kvclient.ops.own_writes import OwnWrites
+from kvclient.ops.read import read_body
 from kvclient.options import ReadPlan
 from kvclient.state.session import SessionVersions
-from kvclient.wire.client_messages import GET_HEADER, MIN_VERSION_NO_VALUES, SCAN_COUNT, Counted, Get, Scan
-from kvclient.wire.values import STAMP_BYTES, body_is_absent, body_version, stamp_unpack, version_stamp_ms
+from kvclient.wire.client_messages import MIN_VERSION_NO_VALUES, SCAN_COUNT, SCAN_MARKS, Counted, CountedInPart, Scan
+from kvclient.wire.values import STAMP_BYTES, body_is_absent, stamp_unpack, version_stamp_ms
 
 Exists = Callable[[str], Awaitable[bool]]
-"""A strong test of whether a key exists."""
+"""A test of whether a key exists."""
 Page = dict[str, bytes]
 """Keys, each with a timestamp for an eventual write, or with empty bytes."""
 TIMESTAMP_AGE_MS_MAX: Final = 10_000
@@ -35,52 +36,38 @@ BATCH_KEYS: Final = 2048
 
 async def exists(context: ClientContext, seen: SessionVersions, name: bytes, plan: ReadPlan, timeout_s: float) -> bool:
     """Return whether the key with the wire name `name` exists. The read cache is not used."""
-    flags = GET_HEADER if context.router.version >= MIN_VERSION_NO_VALUES else 0
-    message = Get(0, name, plan.strong, plan.r, int(timeout_s * 1000) or 1, flags)
-    body = (await cached_or_session(context, seen, message, plan, 0.0, context.loop.time() + timeout_s)).body
-    if body:
-        seen.note(name, body_version(body))
-    return not body_is_absent(body)
+    return not body_is_absent(await read_body(context, seen, name, plan, timeout_s, value=False))
 
 
-async def pages(
-    context: ClientContext,
-    store: str,
-    prefix: str,
-    timeout_s: float,
-    check: Exists | None,
-    *,
-    timestamps: bool = False,
-) -> AsyncIterator[Page]:
-    """Yield the keys under `prefix` in pages, except internal ones. With `check`, the scan is complete (R71).
-
-    Without it, `timestamps` asks for the timestamp of each key's delete, which saves the delete one round trip.
-    """
-    async for rows in scans.headers(
-        context.pool, store, prefix, timeout_s, complete=check is not None, timestamps=timestamps
-    ):
-        if check is None:
-            yield dict(rows)
-            continue
+async def count_complete(
+    context: ClientContext, own: OwnWrites, store: str, prefix: str, timeout_s: float, check: Exists, *, patient: bool
+) -> int:
+    """Count the keys of a complete scan (R71), except internal ones. `check` must read strongly."""
+    total = 0
+    async for listed in scans.headers(context.pool, store, prefix, timeout_s, complete=True, patient=patient):
+        rows = own.doubted(listed)
         found = raise_first_error(await each([key for key, header in rows if not header], check))
-        yield {key: b"" for key, header in rows if header or found[key]}
+        total += sum(1 for key, header in rows if header or found[key])
+    return total
 
 
-async def count(context: ClientContext, store: str, prefix: str, timeout_s: float, check: Exists | None) -> int:
-    """Count the keys that `pages` would yield.
+async def count(context: ClientContext, own: OwnWrites, store: str, prefix: str, timeout_s: float) -> int:
+    """Count the keys of an eventual scan, except internal ones.
 
     Each node counts its own partitions if it can. After any failure the keys are listed instead, which brings the
     failover and the errors of a scan.
     """
-    if check is None and (counted := await _count_on_nodes(context, store, prefix, timeout_s)) is not None:
+    if (counted := await _count_on_nodes(context, own, store, prefix, timeout_s)) is not None:
         return counted
     total = 0
-    async for keys in pages(context, store, prefix, timeout_s, check):
-        total += len(keys)
+    async for rows in scans.marked_headers(context.pool, store, prefix, timeout_s):
+        total += len(await own.corrected(rows, values=False))
     return total
 
 
-async def _count_on_nodes(context: ClientContext, store: str, prefix: str, timeout_s: float) -> int | None:
+async def _count_on_nodes(
+    context: ClientContext, own: OwnWrites, store: str, prefix: str, timeout_s: float
+) -> int | None:
     """Have the best replica of each partition count it. Return None if a partition could not be counted."""
     replicas = context.router.table.settings(store).replicas
     shares: dict[NodeConnection, list[int]] = {}
@@ -93,13 +80,15 @@ async def _count_on_nodes(context: ClientContext, store: str, prefix: str, timeo
     async def count_share(link: NodeConnection, partitions: list[int]) -> int | None:
         total, after = 0, ""
         while partitions:
-            request = Scan(0, store, prefix, partitions, after, 1, SCAN_COUNT)
+            request = Scan(0, store, prefix, partitions, after, 1, SCAN_COUNT | SCAN_MARKS)
             try:
                 reply = await link.send_request(request, context.loop.time() + timeout_s)
             except KvError:
                 return None
             if not isinstance(reply, Counted) or (reply.finished <= 0 and reply.after <= after):
                 return None
+            if isinstance(reply, CountedInPart):
+                total += len(await own.corrected(reply.undecided, values=False))
             total, partitions, after = total + reply.keys, partitions[reply.finished :], reply.after
         return total
 

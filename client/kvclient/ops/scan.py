@@ -14,20 +14,23 @@ copies of a key therefore always come from different nodes, however often stream
 from __future__ import annotations
 
 import asyncio
+import logging
+import math
 from bisect import bisect_right
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from operator import itemgetter
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
-from kvclient.errors import InternalError, InvalidRequest, KvError, NotConnected, QuorumUnreachable
+from kvclient.errors import DeadlineExceeded, InternalError, InvalidRequest, KvError, NotConnected, QuorumUnreachable
 from kvclient.item import Item, item_from_body
 from kvclient.net.connection import NodeConnection
 from kvclient.net.pool import ConnectionPool
 from kvclient.net.replies import LOST, Reply
 from kvclient.ops.lock_keys import TOKENS, is_queue_key
+from kvclient.ops.own_writes import OwnWrites, Row
 from kvclient.ops.retry import DEATHS_MAX, PAUSE_S, REFUSALS_MAX, make_error
 from kvclient.options import check_prefix
 from kvclient.wire.client_messages import (
@@ -35,6 +38,7 @@ from kvclient.wire.client_messages import (
     MORE_AFTER_CURSOR,
     SCAN_COMPLETE,
     SCAN_HEADERS,
+    SCAN_MARKS,
     SCAN_SIZES,
     SCAN_STEPS,
     SCAN_TIMESTAMPS,
@@ -44,14 +48,18 @@ from kvclient.wire.client_messages import (
     Page,
     Scan,
 )
+from kvclient.wire.status import NO_QUORUM
 from kvclient.wire.values import NO_VERSION
 
 CHUNK = 256
 """Number of items that the sync client passes between threads at once."""
+QUORUM_WAIT_S: Final = 1.0
+"""How long a scan that can continue without a quorum waits for connections to one, as just after `connect`."""
+QUORUM_ERRORS: Final = (QuorumUnreachable, DeadlineExceeded, NotConnected)
+"""The ways in which a complete scan fails without a quorum."""
 T = TypeVar("T")
-_Row = tuple[str, bytes]
-"""A key and its encoded value. In a complete (quorum) scan, an empty value means that the key needs a strong read."""
 Read = Callable[[list[str]], Awaitable[Mapping[str, Item | KvError | None]]]
+_log = logging.getLogger("kvclient.ops.scan")
 
 
 def scan(
@@ -63,30 +71,72 @@ def scan(
     values: bool,
     limit: int | None,
     timeout_s: float,
+    own: OwnWrites,
     read: Read | None = None,
+    may_fall_back: bool = False,
     with_tokens: bool = False,
 ) -> AsyncIterator[Item]:
     """Return an iterator over a store's items. The scan is complete if `read`, a strong batch read, is given.
 
+    With `may_fall_back`, a complete scan that has no quorum continues as an eventual one (R140).
     InvalidRequest is raised at once; other errors are raised during iteration.
     """
     if limit is not None and (type(limit) is not int or limit < 0):
         raise InvalidRequest(f"limit must be a number of items, 0 or more, not {limit!r:.80}")
     check_prefix("a prefix", prefix)
     check_prefix("after", after)
+    options = SCAN_VALUES if values else SCAN_VALUES | SCAN_HEADERS
+    eventual = _Scan(pool, store, prefix, options | SCAN_MARKS, limit, timeout_s, with_tokens)
     if read is None:
-        return _Scan(pool, store, prefix, SCAN_VALUES if values else 0, limit, timeout_s, with_tokens).items(after)
-    return _first(limit, pages(pool, store, read, timeout_s, prefix=prefix, after=after, with_tokens=with_tokens))
+        return eventual.items(after, own)
+    if not may_fall_back:
+        found = pages(pool, store, read, timeout_s, prefix=prefix, after=after, with_tokens=with_tokens, own=own)
+        return _first(limit, found)
+    complete = _Scan(pool, store, prefix, options | SCAN_COMPLETE, limit, timeout_s, with_tokens, QUORUM_WAIT_S)
+    return _complete_if_possible(complete, eventual, after, read, own)
 
 
-async def pages(
+async def _complete_if_possible(
+    complete: _Scan, eventual: _Scan, after: str, read: Read, own: OwnWrites
+) -> AsyncIterator[Item]:
+    complete.pool.check_loop()
+    try:
+        async for item in _first(complete.limit, _complete_pages(complete, after, (), read, own)):
+            yield _key_only(item.key) if complete.options & SCAN_HEADERS else item
+            after = item.key
+            if eventual.limit is not None:
+                eventual.limit -= 1
+    except QUORUM_ERRORS as error:
+        warn_incomplete("scan", complete.store, error)
+    else:
+        return
+    async for item in eventual.items(after, own):
+        yield item
+
+
+def warn_incomplete(call: str, store: str, error: KvError) -> None:
+    """Log that a scan or count of a strong store continues without a quorum."""
+    _log.warning("the %s of store %r is not complete and may miss acknowledged writes: %s", call, store, error)
+
+
+def _key_only(key: str) -> Item:
+    return Item(key, NO_VERSION, b"", 0, 0)
+
+
+def pages(
     pool: ConnectionPool, store: str, read: Read, timeout_s: float, *, prefix: str = "", after: str = "",
-    partitions: Sequence[int] = (), keys_max: int | None = None, with_tokens: bool = True,
+    partitions: Sequence[int] = (), keys_max: int | None = None, with_tokens: bool = True, own: OwnWrites | None = None,
 ) -> AsyncIterator[list[Item]]:  # fmt: skip
-    """Yield the pages of a complete scan of `partitions` (empty: all). A page may be empty."""
+    """Return the pages of a complete scan of `partitions` (empty: all). A page may be empty."""
     reading = _Scan(pool, store, prefix, SCAN_VALUES | SCAN_COMPLETE, keys_max, timeout_s, with_tokens)
+    return _complete_pages(reading, after, partitions, read, own)
+
+
+async def _complete_pages(
+    reading: _Scan, after: str, partitions: Sequence[int], read: Read, own: OwnWrites | None
+) -> AsyncIterator[list[Item]]:
     async for batch in reading.rows(after, partitions):
-        rows = reading.listed(batch)
+        rows = reading.listed(batch if own is None else own.doubted(batch))
         unsure = [key for key, body in rows if not body]
         found = await read(unsure) if unsure else {}
         for result in found.values():
@@ -97,17 +147,37 @@ async def pages(
 
 
 async def headers(
-    pool: ConnectionPool, store: str, prefix: str, timeout_s: float, *, complete: bool, timestamps: bool = False
-) -> AsyncIterator[list[_Row]]:
+    pool: ConnectionPool, store: str, prefix: str, timeout_s: float,
+    *, complete: bool, timestamps: bool = False, patient: bool = True,
+) -> AsyncGenerator[list[Row], None]:  # fmt: skip
     """Yield pages of the keys under `prefix` without their values, leaving out internal keys (R107).
 
     In a complete scan, a key with an empty header needs a strong read. Otherwise all headers are empty, except
-    that with `timestamps` a node may put a timestamp for an eventual write in their place.
+    that with `timestamps` a node may put a timestamp for an eventual write in their place. Unless `patient` is set,
+    the scan waits only briefly for connections to a quorum.
     """
     options = SCAN_VALUES | SCAN_HEADERS | SCAN_COMPLETE if complete else SCAN_TIMESTAMPS if timestamps else 0
     listing = _Scan(pool, store, prefix, options, None, timeout_s, pool.table.settings(store).type != "value")
-    async for rows in listing.rows(""):
-        yield listing.listed(rows)
+    listing.wait_s = math.inf if patient else QUORUM_WAIT_S
+    async with aclosing(listing.rows("")) as batches:
+        async for rows in batches:
+            yield listing.listed(rows)
+
+
+async def marked_headers(
+    pool: ConnectionPool, store: str, prefix: str, timeout_s: float, node: str = "", partitions: Sequence[int] = ()
+) -> AsyncGenerator[list[Row], None]:
+    """Yield pages of the keys under `prefix` with their headers as SCAN_MARKS gives them, leaving out internal keys.
+
+    If `node` is given, only that node is read, and a node that ignores SCAN_MARKS gives an undecided key no header.
+    """
+    options = SCAN_VALUES | SCAN_HEADERS | SCAN_MARKS
+    listing = _Scan(pool, store, prefix, options, None, timeout_s, pool.table.settings(store).type != "value")
+    if node:
+        listing.node, listing.wait_s = node, 0.0
+    async with aclosing(listing.rows("", partitions)) as batches:
+        async for rows in batches:
+            yield listing.listed(rows)
 
 
 async def sizes(pool: ConnectionPool, store: str, timeout_s: float) -> AsyncIterator[list[tuple[str, int]]]:
@@ -173,7 +243,7 @@ class _Stream:
     link: NodeConnection
     partitions: list[int]
     after: str
-    rows: list[_Row] = field(default_factory=list)
+    rows: list[Row] = field(default_factory=list)
     is_last: bool = False
 
     def take(self, page: Page) -> None:
@@ -187,7 +257,7 @@ class _Stream:
             rows.pop()
         self.rows, self.is_last = rows, not more
 
-    def give(self, last: str | None) -> list[_Row]:
+    def give(self, last: str | None) -> list[Row]:
         """Remove and return the buffered rows up to and including the key `last`; None means all."""
         count = len(self.rows) if last is None else bisect_right(self.rows, last, key=itemgetter(0))
         given, self.rows = self.rows[:count], self.rows[count:]
@@ -207,8 +277,12 @@ class _Scan:
     limit: int | None
     timeout_s: float
     with_tokens: bool = True
+    wait_s: float = math.inf
+    """How long to wait for a connection to a replica, if that is less than `timeout_s`."""
+    node: str = ""
+    """The only node to read, or "" for any."""
 
-    def listed(self, rows: list[_Row]) -> list[_Row]:
+    def listed(self, rows: list[Row]) -> list[Row]:
         """Drop the keys of lock queues, and the fencing token counter unless it was requested (R81)."""
         hidden = "" if self.with_tokens else TOKENS
         return [row for row in rows if row[0] != hidden and not is_queue_key(row[0])]
@@ -226,14 +300,15 @@ class _Scan:
         if self.pool.table.epoch != self._epoch:
             raise _RingChanged
 
-    async def items(self, after: str) -> AsyncIterator[Item]:
+    async def items(self, after: str, own: OwnWrites) -> AsyncIterator[Item]:
         """Yield the items with keys greater than `after`, in key order."""
         self.pool.check_loop()
         if self.limit == 0:
             return
+        values = not self.options & SCAN_HEADERS
         async for rows in self.rows(after):
-            for key, body in self.listed(rows):
-                item = item_from_body(key, body) if self.options & SCAN_VALUES else Item(key, NO_VERSION, b"", 0, 0)
+            for key, body in await own.corrected(self.listed(rows), values=values):
+                item = item_from_body(key, body) if values else _key_only(key)
                 if item is None:
                     continue
                 yield item
@@ -242,7 +317,7 @@ class _Scan:
                     if self.limit == 0:
                         return
 
-    async def rows(self, after: str, partitions: Sequence[int] = ()) -> AsyncIterator[list[_Row]]:
+    async def rows(self, after: str, partitions: Sequence[int] = ()) -> AsyncGenerator[list[Row], None]:
         """Yield sorted batches of the rows with keys greater than `after`.
 
         Each batch ends at the last key that all streams have reached. After a membership change, all streams restart
@@ -263,7 +338,7 @@ class _Scan:
                 yield self._merged([stream.give(None) for stream in streams])
                 return
 
-    def _merged(self, parts: list[list[_Row]]) -> list[_Row]:
+    def _merged(self, parts: list[list[Row]]) -> list[Row]:
         """Merge the streams' rows by key. If a key's copies differ or one is missing, its value is left empty."""
         if parts == parts[:1] * self.copies:
             return parts[0]
@@ -314,7 +389,7 @@ class _Scan:
         if self.limit is not None:
             limit = min(limit, self.limit)
         options = self.options | SCAN_STEPS
-        if options & SCAN_COMPLETE and stream.link.version >= MIN_VERSION_UNDECIDED:
+        if (options & SCAN_COMPLETE or self.node) and stream.link.version >= MIN_VERSION_UNDECIDED:
             options |= SCAN_UNDECIDED
         message = Scan(0, self.store, self.prefix, stream.partitions, stream.after, limit, options)
         return stream.link.send_request(message, deadline_s)
@@ -336,7 +411,7 @@ class _Scan:
     def _owners(self, partition: int) -> list[NodeConnection]:
         """Return a partition's usable replicas, best first, except those from which the scan is already reading it."""
         links = self.pool.router.owners(partition, self._replicas)
-        return [link for link in links if link.name not in self._read_at[partition]]
+        return [link for link in links if link.name not in self._read_at[partition] and self.node in ("", link.name)]
 
     async def _assign(self, after: str, partitions: list[int], deadline_s: float) -> list[_Stream]:
         """Assign each partition to the available replica with the fewest failures, and return one stream per node."""
@@ -350,10 +425,14 @@ class _Scan:
 
     async def _await_owner(self, partition: int, deadline_s: float) -> list[NodeConnection]:
         pool = self.pool
+        deadline_s = min(deadline_s, pool.loop.time() + self.wait_s)
         while not pool.is_closed and (left_s := deadline_s - pool.loop.time()) > 0:
             self._check_ring()
             if links := self._owners(partition):
                 return links
+            causes = {link.health.degraded for link in pool.router.owners(partition, self._replicas)}
+            if self.wait_s != math.inf and causes == {NO_QUORUM}:
+                break
             await pool.wait_for_node(left_s)
         if self.copies > 1:
             few = f"fewer than {self.copies} replicas of partition {partition} are connected"

@@ -6,8 +6,10 @@ from collections.abc import AsyncIterator
 from functools import partial
 
 from kvclient.item import Item, V
+from kvclient.ops import delete_listing
 from kvclient.ops import keys as key_ops
 from kvclient.ops import scan as scans
+from kvclient.ops.own_writes import OwnWrites
 from kvclient.options import (
     Consistency,
     Copies,
@@ -28,20 +30,21 @@ class PrefixCalls(BatchCalls[V]):
         after: str = "",
         values: bool = True,
         limit: int | None = None,
-        complete: bool = False,
+        complete: bool | None = None,
         internal: bool = False,
         timeout: Seconds | None = None,
     ) -> AsyncIterator[Item[V]]:
         """Iterate over the store's items in key order.
 
-        By default the scan is eventually consistent: each partition is read page by page from one replica. A key that
+        Unless it is complete, the scan is eventually consistent: each partition is read from one replica. A key that
         exists throughout the scan is returned if that replica has it. A key that changes during the scan may be
         returned with its old value, with its new value, or not at all. A replica that was down lacks recent writes
         until it is repaired, and one that crashed may not know the outcome of its last writes. If a node fails, its
-        partitions continue on the next replica after the last key received.
+        partitions continue on the next replica after the last key received. A key for which that replica lags behind
+        this client, as it does just after a transaction, is read again as by `get`.
 
-        With `complete=True`, each partition is read from a read quorum, and keys on which the replicas disagree are
-        read strongly. This takes about twice the work.
+        A complete scan reads each partition from a read quorum, and reads the keys on which the replicas disagree
+        strongly. This takes about twice the work.
 
         Args:
             prefix: Return only keys that start with this prefix.
@@ -49,7 +52,8 @@ class PrefixCalls(BatchCalls[V]):
                 next page.
             values: If False, only `Item.key` is filled in.
             limit: Maximum number of items. None means no limit.
-            complete: Include every write that a quorum acknowledged before the scan started.
+            complete: Include every write that a quorum acknowledged before the scan started. None does so if the
+                store's consistency is "strong", but logs a warning and continues eventually if there is no quorum.
             internal: Include "lock-tokens", the store's fencing token counter. Set this when you copy a store, so that
                 tokens keep increasing in the copy.
             timeout: Seconds allowed for each page. None uses the store's default.
@@ -59,11 +63,11 @@ class PrefixCalls(BatchCalls[V]):
 
         Raises:
             InvalidRequest: An argument is invalid. Raised at once; all other errors are raised during iteration.
-            QuorumUnreachable: `complete` is set and a partition has no read quorum.
+            QuorumUnreachable: `complete` is True and a partition has no read quorum.
             KvError: A page could not be read, for example because of `NotConnected` or `DeadlineExceeded`.
         """
         timeout_s = self._defaults.timeout(timeout)
-        read = self._strong_reader(timeout_s) if complete else None
+        read = self._strong_reader(timeout_s) if self._is_complete(complete) else None
         return scans.scan(
             self._pool,
             self._name,
@@ -72,20 +76,24 @@ class PrefixCalls(BatchCalls[V]):
             values=values,
             limit=limit,
             timeout_s=timeout_s,
+            own=self._own_writes(timeout_s),
             read=read,
+            may_fall_back=complete is None,
             with_tokens=internal or self.type != "value",  # a CRDT store has no locks, so the key is the user's
         )
 
-    async def count(self, prefix: str = "", *, complete: bool = False, timeout: Seconds | None = None) -> int:  # noqa: ASYNC109
+    async def count(self, prefix: str = "", *, complete: bool | None = None, timeout: Seconds | None = None) -> int:  # noqa: ASYNC109
         """Count the keys that start with `prefix`, without transferring values. The time grows with their number.
 
         The count is not a snapshot. It is exact if no key is created, deleted or expires during the call and the
-        replicas are up to date. Otherwise each such key is counted once or not at all, as in a `scan`.
+        replicas are up to date. Otherwise each such key is counted once or not at all, as in a `scan`. The count
+        includes this client's transactions.
 
         Args:
             prefix: Count only keys that start with this prefix.
             complete: Reflect every write that a quorum acknowledged before the call, even if a replica lags. This is
-                about as slow as a complete scan.
+                about as slow as a complete scan. None does so if the store's consistency is "strong", but logs a
+                warning and counts eventually if there is no quorum.
             timeout: Seconds allowed for each batch of keys. None uses the store's default.
 
         Returns:
@@ -98,8 +106,18 @@ class PrefixCalls(BatchCalls[V]):
         self._pool.check_loop()
         check_prefix("a prefix", prefix)
         timeout_s = self._defaults.timeout(timeout)
-        check = self._strong_check(timeout_s) if complete else None
-        return await key_ops.count(self._context, self._name, prefix, timeout_s, check)
+        context, own = self._context, self._own_writes(timeout_s)
+        if self._is_complete(complete):
+            check, is_required = self._strong_check(timeout_s), complete is not None
+            try:
+                return await key_ops.count_complete(
+                    context, own, self._name, prefix, timeout_s, check, patient=is_required
+                )
+            except scans.QUORUM_ERRORS as error:
+                if is_required:
+                    raise
+                scans.warn_incomplete("count", self._name, error)
+        return await key_ops.count(context, own, self._name, prefix, timeout_s)
 
     async def delete_prefix(
         self,
@@ -115,11 +133,13 @@ class PrefixCalls(BatchCalls[V]):
         The keys are listed and deleted in batches, not atomically, so a key that is written during the call may remain.
         After an error, it is safe to repeat the call. The key of a held lock is deleted like any other.
 
+        Every replica that the client can reach is asked for its keys, so a write that has not spread is deleted too.
+
         Args:
             prefix: The prefix of the keys to delete.
             everything: Must be True if `prefix` is empty.
-            consistency: The level of the deletes; None uses the store's default. With "eventual", the keys are listed
-                as by `scan`, and otherwise as by `scan(complete=True)`.
+            consistency: The level of the deletes; None uses the store's default. Any level but "eventual" needs a
+                quorum to list the keys.
             w: Number of replicas that must acknowledge each delete, or "any" for one durable copy on any node.
             timeout: Seconds allowed for each page and for each key. None uses the store's default.
 
@@ -137,10 +157,23 @@ class PrefixCalls(BatchCalls[V]):
         plan = self._defaults.plans.for_write(consistency, None, w)
         timestamps = not plan.strong and self._is_inherited(KeyCalls.delete)
         timeout_s = self._defaults.timeout(timeout)
-        is_eventual = (consistency or self._options.consistency or self._defaults.settings.consistency) == "eventual"
-        check = None if is_eventual else self._strong_check(timeout_s)
-        listed = key_ops.pages(self._context, self._name, prefix, timeout_s, check, timestamps=timestamps)
+        complete = (consistency or self._consistency()) != "eventual"
+        eventual_check = partial(self.exists, consistency="eventual", r=1, timeout=timeout_s)
+        check = self._strong_check(timeout_s) if complete else eventual_check
+        own = self._own_writes(timeout_s)
+        listed = delete_listing.pages(
+            self._pool, own, self._name, prefix, timeout_s, check, complete=complete, timestamps=timestamps
+        )
         return await key_ops.delete_pages(listed, partial(self._delete_page, consistency, w, timeout))
+
+    def _consistency(self) -> str:
+        return self._options.consistency or self._pool.table.settings(self._name).consistency
+
+    def _is_complete(self, complete: bool | None) -> bool:
+        return self._consistency() == "strong" if complete is None else complete
+
+    def _own_writes(self, timeout_s: float) -> OwnWrites:
+        return OwnWrites(self._context, self._seen, self._name, self._defaults.plans.read, timeout_s)
 
     def _strong_reader(self, timeout_s: float) -> scans.Read:
         copies = scans.read_quorum(self._pool, self._name)

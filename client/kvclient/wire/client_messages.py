@@ -199,6 +199,13 @@ SCAN_TIMESTAMPS: Final = 256
 """Scan option, instead of SCAN_VALUES: give each key a timestamp as in `TimestampReply`, or an empty body (R107)."""
 SCAN_SIZES: Final = 512
 """Scan option, with SCAN_VALUES: replace each body with the key's live size (R133), as 4 big-endian bytes."""
+SCAN_MARKS: Final = 1024
+"""Scan option, with SCAN_VALUES or SCAN_COUNT: put UNDECIDED_MARK before the visible body of an undecided key (R140).
+
+The visible body is empty if the key is absent. This overrides SCAN_UNDECIDED. Nodes before release 0.5 ignore it.
+"""
+UNDECIDED_MARK: Final = b"\xff" * 16
+"""No body starts with these bytes, because they would be a ballot from the end of time."""
 SCAN_COUNT: Final = 128
 """Scan option: count the keys of one partition after the other, and reply with `Counted` (R107).
 
@@ -628,6 +635,13 @@ class Counted(Message, tag=130):
     """The last key that was examined in the next partition, or "" if there is none."""
 
 
+class CountedInPart(Counted, tag=131):
+    """A `Counted` that leaves undecided keys to the client. Only a `Scan` with SCAN_MARKS gets this reply (R140)."""
+
+    undecided: list[tuple[str, bytes]]
+    """The keys that were not counted, with their marked headers."""
+
+
 class ChangedKeys(Message, tag=136):
     """The reply to `WatchPrefix`: keys that have changed since the subscription's previous reply.
 
@@ -652,7 +666,7 @@ CLIENT_REQUESTS: Final[Kinds] = (
     ChangeMembership, WatchPrefix, ReadVersions, CancelWatch, CompactionRequest, UsageRequest,
 )  # fmt: skip
 CLIENT_REPLIES: Final[Kinds] = (
-    SnapshotReply, SnapshotPage,
+    SnapshotReply, SnapshotPage, CountedInPart,
     ItemReply, Applied, Conflict, Failed, Result, TimestampReply, Page, Committed, ConflictAt, Counted, ChangedKeys,
 )  # fmt: skip
 Reader = Callable[[bytes], list[Any]]

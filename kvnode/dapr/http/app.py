@@ -230,7 +230,7 @@ class Api:
     async def _list(self, request: Request, store: StateStore, key: str) -> HttpResponse:
         query, options = request.query, request.options()
         if options.get_consistency(options.metadata) not in (None, "eventual"):
-            raise errors.malformed("key listings support only eventual consistency: omit the consistency option")
+            raise errors.malformed("key listings have the consistency of their store: omit the consistency option")
         limit = query.get("page_limit", "")
         if limit and not (limit.isascii() and limit.isdecimal() and len(limit) < 10):
             raise errors.malformed(f"page_limit must be a positive integer, not {limit!r:.80}")

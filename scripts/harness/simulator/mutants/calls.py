@@ -42,8 +42,8 @@ def pop_deletes_unconditionally(patch: Patcher) -> None:
 def complete_count_reads_one_replica(patch: Patcher) -> None:
     headers = scan.headers
 
-    async def mutated(*arguments: Any, complete: bool, timestamps: bool) -> Any:
-        async for rows in headers(*arguments, complete=False, timestamps=timestamps):
+    async def mutated(*arguments: Any, complete: bool, **options: Any) -> Any:
+        async for rows in headers(*arguments, complete=False, **options):
             yield [(key, b"listed") for key, _ in rows] if complete else rows
 
     patch.setattr(scan, "headers", mutated)

@@ -39,14 +39,18 @@ async def test_a_count_in_small_batches_equals_a_scan(
     await kv.delete_many([f"b{number}" for number in range(20)], w=3)
     counts = [await kv.count(prefix) for prefix in ("", "a", "b", "é", "a1", "c")]
     assert counts == [70, 30, 10, 30, 11, 0]
-    assert all(request.options == m.SCAN_COUNT for request in cluster.requests(m.Scan)), "it never fell back to a scan"
+    assert all(request.options & m.SCAN_COUNT for request in cluster.requests(m.Scan)), "it never fell back to a scan"
 
 
 @pytest.mark.parametrize("reply", ["drop", "no progress"])
 async def test_a_count_starts_again_if_a_node_fails(cluster: Any, kv: Any, reply: str) -> None:
     await kv.put_many({f"k{number}": 1 for number in range(20)}, w=3)
     cluster.nodes[0].rule = lambda request: (
-        None if request.options != m.SCAN_COUNT else "drop" if reply == "drop" else m.Counted(request.number, 5, 0, "")
+        None
+        if not request.options & m.SCAN_COUNT
+        else "drop"
+        if reply == "drop"
+        else m.Counted(request.number, 5, 0, "")
     )
     assert await kv.count() == 20
 
@@ -116,3 +120,22 @@ async def test_a_listed_timestamp_below_the_clients_own_write_is_not_used(cluste
     cluster.primary("k").rule = lambda request: m.Page(request.number, stale, 0) if type(request) is m.Scan else None
     assert await kv.delete_prefix("k", w=3) == 1
     assert not await kv.exists("k", r=3)
+
+
+async def test_a_scan_warns_and_keeps_the_listed_value_if_it_cannot_read_a_key_again(
+    cluster: Any, kv: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    """R140."""
+    await kv.put("k", 1, w=3)
+    link = kv._pool.router.replicas(b"default\0k")[0]
+    scan = m.Scan(0, "default", "k", list(range(kv._pool.table.partitions)), "", 1, m.SCAN_VALUES)
+    old = (await link.send_request(scan, kv._pool.loop.time() + 5)).rows
+    await kv.put("k", 2, w=3)
+    cluster.primary("k").rule = lambda request: m.Page(request.number, old, 0) if type(request) is m.Scan else None
+    assert [item.value async for item in kv.scan()] == [2]
+    stale = cluster.primary("k").rule
+    cluster.primary("k").rule = lambda request: (
+        stale(request) or m.Failed(request.number, codes.INVALID_REQUEST, "not applied", 1, "no")
+    )
+    assert [item.value async for item in kv.scan()] == [1]
+    assert "may miss this client's latest writes" in caplog.text

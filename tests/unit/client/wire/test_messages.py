@@ -29,6 +29,7 @@ SAMPLES: dict[Any, Any] = {
 }
 SPECIAL: dict[tuple[type[m.Message], str], Any] = {
     (m.Page, "rows"): [["k", b"body"]],
+    (m.CountedInPart, "undecided"): [["k", b"header"]],
     (m.SnapshotPage, "rows"): [[b"key", b"ballot", b"body", b"", b"", 0]],
     (m.ChangedKeys, "changes"): [["k", b"version"]],
     (m.UsageRequest, "ranges"): [[3, 0]],

@@ -1,0 +1,123 @@
+"""Finds the keys that `delete_prefix` must delete, on every replica that the client can reach (R141).
+
+An acknowledged eventual write may be on a single replica, which neither an eventual nor a complete scan need read. The
+scan is therefore joined with one listing from each connected node, which is given up if that node fails. The join is a
+k-way merge that holds one page of each listing, so no key is deleted twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import AsyncExitStack, aclosing
+from functools import partial
+from operator import itemgetter
+
+from kvclient.errors import KvError
+from kvclient.net.pool import ConnectionPool
+from kvclient.ops import scan as scans
+from kvclient.ops.batch import each
+from kvclient.ops.first_error import raise_first_error
+from kvclient.ops.keys import Exists, Page
+from kvclient.ops.own_writes import OwnWrites, Row
+from kvclient.wire.client_messages import UNDECIDED_MARK
+from kvclient.wire.values import NO_VERSION, Version, body_version
+
+_log = logging.getLogger("kvclient.ops.scan")
+
+
+async def pages(
+    pool: ConnectionPool, own: OwnWrites, store: str, prefix: str, timeout_s: float, exists: Exists,
+    *, complete: bool, timestamps: bool,
+) -> AsyncIterator[Page]:  # fmt: skip
+    """Yield pages of the keys to delete. `exists` reads a key at the level of the scan.
+
+    `timestamps` asks an eventual scan for the timestamp of each key's delete, which saves the delete one round trip.
+    """
+    scan = scans.headers(pool, store, prefix, timeout_s, complete=complete, timestamps=timestamps)
+    nodes = [_listed_by(pool, node, store, prefix, timeout_s, held) for node, held in _holdings(pool, store).items()]
+    async with AsyncExitStack() as stack:  # an error in one listing leaves the others suspended
+        listings = [await stack.enter_async_context(aclosing(listing)) for listing in (scan, *nodes)]
+        async for scanned, *by_node in await stack.enter_async_context(aclosing(_aligned(listings))):
+            yield await _to_delete(own, exists, scanned, by_node, complete=complete)
+
+
+async def _to_delete(
+    own: OwnWrites, exists: Exists, scanned: list[Row], by_node: list[list[Row]], *, complete: bool
+) -> Page:
+    """Return the keys to delete in one range, given the rows of the scan and those of each node."""
+    page = {key: b"" for key, header in scanned if header} if complete else dict(scanned)
+    copies: dict[str, set[bytes]] = {key: set() for key, _ in scanned}
+    for rows in by_node:
+        for key, header in rows:
+            copies.setdefault(key, set()).add(header)
+    newest = {key: _newest(headers) for key, headers in copies.items() if key not in page or len(headers) > 1}
+    doubtful = {key: version for key, version in newest.items() if key not in page}
+    for key, version in newest.items():
+        if version != NO_VERSION and own.is_ordered:
+            own.note(key, version)
+    found = raise_first_error(await each(doubtful, partial(_needs_delete, own, exists, doubtful, complete)))
+    return page | {key: b"" for key in doubtful if found[key]}
+
+
+async def _needs_delete(own: OwnWrites, exists: Exists, listed: dict[str, Version], complete: bool, key: str) -> bool:
+    """Return whether `key` exists, or a replica has a value of it that no known tombstone supersedes."""
+    is_visible = listed[key] != NO_VERSION
+    try:
+        if await exists(key):
+            return True
+    except KvError as error:
+        if complete or is_visible or own.version(key) != NO_VERSION:
+            raise
+        _log.warning("delete_prefix leaves %.80r, which another client's undecided write may create: %s", key, error)
+    return is_visible and own.is_ordered and listed[key] >= own.version(key)
+
+
+def _newest(headers: set[bytes]) -> Version:
+    visible = [header.removeprefix(UNDECIDED_MARK) for header in headers]
+    return max((body_version(header) for header in visible if header), default=NO_VERSION)
+
+
+def _holdings(pool: ConnectionPool, store: str) -> dict[str, list[int]]:
+    """Return the partitions of `store` that each usable node replicates."""
+    replicas = pool.table.settings(store).replicas
+    held = defaultdict(list)
+    for partition in range(pool.table.partitions):
+        for link in pool.router.owners(partition, replicas):
+            held[link.name].append(partition)
+    return held
+
+
+async def _listed_by(
+    pool: ConnectionPool, node: str, store: str, prefix: str, timeout_s: float, partitions: list[int]
+) -> AsyncGenerator[list[Row], None]:
+    try:
+        async with aclosing(scans.marked_headers(pool, store, prefix, timeout_s, node, partitions)) as listing:
+            async for rows in listing:
+                yield rows
+    except KvError as error:
+        _log.warning("delete_prefix may leave keys of store %r that only %s has: %s", store, node, error)
+
+
+async def _aligned(listings: Sequence[AsyncIterator[list[Row]]]) -> AsyncGenerator[list[list[Row]], None]:
+    """Yield the rows of each of the sorted `listings` for one range of keys after another."""
+    buffers: list[list[Row]] = [[] for _ in listings]
+
+    async def fill(at: int) -> None:
+        while not buffers[at] and (rows := await anext(listings[at], None)) is not None:
+            buffers[at] = rows
+
+    while True:
+        empty = [at for at, rows in enumerate(buffers) if not rows]
+        for result in await asyncio.gather(*map(fill, empty), return_exceptions=True):
+            if result is not None:
+                raise result
+        if not any(buffers):
+            return
+        last = min(rows[-1][0] for rows in buffers if rows)
+        counts = [bisect_right(rows, last, key=itemgetter(0)) for rows in buffers]
+        yield [rows[:count] for rows, count in zip(buffers, counts, strict=True)]
+        buffers[:] = [rows[count:] for rows, count in zip(buffers, counts, strict=True)]

@@ -1,0 +1,97 @@
+"""Read-your-writes for scans and counts (R140).
+
+A replica lists a key as it has committed it, so it lags behind a transaction whose intents are still being resolved.
+The client therefore reads a listed key again, as `get` would, if it has seen a newer version of the key, or if it knows
+the key and the replica marks it as undecided. Other keys are left as listed, so a scan never waits for the transactions
+of clients whose keys it has not used.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import Final
+
+from kvclient.errors import DeadlineExceeded, KvError
+from kvclient.ops.batch import each
+from kvclient.ops.context import ClientContext
+from kvclient.ops.read import read_body
+from kvclient.options import SESSION_READ, ReadPlan, store_prefix
+from kvclient.state.session import SessionVersions
+from kvclient.wire.client_messages import UNDECIDED_MARK
+from kvclient.wire.values import NO_VERSION, Version, body_is_absent, body_version, name_hash
+
+Row = tuple[str, bytes]
+"""A key and its encoded value. In a complete (quorum) scan, an empty value means that the key needs a strong read."""
+READS_S_MAX: Final = 2.0
+"""Time limit of the reads for one page. Each may wait a second for an intent (R56)."""
+_EVENTUAL_READ: Final = ReadPlan(0, 1)
+_log = logging.getLogger("kvclient.ops.scan")
+
+
+class OwnWrites:
+    """Compares the rows of one listing with the versions that its client, or its session, has written or read."""
+
+    def __init__(
+        self, context: ClientContext, seen: SessionVersions, store: str, plan: ReadPlan, timeout_s: float
+    ) -> None:
+        self._context = context
+        self._seen = seen
+        self._store = store
+        self._prefix = store_prefix(store)
+        self._plan = plan if plan is SESSION_READ else _EVENTUAL_READ
+        self._reads_s = min(timeout_s, READS_S_MAX)
+        self._has_failed = False
+        self.is_ordered = context.router.table.settings(store).type == "value"
+        """False for a CRDT store, whose versions cannot be compared."""
+
+    def version(self, key: str) -> Version:
+        """Return the highest version of `key` that the caller has seen, or NO_VERSION."""
+        hashed = name_hash(self._prefix + key.encode())
+        version = self._context.seen.version_by_hash(hashed)
+        return version if self._seen is self._context.seen else max(version, self._seen.version_by_hash(hashed))
+
+    def note(self, key: str, version: Version) -> None:
+        """Record that the caller has seen `version`, so that its next write of `key` is ordered after it (R50)."""
+        self._seen.note(self._prefix + key.encode(), version)
+
+    def is_outdated(self, key: str, body: bytes) -> bool:
+        """Return whether the caller has seen a newer version of `key` than `body`, which must not be empty."""
+        return self.is_ordered and body_version(body) < self.version(key)
+
+    def doubted(self, rows: Sequence[Row]) -> list[Row]:
+        """Return the rows of a complete scan, with an empty value for each that is outdated."""
+        return [(key, b"" if body and self.is_outdated(key, body) else body) for key, body in rows]
+
+    async def corrected(self, rows: Sequence[Row], *, values: bool) -> list[Row]:
+        """Return those rows of a listing with SCAN_MARKS whose keys exist, after reading the doubtful ones again.
+
+        If a read fails, its key stays as listed, and so do the keys of all later pages.
+        """
+        bodies = dict(rows)
+        doubtful = []
+        for key, body in rows:
+            if body.startswith(UNDECIDED_MARK):
+                bodies[key] = body.removeprefix(UNDECIDED_MARK)
+                if self.version(key) != NO_VERSION:
+                    doubtful.append(key)
+            elif self.is_outdated(key, body):
+                doubtful.append(key)
+        if doubtful and not self._has_failed:
+            bodies |= await self._read(doubtful, values=values)
+        return [row for row in bodies.items() if not body_is_absent(row[1])]
+
+    async def _read(self, keys: list[str], *, values: bool) -> dict[str, bytes]:
+        context = self._context
+        until_s = context.loop.time() + self._reads_s
+
+        async def one(key: str) -> bytes:
+            if (left_s := until_s - context.loop.time()) <= 0:
+                raise DeadlineExceeded(f"the reads took more than {self._reads_s:g} s")
+            return await read_body(context, self._seen, self._prefix + key.encode(), self._plan, left_s, value=values)
+
+        results = await each(keys, one)
+        if errors := [result for result in results.values() if isinstance(result, KvError)]:
+            self._has_failed = True
+            _log.warning("a scan or count of store %r may miss this client's latest writes: %s", self._store, errors[0])
+        return {key: body for key, body in results.items() if isinstance(body, bytes)}

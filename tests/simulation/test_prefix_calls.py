@@ -1,0 +1,276 @@
+"""What `scan`, `count` and `delete_prefix` see of recent writes (R140, R141), in fixed schedules with their mutants."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+
+import pytest
+
+import kvclient
+from kvclient import Delete, Put, QuorumUnreachable
+from kvclient.ops import delete_listing
+from kvclient.ops.own_writes import OwnWrites
+from kvclient.store.prefixes import PrefixCalls
+from kvclient.testing import Simulator
+from kvclient.wire import messages as m
+from kvnode.config import local
+
+KEYS = [f"k{number:02}" for number in range(20)]
+INCOMPLETE = "is not complete and may miss acknowledged writes"
+
+
+def run(scenario, *arguments, nodes=3, **options):
+    async def connected(sim):
+        async with kvclient.connect(sim.address, **options) as kv:
+            await asyncio.sleep(1)
+            await scenario(kv, sim, *arguments)
+
+    Simulator(local(nodes))(connected, seeds=1)
+
+
+async def values(store, **options):
+    return {item.key: item.value async for item in store.scan("k", **options)}
+
+
+async def keys(store, **options):
+    return [item.key async for item in store.scan("k", values=False, **options)]
+
+
+async def assert_nothing_returns(kv, sim):
+    sim.faults.heal()
+    await asyncio.sleep(15)
+    assert await keys(kv, complete=True) == []
+
+
+async def scans_after_transactions(kv, sim):
+    await kv.transact(dict.fromkeys(KEYS, Put(1)))
+    assert await values(kv) == dict.fromkeys(KEYS, 1)
+    await kv.transact(dict.fromkeys(KEYS, Put(2)))
+    assert await values(kv) == dict.fromkeys(KEYS, 2)
+    await kv.transact(dict.fromkeys(KEYS[:15], Delete()))
+    assert await keys(kv, limit=3) == KEYS[15:18]
+    await asyncio.sleep(2)
+    await kv.transact(dict.fromkeys(KEYS[:15], Put(3)))
+    assert await keys(kv) == KEYS
+
+
+async def counts_after_transactions(kv, sim):
+    await kv.transact(dict.fromkeys(KEYS, Put(1)))
+    assert await kv.count("k") == 20
+    await kv.transact(dict.fromkeys(KEYS[:15], Delete()))
+    assert await kv.count("k") == 5
+
+
+async def delete_after_a_transaction(kv, sim):
+    await kv.transact(dict.fromkeys(KEYS, Put(1)))
+    assert [await kv.delete_prefix("k"), await kv.delete_prefix("k")] == [20, 0]
+    await assert_nothing_returns(kv, sim)
+
+
+@pytest.mark.parametrize("scenario", [scans_after_transactions, counts_after_transactions, delete_after_a_transaction])
+@pytest.mark.parametrize(("level", "nodes"), [("eventual", 3), ("eventual", 5), ("session", 3), ("strong", 3)])
+def test_prefix_calls_see_the_clients_own_transaction(scenario, level, nodes):
+    run(scenario, nodes=nodes, consistency=level)
+
+
+def test_scans_of_typed_and_crdt_stores_see_the_clients_own_transaction():
+    @dataclass
+    class Order:
+        total: int
+
+    async def scenario(kv, sim):
+        orders, sets = kv.store("default", model=Order), kv.store("sets")
+        await orders.transact(dict.fromkeys(KEYS, Put(Order(7))))
+        assert await values(orders) == dict.fromkeys(KEYS, Order(7))
+        assert await keys(kv.store("default", model=Order, consistency="strong")) == KEYS
+        await sets.transact(dict.fromkeys(KEYS, Put(["tea"])))
+        assert await keys(sets) == KEYS
+        await sets.transact(dict.fromkeys(KEYS[:15], Delete()))
+        assert [await sets.count(), await sets.delete_prefix("k"), await sets.delete_prefix("k")] == [5, 5, 0]
+
+    run(scenario)
+
+
+async def scan_after_writes_to_a_cut_off_node(kv, sim):
+    await kv.put_many(dict.fromkeys(KEYS, 1), w=3, raise_errors=True)
+    sim.faults.partition("n3")
+    await kv.put_many(dict.fromkeys(KEYS, 2), raise_errors=True)
+    await asyncio.sleep(8)  # the client now avoids n3
+    assert await values(kv) == dict.fromkeys(KEYS, 2)
+
+
+def test_a_scan_returns_no_value_that_the_client_has_overwritten():
+    run(scan_after_writes_to_a_cut_off_node)
+
+
+async def delete_after_writes_to_a_cut_off_node(kv, sim, level="strong", by_another_client=False):
+    await kv.put_many(dict.fromkeys(KEYS[:10], 1), consistency="strong", raise_errors=True)
+    await asyncio.sleep(1)
+    async with kvclient.connect(sim.address) as other:
+        await asyncio.sleep(1)
+        sim.faults.partition("n3")
+        await (other if by_another_client else kv).put_many(dict.fromkeys(KEYS, 2), raise_errors=True)
+    await asyncio.sleep(8)
+    assert [await kv.delete_prefix("k", consistency=level) for _ in range(2)] == [20, 0]
+    await assert_nothing_returns(kv, sim)
+
+
+@pytest.mark.parametrize("by_another_client", [False, True])
+@pytest.mark.parametrize(("level", "nodes"), [("eventual", 3), ("quorum", 3), ("strong", 3), ("strong", 5)])
+def test_delete_prefix_deletes_writes_that_only_one_replica_has(level, nodes, by_another_client):
+    run(delete_after_writes_to_a_cut_off_node, level, by_another_client, nodes=nodes)
+
+
+def test_delete_prefix_warns_and_finishes_if_a_replica_freezes(caplog):
+    async def scenario(kv, sim):
+        await kv.put_many(dict.fromkeys(KEYS, 1), w=3, raise_errors=True)
+        sim.faults.pause("n2")
+        assert await kv.delete_prefix("k") == 20
+
+    run(scenario)
+    assert "may leave keys of store 'default' that only n2 has" in caplog.text
+
+
+async def test_listings_with_different_pages_are_joined_by_key():
+    async def listing(*pages):
+        for page in pages:
+            yield [(key, b"") for key in page]
+
+    joined = delete_listing._aligned([listing("ab", "", "cf"), listing(), listing("bcde", "g")])
+    ranges = [["".join(key for key, _ in rows) for rows in each] async for each in joined]
+    assert ranges == [["ab", "", "b"], ["c", "", "cde"], ["f", "", ""], ["", "", "g"]]
+
+
+async def strong_scans_after_another_clients_transaction(kv, sim):
+    strong = kv.store("default", consistency="strong")
+    async with kvclient.connect(sim.address) as writer:
+        await writer.transact(dict.fromkeys(KEYS, Put(1)))
+        assert await strong.count("k") == 20
+        await writer.transact(dict.fromkeys(KEYS, Put(2)))
+        assert await values(strong) == dict.fromkeys(KEYS, 2)
+        await writer.transact(dict.fromkeys(KEYS[:15], Delete()))
+        assert await keys(strong, limit=3) == KEYS[15:18]
+
+
+def test_a_scan_or_count_of_a_strong_store_is_complete(caplog):
+    run(strong_scans_after_another_clients_transaction)
+    assert INCOMPLETE not in caplog.text
+
+
+@pytest.mark.parametrize("fault", ["dead", "cut off"])
+def test_without_a_quorum_complete_decides_and_the_default_warns(caplog, fault):
+    async def scenario(kv, sim):
+        await kv.put_many(dict.fromkeys(KEYS, 1), raise_errors=True)
+        await asyncio.sleep(1)
+        sim.faults.kill("n1", "n2") if fault == "dead" else sim.faults.partition("n1/n2/n3")
+        await asyncio.sleep(8)
+        assert (await keys(kv, complete=False), await kv.count("k", complete=False)) == (KEYS, 20)
+        assert INCOMPLETE not in caplog.text
+        began = sim.now
+        assert (await values(kv), await kv.count("k")) == (dict.fromkeys(KEYS, 1), 20)
+        assert sim.now - began < 1
+        assert caplog.text.count(INCOMPLETE) == 2
+        for call in (keys(kv, complete=True), kv.count("k", complete=True)):
+            with pytest.raises(QuorumUnreachable):
+                await call
+
+    run(scenario, consistency="strong")
+
+
+def test_a_strong_scan_that_loses_its_quorum_returns_each_key_once(caplog):
+    many = [f"k{number:04}" for number in range(60)]
+
+    async def scenario(kv, sim):
+        await kv.put_many(dict.fromkeys(many, bytes(200_000)), raise_errors=True)  # several pages from each node
+        await asyncio.sleep(1)
+        found = []
+        async for item in kv.scan("k", limit=50):
+            if not found:
+                sim.faults.kill("n1", "n2")
+            found.append(item.key)
+        assert found == many[:50]
+
+    run(scenario, consistency="strong")
+    assert caplog.text.count(INCOMPLETE) == 1
+
+
+def test_an_eventual_scan_keeps_working_while_an_intent_cannot_be_resolved():
+    async def scenario(kv, sim):
+        await kv.put_many(dict.fromkeys(KEYS, 1), consistency="strong", raise_errors=True)
+        async with kvclient.connect(sim.address) as other:
+            await kv.transact(dict.fromkeys(KEYS, Put(2)))
+            sim.faults.partition("n1/n2/n3")
+            began = sim.now
+            assert (await keys(other), await other.count("k")) == (KEYS, 20)
+            assert sim.now - began < 0.5, "a client that has not used the keys does not wait"
+        assert (await keys(kv), await kv.count("k")) == (KEYS, 20)
+
+    run(scenario)
+
+
+def test_a_client_that_asks_for_no_marks_gets_none():
+    """A client of release 0.4 could not decode them."""
+
+    async def scenario(kv, sim):
+        await kv.transact(dict.fromkeys(KEYS, Put(1)))
+        pool = kv._pool
+        for link in pool.router.others():
+            partitions = list(range(pool.table.partitions))
+            count, scan = (
+                m.Scan(0, "default", "k", partitions, "", 20, each) for each in (m.SCAN_COUNT, m.SCAN_VALUES)
+            )
+            counted, page = await asyncio.gather(
+                *(link.send_request(each, pool.loop.time() + 5) for each in (count, scan))
+            )
+            assert type(counted) is m.Counted
+            assert not any(body.startswith(m.UNDECIDED_MARK) for _, body in page.rows)
+
+    run(scenario)
+
+
+def nodes_ignore_marks(monkeypatch):
+    """Make the nodes treat scans as those of release 0.4 do."""
+    monkeypatch.setattr(m, "SCAN_MARKS", 0)
+
+
+def client_accepts_outdated_rows(monkeypatch):
+    monkeypatch.setattr(OwnWrites, "is_outdated", lambda *_: False)
+
+
+def strong_store_scans_eventually(monkeypatch):
+    monkeypatch.setattr(PrefixCalls, "_is_complete", lambda _, complete: bool(complete))
+
+
+def delete_prefix_trusts_its_scan(monkeypatch):
+    monkeypatch.setattr(delete_listing, "_holdings", lambda *_: {})
+
+
+def delete_prefix_trusts_a_strong_read(monkeypatch):
+    monkeypatch.setattr(delete_listing, "_newest", lambda _: b"")
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("scenario", [delete_after_a_transaction, delete_after_writes_to_a_cut_off_node])
+def test_delete_prefix_does_not_depend_on_marks(monkeypatch, scenario):
+    nodes_ignore_marks(monkeypatch)
+    run(scenario)
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize(
+    ("mutate", "scenario"),
+    [
+        (nodes_ignore_marks, scans_after_transactions),
+        (nodes_ignore_marks, counts_after_transactions),
+        (client_accepts_outdated_rows, scan_after_writes_to_a_cut_off_node),
+        (strong_store_scans_eventually, strong_scans_after_another_clients_transaction),
+        (delete_prefix_trusts_its_scan, delete_after_a_transaction),
+        (delete_prefix_trusts_its_scan, delete_after_writes_to_a_cut_off_node),
+        (delete_prefix_trusts_a_strong_read, delete_after_writes_to_a_cut_off_node),
+    ],
+)
+def test_mutant_is_caught(monkeypatch, mutate, scenario):
+    mutate(monkeypatch)
+    with pytest.raises(AssertionError):
+        run(scenario)
