@@ -15,11 +15,8 @@ from kvclient.wire.values import (
     ENTRY_ABSENT,
     ENTRY_CRDT,
     NO_BALLOT,
-    NO_VERSION,
     Ballot,
-    Version,
     body_content,
-    body_version,
 )
 from kvnode.core.model.crdt import is_crdt
 from kvnode.core.model.dedup import check_txn_state, has_txn_state
@@ -193,12 +190,3 @@ def to_key_state(state: ReplicaState) -> KeyState:
         Entry(state.overlay),
         state.settled,
     )
-
-
-def spread_version(state: ReplicaState, visible: bytes) -> Version:
-    """Return the version that read repair uses to determine whether this replica is behind the others.
-
-    This is the version of `visible`, the body that the replica exposes. A settled (ready to purge) tombstone counts as
-    having no version, so that it is never copied to other replicas (R38).
-    """
-    return NO_VERSION if state.settled and visible == state.committed.body else body_version(visible)

@@ -15,6 +15,7 @@ from kvnode.core.model.version import (
     version_is_absent,
     version_timestamp,
 )
+from kvnode.core.paxos.register import Register
 
 
 def is_unconfirmed(seen: Version, key_state: KeyState) -> bool:
@@ -26,10 +27,20 @@ def is_unconfirmed(seen: Version, key_state: KeyState) -> bool:
     return base_ballot > known
 
 
+def is_past(seen: Version, register: Register) -> bool:
+    """Return whether the key's ballots have passed the base of `seen`, so that every later strong write is above it.
+
+    The caller must have read the key strongly. If `seen` is still unconfirmed after that, and yet past, its base is a
+    change that has been purged, and a write may keep that base (R7).
+    """
+    return version_base_ballot(seen) <= (register.latest.committed_ballot or register.promise)
+
+
 def new_version(key_state: KeyState, token: Version, hlc: HybridClock, now_ms: int) -> tuple[Version, bool]:
     """Return the version of a write on top of `key_state`, and whether it builds on an absent key (R7).
 
     The base is the latest chosen change, never a proposal. `token` is the greatest version that the client has seen.
+    It must be confirmed or past.
     """
     committed, overlay = key_state.committed.version, key_state.overlay
     base, is_absent = committed, version_is_absent(committed) or key_state.settled
@@ -37,6 +48,8 @@ def new_version(key_state: KeyState, token: Version, hlc: HybridClock, now_ms: i
     if version_base_ballot(held) > (version_base_ballot(committed) or NO_BASE_BALLOT):
         # mark: write-builds-on-entry
         base, is_absent = held, entry_is_absent_based(overlay)  # the overlay is based on a later chosen change
+    if token > base:  # its base may have been purged here, while another replica still has a write on top of it
+        base = token
     of_entries = max(entry_timestamp(overlay), version_timestamp(token))
     of_records = max(version_timestamp(committed), version_timestamp(key_state.accepted.version))
     timestamp = hlc.issue(now_ms, max(of_entries, of_records))

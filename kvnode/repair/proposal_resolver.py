@@ -198,7 +198,7 @@ class Resolver:
                 break
             del self._below[key]
             if is_live:
-                self._strong.resolve(key, self._view.of_key(key), ACCEPT_AGAIN)
+                self._strong.accept_again(key, self._view.of_key(key))
         if self._below and not self._is_armed:
             self._is_armed = True
             self._timers.call_later(max(_BELOW_S_MIN, self._budget.wait_s()), self._on_budget)

@@ -468,7 +468,8 @@ class Purge:
             if isinstance(reply, m.PurgeReply) and outcome == m.PURGE_DONE:
                 age_ms = min(age_ms, reply.age_ms)
             elif outcome != m.PURGE_GONE or kind is m.Anchor or not self._has_settled(key, ballot):
-                is_new = outcome == m.PURGE_SOON and kind is m.Settle and self._has_settled(key, ballot)
+                lacks_anchor = outcome == m.PURGE_SOON and not (isinstance(reply, m.PurgeReply) and reply.age_ms)
+                is_new = lacks_anchor and kind is m.Settle and self._has_settled(key, ballot)
                 if outcome == m.PURGE_OTHER or is_new:  # start over with a round that all N accept
                     # mark: purge-starts-over
                     self._diverged.add(key)

@@ -257,13 +257,10 @@ class Acceptor:
         register = self._registers.get(key)
         if next_ballot > self._horizon:
             self._horizon = timestamp_from_ms(self._clock.wall_ms() + self._max_offset_ms).to_bytes(8, "big")
-        before = register.latest
         verdict = register.accept(ballot, record, base, next_ballot, self._horizon)
         key_state = register.latest
         if verdict is _DONE:
             self._registers.undecided.note(register.key)
-            if before.settled:
-                self._registers.notify(key, before, key_state)
             overlay = key_state.overlay and remaining_overlay(body, key_state.overlay)
             if acks is None or overlay:
                 self._put(register, link, _ACCEPTED(number, overlay))

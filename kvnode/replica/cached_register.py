@@ -36,8 +36,8 @@ class CachedRegister(Register):
         self.needs_recovery = key_state.accepted_ballot
         """Non-empty if this node may have missed a chosen value, and must ask other replicas for the key (R65).
 
-        It is either MISSED, or the ballot of the proposal that the row held when it was loaded. That proposal may have
-        been chosen and served before this node was killed.
+        It is MISSED, the ballot of a commit that the purge floor rejected, or that of the proposal that the row held
+        when it was loaded. That proposal may have been chosen and served before this node was killed.
         """
         self.size_bytes = memory_bytes(key_state)
 

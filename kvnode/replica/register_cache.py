@@ -185,7 +185,8 @@ class Registers:
 
         A record that this replica had not accepted is written immediately, without a sync, because scans read rows and
         a repair should persist. Such a record is ignored if this node no longer replicates the key, because nothing
-        would remove it again (R43).
+        would remove it again (R43). A record below the purge floor is rejected. It may be the key's current one, so the
+        key then needs recovery (R65).
         """
         register = self.get(key)
         key, before = register.key, register.latest  # dictionaries find the identical object faster
@@ -211,6 +212,8 @@ class Registers:
             if not before.committed_ballot and register.pins:
                 # mark: commit-before-first-row
                 self.scans.rowless.setdefault(key[:2], set()).add(key)
+        elif verdict is Verdict.FLOOR:
+            register.needs_recovery = max(register.needs_recovery, ballot)
         return register, verdict
 
     def notify(self, key: bytes, before: KeyState, after: KeyState) -> None:

@@ -366,7 +366,7 @@ class EventualWrite(Call[Item]):
         if self.context.cache.is_used:
             self._update_cache(_written_body(reply, self._content, stamp_ms, ttl_ms))
         token, link = self._token, self.link
-        if version < token:  # a strong read has shown the node that the token's version no longer exists (R7)
+        if version < token:  # a strong read has shown the node that the token is not from this cluster (R7)
             self.context.seen.forget(self.name, token)
         self._seen.record(self.hashed, version, False, "" if link is None else link.name)
         explanation = {"superseded": True} if applied.detail else None

@@ -31,9 +31,9 @@ from kvclient.wire.values import (
     stamp_pack,
     stamp_unpack,
 )
-from kvnode.cluster.rpc import EXPIRED, MOVED_S, NEXT_REPLY, Inbox, Rpc, RpcTable, Steps, Waiting, sleep
+from kvnode.cluster.rpc import EXPIRED, MOVED_S, NEXT_REPLY, Inbox, Rpc, RpcTable, Steps, sleep
 from kvnode.cluster.timings import RECOVERY_S, undecided_wait_s
-from kvnode.cluster.validation import parse_promise, spread_version, to_key_state
+from kvnode.cluster.validation import parse_promise, to_key_state
 from kvnode.cluster.view import Placement
 from kvnode.config import Limits
 from kvnode.coordinator.eventual.digest_reads import DigestRead
@@ -46,7 +46,7 @@ from kvnode.coordinator.strong.commits import Commits
 from kvnode.coordinator.strong.reads import DIGESTS
 from kvnode.coordinator.strong.recovery import Recovery
 from kvnode.coordinator.strong.rounds import Strong
-from kvnode.core.eventual_write import is_unconfirmed, new_version
+from kvnode.core.eventual_write import is_past, is_unconfirmed, new_version
 from kvnode.core.model.crdt import is_crdt, join, make_overlay_entry
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.hlc import HybridClock, is_plausible, timestamp_to_ms
@@ -58,7 +58,7 @@ from kvnode.core.model.version import (
 )
 from kvnode.core.paxos.proposer import ReplicaState
 from kvnode.core.paxos.quorum_read import local_read_obstacle
-from kvnode.core.paxos.register import visible_body
+from kvnode.core.paxos.register import exposed_body
 from kvnode.metrics import Statistics
 from kvnode.replica.register_cache import Registers
 from kvnode.replica.row_traits import held_bytes
@@ -209,10 +209,15 @@ class Eventual:
         if request.is_open and is_unconfirmed(write.token, self._registers.get(key).latest):
             # mark: token-unconfirmed
             yield from self._read_strongly(rpc, write)
-            if is_unconfirmed(write.token, self._registers.get(key).latest):
-                write.token = NO_VERSION  # not a chosen change of this cluster, so it must not be a base
+            if not self._may_be_base(key, write.token):
+                write.token = NO_VERSION  # it is from another cluster, or from before a restore
         if request.is_open and self._can_reach(write):
             proceed(write)
+
+    def _may_be_base(self, key: bytes, version: Version) -> bool:
+        """Return whether a write may build on the base of a client's `version`, after a strong read of the key (R7)."""
+        register = self._registers.get(key)
+        return not is_unconfirmed(version, register.latest) or is_past(version, register)
 
     def _can_reach(self, write: EventualWrite) -> bool:
         """Return whether W replicas in the current ring are connected.
@@ -251,18 +256,13 @@ class Eventual:
             if not (write.request.is_open and self._can_reach(write)):
                 return
 
-    def _read_strongly(self, rpc: Rpc, write: EventualWrite) -> Waiting[bytes | None]:
-        """Read the key strongly, which also commits the chosen record locally, and return its body.
-
-        If the read fails, fail the request and return None.
-        """
+    def _read_strongly(self, rpc: Rpc, write: EventualWrite) -> Steps:
+        """Read the key strongly, which also commits the chosen record locally. If that fails, fail the request."""
         remaining_ms = max(0, int((write.deadline_s - self._clock.monotonic_s()) * 1000))
         result = yield from self._strong.read(rpc, write.key, write.placement, remaining_ms)
         if result.code:
             # mark: confirming-read-fails
             write.request.fail(result.code, error_text(result, is_write=True))
-            return None
-        return result.body
 
     def _is_in_range(self, write: EventualWrite, version: Version) -> bool:
         """Return whether a node could have issued the client-supplied `version` recently; if not, fail the request."""
@@ -281,16 +281,15 @@ class Eventual:
         A client may resend a write with the same version any number of times (R25). A version that no coordinator
         issued is rejected, because the ballot in it could outrank every future ballot (R7).
         """
-        body = yield from self._read_strongly(rpc, write)
-        if body is None:
+        yield from self._read_strongly(rpc, write)
+        if not (write.request.is_open and self._can_reach(write)):
             return
-        is_newer = version_base_ballot(body_version(body)) < version_base_ballot(version)
-        if is_newer and is_unconfirmed(version, self._registers.get(write.key).latest):
+        if self._may_be_base(write.key, version):
+            self._replication.submit(write)
+        else:
             write.request.fail(
                 codes.INVALID_REQUEST, "invalid timestamp: it refers to a strong write that no replica has"
             )
-        elif self._can_reach(write):
-            self._replication.submit(write)
 
     # -- writes at a node that is not a replica
 
@@ -367,7 +366,7 @@ class Eventual:
         register = self._registers.get(read.key)
         if is_agreed and self._registers.digest(register) == read.digest:
             responders = tuple([index for index in read.placement.owners if read.agreeing >> index & 1])
-            self._reply(read.request, visible_body(register.durable), responders, ())
+            self._reply(read.request, exposed_body(register.durable), responders, ())
         else:
             self._read_states(read.request, read.key, read.placement, read.r, read.deadline_s)
 
@@ -414,7 +413,7 @@ class Eventual:
             request.fail(codes.QUORUM_UNREACHABLE)
 
     def _reply_from_local(self, request: Request, key: bytes) -> None:
-        self._reply(request, visible_body(self._registers.get(key).durable), self._local_only, ())
+        self._reply(request, exposed_body(self._registers.get(key).durable), self._local_only, ())
 
     def _read(
         self,
@@ -468,9 +467,9 @@ class Eventual:
         self._reply_newest(request, key, states)
 
     def _reply_newest(self, request: Request, key: bytes, states: dict[int, ReplicaState]) -> None:
-        bodies = {index: visible_body(to_key_state(state)) for index, state in states.items()}
-        visible = {index: spread_version(state, bodies[index]) for index, state in states.items()}
-        newest = max(bodies, key=lambda index: (visible[index], body_version(bodies[index])))
+        bodies = {index: exposed_body(to_key_state(state)) for index, state in states.items()}
+        visible = {index: body_version(body) for index, body in bodies.items()}
+        newest = max(visible, key=visible.__getitem__)
         if is_crdt(bodies[newest]):
             self._reply_joined(request, key, bodies)
             return

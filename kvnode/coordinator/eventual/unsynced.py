@@ -25,7 +25,7 @@ from kvclient.wire.values import Version, body_version
 from kvnode.cluster.rpc import NEXT_REPLY, UNSENT, Rpc, RpcTable, Steps, sleep
 from kvnode.cluster.view import Placement
 from kvnode.coordinator.request import Request
-from kvnode.core.paxos.register import visible_body
+from kvnode.core.paxos.register import exposed_body
 from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Clock
 
@@ -101,7 +101,7 @@ class UnsyncedWrites:
             passed.clear()
         if key not in passed:
             return False
-        if body_version(visible_body(self._registers.get(key).durable)) < passed[key].version:
+        if body_version(exposed_body(self._registers.get(key).durable)) < passed[key].version:
             # mark: acknowledged-write-missing-locally
             return True
         del passed[key]

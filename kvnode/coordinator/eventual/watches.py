@@ -4,6 +4,9 @@ A watch fires once the local replica exposes a newer version, which for an event
 While any watch waits, a change to an unwatched key costs one dictionary lookup. If many watches wait for one key, they
 are completed over several event-loop iterations. A watch that is cancelled, or whose client disconnects, frees its
 place at once.
+
+A replica that exposes an older version than the client has seen either lags, or has purged the key, whose next version
+may be smaller. It cannot tell which, so it soon ends the wait, and the client reads strongly.
 """
 
 from __future__ import annotations
@@ -17,13 +20,15 @@ from kvclient.wire.values import Version, body_is_absent, body_version
 from kvnode.cluster.peers import Link
 from kvnode.coordinator.request import Request
 from kvnode.core.model.record import KeyState
-from kvnode.core.paxos.register import visible_body
+from kvnode.core.paxos.register import exposed_body
 from kvnode.replica.register_cache import Registers
 from kvnode.runtime import TimerHandle, Timers
 
 WATCHES_PER_ITERATION: Final = 256
 """Watches completed in one event-loop iteration; a few milliseconds of work."""
 _BATCH_PAUSE_S: Final = 0.01
+_BEHIND_S: Final = 0.25
+"""How long a watch waits for a replica that is behind its client. A commit notification usually arrives sooner."""
 
 
 class _Wait(NamedTuple):
@@ -48,6 +53,8 @@ class Watches:
         """Keys to check in the next event-loop iteration."""
         self._unwritten: set[bytes] = set()
         """Keys to check again once their pending writes are on disk."""
+        self._behind: set[int] = set()
+        """The numbers of the watches that have seen a newer version than this replica exposes, and have a timer."""
         self._listener = self._on_change
 
     def add(self, request: Request, key: bytes, seen: Version, wait_s: float, callback: Callable[[], None]) -> None:
@@ -109,9 +116,12 @@ class Watches:
         if waits is None:
             return
         register = self._registers.get(key)
-        body = visible_body(register.durable)
+        body = exposed_body(register.durable)
         visible, is_absent = body_version(body), body_is_absent(body)
         due = [number for number, wait in waits.items() if wait.seen < visible and (wait.seen or not is_absent)]
+        for number in [number for number, wait in waits.items() if wait.seen > visible and number not in self._behind]:
+            self._behind.add(number)
+            self._timers.call_later(_BEHIND_S, partial(self._end_if_behind, key, number))
         for number in due[:WATCHES_PER_ITERATION]:
             self._end(key, number)
         if len(due) > WATCHES_PER_ITERATION:
@@ -119,6 +129,12 @@ class Watches:
         elif key in self._waits and register.pins and key not in self._unwritten:
             self._unwritten.add(key)
             self._registers.when_written(partial(self._on_written, key))
+
+    def _end_if_behind(self, key: bytes, number: int) -> None:
+        self._behind.remove(number)
+        wait = self._waits.get(key, {}).get(number)
+        if wait is not None and wait.seen > body_version(exposed_body(self._registers.get(key).durable)):
+            self._end(key, number)
 
     def _on_written(self, key: bytes) -> None:
         self._unwritten.discard(key)

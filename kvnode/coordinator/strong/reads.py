@@ -30,7 +30,7 @@ from kvnode.core.model.operation import VALUE, Operation, Result
 from kvnode.core.model.record import expiry_ms
 from kvnode.core.paxos.proposer import ReplicaState
 from kvnode.core.paxos.quorum_read import Evidence, FastRead
-from kvnode.core.paxos.register import digest_greatest, digest_is_committed, digests_agree
+from kvnode.core.paxos.register import Verdict, digest_greatest, digest_is_committed, digests_agree
 from kvnode.metrics import Statistics
 from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
@@ -303,7 +303,7 @@ class StrongReads:
             return self._result(reading, b"")
         key_state = self._registers.get(key).durable
         if key_state.committed_ballot >= ballot:
-            return self._result(reading, key_state.committed.body)
+            return self._result(reading, b"" if key_state.settled else key_state.committed.body)
         if key_state.accepted_ballot == ballot:
             # mark: quorum-read-commits-proposal
             self._registers.commit(key, ballot, key_state.accepted)  # the digests proved it chosen
@@ -319,10 +319,13 @@ class StrongReads:
     def _on_state(self, reading: Reading, state: ReplicaState) -> Found:
         """Handle a replica's full state.
 
-        If it has the missing record or a later committed one, commit that locally and return it.
+        If it has the missing record or a later committed one, commit that locally and return it. A record below the
+        local purge floor cannot be committed, and needs a round (R12).
         """
         missing = reading.missing
         if state.committed_ballot >= missing:
+            if state.settled:
+                return self._result(reading, b"")  # R38
             ballot, record = state.committed_ballot, state.committed
         elif state.accepted_ballot == missing:
             # mark: fetched-record-only-accepted
@@ -330,7 +333,8 @@ class StrongReads:
         else:
             # mark: fetched-state-lacks-record
             return WAIT
-        self._registers.commit(reading.key, ballot, record)
+        if self._registers.commit(reading.key, ballot, record)[1] is Verdict.FLOOR:
+            return ROUND
         self._statistics.repairs += 1
         return self._result(reading, record.body)
 

@@ -208,7 +208,7 @@ class Recovery:
 
     def _lacks_entry(self, key: bytes, local: Digest, others: Collection[Digest]) -> bool:
         """Return whether another replica has an eventual write that this node missed while it was down."""
-        newest = max(local.overlay_version, local.committed_version)
+        newest = local.overlay_version if local.is_settled else max(local.overlay_version, local.committed_version)
         return self._registers.get(key).needs_recovery == MISSED and any(
             other.overlay_version > newest for other in others
         )

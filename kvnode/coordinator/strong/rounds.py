@@ -60,6 +60,7 @@ from kvnode.core.model.operation import (
 from kvnode.core.model.record import NO_ENTRY, Entry
 from kvnode.core.model.version import ballot_ms
 from kvnode.core.paxos.proposer import Next, Round
+from kvnode.core.paxos.register import Verdict
 from kvnode.replica.register_cache import Registers
 from kvnode.runtime import Runtime
 
@@ -92,6 +93,7 @@ _WAIT: Final = Next.WAIT
 _PROPOSE: Final = Next.PROPOSE
 _CHOSEN: Final = Next.CHOSEN
 _RETRY: Final = Next.RETRY
+_FLOOR: Final = Verdict.FLOOR
 
 
 class Strong(QueueOwner):
@@ -264,12 +266,19 @@ class Strong(QueueOwner):
         if identity == ANCHOR:
             copies = placement.quorums.n
             self._promises.take(key)  # the round must see every replica's overlay, at a fresh ballot
-        now_ms, timeout_s = self._clock.wall_ms(), self._limits.timeout_s
-        queue.batch = [identity_read(identity, copies, now_ms, timeout_s, callback or (lambda result: None))]
+        queue.batch = [self._identity_read(identity, copies, callback)]
         if identity == EVICT:
             queue.batch[0].steps = (Edit(CHECK_ETAG, version, b"", 0),)
         self._start_alone(queue)
         return True
+
+    def accept_again(self, key: bytes, placement: Placement) -> None:
+        """Accept the key's record at a new ballot. Unlike `resolve`, this waits for its turn if the key is busy."""
+        self.execute(key, placement, self._identity_read(ACCEPT_AGAIN, 0, None))
+
+    def _identity_read(self, identity: int, copies: int, callback: Callable[[Result], None] | None) -> Operation:
+        now_ms, timeout_s = self._clock.wall_ms(), self._limits.timeout_s
+        return identity_read(identity, copies, now_ms, timeout_s, callback or (lambda result: None))
 
     def _start(self, queue: KeyQueue) -> None:
         if self._rpcs.is_stopped:
@@ -535,28 +544,21 @@ class Strong(QueueOwner):
 
     def _finish(self, queue: KeyQueue, round_: Round, step: Next) -> None:
         """Complete the round's operations (R16, R17), and schedule the commit notification if its record was chosen."""
-        key, placement = queue.key, queue.placement
         # cap the effect of a process pause
         took_s = min(self._batcher.now_s() - queue.since_s, self._round_timeout_s)
         self.round_s += _SMOOTHING * (took_s - self.round_s)
         identity = round_.operations[0].identity
-        if step is _CHOSEN:
-            self._registers.commit(key, round_.ballot, round_.record)
-            self._commits.add(key, round_.ballot, placement)
-            # after a ring change, the promise is from the wrong replicas
-            if identity != ANCHOR and queue.placement.epoch == self._peers.view.epoch:
-                self._promises.keep(key, round_.cached_promise())
-        elif round_.base_ballot:  # proved chosen; commit it, so that this replica is not behind the reply to the client
-            self._registers.commit(key, round_.base_ballot, round_.base)
-            if identity:
-                self._commits.remind(key, round_.base_ballot, placement)
-        held = []
+        is_below_floor = self._commit(queue, round_, step) is _FLOOR
+        held, unanswered = [], []
         for at, operation in enumerate(round_.operations):
             result = round_.results[at]
             if result is LOCKED:
                 if step is _CHOSEN:  # an earlier proposal that included it can no longer be chosen
                     operation.may_be_chosen = False
                 held.append(operation)
+                continue
+            if is_below_floor and operation.is_read:
+                unanswered.append(operation)
                 continue
             if operation.is_explained:
                 responders = [
@@ -571,6 +573,34 @@ class Strong(QueueOwner):
             queue.holder = decode_txn_state((round_.record if round_.sent else round_.base).dedup_table).intent
             queue.requeue(held)
         queue.forget_failures()
+        if is_below_floor:
+            self._accept_above_floor(queue, unanswered)
+
+    def _commit(self, queue: KeyQueue, round_: Round, step: Next) -> Verdict:
+        """Commit the round's chosen record locally, so that this replica is not behind the replies (R12)."""
+        key, placement, identity = queue.key, queue.placement, round_.operations[0].identity
+        if step is _CHOSEN:
+            verdict = self._registers.commit(key, round_.ballot, round_.record)[1]
+            self._commits.add(key, round_.ballot, placement)
+            # after a ring change, the promise is from the wrong replicas
+            if identity != ANCHOR and placement.epoch == self._peers.view.epoch and verdict is not _FLOOR:
+                self._promises.keep(key, round_.cached_promise())
+            return verdict
+        if not round_.base_ballot or round_.is_settled:
+            return Verdict.REPEAT
+        if identity:
+            self._commits.remind(key, round_.base_ballot, placement)
+        return self._registers.commit(key, round_.base_ballot, round_.base)[1]
+
+    def _accept_above_floor(self, queue: KeyQueue, reads: list[Operation]) -> None:
+        """Accept the key's record again, because its ballot is below the local purge floor, and then repeat `reads`.
+
+        The callers of a strong read rely on the local replica to hold its result (R12).
+        """
+        queue.seen = self._registers.get(queue.key).floor
+        if not any(read.identity == ACCEPT_AGAIN for read in reads):
+            reads.insert(0, self._identity_read(ACCEPT_AGAIN, 0, None))
+        queue.requeue(reads)
 
     # -- failed rounds
 

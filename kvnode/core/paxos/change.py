@@ -74,7 +74,8 @@ def apply(
         now_ms: The coordinator's clock after the promises arrived. It can reject a late operation, but cannot admit one
             that is late by the ballot's time (R24).
         is_settled: Whether `base` is a settled tombstone. Such a tombstone is never accepted again unchanged: it would
-            act as a new delete and supersede eventual writes at replicas that have already purged it (R38).
+            act as a new delete and supersede eventual writes at replicas that have already purged it (R38). For the
+            same reason, an entry that is folded over it does not inherit its ballot.
     """
     key = WorkingState(ballot, base, now_ms)
     if key.is_locked:  # A locked key keeps its value: no fold and no expiry (R54).
@@ -82,7 +83,7 @@ def apply(
         entry = NO_ENTRY
     elif entry:
         # mark: entry-folded
-        _fold(key, base, entry)
+        _fold(key, NO_RECORD if is_settled else base, entry)
     if key.content and not key.is_locked and 0 < expiry_ms(key.body) <= key.ballot_ms:
         if content_tag(key.content) in crdt.DELETES:
             # mark: crdt-expired-in-round
@@ -93,6 +94,8 @@ def apply(
     key.dedup_table.expire(key.ballot_ms)
     results = [_run(key, operation) for operation in operations]
     needs_accept = key.must_accept or key.changes > 0 or bool(entry)
+    if is_settled:
+        _hide_settled(results, base)
     if is_settled and needs_accept and not (key.changes or entry):
         if not any(operation.part for operation in operations):
             # mark: settled-tombstone-not-accepted-again
@@ -103,6 +106,13 @@ def apply(
     if needs_accept and not key.body:
         key.body = body_pack(ABSENT_VERSION, 0, key.ballot_ms, TOMBSTONE)
     return Change(Record(key.body, key.dedup_table.encode()) if key.body else NO_RECORD, results, needs_accept)
+
+
+def _hide_settled(results: list[Result], tombstone: Record) -> None:
+    """Report the key as absent in the results that hold the settled `tombstone`, as `exposed_body` does (R38)."""
+    for result in results:
+        if result.body == tombstone.body:
+            result.body = b""
 
 
 def _unrecorded(operation: Operation, result: Result) -> Result:

@@ -107,6 +107,7 @@ class Round:
         "base",
         "base_ballot",
         "base_version",
+        "is_settled",
         "local",
         "next_ballot",
         "operations",
@@ -132,6 +133,8 @@ class Round:
         self.base_ballot = NO_BALLOT
         self.base = NO_RECORD
         """The record that the round's changes are applied to. After ANSWERED it is known to be chosen."""
+        self.is_settled = False
+        """Whether `base` is a settled tombstone, which must not be copied to a replica that lacks it (R38)."""
         self.record = NO_RECORD
         self.base_version = NO_VERSION
         """The version that the proposal was computed from if the prepare was skipped; otherwise empty (R10)."""
@@ -163,7 +166,7 @@ class Round:
         if not self.tally.won:
             return Next.WAIT
         ballot, base, is_settled = select_base(self.promises)
-        self.base_ballot, self.base = ballot, base
+        self.base_ballot, self.base, self.is_settled = ballot, base, is_settled
         is_absent = is_settled or version_is_absent(base.version)
         reports = self.promises
         if self.local:  # it is reported under an index that no replica has, because it is not a promise

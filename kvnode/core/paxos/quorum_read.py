@@ -155,7 +155,8 @@ class FastRead:
         """
         floor = max(digest.floor for digest in self._digests.values())
         return bool(floor) and any(
-            digest.greatest and not digest.is_settled and digest.greatest <= floor for digest in self._digests.values()
+            NO_BALLOT < digest.greatest <= floor and not (digest.is_settled and not digest.accepted_ballot)
+            for digest in self._digests.values()
         )
 
     @property

@@ -41,9 +41,17 @@ from kvnode.core.model.record import (
     entry_is_crdt,
     entry_version,
 )
-from kvnode.core.model.version import ballot_ms, ballot_timestamp, entry_counts, entry_is_above, entry_visible
+from kvnode.core.model.version import (
+    ballot_ms,
+    ballot_timestamp,
+    entry_counts,
+    entry_is_above,
+    entry_visible,
+)
 
 NO_HORIZON: Final = b"\xff" * 8
+ROUND_MS_MAX: Final = 60_000
+"""A purge assumes that a round's Accept follows its Prepare within this time (R35)."""
 
 
 class InvariantViolation(Exception):
@@ -69,7 +77,7 @@ class Verdict(IntEnum):
     UNKNOWN = 5
     """The commit refers to a proposal that this replica does not hold (R12)."""
     FLOOR = 6
-    """The key is absent, and the commit's ballot is at or below the partition's purge floor (R12)."""
+    """The key may have been purged, and the commit's ballot is at or below the partition's purge floor (R12)."""
     SUPERSEDED = 7
     """The eventual write is older than the current state. It is acknowledged but not stored (R29)."""
     MISMATCH = 8
@@ -85,7 +93,7 @@ class Verdict(IntEnum):
 class Register:
     """The acceptor state of one key at one replica. Methods update `latest` and `promised`, and never do I/O."""
 
-    __slots__ = ("digest", "durable", "floor", "latest", "pins", "promised")
+    __slots__ = ("digest", "durable", "floor", "latest", "pins", "prepared_ms", "promised")
 
     def __init__(self, state: KeyState, promised: Ballot, floor: Ballot = NO_BALLOT) -> None:
         self.latest = state
@@ -94,6 +102,8 @@ class Register:
         self.floor = floor
         self.digest = b""
         """Cached result of `make_digest(durable)`, cleared whenever `durable` changes."""
+        self.prepared_ms = 0
+        """When this replica last gave a promise while its tombstone was anchored, in Unix milliseconds."""
         self.pins = 0
         """Number of this key's row writes that are not yet durable. The cache does not evict the register while there
         are any.
@@ -129,6 +139,8 @@ class Register:
             # mark: prepare-skewed
             return Verdict.SKEW
         self.promised = ballot
+        if self.latest.anchored_ms:
+            self.prepared_ms = physical_ms
         return Verdict.DONE
 
     def store_promise(self) -> None:
@@ -169,7 +181,7 @@ class Register:
             return Verdict.SKEW
         self.promised = next_ballot
         self.latest = KeyState(
-            next_ballot, ballot, record, state.committed_ballot, state.committed, state.overlay, False
+            next_ballot, ballot, record, state.committed_ballot, state.committed, state.overlay, state.settled
         )
         return Verdict.DONE
 
@@ -190,7 +202,7 @@ class Register:
         state = self.latest
         if ballot <= state.committed_ballot:
             return Verdict.REPEAT
-        if self.floor and ballot <= self.floor and self.is_absent:
+        if self.floor and ballot <= self.floor and self._may_be_purged():
             # mark: commit-below-floor
             return Verdict.FLOOR
         if ballot == state.accepted_ballot:
@@ -207,6 +219,11 @@ class Register:
         self.durable = self.latest if durable is state else _committed(durable, ballot, record)
         self.digest = b""
         return Verdict.DONE
+
+    def _may_be_purged(self) -> bool:
+        """Return whether the key may have been purged here: it has no record from the time of the floor or before."""
+        state = self.latest
+        return not state.committed_ballot and not NO_BALLOT < state.accepted_ballot <= self.floor
 
     # -- Overlay
 
@@ -249,7 +266,8 @@ class Register:
     def settle(self, ballot: Ballot, now_ms: int, grace_ms: int) -> Verdict:
         """Purge step 2: mark the tombstone as ready to remove, if this replica ran step 1 at least `grace_ms` ago.
 
-        The caller must wait until the state is durable before it acknowledges.
+        A recent promise delays this step. Its round found the tombstone unsettled, and could accept it again after
+        another replica has removed it. The caller must wait until the state is durable before it acknowledges.
         """
         verdict = self._purgeable(ballot)
         if verdict is not Verdict.DONE:
@@ -258,7 +276,8 @@ class Register:
         if state.settled:
             # mark: settle-repeated
             return Verdict.REPEAT
-        if not state.anchored_ms or now_ms < state.anchored_ms + grace_ms:
+        due_ms = max(state.anchored_ms + grace_ms, self.prepared_ms + min(grace_ms, ROUND_MS_MAX))
+        if not state.anchored_ms or now_ms < due_ms:
             # mark: settle-too-early
             return Verdict.TOO_EARLY
         self.latest = state._replace(settled=True, overlay=NO_ENTRY)  # Any remaining overlay entry is superseded.
@@ -421,6 +440,15 @@ def visible_body(state: KeyState) -> bytes:
     if overlay and entry_visible(overlay, state.committed.version, state.settled):
         return entry_body(overlay)
     return state.committed.body
+
+
+def exposed_body(state: KeyState) -> bytes:
+    """Return the body that a client gets: the visible one, or none if that is a settled tombstone (R38).
+
+    Other replicas may have removed that tombstone, and its version would outrank the writes that they took since.
+    """
+    body = visible_body(state)
+    return b"" if state.settled and body == state.committed.body else body
 
 
 # -- Digests, which quorum reads request from the other replicas (R20)

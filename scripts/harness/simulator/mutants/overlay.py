@@ -6,14 +6,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvclient.wire.values import NO_VERSION
+from kvclient.wire.values import BALLOT_BYTES, NO_BASE_BALLOT, NO_VERSION
 from kvnode.coordinator.eventual.lww import Eventual
 from kvnode.coordinator.strong.reads import AGAIN, ROUND
 from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.eventual_write import is_unconfirmed, new_version
 from kvnode.core.model.hlc import HybridClock
 from kvnode.core.model.operation import VALUE, Result
-from kvnode.core.model.record import Record
 from kvnode.core.model.version import ballot_timestamp, version_base_ballot, version_timestamp
 from kvnode.core.paxos import proposer, quorum_read, register
 from scripts.harness.simulator.patching import Patcher
@@ -77,17 +76,15 @@ def wait_for_undecided_proposal_is_unbounded(patch: Patcher) -> None:
 
 
 def client_token_is_not_confirmed(patch: Patcher) -> None:
-    patch.setattr("kvnode.coordinator.eventual.lww.is_unconfirmed", lambda seen, key_state: False)
+    def without_base(key_state: Any, token: Any, *rest: Any) -> Any:
+        return new_version(key_state, token and NO_BASE_BALLOT + token[BALLOT_BYTES:], *rest)
+
+    client_token_is_used_as_base(patch)
+    patch.setattr("kvnode.coordinator.eventual.lww.new_version", without_base)
 
 
 def client_token_is_used_as_base(patch: Patcher) -> None:
-    def unchecked(key_state: Any, token: Any, *rest: Any) -> Any:
-        if token:
-            key_state = key_state._replace(committed=Record(token + key_state.committed.body[44:], b""))
-        return new_version(key_state, token, *rest)
-
     patch.setattr("kvnode.coordinator.eventual.lww.is_unconfirmed", lambda seen, key_state: False)
-    patch.setattr("kvnode.coordinator.eventual.lww.new_version", unchecked)
 
 
 def accept_never_reports_unseen_overlay(patch: Patcher) -> None:

@@ -159,7 +159,7 @@ def read_repair_spreads_settled_tombstones(patch: Patcher) -> None:
         return [replica for replica, digest in read._digests.items() if digest.greatest < read.ballot]
 
     patch.setattr(FastRead, "laggards", property(behind))
-    patch.setattr("kvnode.coordinator.eventual.lww.spread_version", lambda state, body: body[:44])
+    patch.setattr("kvnode.coordinator.eventual.lww.exposed_body", register.visible_body)
 
 
 def commit_ignores_floor(patch: Patcher) -> None:

@@ -118,7 +118,7 @@ def test_a_floor_never_decreases() -> None:
     ("change", "state"),
     [("accept", ANCHORED), ("accept", SETTLED), ("commit", ANCHORED), ("commit", SETTLED), ("store", ANCHORED)],
 )
-def test_any_change_resets_the_anchored_and_settled_state(change: str, state: KeyState) -> None:
+def test_any_change_stops_the_purge_and_only_a_commit_unsettles(change: str, state: KeyState) -> None:
     """The purge of the old tombstone must not continue over newer data."""
     acceptor = register(state)
     if change == "accept":
@@ -128,7 +128,7 @@ def test_any_change_resets_the_anchored_and_settled_state(change: str, state: Ke
     else:
         acceptor.store(entry(5, 1))
     assert acceptor.latest.anchored_ms == 0
-    assert not acceptor.latest.settled
+    assert acceptor.latest.settled == (state is SETTLED and change == "accept")
 
 
 def test_a_promise_does_not_reset_the_anchored_state() -> None:

@@ -1,0 +1,65 @@
+"""Mutants that mishandle a key which is written again while or after its tombstone is purged (R7, R12, R38, R80)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvnode.coordinator.eventual.watches import Watches
+from kvnode.core.model.record import Record
+from kvnode.core.paxos import change, register
+from kvnode.core.paxos.register import Register, Verdict
+from kvnode.replica.register_cache import Registers
+from scripts.harness.simulator.patching import Patcher
+
+
+def own_commit_ignores_floor(patch: Patcher) -> None:
+    """The coordinator does not notice that its own replica has rejected a commit."""
+    patch.setattr("kvnode.coordinator.strong.rounds._FLOOR", None)
+    purged_base_is_rejected(patch)  # it would also keep the token of a record that is below the floor
+    commit = Registers.commit
+
+    def mutated(self: Any, key: bytes, ballot: Any, record: Any) -> Any:
+        needs_recovery = self.get(key).needs_recovery
+        cached, verdict = commit(self, key, ballot, record)
+        if verdict is Verdict.FLOOR:
+            self.get(key).needs_recovery = needs_recovery
+        return cached, verdict
+
+    patch.setattr(Registers, "commit", mutated)
+
+
+def purged_base_is_rejected(patch: Patcher) -> None:
+    patch.setattr("kvnode.coordinator.eventual.lww.is_past", lambda seen, cached: False)
+
+
+def accept_unsettles_tombstone(patch: Patcher) -> None:
+    accept = Register.accept
+
+    def mutated(self: Any, *arguments: Any) -> Any:
+        verdict = accept(self, *arguments)
+        if verdict is Verdict.DONE:
+            self.latest = self.latest._replace(settled=False)
+        return verdict
+
+    patch.setattr(Register, "accept", mutated)
+
+
+def fold_inherits_settled_ballot(patch: Patcher) -> None:
+    fold = change._fold
+    patch.setattr(change, "_fold", lambda key, base, entry: fold(key, Record(key.body, b""), entry))
+
+
+def settling_ignores_recent_promises(patch: Patcher) -> None:
+    patch.setattr(register, "ROUND_MS_MAX", 0)
+
+
+def proposal_lifts_the_floor(patch: Patcher) -> None:
+    patch.setattr(Register, "_may_be_purged", lambda self: self.is_absent)
+
+
+def settled_tombstone_is_exposed(patch: Patcher) -> None:
+    patch.setattr("kvnode.coordinator.eventual.lww.exposed_body", register.visible_body)
+
+
+def watch_waits_for_a_greater_version(patch: Patcher) -> None:
+    patch.setattr(Watches, "_end_if_behind", lambda self, key, number: None)
