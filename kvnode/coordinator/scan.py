@@ -232,6 +232,7 @@ class Scans:
             # mark: count-waits-for-recovery
             self._recover(request, scan, fresh, attempted)
         elif undecided:
+            # mark: count-finds-undecided-key
             request.reply(m.CountedInPart(request.number, keys, finished, after, undecided))
         else:
             request.reply(m.Counted(request.number, keys, finished, after))
@@ -277,6 +278,7 @@ class Scans:
                 elif body and scan.options & m.SCAN_HEADERS:
                     body = body_without_payload(body)
                 if is_undecided and with_marks:
+                    # mark: scan-finds-undecided-key
                     body = m.UNDECIDED_MARK + (body or b"")
                 yield row_key[len(base) :], body, held_bytes(key_state)
         finally:

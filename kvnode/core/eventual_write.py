@@ -49,6 +49,7 @@ def new_version(key_state: KeyState, token: Version, hlc: HybridClock, now_ms: i
         # mark: write-builds-on-entry
         base, is_absent = held, entry_is_absent_based(overlay)  # the overlay is based on a later chosen change
     if token > base:  # its base may have been purged here, while another replica still has a write on top of it
+        # mark: write-builds-on-token
         base = token
     of_entries = max(entry_timestamp(overlay), version_timestamp(token))
     of_records = max(version_timestamp(committed), version_timestamp(key_state.accepted.version))

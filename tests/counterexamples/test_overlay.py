@@ -201,7 +201,7 @@ def a_token_is_confirmed_before_it_is_a_base() -> None:
     claim(read_local(world, b) == b"next", "a write lost to one that its client had seen")
 
 
-@pytest.mark.reaches("token-unconfirmed")
+@pytest.mark.reaches("token-unconfirmed", "token-dropped")
 def a_forged_token_is_not_used_as_a_base() -> None:
     """R7: a base ballot known only from a token is verified first, and is not used unless a chosen change has it."""
     world, a, b, c = trio(old=b"old")

@@ -34,6 +34,7 @@ def half_removed() -> tuple[World, int, int, int]:
     return world, a, b, c
 
 
+@pytest.mark.reaches("own-commit-below-floor")
 def a_create_survives_the_removal_at_its_coordinator() -> None:
     """C18."""
     world, _a, _b, c, removals = purge_world_at_step(m.Remove)
@@ -50,6 +51,7 @@ def a_create_survives_the_removal_at_its_coordinator() -> None:
     claim_everywhere(world, b"second")
 
 
+@pytest.mark.reaches("fetched-record-below-floor", "read-repeated-above-floor")
 def a_put_builds_on_a_record_below_the_floor() -> None:
     """C18, for a replica that missed the record, and whose floor has risen since by the purge of another key."""
     world, a, _b, c = purge_world(put_first=False, deleted=False)
@@ -61,6 +63,7 @@ def a_put_builds_on_a_record_below_the_floor() -> None:
     claim(world.read("k", c) == b"second", "an acknowledged write was lost")
 
 
+@pytest.mark.reaches("write-builds-on-token")
 def a_later_put_beats_one_on_the_settled_tombstone() -> None:
     """C19."""
     world, a, b, _c = half_removed()
@@ -70,6 +73,7 @@ def a_later_put_beats_one_on_the_settled_tombstone() -> None:
     claim_everywhere(world, b"second")
 
 
+@pytest.mark.reaches("timestamp-confirmed")
 def a_version_from_before_the_removal_stays_valid() -> None:
     """R25."""
     world, a, _b, _c, removals = purge_world_at_step(m.Remove)
@@ -100,6 +104,7 @@ def a_proposal_does_not_revive_the_tombstone() -> None:
     claim(read_local(world, a) == b"new", "an existing key was read as absent")
 
 
+@pytest.mark.reaches("promise-delays-settle")
 def a_tombstone_is_not_removed_during_a_round() -> None:
     """R35: the retry of a failed condition records its outcome in the tombstone that it found unsettled."""
     world, _a, b, c, settles = purge_world_at_step(m.Settle)
@@ -142,6 +147,7 @@ def a_reply_does_not_outrank_a_put_that_the_replica_lacks() -> None:
     claim(body_version(reply.body) < written.reply.payload, "the tombstone looks newer than the write")
 
 
+@pytest.mark.reaches("watch-ahead-of-replica")
 def a_watch_ends_when_its_tombstone_is_purged() -> None:
     """R80."""
     world, a, _b, _c = purge_world()

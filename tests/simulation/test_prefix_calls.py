@@ -74,6 +74,7 @@ def test_prefix_calls_see_the_clients_own_transaction(scenario, level, nodes):
     run(scenario, nodes=nodes, consistency=level)
 
 
+@pytest.mark.reaches("count-finds-undecided-key", "scan-finds-undecided-key")
 def test_scans_of_typed_and_crdt_stores_see_the_clients_own_transaction():
     @dataclass
     class Order:

@@ -210,6 +210,7 @@ class Eventual:
             # mark: token-unconfirmed
             yield from self._read_strongly(rpc, write)
             if not self._may_be_base(key, write.token):
+                # mark: token-dropped
                 write.token = NO_VERSION  # it is from another cluster, or from before a restore
         if request.is_open and self._can_reach(write):
             proceed(write)
@@ -285,8 +286,10 @@ class Eventual:
         if not (write.request.is_open and self._can_reach(write)):
             return
         if self._may_be_base(write.key, version):
+            # mark: timestamp-confirmed
             self._replication.submit(write)
         else:
+            # mark: timestamp-rejected
             write.request.fail(
                 codes.INVALID_REQUEST, "invalid timestamp: it refers to a strong write that no replica has"
             )

@@ -134,6 +134,7 @@ class Watches:
         self._behind.remove(number)
         wait = self._waits.get(key, {}).get(number)
         if wait is not None and wait.seen > body_version(exposed_body(self._registers.get(key).durable)):
+            # mark: watch-ahead-of-replica
             self._end(key, number)
 
     def _on_written(self, key: bytes) -> None:

@@ -325,6 +325,7 @@ class StrongReads:
         missing = reading.missing
         if state.committed_ballot >= missing:
             if state.settled:
+                # mark: fetched-tombstone-settled
                 return self._result(reading, b"")  # R38
             ballot, record = state.committed_ballot, state.committed
         elif state.accepted_ballot == missing:
@@ -334,6 +335,7 @@ class StrongReads:
             # mark: fetched-state-lacks-record
             return WAIT
         if self._registers.commit(reading.key, ballot, record)[1] is Verdict.FLOOR:
+            # mark: fetched-record-below-floor
             return ROUND
         self._statistics.repairs += 1
         return self._result(reading, record.body)

@@ -558,6 +558,7 @@ class Strong(QueueOwner):
                 held.append(operation)
                 continue
             if is_below_floor and operation.is_read:
+                # mark: read-repeated-above-floor
                 unanswered.append(operation)
                 continue
             if operation.is_explained:
@@ -574,6 +575,7 @@ class Strong(QueueOwner):
             queue.requeue(held)
         queue.forget_failures()
         if is_below_floor:
+            # mark: own-commit-below-floor
             self._accept_above_floor(queue, unanswered)
 
     def _commit(self, queue: KeyQueue, round_: Round, step: Next) -> Verdict:

@@ -112,6 +112,7 @@ def _hide_settled(results: list[Result], tombstone: Record) -> None:
     """Report the key as absent in the results that hold the settled `tombstone`, as `exposed_body` does (R38)."""
     for result in results:
         if result.body == tombstone.body:
+            # mark: settled-tombstone-hidden-in-round
             result.body = b""
 
 

@@ -140,6 +140,7 @@ class Register:
             return Verdict.SKEW
         self.promised = ballot
         if self.latest.anchored_ms:
+            # mark: promise-delays-settle
             self.prepared_ms = physical_ms
         return Verdict.DONE
 

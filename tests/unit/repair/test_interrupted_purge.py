@@ -82,3 +82,14 @@ def test_no_repair_sends_a_settled_tombstone() -> None:
     removals.release()
     world.run()
     assert absent_everywhere(world)
+
+
+@pytest.mark.reaches("fetched-tombstone-settled", "settled-tombstone-hidden-in-round")
+def test_no_strong_reply_shows_a_settled_tombstone() -> None:
+    world, a, _, c, removals = purge_world_at_step(m.Remove)
+    removals.release(target=c)
+    world.run()
+    assert finished(world, world.get("k", c)).reply.body == b""
+    assert removed_at(world, c)
+    refused = finished(world, world.put("k", b"v", a, etag="1"))
+    assert (refused.kind, refused.reply.body) == (m.Conflict, b"")

@@ -266,7 +266,7 @@ def stamp_with(world: World, base_ballot: bytes) -> bytes:
     return b"\0" + base_ballot + (world.now_ms() << 16).to_bytes(8, "big") + bytes(8)
 
 
-@pytest.mark.reaches("timestamp-unconfirmed")
+@pytest.mark.reaches("timestamp-unconfirmed", "timestamp-rejected")
 def test_a_forged_timestamp_is_rejected_before_anything_is_sent() -> None:
     """R7: as the base of an entry, it would outrank every future ballot."""
     world, a, b, _ = trio()
