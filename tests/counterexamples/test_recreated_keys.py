@@ -96,6 +96,19 @@ def a_fold_does_not_supersede_the_next_put() -> None:
     claim_everywhere(world, b"second")
 
 
+def a_settled_replica_stores_a_put_on_the_recreated_key() -> None:
+    """R8, R29: the put is based on a folded write that the settled replica has missed, and is below its tombstone."""
+    world, a, b, c = half_removed()
+    first = write(world, b"first", c, w=3)
+    missed = catch(world, m.Accept, m.Commit, m.Commits, m.Hints, target=a)
+    assert world.read("k", c) == b"first"
+    catch(world, m.Entry, target=b)
+    write(world, b"second", c, w=2, token=first.reply.payload)
+    world.crash(c)
+    missed.stop()
+    claim(world.read("k", b) == b"second", "a strong read misses a write that a quorum has acknowledged")
+
+
 def a_proposal_does_not_revive_the_tombstone() -> None:
     """R38."""
     world, a, b, _c = half_removed()
@@ -166,6 +179,7 @@ CASES = [
     Case("R7", a_later_put_beats_one_on_the_settled_tombstone, mutants.purged_base_is_rejected),
     Case("R7, R25", a_version_from_before_the_removal_stays_valid, mutants.purged_base_is_rejected),
     Case("R38", a_fold_does_not_supersede_the_next_put, mutants.fold_inherits_settled_ballot),
+    Case("R8", a_settled_replica_stores_a_put_on_the_recreated_key, mutants.settled_tombstone_supersedes_entries),
     Case("R38", a_proposal_does_not_revive_the_tombstone, mutants.accept_unsettles_tombstone),
     Case("R35", a_tombstone_is_not_removed_during_a_round, mutants.settling_ignores_recent_promises),
     Case("R12", a_late_commit_of_the_tombstone_is_rejected_beside_a_proposal, mutants.proposal_lifts_the_floor),

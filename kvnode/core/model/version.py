@@ -218,8 +218,9 @@ def entry_is_above(entry: Entry, base: Version) -> bool:
 def entry_visible(entry: Entry, committed: Version, committed_is_settled: bool) -> bool:
     """Return whether eventual reads see an eventual write (overlay entry) instead of the committed record (R8).
 
-    `committed` is the record's version, or empty if there is no record.
+    `committed` is the record's version, or empty if there is no record. A settled tombstone counts as no record,
+    because the key may have been recreated with smaller versions (R38).
     """
-    if not committed:
+    if not committed or committed_is_settled:
         return len(entry) > 1
-    return entry[1 : 1 + VERSION_BYTES] > committed or bool(committed_is_settled and entry[0] & 1)
+    return entry[1 : 1 + VERSION_BYTES] > committed

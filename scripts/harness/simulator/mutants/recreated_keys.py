@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from kvnode.coordinator.eventual.watches import Watches
-from kvnode.core.model.record import Record
+from kvnode.core.model.record import Record, entry_is_absent_based
+from kvnode.core.model.version import entry_visible
 from kvnode.core.paxos import change, register
 from kvnode.core.paxos.register import Register, Verdict
 from kvnode.replica.register_cache import Registers
@@ -47,6 +48,15 @@ def accept_unsettles_tombstone(patch: Patcher) -> None:
 def fold_inherits_settled_ballot(patch: Patcher) -> None:
     fold = change._fold
     patch.setattr(change, "_fold", lambda key, base, entry: fold(key, Record(key.body, b""), entry))
+
+
+def settled_tombstone_supersedes_entries(patch: Patcher) -> None:
+    """A settled replica discards an entry below its tombstone, unless that entry is based on an absent key."""
+
+    def mutated(entry: Any, committed: Any, is_settled: bool) -> bool:
+        return entry_visible(entry, committed, is_settled and entry_is_absent_based(entry))
+
+    patch.setattr(register, "entry_visible", mutated)
 
 
 def settling_ignores_recent_promises(patch: Patcher) -> None:

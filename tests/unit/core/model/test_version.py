@@ -139,7 +139,7 @@ def test_an_entry_with_a_greater_base_ballot_is_above_the_base() -> None:
         (entry(0, 10**4), version(3), False, False),
         (entry(3, 5), FOLDED, False, False),
         (entry(0, 1), version(3), True, True),
-        (entry(2, 1), version(3), True, False),
+        (entry(2, 1), version(3), True, True),
     ],
 )
 def test_an_entry_is_visible_if_it_had_seen_the_record_or_follows_a_settled_tombstone(

@@ -339,12 +339,13 @@ def test_a_commit_drops_exactly_the_entries_that_it_supersedes(held: object, sta
 
 
 @pytest.mark.reaches("entry-below-record")
-def test_an_entry_flagged_absent_is_stored_over_a_settled_tombstone() -> None:
-    """R8."""
+def test_only_an_unsettled_tombstone_supersedes_an_entry() -> None:
+    """R8, R38."""
+    assert register(key_state(committed=3, value=b"")).store(entry(2, 1)) is Verdict.SUPERSEDED
     acceptor = register(key_state(committed=3, value=b"", settled=True))
-    assert acceptor.store(entry(2, 1)) is Verdict.SUPERSEDED
-    assert acceptor.store(entry(0, 1)) is Verdict.DONE
-    assert visible_body(acceptor.latest) == entry(0, 1)[1:]
+    for made in (entry(0, 1), entry(2, 1)):
+        assert acceptor.store(made) is Verdict.DONE
+        assert visible_body(acceptor.latest) == made[1:]
 
 
 def test_reads_see_the_overlay_or_the_committed_record_but_never_a_proposal() -> None:
