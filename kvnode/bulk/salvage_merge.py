@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from kvclient.wire.values import BALLOT_BYTES, NO_BALLOT, Ballot
 from kvnode.core.model import dedup
+from kvnode.core.model.crdt import combine_entries
 from kvnode.core.model.dedup import DedupTable, decode_txn_state
 from kvnode.core.model.intents import Intent, TxnId
 from kvnode.core.model.record import NO_RECORD, Entry, KeyState, Record, entry_body
@@ -48,6 +49,7 @@ class Survivors:
         hints = [ReplicaState(NO_BALLOT, NO_RECORD, NO_BALLOT, NO_RECORD, entry, False, NO_BALLOT) for entry in hinted]
         self._promises = dict(enumerate(replicas + hints))
         _, self.base, self._is_settled = select_base(self._promises)
+        self._overlays = [state.overlay for state in states if state.overlay]
         self.committed = [state.committed for state in states]
         self.intent = decode_txn_state(self.base.dedup_table).intent
 
@@ -64,6 +66,9 @@ class Survivors:
         base = Record(self.intent.body, b"") if applies_intent and self.intent and self.intent.body else self.base
         is_absent = self._is_settled or version_is_absent(base.version)
         entry, _ = entry_to_fold(self._promises, base, is_absent, _LAST_BALLOT)
+        if is_absent:  # the survivors need not be a quorum, so they may all lack the record that a write is based on
+            for overlay in self._overlays:
+                entry = combine_entries(base.body, entry, overlay)
         return entry_body(entry) if entry else base.body
 
 

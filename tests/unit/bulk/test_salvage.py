@@ -101,6 +101,18 @@ def test_the_greatest_ballot_wins_over_a_greater_version_and_its_eventual_writes
     assert Survivors(states, [entry_make(on_chosen, absent=False)]).body() == on_chosen
 
 
+@pytest.mark.parametrize("is_settled", [False, True])
+def test_a_write_is_salvaged_although_its_base_is_lost(is_settled: bool) -> None:
+    """R38, R91: the write is based on a folded write to an absent key, and the only survivor has missed that fold."""
+    ballot = ballot_make(5, 1, 1, 1)
+    written = body_pack(version_eventual(NO_BALLOT, 9, 1), 0, 1, b"\0e")
+    state = EMPTY_KEY_STATE._replace(overlay=entry_make(written, absent=False))
+    if is_settled:
+        tombstone = Record(body_pack(version_strong(ballot, 0), 0, 1, b""), b"")
+        state = state._replace(committed_ballot=ballot, committed=tombstone, settled=True)
+    assert Survivors([state]).body() == written
+
+
 def test_a_write_that_exists_only_as_a_hint_is_salvaged(tmp_path: Path) -> None:
     world = World(5)
     owners = world.owners("k")
