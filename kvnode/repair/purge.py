@@ -130,6 +130,8 @@ class Purge:
         self._is_armed = False
         self._diverged: set[bytes] = set()
         """Keys for which some replica has a different record. The version may be equal, so hash trees miss this."""
+        self._settled: dict[bytes, Ballot] = {}
+        """The tombstones that a round has found settled, although a new replica has yet to anchor them (R42)."""
         self._blocked: dict[bytes, int] = {}
         """For each blocked key, the index of the replica that it is waiting for."""
         self._followed = (0, 0)
@@ -340,6 +342,7 @@ class Purge:
     def _forget(self, key: bytes) -> None:
         self._known.discard(key)
         self._diverged.discard(key)
+        self._settled.pop(key, None)
         self._blocked.pop(key, None)
 
     # -- choosing the next action
@@ -393,16 +396,19 @@ class Purge:
     def _run_round(self, key: bytes, placement: Placement, identity: int, size_bytes: int) -> None:
         self._running += 1
         self._running_bytes += size_bytes
-        if not self._strong.resolve(key, placement, identity, partial(self._on_round, key, placement, size_bytes)):
+        on_round = partial(self._on_round, key, placement, size_bytes, self._registers.known(key).committed_ballot)
+        if not self._strong.resolve(key, placement, identity, on_round):
             # mark: purge-finds-key-busy
             self._running -= 1
             self._running_bytes -= size_bytes
             self._retry(key, holds_value=size_bytes > 0)
 
-    def _on_round(self, key: bytes, placement: Placement, size_bytes: int, result: Result) -> None:
+    def _on_round(self, key: bytes, placement: Placement, size_bytes: int, before: Ballot, result: Result) -> None:
         self._running_bytes -= size_bytes
         self._on_free()
         if result.anchor:
+            if result.anchor == before:  # only a settled tombstone keeps its ballot
+                self._settled[key] = before
             self._blocked.pop(key, None)
             self._start(key, placement, result.anchor, is_settled=False)
         elif result.code:
@@ -467,10 +473,10 @@ class Purge:
             outcome = reply.outcome if isinstance(reply, m.PurgeReply) else m.PURGE_SOON
             if isinstance(reply, m.PurgeReply) and outcome == m.PURGE_DONE:
                 age_ms = min(age_ms, reply.age_ms)
-            elif outcome != m.PURGE_GONE or kind is m.Anchor or not self._has_settled(key, ballot):
+            elif outcome != m.PURGE_GONE or not self._has_settled(key, ballot):
                 lacks_anchor = outcome == m.PURGE_SOON and not (isinstance(reply, m.PurgeReply) and reply.age_ms)
                 is_new = lacks_anchor and kind is m.Settle and self._has_settled(key, ballot)
-                if outcome == m.PURGE_OTHER or is_new:  # start over with a round that all N accept
+                if outcome in (m.PURGE_OTHER, m.PURGE_GONE) or is_new:  # start over with a round that all N accept
                     # mark: purge-starts-over
                     self._diverged.add(key)
                 self._blocked[key] = index
@@ -480,13 +486,13 @@ class Purge:
         return age_ms
 
     def _has_settled(self, key: bytes, ballot: Ballot) -> bool:
-        """Return whether this node has marked the tombstone at `ballot` as ready to purge (step 2, settle).
+        """Return whether this node, or one that a round has asked, has settled the tombstone at `ballot` (step 2).
 
         If so, a replica that lacks the tombstone must have removed it in step 3 of an earlier attempt. Step 3 starts
         only after all N replicas have completed step 2.
         """
         key_state = self._registers.get(key).latest
-        return key_state.settled and key_state.committed_ballot == ballot
+        return (key_state.settled or self._settled.get(key) == ballot) and key_state.committed_ballot == ballot
 
     def stats(self) -> TombstoneStatus:
         """Return the tombstone fields of STATUS."""

@@ -6,11 +6,12 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 from __future__ import annotations
 
 import pytest
-from reaping import absent_everywhere, delete_and_purge, purge_world, purge_world_at_step, removed_at
+from reaping import GRACE_S, absent_everywhere, delete_and_purge, purge_world, purge_world_at_step, removed_at
 from schedule import Case, Caught, both_ways, catch, claim, finished, isolated, read_local, restart_all, settle, write
 from world import World, name_of
 
 from kvclient.wire import messages as m
+from kvnode.repair.anti_entropy.responder import Delivery
 from scripts.harness.simulator.mutants import purge, rounds
 
 pytestmark = pytest.mark.slow
@@ -261,6 +262,24 @@ def read_repair_skips_a_settled_tombstone() -> None:
     claim(not sent.messages, "a read spreads a settled tombstone again")
 
 
+def a_repair_that_waits_does_not_outlive_a_purge() -> None:
+    """R37: anti-entropy has read an eventual write, and must wait while the key is deleted and purged."""
+    world, a, b, c = purge_world(deleted=False, put_first=False)
+    world.put("other", b"v", a)
+    write(world, b"old", a)
+    settle(world)
+    replies, node = catch(world, m.CheckCommitsReply, target=b), world.hosts[b].node
+    responder, rpc = node.background.responder, node.rpcs.begin()
+    records = responder.read_records([world.row_key("other"), world.row_key("k")])
+    rpc.run(responder.send(Delivery(rpc, c), records, world.hosts[b].clock.monotonic_s()))
+    world.write("k", None, a)
+    world.run(GRACE_S + 10.0)
+    assert absent_everywhere(world), "the tombstone is still there"
+    replies.release()
+    world.run(1.0)
+    stays_deleted(world, c, b)
+
+
 CASES = [
     Case("R36, C11", a_purge_keeps_the_promise, purge.floor_ignores_promises),
     Case("R35", a_purge_needs_all_replicas, purge.purge_skips_unreachable_replicas),
@@ -274,6 +293,7 @@ CASES = [
     Case("R15", a_purged_base_does_not_block_a_recreated_key, purge.fold_never_assumes_purge),
     Case("R15", a_purged_base_does_not_block_a_recreated_key, purge.fold_assumes_purge_only_for_absent_keys),
     Case("R37", a_late_write_does_not_beat_a_recreated_key, purge.staleness_is_unchecked_after_any_change),
+    Case("R37", a_repair_that_waits_does_not_outlive_a_purge, purge.waiting_records_are_not_read_again),
     Case("R35, R37", tombstones_wait_for_late_writes, purge.purge_skips_grace_period),
     Case("R23, R24, R34", a_tombstone_is_kept_while_a_retry_may_arrive, purge.purge_drops_live_dedup_table),
     Case("R36", a_floor_outlives_a_crash, purge.restart_loses_floors_and_promises),

@@ -235,6 +235,32 @@ def an_old_floor_does_not_reject_streamed_data() -> None:
         claim(shows(finished(world, world.get("k", b)), b"new"), "a write was lost")
 
 
+def an_interrupted_purge_ends_in_the_new_ring(*, is_primary_new: bool) -> None:
+    """R42: the ring changes after all replicas have settled a tombstone, and before any has removed it."""
+    world, a, b, c, d = four(store=StoreConfig("default", replicas=3, gc_grace_s=60), limits=Limits(scan_pause_s=20.0))
+    applied(world, world.delete("k", a, timeout_ms=100))
+    removals = catch(world, m.Remove)
+    while not removals.messages:
+        world.run(1.0)
+    world.exchange(a if is_primary_new else c, d, a, b, c, d)
+    removals.stop()
+    world.run(1.0)
+    world.end()
+    assert d in world.owners("k")
+    assert (world.owners("k")[0] == d) == is_primary_new
+    assert not removed_at(world, d), "the tombstone was not streamed"
+    world.run(250.0)
+    claim(all(removed_at(world, index) for index in world.owners("k")), "the tombstone is never purged")
+
+
+def a_new_replica_ends_a_purge() -> None:
+    an_interrupted_purge_ends_in_the_new_ring(is_primary_new=False)
+
+
+def a_new_primary_ends_a_purge() -> None:
+    an_interrupted_purge_ends_in_the_new_ring(is_primary_new=True)
+
+
 CASES = [
     Case("R42", promises_of_the_old_ring_hold_in_the_new_one, mutants.old_ring_promises_are_lost),
     Case("R42", promises_of_the_old_ring_hold_in_the_new_one, mutants.ring_change_does_not_raise_promises),
@@ -247,6 +273,8 @@ CASES = [
     Case("R42", streamed_data_counts_only_once_it_is_durable, mutants.streamed_data_counts_before_sync),
     Case("R42", an_old_row_does_not_come_back, mutants.returning_replica_keeps_old_rows),
     Case("R42", nothing_is_purged_while_a_ring_is_joint, mutants.purge_runs_during_joint_ring),
+    Case("R42", a_new_replica_ends_a_purge, mutants.settled_tombstones_are_never_anchored_again),
+    Case("R42", a_new_primary_ends_a_purge, mutants.settled_tombstones_are_never_anchored_again),
     Case("R42", an_old_floor_does_not_reject_streamed_data, mutants.old_floors_reject_streamed_records),
 ]
 

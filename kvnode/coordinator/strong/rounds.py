@@ -568,6 +568,8 @@ class Strong(QueueOwner):
                 result.explanation = {"path": "round", "answered": responders, "repaired": []}
             if identity == ANCHOR and step is _CHOSEN:
                 result.anchor = round_.anchor()
+            elif identity == ANCHOR and round_.is_settled:  # it is never accepted again, so its purge goes on (R42)
+                result.anchor = round_.base_ballot
             operation.complete(result)
         if held:
             # mark: round-finds-intent

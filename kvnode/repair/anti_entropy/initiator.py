@@ -347,7 +347,8 @@ class AntiEntropy:
         delivery.sent += reply.sent
         delivery.changed += reply.changed
         lacked = [keys[position] for position in codec.unpack_positions(reply.lacking) if position in keys]
-        return (yield from self._responder.send(delivery, self._responder.read_records(lacked)))
+        records = self._responder.read_records(lacked)
+        return (yield from self._responder.send(delivery, records, self._clock.monotonic_s()))
 
     # -- status
 

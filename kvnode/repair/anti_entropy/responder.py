@@ -11,12 +11,14 @@ it does not hold, and only those are sent. If that is most of them, the next few
 Invariants:
 - Only committed records and overlay entries are sent (R13), and only once they are visible (R6).
 - Settled tombstones are not sent (R38).
+- A record that has waited is read again before it is sent, because its key may have been purged meanwhile (R37).
 - A row that fails its checksum is not sent, because reading it stops the node (R46).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator
+from math import inf
 from typing import Any
 
 from kvclient.wire import codes
@@ -43,6 +45,8 @@ REPLY_TIMEOUT_S = 120.0
 _BATCH_BYTES = 64 * 1024
 _SESSION_IDLE_S = 5.0
 """How long the current initiator may be silent before another may start a session with this node."""
+_REREAD_AFTER_S = 0.5
+"""The age from which a record is read again before it is sent. It must be far below any `gc_grace`."""
 _COMMITS_PER_OPERATION = 4
 """Number of commit notifications that count as one operation in the repair budget. They change only memory."""
 _SKIPPED_BATCHES_MAX = 15
@@ -182,6 +186,7 @@ class Responder:
         theirs = codec.unpack_keys(message.keys)
         lacked: list[int] = []
         batch: list[list[bytes]] = []
+        read_s = self._clock.monotonic_s()
         for rows in self.read(message.copies, message.partition, message.level, tree_nodes, message.store):
             if isinstance(rows, float):
                 yield from sleep(rows)
@@ -196,10 +201,11 @@ class Responder:
                     lacked.append(position)
             if _is_full(len(batch), sum(map(_size_bytes, batch))):
                 full, batch = batch, []
-                if not (yield from self.send(delivery, full)):
+                if not (yield from self.send(delivery, full, read_s)):
                     break
+                read_s = self._clock.monotonic_s()
         else:
-            if (yield from self.send(delivery, batch)):
+            if (yield from self.send(delivery, batch, read_s)):
                 lacked.extend(theirs)
                 packed = codec.pack_positions(lacked)
                 self._send_reply(link, m.TreeKeysReply(message.number, delivery.sent, delivery.changed, packed))
@@ -231,25 +237,28 @@ class Responder:
 
     # -- record transfer
 
-    def send(self, delivery: Delivery, records: Iterable[list[bytes]]) -> Waiting[bool]:
-        """Send records in batches, paced by the repair budget. Returns False if the peer does not reply."""
+    def send(self, delivery: Delivery, records: Iterable[list[bytes]], read_s: float = inf) -> Waiting[bool]:
+        """Send records in batches, paced by the repair budget. Returns False if the peer does not reply.
+
+        `read_s` is when the first record was read. It may be left out only while nothing is purged, as in a joint ring.
+        """
         batch: list[list[bytes]] = []
         batch_bytes = 0
         for record in records:
             batch.append(record)
             batch_bytes += _size_bytes(record)
             if _is_full(len(batch), batch_bytes):
-                if not (yield from self._send_batch(delivery, batch)):
+                if not (yield from self._send_batch(delivery, batch, read_s)):
                     return False
                 batch, batch_bytes = [], 0
-        return not batch or (yield from self._send_batch(delivery, batch))
+        return not batch or (yield from self._send_batch(delivery, batch, read_s))
 
     def read_records(self, keys: list[bytes]) -> Iterator[list[bytes]]:
         """Yield the current record of each key, reading it lazily."""
         for key in keys:
             yield make_repair_record(key, self._registers.durable(key))
 
-    def _send_batch(self, delivery: Delivery, batch: list[list[bytes]]) -> Waiting[bool]:
+    def _send_batch(self, delivery: Delivery, batch: list[list[bytes]], read_s: float) -> Waiting[bool]:
         if delivery.skip_commits:
             delivery.skip_commits -= 1
         else:
@@ -258,12 +267,24 @@ class Responder:
                 return False
             batch = rest
         if batch:
-            fields = [field for record in batch for field in record]
-            reply = yield from self._request_paced(delivery, m.Records, fields, len(batch))
+            yield from self._pace(sum(map(_size_bytes, batch)), len(batch))
+            if self._clock.monotonic_s() - read_s > _REREAD_AFTER_S:
+                batch = self._reread(batch)
+            reply = yield from self.request(delivery, m.Records, [field for record in batch for field in record])
             if not isinstance(reply, m.RecordsReply):
                 return False
             self._on_sent(delivery, len(batch), reply.changed)
         return True
+
+    def _reread(self, batch: list[list[bytes]]) -> list[list[bytes]]:
+        """Return the current records of a batch's keys. If they have outgrown it, the rest awaits the next session."""
+        records: list[list[bytes]] = []
+        room_bytes = sum(map(_size_bytes, batch)) + _BATCH_BYTES
+        for record in self.read_records([record[0] for record in batch]):
+            records.append(record)
+            if (room_bytes := room_bytes - _size_bytes(record)) < 0:
+                break
+        return records
 
     def _send_commits(self, delivery: Delivery, batch: list[list[bytes]]) -> Waiting[list[list[bytes]] | None]:
         """Send commit notifications for the records with no eventual write, and return those that must still be sent.
@@ -274,7 +295,8 @@ class Responder:
         if not notified:
             return batch
         commits = [part for record in notified for part in record[:2]]
-        reply = yield from self._request_paced(delivery, m.CheckCommits, commits, _operations(len(notified)))
+        yield from self._pace(_size_bytes(commits), _operations(len(notified)))
+        reply = yield from self.request(delivery, m.CheckCommits, commits)
         if not isinstance(reply, m.CheckCommitsReply):
             return None
         lacking = codec.unpack_numbers(reply.lacking, len(notified))
@@ -289,13 +311,10 @@ class Responder:
         self._on_sent(delivery, reply.changed, reply.changed)
         return [record for record in batch if not record[1] or record[4]] + [notified[number] for number in lacking]
 
-    def _request_paced(
-        self, delivery: Delivery, kind: Callable[[int, int, list[bytes]], m.Message], fields: list[bytes], cost: int
-    ) -> Waiting[m.Message | NoReply]:
-        """Wait until the repair budget allows `cost` operations, then send a request and return its reply."""
-        while not self._budget.take(_size_bytes(fields), cost):
+    def _pace(self, size_bytes: int, operations: int) -> Steps:
+        """Wait until the repair budget allows a request of this cost."""
+        while not self._budget.take(size_bytes, operations):
             yield from sleep(self._budget.wait_s())
-        return (yield from self.request(delivery, kind, fields))
 
     def _on_sent(self, delivery: Delivery, count: int, changed: int) -> None:
         self.sent += count

@@ -179,6 +179,17 @@ def streamed_data_counts_before_sync(patch: Patcher) -> None:
     patch.setattr(Streaming, "on_handed", count)
 
 
+def settled_tombstones_are_never_anchored_again(patch: Patcher) -> None:
+    on_round = Purge._on_round
+
+    def without_anchor(self: Any, key: bytes, placement: Any, size_bytes: int, before: Any, result: Any) -> None:
+        if result.anchor == before:
+            result.anchor = b""
+        on_round(self, key, placement, size_bytes, before, result)
+
+    patch.setattr(Purge, "_on_round", without_anchor)
+
+
 def old_floors_reject_streamed_records(patch: Patcher) -> None:
     patch.setattr(Responder, "_lift_floors", lambda records, fields: None)
 

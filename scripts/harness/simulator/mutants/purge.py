@@ -15,11 +15,16 @@ from kvnode.core.paxos import change, proposer, register
 from kvnode.core.paxos.proposer import Round
 from kvnode.core.paxos.quorum_read import FastRead
 from kvnode.core.paxos.register import Register, Verdict
+from kvnode.repair.anti_entropy import responder
 from kvnode.repair.purge import Purge
 from kvnode.replica.acceptor import Acceptor
 from kvnode.replica.register_cache import Registers
 from kvnode.replica.tombstones import Tombstones
 from scripts.harness.simulator.patching import Patcher
+
+
+def waiting_records_are_not_read_again(patch: Patcher) -> None:
+    patch.setattr(responder, "_REREAD_AFTER_S", float("inf"))
 
 
 def floor_ignores_promises(patch: Patcher) -> None:
