@@ -10,6 +10,7 @@ is a violation or too many keys could not be checked.
   scripts/chaos.py                                      one minute of faults chosen by the seed
   scripts/chaos.py --seconds 600 --report chaos.html    every fault, alone and in pairs
   scripts/chaos.py --faults pause,partition+kill-one    only these faults; + runs two together
+  scripts/chaos.py --seconds 600 --evicting             also a store that evicts, and writes that meet purges
   scripts/chaos.py --perseus                            availability with one of three nodes isolated
 """
 
@@ -61,6 +62,7 @@ EVIDENCE_MAX = 10
 @click.option("--history", type=click.Path(path_type=Path), help="Write every operation to this file (JSON Lines).")
 @click.option("--report", "page", type=click.Path(path_type=Path), help="Write a report to this HTML file.")
 @click.option("--keep", type=click.Path(path_type=Path), help="Keep data and logs in this directory.")
+@click.option("--evicting", "is_evicting", is_flag=True, help="Add a store that evicts, and write to purged keys.")
 @click.option("--perseus", "is_perseus", is_flag=True, help="Run only the Perseus availability benchmark.")
 @click.option("--list", "is_list", is_flag=True, help="List the faults and the guarantee for each.")
 def main(
@@ -73,6 +75,7 @@ def main(
     history: Path | None,
     page: Path | None,
     keep: Path | None,
+    is_evicting: bool,
     is_perseus: bool,
     is_list: bool,
 ) -> None:
@@ -96,7 +99,7 @@ def main(
         directory = keep or Path(scratch)
         if is_perseus:
             sys.exit(0 if perseus.main(directory, seconds) else 1)
-        run_log = _run(plan, directory, nodes, clients, heal_within, history)
+        run_log = _run(plan, directory, nodes, clients, heal_within, history, is_evicting=is_evicting)
     result = verdict.check_run(run_log)
     if page is not None:
         page.write_text(report.page(run_log, result), encoding="utf-8")
@@ -105,11 +108,20 @@ def main(
 
 
 def _run(
-    plan: schedule.Plan, directory: Path, nodes: int, clients: int, converge_s: float, history: Path | None
+    plan: schedule.Plan,
+    directory: Path,
+    nodes: int,
+    clients: int,
+    converge_s: float,
+    history: Path | None,
+    *,
+    is_evicting: bool,
 ) -> run.RunLog:
     log = _timed()
     out: TextIO | None = history.open("w", encoding="utf-8") if history else None
-    with cluster.running(directory, nodes, small_disk=disks.is_in_namespace()) as chaos_cluster:
+    with cluster.running(
+        directory, nodes, small_disk=disks.is_in_namespace(), is_evicting=is_evicting
+    ) as chaos_cluster:
         disk = "a tmpfs in a user namespace" if chaos_cluster.small_disk else "simulated"
         run_log = run.RunLog(plan, nodes, disk, converge_s=converge_s)
         log(f"seed {plan.seed}: {nodes} nodes, {len(plan.windows)} fault windows, about {plan.seconds:.0f} s")

@@ -6,6 +6,7 @@
     scripts/simulate.py --seeds 5000:6000 --jobs 1   run this range, in order, in one process
     scripts/simulate.py --seconds 600                run seeds for ten minutes
     scripts/simulate.py --seeds 1000 --marks         also list how often each coverage mark was reached
+    scripts/simulate.py --seeds 9000 --results FILE  also append each seed's result to FILE as soon as it is known
     scripts/simulate.py --seed 17                    replay one seed; print its scenario and result
     scripts/simulate.py --seed 17 --shrink           find a smaller scenario that fails the same check
     scripts/simulate.py --seed 17 --explain auto     print the timeline of the failing key (or name a key)
@@ -26,6 +27,7 @@ import time
 from collections import Counter
 from dataclasses import asdict
 from pathlib import Path
+from typing import TextIO
 
 import click
 from rich.console import Console
@@ -44,6 +46,7 @@ from kvnode import is_compiled
 from kvnode.util.sanitize import sanitize
 from scripts.harness.checkers.promises import describe_write_results
 from scripts.harness.simulator import catches
+from scripts.harness.simulator.aimed import describe_hits
 from scripts.harness.simulator.batch_counts import describe_batches
 from scripts.harness.simulator.campaign import Outcome, apply_mutant, campaign, get_bias, run_with_mutant
 from scripts.harness.simulator.explain import Line, explain, find_key
@@ -83,6 +86,11 @@ console = Console(highlight=False)
     help="File for the shrunk scenario (default: seed-N.json), or for the seeds of `--mutant all`.",
 )
 @click.option("--marks", "lists_marks", is_flag=True, help="List how often the seeds reached each coverage mark.")
+@click.option(
+    "--results",
+    type=click.File("a", encoding="utf-8", lazy=False),
+    help="Append each seed's result to this file as a JSON line, so that an interrupted campaign loses nothing.",
+)
 @click.option("--json", "is_json", is_flag=True, help="Print results as JSON lines.")
 def main(
     seeds: str,
@@ -95,6 +103,7 @@ def main(
     mutant: str,
     out: Path | None,
     lists_marks: bool,
+    results: TextIO | None,
     is_json: bool,
 ) -> None:
     """Run a range of seeds or a single scenario."""
@@ -116,7 +125,7 @@ def main(
     if mutant and seconds is None and seeds == "200":
         seeds = str(BY_NAME[mutant].seeds)
     run = Run(parse_seeds(seeds, endless=seconds is not None), jobs, mutant, seconds, is_json=is_json)
-    status = run.execute()
+    status = run.execute(results)
     if lists_marks and not is_json:  # every JSON line has the marks of its seed
         list_marks(run.marks)
     sys.exit(status)
@@ -195,10 +204,11 @@ class Run:
         self.batches: Counter[str] = Counter()
         self.write_results: Counter[str] = Counter()
         self.marks = MarkTotals()
+        self.aimed: Counter[str] = Counter()
         self.slowest: Outcome | None = None
 
-    def execute(self) -> int:
-        """Run the seeds and return the exit status."""
+    def execute(self, results: TextIO | None = None) -> int:
+        """Run the seeds, write each outcome to `results`, and return the exit status."""
         started_s = time.monotonic()
         total = None if self.seconds is not None else len(self.seeds)
         columns = (
@@ -211,6 +221,8 @@ class Run:
         with bar:
             task = bar.add_task("", total=total, text="")
             for outcome in campaign(self.seeds, self.jobs, self.mutant):
+                if results is not None:
+                    print(json.dumps(asdict(outcome)), file=results, flush=True)
                 self.record(outcome)
                 elapsed_s = time.monotonic() - started_s
                 rate = self.totals["seeds"] / elapsed_s
@@ -226,6 +238,8 @@ class Run:
         self.totals["steps"] += outcome.steps
         self.totals["purged"] += outcome.purged
         self.totals["unjudged"] += outcome.unjudged
+        self.totals["purging"] += outcome.has_write_after_purge
+        self.aimed.update(outcome.aimed)
         self.batches.update(outcome.batches)
         self.write_results.update(outcome.write_results)
         self.marks.add(outcome.marks)
@@ -250,6 +264,9 @@ class Run:
                 f"{self.totals['unjudged']} keys unchecked (search budget exhausted)",
                 soft_wrap=True,
             )
+            purging = self.totals["purging"]
+            console.print(f"{purging} seeds ({purging / seeds:.0%}) purged while clients wrote", soft_wrap=True)
+            console.print(f"calls aimed at steps: {describe_hits(self.aimed)}", soft_wrap=True)
             console.print(f"mixed levels: {describe_write_results(self.write_results)}", soft_wrap=True)
             console.print(COMPILED if is_compiled() else describe_batches(self.batches), soft_wrap=True)
             if not is_compiled():
@@ -343,7 +360,7 @@ def print_verdict(verdict: Verdict) -> None:
 
 
 def _call(act: Action) -> str:
-    if act.f in ("promise", "outage"):
+    if act.f in ("promise", "outage", "aimed"):
         return f"{act.f} ({act.option})"
     return f"{'' if act.strong else 'eventual '}{act.f} {' '.join(act.keys)}"
 

@@ -3,8 +3,8 @@
 It records each call for `checkers.promises`. The simulator, the chaos script and the upgrade test share it, so it must
 also run with the client of the previous release.
 
-A client runs *patterns*: short sequences of calls on one key, which is its own, a shared one or a new one. Keys are
-replaced after `lifetime_s`, so that only the final read can follow a purge, after which versions start anew (R38).
+A client runs *patterns*: short sequences of calls on one key, which is its own, a shared one or a new one. A harness
+that cannot see purges, after which versions start anew (R38), replaces the keys before then, with `lifetime_s`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from math import inf
 from typing import Any, Final, NamedTuple
 
-from kvclient import EtagMismatch, Item, Kv, KvError, OperationRefused, OutcomeUnknown, Store
+from kvclient import EtagMismatch, InvalidRequest, Item, Kv, KvError, OperationRefused, OutcomeUnknown, Store
 from kvclient.operation_ids import parse_operation_id
 from kvclient.wire.values import NO_VERSION, Version
 from scripts.harness.checkers.promise_history import DEPENDENT, Call, Found, Function, Level
@@ -98,6 +98,20 @@ PATTERNS: Final[dict[str, Pattern]] = {
 _ON_NEW_KEYS: Final = ("undo", "abandon", "hand over")
 
 
+def level_options(replicas: int) -> dict[Level, dict[str, Any]]:
+    """Return the arguments of a call at each level. `replicas` is the R and W of the level "all"."""
+    return {
+        "default": {},
+        "once": {"exactly_once": False},
+        "any": {"w": "any"},
+        "two": {"r": 2, "w": 2},
+        "all": {"r": replicas, "w": replicas},
+        "quorum": {"consistency": "quorum"},
+        "session": {"consistency": "session"},
+        "strong": {"consistency": "strong"},
+    }
+
+
 class PromiseWorkload:
     """Makes and records the calls of all clients."""
 
@@ -114,16 +128,7 @@ class PromiseWorkload:
         self.calls: list[Call] = []
         self._clock_s, self._epoch_s, self._rng, self._lifetime_s = clock_s, epoch_s, rng, lifetime_s
         self._prefix = prefix
-        self._options: dict[Level, dict[str, Any]] = {
-            "default": {},
-            "once": {"exactly_once": False},
-            "any": {"w": "any"},
-            "two": {"r": 2, "w": 2},
-            "all": {"r": replicas, "w": replicas},
-            "quorum": {"consistency": "quorum"},
-            "session": {"consistency": "session"},
-            "strong": {"consistency": "strong"},
-        }
+        self._options = level_options(replicas)
         self._items: dict[tuple[str, str], Item] = {}
         """An item that each client has received for each key, which supplies the ETag of its conditions."""
         self._handed_over: deque[tuple[str, str, int]] = deque(maxlen=HANDED_OVER_MAX)
@@ -233,7 +238,7 @@ class PromiseWorkload:
         return item
 
     def _record_error(self, call: Call, error: KvError) -> None:
-        call.ended_s, call.error = self._clock_s(), str(error)
+        call.ended_s, call.error, call.is_invalid = self._clock_s(), str(error), isinstance(error, InvalidRequest)
         call.outcome = "not applied" if error.outcome == "not applied" or call.f == "get" else "unknown"
         if isinstance(error, OutcomeUnknown) and error.operation_id:
             call.deadline_s = parse_operation_id(error.operation_id).deadline_ms / 1000 - self._epoch_s + 0.001

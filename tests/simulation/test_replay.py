@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.simulator.campaign import apply_mutant, run_with_mutant
+from scripts.harness.simulator.campaign import apply_mutant, run_seed, run_with_mutant
 from scripts.harness.simulator.explain import explain, find_key
 from scripts.harness.simulator.run import run
 from scripts.harness.simulator.scenario import Scenario
@@ -42,7 +42,7 @@ def test_the_same_seed_gives_the_same_run(seed: int) -> None:
 @pytest.mark.slow
 def test_the_same_seed_gives_the_same_run_in_every_interpreter() -> None:
     """No order may depend on memory addresses or string hashes."""
-    here = [run(draw(seed)).digest for seed in SEEDS]
+    here = [run_seed(seed).digest for seed in SEEDS]
     assert digests_in_subprocess("12345") == here
     assert len(set(here)) == len(SEEDS)
 

@@ -34,6 +34,7 @@ def test_no_seed_violates_a_guarantee(start: int, outcome_of) -> None:
     ]
     assert not failed, "\n".join(failed)
     completed = sum(outcome.answered + sum(outcome.write_results.values()) for outcome in outcomes)
+    completed += sum(sum(outcome.aimed.values()) for outcome in outcomes)
     assert completed > 20 * CHUNK, "too few operations completed to test anything"
 
 

@@ -26,6 +26,9 @@ from scripts.harness.chaos.disks import SmallDisk
 
 REPLICAS_MAX = 5
 """Maximum replication factor, regardless of the number of nodes."""
+CACHE = "cache"
+CACHE_BYTES = 20_000
+"""The budget of the store that evicts, if the run has one."""
 GC_GRACE_S = 60
 """The smallest tombstone grace period that the configuration accepts."""
 _EXIT_MESSAGE = re.compile(r"^node (\S+) \(pid \d+\) (?:exited|was killed|did not stop)")
@@ -163,7 +166,7 @@ class ChaosCluster(fault_cluster.FaultCluster):
         return [NodeExit(match[1], message) for message in messages if (match := _EXIT_MESSAGE.match(message))]
 
 
-def plan_cluster(directory: Path, nodes: int) -> Config:
+def plan_cluster(directory: Path, nodes: int, *, is_evicting: bool = False) -> Config:
     """Return the configuration of a chaos cluster.
 
     Small write buffers make RocksDB create every kind of file. Anti-entropy runs often, and tombstones are purged in
@@ -175,6 +178,8 @@ def plan_cluster(directory: Path, nodes: int) -> Config:
         name: replace(store, replicas=copies, q1=0, q2=0, gc_grace_s=GC_GRACE_S)
         for name, store in config.stores.items()
     }
+    if is_evicting:
+        stores[CACHE] = replace(stores["default"], name=CACHE, bytes_max=CACHE_BYTES, when_full="evict")
     limits = replace(
         config.limits,
         disk_reserve_bytes=16 << 20,
@@ -186,12 +191,12 @@ def plan_cluster(directory: Path, nodes: int) -> Config:
 
 
 @contextmanager
-def running(directory: Path, nodes: int, *, small_disk: bool) -> Iterator[ChaosCluster]:
+def running(directory: Path, nodes: int, *, small_disk: bool, is_evicting: bool = False) -> Iterator[ChaosCluster]:
     """Run a chaos cluster for the duration of the block.
 
     With `small_disk`, the first node gets a dedicated tmpfs that can be filled.
     """
-    config = plan_cluster(directory, nodes)
+    config = plan_cluster(directory, nodes, is_evicting=is_evicting)
     directory.mkdir(parents=True, exist_ok=True)
     disk = SmallDisk.mount(config.data_dir / config.nodes[0].id) if small_disk else None
     try:

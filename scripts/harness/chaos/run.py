@@ -26,6 +26,7 @@ from scripts.harness.chaos.workload import FailedOperation, FailedRead, Load
 from scripts.harness.checkers.history import Recorder
 from scripts.harness.checkers.operation import Operation
 from scripts.harness.checkers.promise_history import Call
+from scripts.harness.checkers.single_writer import KeyCall
 
 Log = Callable[[str], None]
 AFTER_FAULTS: Final = "after the last fault"
@@ -78,6 +79,8 @@ class RunLog:
     """The operations on each CRDT key."""
     promise_calls: list[Call] = field(default_factory=list)
     """The calls of `promise_workload`."""
+    aimed_calls: list[KeyCall] = field(default_factory=list)
+    """The calls of `aimed_workload`."""
     transactions: int = 0
     """Number of multi-key transactions."""
     txn_violation: str = ""
@@ -154,6 +157,7 @@ async def run(cluster: ChaosCluster, run_log: RunLog, recorder: Recorder, client
     run_log.operations = recorder.operations
     run_log.crdt_history = load.keys.crdt_history
     run_log.promise_calls = load.promises.calls
+    run_log.aimed_calls = load.aimed.calls
     run_log.failed_reads = load.failed_reads
     run_log.txn_violation, run_log.transactions = (
         load.txn_violation,

@@ -24,7 +24,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from scripts.harness.availability import SETTLE_S
-from scripts.harness.chaos import client_stats, promise_check
+from scripts.harness.chaos import client_stats, evicting, promise_check
 from scripts.harness.chaos.cluster import REPLICAS_MAX
 from scripts.harness.chaos.convergence import KeyReplicas
 from scripts.harness.chaos.nemeses.base import MAJORITY_SERVES, NO_FAILURES, NO_STRONG_FAILURES
@@ -34,6 +34,7 @@ from scripts.harness.checkers.check import check_history
 from scripts.harness.checkers.operation import Operation
 from scripts.harness.checkers.promises import check_promises, describe_write_results
 from scripts.harness.checkers.report import Finding
+from scripts.harness.checkers.single_writer import check_single_writer
 
 WORK_S_MAX: Final = 2.0
 """Allowed gap between strong successes, beyond the client timeout `TIMEOUT_S`, while a majority is healthy.
@@ -117,6 +118,7 @@ def check_run(run_log: RunLog) -> Verdict:
         [
             *_check_history([_unknown_if_lost(operation, excused) for operation in _coordinated(run_log)]),
             _promises(run_log),
+            *([_single_writers(run_log)] if run_log.aimed_calls else []),
             _crdts(run_log),
             _transactions(run_log),
             _convergence(run_log),
@@ -315,6 +317,15 @@ def _promises(run_log: RunLog) -> CheckResult:
     return _result(
         "default level", guarantee, describe_write_results(report.write_results) if run_log.promise_calls else "", found
     )
+
+
+def _single_writers(run_log: RunLog) -> CheckResult:
+    """Check the keys that were written again at about the time of their expiry, eviction or purge."""
+    findings = check_single_writer(run_log.aimed_calls, evicting.facts(run_log.lost))
+    found = [Violation(finding.call.key, f"{finding.check}: {finding}") for finding in findings]
+    writes = sum(call.outcome == "applied" and call.f not in ("get", "watch") for call in run_log.aimed_calls)
+    guarantee = "An expiry, an eviction or a purge loses no later write."
+    return _result("single writer", guarantee, f"{writes} acknowledged writes", found)
 
 
 def _crdts(run_log: RunLog) -> CheckResult:

@@ -24,7 +24,9 @@ from kvclient import EtagMismatch, Item, Kv, KvError, OutcomeUnknown
 from kvclient.net.addresses import parse_seeds
 from kvclient.net.pool import ConnectionPool
 from kvclient.options import Options
-from scripts.harness.chaos.cluster import GC_GRACE_S, ChaosCluster
+from scripts.harness.aimed_workload import AimedWorkload
+from scripts.harness.chaos import evicting
+from scripts.harness.chaos.cluster import CACHE, GC_GRACE_S, ChaosCluster
 from scripts.harness.chaos.cpu_pressure import Cpu, cpu
 from scripts.harness.chaos.crdt_check import Observation
 from scripts.harness.chaos.keys import Key, Keys, Kind, store_for_key
@@ -383,6 +385,8 @@ class Load:
     txn_violation: str = ""
     """Why the multi-key transactions are not serializable, or "" if they are."""
     promises: PromiseWorkload = field(init=False)
+    aimed: AimedWorkload = field(init=False)
+    """It runs only if the cluster has a store that evicts."""
     _others_in_flight: int = 0
     _others_idle: asyncio.Event = field(default_factory=asyncio.Event)
     """Set while neither a multi-key transaction nor a pattern of `promises` is in flight."""
@@ -390,6 +394,7 @@ class Load:
     def __post_init__(self) -> None:
         epoch_s, rng = time.time() - time.monotonic(), random.Random(self.rng.getrandbits(64))
         self.promises = PromiseWorkload(time.monotonic, epoch_s, rng, self.cluster.replicas, PROMISE_KEYS_S)
+        self.aimed = AimedWorkload(time.monotonic, rng, self.cluster.replicas, TIMEOUT_S, has_stand_ins=True)
 
     async def run(self, clients: int) -> None:
         """Run `clients` single-key clients and those of the other workloads until `stop` is set."""
@@ -401,6 +406,12 @@ class Load:
                 group.create_task(self._txn_client(random.Random(self.rng.getrandbits(64))))
             for number in range(PROMISE_CLIENTS):
                 group.create_task(self._promise_client(f"p{number}", random.Random(self.rng.getrandbits(64))))
+            if CACHE in self.cluster.config.stores:
+                group.create_task(self._aimed_client(random.Random(self.rng.getrandbits(64))))
+
+    async def _aimed_client(self, rng: random.Random) -> None:
+        async with await self._connected("") as kv, await self._connected("") as observer:
+            await evicting.run_episodes(self.aimed, kv, observer, rng, self.go, self.stop)
 
     async def _client(self, number: int) -> None:
         """Run one client. Odd-numbered clients are pinned to one node, and move to another if that node leaves.
@@ -491,6 +502,7 @@ class Load:
                 partial(kv.get, consistency="strong", timeout=_final_timeout_s())
             )
             await self._read_promised(kv)
+            await self.aimed.read_finally(kv, _final_timeout_s())
             await self._read_all(kv, keys, "", [("strong", None), ("eventual", self.cluster.replicas)])
         await asyncio.sleep(REPAIR_S)
         failed = {failed_reads.key for failed_reads in self.failed_reads}

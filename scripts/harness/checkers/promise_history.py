@@ -12,7 +12,7 @@ from enum import Enum
 from math import inf
 from typing import Final, Literal, NamedTuple
 
-from kvclient.wire.values import NO_VERSION, Version
+from kvclient.wire.values import NO_VERSION, Ballot, Version
 
 Function = Literal["get", "put", "delete", "touch", "incr", "pop", "keep", "cas", "create", "drop"]
 """The kinds of call. "keep" is a put with `ttl="keep"`, and "drop" is a delete on condition of an ETag."""
@@ -57,6 +57,8 @@ class Call:
     deadline_s: float = inf
     """The time after which no node starts a round for a strong write whose outcome is unknown (R24)."""
     error: str = ""
+    is_invalid: bool = False
+    """Whether the error was `InvalidRequest`."""
     is_final: bool = False
     """True for the read that shows which version survived, after all faults have ended."""
 
@@ -106,6 +108,16 @@ class Outage(NamedTuple):
     """The time by which connections are open again and hints are delivered."""
 
 
+class Purge(NamedTuple):
+    """A tombstone that a replica has settled (R35)."""
+
+    version: Version
+    ballot: Ballot
+    anchored_ms: int
+    """The Unix time at which that replica anchored it."""
+    settled_s: float
+
+
 @dataclass(frozen=True)
 class Conditions:
     """What a harness knows about a run, apart from its calls."""
@@ -118,7 +130,9 @@ class Conditions:
     clocks_wrong_s: float = inf
     """The time from which clocks may be wrong."""
     is_purged: bool = False
-    """Whether a tombstone may have been purged before the final read. No other call may follow a purge."""
+    """Whether a tombstone that is not in `purges` may have been purged. Only the final read may follow that."""
+    purges: Mapping[str, Sequence[Purge]] = field(default_factory=dict)
+    """The purges of each key, in order."""
     stored_s: Mapping[int, float] = field(default_factory=dict)
     """When each value first reached a disk, as far as the harness can tell."""
     is_lost: Callable[[Call], bool] = lambda write: False

@@ -92,7 +92,14 @@ class KeyStates:
     def has_expired(self, state: State, at_s: float) -> bool:
         """Return whether the value of `state` may have expired by `at_s`, by its own TTL or that of a touch."""
         origin = min(each.version for each in self.states if each.value == state.value)
-        touches = (call for call in self._expiring if call.f == "touch" and (not call.version or call.version > origin))
+        # Without the write's own reply, the first version that shows the value may already be that of a touch.
+        is_own = state.writer is not None and state.writer.version == origin
+        touches = (
+            call
+            for call in self._expiring
+            if call.f == "touch"
+            and (not call.version or call.version > origin or (call.version == origin and not is_own))
+        )
         return self._leaves_expired(state.writer, at_s) or any(self._is_over(call, at_s) for call in touches)
 
     def may_be_removed_unseen(self, at_s: float) -> bool:

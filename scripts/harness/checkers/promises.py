@@ -12,14 +12,16 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Final, NamedTuple
 
 from kvclient.ops.read_check import STRONG_READ_S
 from kvclient.wire.values import BALLOT_BYTES, NO_BASE_BALLOT, Version
+from scripts.harness.checkers.lifetimes import across_purges
 from scripts.harness.checkers.promise_history import DEPENDENT, ONE_COPY, Call, Conditions, Kind, Outage
 from scripts.harness.checkers.promise_states import KeyStates, State
+from scripts.harness.checkers.single_writer import INVALID
 
 # The checks. The first six are those of R109 to R113.
 HOUSEKEEPING: Final = "expiry or touch loses a write"
@@ -78,9 +80,18 @@ def check_promises(calls: Iterable[Call], conditions: Conditions) -> PromiseRepo
     for call in calls:
         by_key[call.key].append(call)
     report = PromiseReport()
-    for of_key in by_key.values():
-        checker = _KeyChecker(KeyStates(of_key, conditions), conditions)
-        report.breaches += checker.breaches()
+    originals: dict[int, Call] = {}
+
+    def original(call: Call) -> Call:
+        return originals.get(id(call), call)
+
+    of_copies = replace(conditions, is_lost=lambda write: conditions.is_lost(original(write)))
+    for key, of_key in by_key.items():
+        copies = across_purges(of_key, purges) if (purges := conditions.purges.get(key)) else of_key
+        originals = dict(zip(map(id, copies), of_key, strict=True))
+        checker = _KeyChecker(KeyStates(copies, of_copies), of_copies)
+        for check, call, reason, others in checker.breaches():
+            report.breaches.append(Breach(check, original(call), reason, tuple(map(original, others))))
         report.write_results.update(checker.write_results())
     return report
 
@@ -103,7 +114,9 @@ class _KeyChecker:
         yield from self._lost_to_expiry()
         yield from self._lost_to_touch()
         for call in self._key.calls:
-            if call.outcome in ("not applied", "unknown"):
+            if call.is_invalid:
+                yield Breach(INVALID, call, "has valid arguments")
+            elif call.outcome in ("not applied", "unknown"):
                 yield from self._failure(call)
             elif call.f in DEPENDENT or (call.f == "get" and call.level == "strong"):
                 yield from self._dependent_call(call)

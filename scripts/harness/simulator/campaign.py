@@ -9,12 +9,13 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 
+from kvnode import is_compiled
 from scripts.harness.simulator.marks import counting
 from scripts.harness.simulator.mutants.registry import BY_NAME
 from scripts.harness.simulator.patching import Patcher
 from scripts.harness.simulator.run import EXCEPTION, Problem, Verdict, run
 from scripts.harness.simulator.scenario import Scenario
-from scripts.harness.simulator.swarm import NO_BIAS, Bias, draw
+from scripts.harness.simulator.swarm import NO_BIAS, ORDINARY, Bias, draw
 
 CHUNK = 4
 """Number of seeds sent to a worker process at a time."""
@@ -43,6 +44,10 @@ class Outcome:
     """The results of the acknowledged writes of `promise_check`."""
     marks: dict[str, int] = field(default_factory=dict)
     """How often the run reached each coverage mark that it reached at all."""
+    aimed: dict[str, int] = field(default_factory=dict)
+    """How often calls followed each step of a background protocol (`aimed`)."""
+    has_write_after_purge: bool = False
+    """Whether clients were still writing when a tombstone was purged."""
 
     @property
     def is_mutant_caught(self) -> bool:
@@ -64,8 +69,10 @@ def apply_mutant(mutant: str) -> Iterator[None]:
 
 
 def get_bias(mutant: str) -> Bias:
-    """Return the scenario bias of the named mutant, or `NO_BIAS` for an empty name."""
-    return BY_NAME[mutant].bias if mutant else NO_BIAS
+    """Return the scenario bias of the named mutant, or `ORDINARY` for an empty name."""
+    if mutant:
+        return BY_NAME[mutant].bias
+    return NO_BIAS if is_compiled() else ORDINARY  # a compiled run cannot purge or observe steps
 
 
 def run_with_mutant(scenario: Scenario, mutant: str = "") -> Verdict:
@@ -92,6 +99,8 @@ def run_seed(seed: int, mutant: str = "") -> Outcome:
         batches=verdict.batches,
         write_results=verdict.write_results,
         marks=dict(marks),
+        aimed=verdict.aimed,
+        has_write_after_purge=verdict.has_write_after_purge,
     )
 
 

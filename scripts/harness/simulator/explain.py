@@ -46,7 +46,9 @@ class Line:
 
 def find_key(scenario: Scenario, text: str) -> str:
     """Return the key that the failure message `text` mentions, or else the scenario's first key."""
-    if quoted := re.search(r"'default/([^']+)'", text):  # also finds the keys of bursts, which no scenario lists
+    if quoted := re.search(
+        r"'(?:default|cache)/([^']+)'", text
+    ):  # also finds the keys of bursts, which no scenario lists
         return quoted[1]
     words = text.replace("'", " ").replace("/", " ").replace(":", " ").replace(",", " ").split()
     keys = (*scenario.keys, *map(own_key, range(scenario.cluster.nodes)))
@@ -73,7 +75,8 @@ class _Timeline:
     def __init__(self, trial: Trial, key: str) -> None:
         self.lines: list[Line] = []
         self._trial, self._key = trial, key
-        self._name = b"default\0" + key.encode()
+        store = key.partition(":")[0] if ":" in key else "default"  # the keys of `aimed` start with their store
+        self._name = f"{store}\0{key}".encode()
         self._decoders: dict[tuple[str, str, int], Decoder] = {}
         self._requests: set[tuple[str, str, int]] = set()
         """The (source, target, number) of each request about the key, used to recognize its replies."""
@@ -101,6 +104,10 @@ class _Timeline:
             if operation.return_ns is not None:
                 at_ms = operation.return_ns / 1e6 - EPOCH_S * 1000
                 self.lines.append(Line(at_ms, "client", actor, describe(operation)))
+        for aimed in context.aimed.workload.calls:
+            if aimed.key == self._key:
+                self.lines.append(Line((aimed.began_s - EPOCH_S) * 1000, "client", "", f"calls {aimed.f}"))
+                self.lines.append(Line((aimed.ended_s - EPOCH_S) * 1000, "client", "", str(aimed)))
         for call in context.promises.workload.calls:
             if call.key == self._key:
                 self.lines.append(Line((call.began_s - EPOCH_S) * 1000, "client", call.client, f"calls {call.f}"))

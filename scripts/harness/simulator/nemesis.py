@@ -123,6 +123,19 @@ class Nemesis:
                 self._set_wires()
                 return
 
+    def isolate(self, node: int, for_ms: float) -> None:
+        """Cut `node` off from its peers now, outside the schedule. Only links change, so any process may do this."""
+        cut, loop = Fault("partition", self.world.now_ms, for_ms, (node,)), self.world.loop
+
+        def set_cut(event: str) -> None:
+            self.world.emit_event("fault", event, cut.kind, repr(cut.nodes))
+            self._active = [fault for fault in self._active if fault is not cut] + [cut] * (event == "begins")
+            self._state = self._current_state()
+            self._set_wires()
+
+        set_cut("begins")
+        loop.post(loop.kernel, loop.now_s + for_ms / 1000, set_cut, "ends")
+
     # -- one-shot actions
 
     def _crash(self, fault: Fault) -> None:

@@ -21,7 +21,7 @@ from kvnode.core.model.version import version_text
 from kvnode.simulation.clocks import WALL_EPOCH_MS
 from kvnode.simulation.loop import EPOCH_S
 from kvnode.simulation.world import SimWorld
-from scripts.harness.checkers.promise_history import Call, Conditions, Kind, Outage
+from scripts.harness.checkers.promise_history import Call, Conditions, Kind, Outage, Purge
 from scripts.harness.checkers.promises import check_promises
 from scripts.harness.promise_workload import PATTERNS, PREFIX, PromiseWorkload, patterns
 from scripts.harness.simulator.faults import ALL_GROUPS, PERMANENT, clocks_are_correct
@@ -104,13 +104,12 @@ class PromiseCheck:
         self._world, self._scenario = world, scenario
         self._rng = world.stream("promises")
         cluster = scenario.cluster
-        self.workload = PromiseWorkload(
-            world.loop.time, WALL_EPOCH_MS / 1000 - EPOCH_S, self._rng, cluster.replicas, cluster.gc_grace_s / 2 or inf
-        )
+        self.workload = PromiseWorkload(world.loop.time, WALL_EPOCH_MS / 1000 - EPOCH_S, self._rng, cluster.replicas)
         self.began_s = self.healed_s = 0.0
         """When the faults' schedule began, and when the last fault ended."""
         self.write_results: Counter[str] = Counter()
         self._stored_s: dict[int, float] = {}
+        self._purges: dict[str, list[Purge]] = {}
         self._sizes: dict[bytes, dict[int, int]] = {}
         """In a store that evicts, the size of each key on each replica's disk."""
         self._full_s: list[tuple[float, float]] = []
@@ -137,7 +136,12 @@ class PromiseCheck:
                 await asyncio.sleep(rng.expovariate(20.0 if is_busy else 5.0))
 
     def on_durable(self, replica: int, key: bytes, key_state: KeyState) -> None:
-        """Note when the value of an eventual write first reaches a disk, and when the store is near its budget."""
+        """Note when the value of an eventual write first reaches a disk, each purge, and when the store is full."""
+        if key_state.settled and key.startswith(_ROW_PREFIX, 2):
+            purges, tombstone = self._purges.setdefault(key[2:].partition(b"\0")[2].decode(), []), key_state.committed
+            if all(each.version != tombstone.version for each in purges) and any(tombstone.version):
+                now_s = self._world.loop.time()
+                purges.append(Purge(tombstone.version, key_state.committed_ballot, key_state.anchored_ms, now_s))
         if self._scenario.cluster.bytes_max:
             self._measure(replica, key, key_state)
         if key.startswith(_ROW_PREFIX, 2) and (content := body_content(entry_body(key_state.overlay))):
@@ -180,7 +184,7 @@ class PromiseCheck:
             outages,
             spread_s=0.5 if scenario.cluster.limits else 0.1,  # some limits delay commits
             clocks_wrong_s=inf if clocks_are_correct(scenario) else -inf,
-            is_purged=scenario.cluster.gc_grace_s > 0,
+            purges=self._purges,
             stored_s=self._stored_s,
             is_lost=is_lost,
             full_s=self._full_s,

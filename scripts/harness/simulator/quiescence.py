@@ -188,6 +188,7 @@ class QuiescenceCheck:
         ):
             fail_check("transactions are not serializable", wrong)
         await self._context.promises.read_finally(kv, READ_TIMEOUT_S)
+        await self._context.aimed.workload.read_finally(kv, READ_TIMEOUT_S)
         await self._check_scan(kv, final_values)
         await self._check_watchers(final_values)
         await self._check_prefix_watchers(kv)
@@ -309,11 +310,12 @@ class QuiescenceCheck:
     def _describe_differences(self) -> str:
         """Describe the keys whose replicas differ in version or hold an undecided proposal (R32), or return ""."""
         texts = []
-        for key in (*self._scenario.keys, *self._context.promises.workload.keys):
+        keys = [("default", key) for key in (*self._scenario.keys, *self._context.promises.workload.keys)]
+        for store, key in (*keys, *self._context.aimed.workload.keys):
             observed = {}
-            for host in self._live_owners(key):
+            for host in self._live_owners(key, store):
                 if host.index not in self._nemesis.damaged:  # the read would make a corrupted node exit
-                    key_state = host.node.registers.get(self._context.row_key(key)).durable
+                    key_state = host.node.registers.get(self._context.row_key(key, store)).durable
                     # settled means absent (R38)
                     body = b"" if key_state.settled and not key_state.overlay else visible_body(key_state)
                     observed[host.name] = version_text(body_version(body))
@@ -323,8 +325,8 @@ class QuiescenceCheck:
                 texts.append(f"{key}: {', '.join(f'{name} {version}' for name, version in observed.items())}")
         return "; ".join(texts)
 
-    def _live_owners(self, key: str) -> list[SimHost]:
-        owners = self._world.owners(b"default\0" + key.encode())
+    def _live_owners(self, key: str, store: str = "default") -> list[SimHost]:
+        owners = self._world.owners(f"{store}\0{key}".encode())
         return [host for host in owners if host.is_serving]
 
     def _live_count(self, key: str) -> int:

@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from math import inf
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,6 +27,7 @@ from kvnode.simulation.world import SimHost, SimWorld
 from scripts.harness.checkers.check import check_history
 from scripts.harness.checkers.history import Operation
 from scripts.harness.checkers.operation import describe
+from scripts.harness.simulator.aimed import CACHE
 from scripts.harness.simulator.backup_check import small_pages
 from scripts.harness.simulator.batch_counts import count_batches
 from scripts.harness.simulator.busy_nodes import busy_nodes
@@ -46,7 +48,6 @@ from scripts.harness.simulator.violation import Violation, fail_check
 from scripts.harness.simulator.witness import witness
 from scripts.harness.simulator.workload import RunContext, Worker
 
-PARTITIONS: Final = 8
 EXCEPTION: Final = "unexpected exception"
 """Prefix of the check name when a run fails with an unexpected exception."""
 REPAIR_LIMITS: Final[dict[str, Any]] = {"repair_interval_s": 3.0, "tree_rebuild_s": 24.0, "tree_leaves_max": 1 << 12}
@@ -83,6 +84,10 @@ class Verdict:
     """The counts of `batch_counts`."""
     write_results: dict[str, int] = field(default_factory=dict)
     """The results of the acknowledged writes of `promise_check`."""
+    aimed: dict[str, int] = field(default_factory=dict)
+    """How often calls followed each step of a background protocol (`aimed`)."""
+    has_write_after_purge: bool = False
+    """Whether clients were still writing when a tombstone was purged."""
 
     def count(self, status: str) -> int:
         """Return the number of operations that ended with `status`: "ok", "fail" or "info"."""
@@ -109,6 +114,8 @@ def run(scenario: Scenario, on_event: OnEvent | None = None) -> Verdict:
         trial.unjudged,
         batches=dict(trial.batches),
         write_results=dict(trial.context.promises.write_results),
+        aimed=dict(trial.context.aimed.hits),
+        has_write_after_purge=trial.has_write_after_purge(),
     )
     trial.world.close()
     return verdict
@@ -152,9 +159,11 @@ def make_config(cluster: Cluster) -> Config:
         )
     limits: dict[str, Any] = {**REPAIR_LIMITS, **dict(cluster.limits)}
     stores = {"default": store}
+    if cluster.cache_bytes:
+        stores[CACHE] = replace(store, name=CACHE, bytes_max=cluster.cache_bytes, when_full="evict")
     if cluster.merges:
         stores |= {name: replace(store, name=name, type=name) for name in TYPES}
-    return Config("sim", nodes, Path("nowhere"), PARTITIONS, stores, Limits(**limits))
+    return Config("sim", nodes, Path("nowhere"), cluster.partitions, stores, Limits(**limits))
 
 
 class Trial:
@@ -187,6 +196,8 @@ class Trial:
         self.operator = Operator(self.world, scenario, self.nemesis)
         self.settings = SettingsOperator(self.world, scenario)
         self.oracle.on_last_copy = self.nemesis.on_last_copy
+        self.context.aimed.isolate = self.nemesis.isolate
+        self._first_purge_s = inf
         self.unjudged = 0
         self.batches: Counter[str] = Counter()
         self._tasks: dict[str, asyncio.Task[None]] = {}
@@ -194,6 +205,17 @@ class Trial:
     def _on_durable(self, replica: int, key: bytes, key_state: KeyState) -> None:
         self.oracle.on_durable(replica, key, key_state)
         self.context.promises.on_durable(replica, key, key_state)
+        self.context.aimed.on_durable(key, key_state)
+        if self.oracle.tombstones.count:
+            self._first_purge_s = min(self._first_purge_s, self.world.loop.now_s)
+
+    def has_write_after_purge(self) -> bool:
+        """Return whether a client began a write after the first tombstone was purged."""
+        context = self.context
+        times_s = [each.call_ns / 1e9 for each in context.recorder.operations if not each.is_read]
+        times_s += [call.began_s for call in context.promises.workload.calls if call.f != "get"]
+        times_s += [call.began_s for call in context.aimed.workload.calls if call.f not in ("get", "watch")]
+        return any(at_s > self._first_purge_s for at_s in times_s)
 
     def _on_start(self, host: SimHost) -> None:
         """Attach the oracle to a node process that has just started, and disable anti-entropy if the
@@ -203,6 +225,7 @@ class Trial:
             return
         witness(host, self.oracle)
         count_batches(host, self.batches)
+        self.context.aimed.attach(host)
         if host.is_up and not self.scenario.cluster.compares and not self.nemesis.is_over:
             disable_anti_entropy(host)
 
@@ -239,6 +262,7 @@ class Trial:
         await self.nemesis.heal()
         self.context.promises.healed_s = self.world.loop.now_s
         await self._wait_for_clients()
+        self.context.aimed.end_slow_repair()
         if settings is not None:
             await asyncio.wait((settings,), timeout=END_S)
             if not settings.done():
@@ -278,6 +302,7 @@ class Trial:
         self.unjudged = len(report.unknown) + (not self.context.calls.check())
         for finding in report.findings:
             fail_check(finding.checker, f"{finding.key}: {finding.message}", map(_line, finding.evidence))
+        self.context.aimed.check(self.context.promises.began_s)
         out, row_key = self._failed_disks(), self.context.row_key
         self.context.promises.check(lambda key, version: self.oracle.is_lost_with_successor(row_key(key), version, out))
 

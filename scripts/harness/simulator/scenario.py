@@ -20,6 +20,7 @@ class Cluster:
     replicas: int = 3
     q1: int = 2
     q2: int = 2
+    partitions: int = 8
     durability: str = "fsync"
     mix: str = "allow"
     limits: dict[str, int | float] = field(default_factory=dict)
@@ -47,6 +48,10 @@ class Cluster:
     """Number of extra hosts that may join the cluster."""
     bytes_max: int = 0
     """If not 0, the default store has this budget, and evicts."""
+    cache_bytes: int = 0
+    """If not 0, a second store has this budget, and evicts (`aimed`)."""
+    cut_ms: float = 0.0
+    """If not 0, one node is cut off for this long when it receives a step of a background protocol (`aimed`)."""
     start_ms: float = 0.0
     """If not 0, each node starts only one client request in this time, and queues the others."""
 
@@ -113,7 +118,7 @@ class Scenario:
     @property
     def keys(self) -> tuple[str, ...]:
         """The sorted keys that the calls use, except those of locks, CRDTs and workloads with own checkers."""
-        others = ("backup", "join", "ledger", "lock", "watch prefix", "promise", "outage")
+        others = ("aimed", "backup", "join", "ledger", "lock", "watch prefix", "promise", "outage")
         acts = [act for acts in self.clients for act in acts if act.f not in others]
         return tuple(sorted({key for act in acts for key in act.keys}))
 

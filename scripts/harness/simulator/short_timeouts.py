@@ -9,9 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import fields, replace
 from typing import Any, Final
 
 from kvclient.ops import watch
+from kvnode.config import StoreConfig, schema
 from kvnode.core.model import dedup
 from kvnode.rebalance import reconfiguration
 from kvnode.repair import gap_finder, purge, row_scanner
@@ -40,6 +42,8 @@ def short_timeouts(*, is_purged: bool, outcomes: int = 0) -> Iterator[None]:
     """
     smaller = [(watch, "WAIT_S", WAIT_S), (reconfiguration, "_STEP_S", 0.05), *(_WAITS if is_purged else ())]
     smaller += [(live_rows, "RUN_MIN", 1), (gap_finder, "RUN_MIN", 1), (gap_finder, "_GATHER_S", 0.05)]
+    if is_purged:
+        smaller.append(_short_grace())
     if outcomes:
         smaller += [(dedup, "ENTRIES_MAX", outcomes), (dedup, "KEPT_LATE_MAX", outcomes // 2)]
         smaller += [(dedup, "EVICT_AFTER_MS", EVICT_AFTER_MS)]
@@ -47,6 +51,12 @@ def short_timeouts(*, is_purged: bool, outcomes: int = 0) -> Iterator[None]:
         for module, name, small in smaller:
             patch.setattr(module, name, small)
         yield
+
+
+def _short_grace() -> tuple[Any, str, Any]:
+    """Return the patch that lowers the bound of `gc_grace`, without which nodes refuse changes of settings."""
+    (grace,) = (each for each in fields(StoreConfig) if each.name == "gc_grace_s")
+    return grace, "metadata", {schema._SPEC: replace(grace.metadata[schema._SPEC], low=1)}
 
 
 def kept_ms(*, is_purged: bool) -> int:

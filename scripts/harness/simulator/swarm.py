@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from scripts.harness.simulator import faults, promise_check, sick_node
+from scripts.harness.simulator import aimed, faults, promise_check, sick_node
 from scripts.harness.simulator.backup_check import with_backups
 from scripts.harness.simulator.calls_check import with_calls
 from scripts.harness.simulator.crdt_check import TYPES
@@ -133,14 +133,23 @@ class Bias:
     """With `outages`, choices for the budget of a store that evicts."""
     start_ms: float = 0.0
     """Time that a node needs to start a request (`busy_nodes`)."""
+    aimed_fraction: float = 0.0
+    """Fraction of scenarios that aim calls at background protocols (`aimed`). The other fields apply to the rest."""
+    themes: tuple[str, ...] = aimed.THEMES
+    """Choices among `aimed.THEMES` for those scenarios."""
 
 
 NO_BIAS: Final = Bias()
 """No bias: everything is drawn, including whether the run has purges or disables anti-entropy."""
+ORDINARY: Final = Bias(aimed_fraction=0.3)
+"""The bias of a campaign without a mutant."""
 
 
 def draw(seed: int, bias: Bias = NO_BIAS) -> Scenario:
     """Generate the scenario for `seed`, subject to `bias`."""
+    if (rng := random.Random(f"aimed {seed}")).random() < bias.aimed_fraction:
+        return aimed.with_aim(rng, seed, rng.choice(bias.themes), STEADY)
+    bias = replace(bias, aimed_fraction=0.0)
     scenario = _draw_without_zones(seed, bias)
     # A canary with a zone would send all its calls over the slow links of a node that is not degraded.
     is_free = bias == NO_BIAS and scenario.clients[-1][0].f != "canary"

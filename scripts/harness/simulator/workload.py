@@ -25,6 +25,7 @@ from kvnode.simulation.world import SimWorld
 from kvnode.storage.row_codec import meta_key
 from scripts.harness.checkers.history import Recorder
 from scripts.harness.checkers.operation import Function, Value
+from scripts.harness.simulator.aimed import AimedCheck
 from scripts.harness.simulator.backup_check import BackupWorkload
 from scripts.harness.simulator.calls_check import CallsWorkload
 from scripts.harness.simulator.crdt_check import CrdtWorkload
@@ -67,6 +68,7 @@ class RunContext:
         self.locks = LockChecker()
         self.calls = CallsWorkload()
         self.promises = PromiseCheck(world, scenario)
+        self.aimed = AimedCheck(world, scenario)
         self.adds: Counter[str] = Counter()
         """Number of adds made to each key so far."""
         self._left: list[tuple[str, str]] = []
@@ -84,9 +86,9 @@ class RunContext:
         self._sessions += 1
         return f"s{self._sessions}", None
 
-    def row_key(self, key: str) -> bytes:
-        """Return the row key of `key` in the store "default"."""
-        name = b"default\0" + key.encode()
+    def row_key(self, key: str, store: str = "default") -> bytes:
+        """Return the row key of `key`."""
+        name = f"{store}\0{key}".encode()
         return self.world.hosts[0].node.view.of(name).prefix + name
 
     def padded(self, value: str) -> bytes:
@@ -139,24 +141,30 @@ class Worker:
         self._count = 0
         self._kv: kvclient.Kv
         self._watching: list[asyncio.Task[None]] = []
+        self._episodes: list[asyncio.Task[None]] = []
+        self._observer: kvclient.Kv | None = None
+        """A second client, which knows nothing of the first one's writes."""
         self._session: kvclient.Session | None = None
         self._session_name = ""
 
     async def main(self) -> None:
         """Connect, make all calls, and close the connection unless a watch is still running."""
-        while True:
-            try:
-                self._kv = await kvclient.connect(
-                    self._context.world.addresses, zone=self._zone, connect_timeout=CONNECT_S
-                )
-                break
-            except KvError:
-                await asyncio.sleep(0.1)
+        self._kv = await self._connect()
         for act in self._acts:
             await asyncio.sleep(act.pause_ms / 1000)
             await self._make(act)
+        if self._observer is not None:
+            await asyncio.gather(*self._episodes)
+            await self._observer.close()
         if not self._watching:
             await self._kv.close()
+
+    async def _connect(self) -> kvclient.Kv:
+        while True:
+            try:
+                return await kvclient.connect(self._context.world.addresses, zone=self._zone, connect_timeout=CONNECT_S)
+            except KvError:
+                await asyncio.sleep(0.1)
 
     async def _make(self, act: Action) -> None:
         begun_s = self._loop.time()
@@ -179,7 +187,7 @@ class Worker:
             await _CALLS[act.f](self, act, act.keys[0])
         if act.f == "lock":
             return  # holding and releasing a lock has no time limit while the holder is alive
-        if act.f in ("promise", "outage"):
+        if act.f in ("promise", "outage", "aimed"):
             return  # they consist of several calls
         if act.option in ("count", "delete prefix"):
             return  # their timeout applies to each page
@@ -403,6 +411,11 @@ class Worker:
         """Run that workload before, during and after the scenario's outage."""
         await self._context.promises.run_through_outage(self._kv, self._name)
 
+    async def aimed(self, act: Action, key: str) -> None:
+        """Start an episode that aims calls at a step of a background protocol."""
+        self._observer = self._observer or await self._connect()
+        self._episodes.append(asyncio.create_task(self._context.aimed.run_episode(self._kv, self._observer, act)))
+
     async def join(self, act: Action, key: str) -> None:
         """Run one CRDT operation."""
         await self._context.crdts.operate(self._kv, act, key)
@@ -577,4 +590,5 @@ _CALLS: Final[dict[str, Callable[[Worker, Action, str], Awaitable[None]]]] = {
     "call": Worker.call,
     "promise": Worker.promise,
     "outage": Worker.outage,
+    "aimed": Worker.aimed,
 }

@@ -6,9 +6,10 @@ from dataclasses import replace
 
 import pytest
 
+from kvnode.core.model.hlc import timestamp_from_ms
 from kvnode.core.model.version import ballot_make, version_eventual
 from scripts.harness.checkers import promises as p
-from scripts.harness.checkers.promise_history import Call, Conditions, Found, Kind, Outage
+from scripts.harness.checkers.promise_history import Call, Conditions, Found, Kind, Outage, Purge
 
 HEALTHY = Conditions()
 
@@ -220,3 +221,28 @@ def test_an_expiry_and_a_lost_disk_are_named_and_a_touched_value_survives() -> N
             [],
             f"1 acknowledged writes: 1 {result}",
         )
+
+
+def test_a_touch_may_expire_a_write_whose_outcome_is_unknown() -> None:
+    """The value is first seen at the version of the touch, because the reply with its own version was lost."""
+    put, touch = write(1, 1, v(0, 1)), strong(2, None, v(0, 1, 1), f="touch", ttl_s=0.1)
+    seen = [read(2.05, 1, v(0, 1, 1)), read(3, None, v(0, 1, 2))]
+    assert not checks([unknown(put), touch, *seen])
+    assert checks([unknown(put), replace(touch, ttl_s=60), *seen]) == {p.HOUSEKEEPING}
+
+
+def test_versions_start_anew_after_a_purge_and_the_promises_still_hold() -> None:
+    """R38, R111."""
+    later = timestamp_from_ms(2000)
+    purged = Conditions(purges={"k": [Purge(v(5), ballot_make(6, 0, 0, 0), 1000, 9.0)]})
+    before = [strong(1, 1, v(4)), strong(2, None, v(5), f="delete")]
+    again = [read(10, None, b""), write(11, 2, v(0, later)), final(2, v(0, later))]
+    assert not checks([*before, *again], purged)
+    assert p.PROGRAM_ORDER in checks([*before, *again])
+    assert p.UNLISTED in checks([*before, *again[:2], final(None, b"")], purged)
+    inverted = [write(11, 2, v(5, later)), write(12, 3, v(0, later + 1)), final(2, v(5, later))]
+    assert checks([*before, *inverted], purged) == {p.PROGRAM_ORDER}
+
+
+def test_no_call_may_be_rejected_as_invalid() -> None:
+    assert checks([replace(write(1, 1, b""), outcome="not applied", is_invalid=True)]) == {p.INVALID}

@@ -32,6 +32,7 @@ from scripts.harness.simulator.mutants import (
     prefix_watches,
     purge,
     recovery,
+    recreated_keys,
     repair,
     retries,
     rounds,
@@ -183,6 +184,7 @@ QUEUED: Final = replace(
     fault_count=3,
 )
 """Clients that queue for one lock on a healthy cluster, some of which crash while they wait."""
+AIMED: Final = Bias(aimed_fraction=1.0, themes=("purge",))
 WATCHED: Final = replace(PARTITIONS, is_steered=False, fs=("put", "delete"), watchers=3)
 RETYPING: Final = Bias(shapes=((3, 3, 2, 2),), faults=(), operations=4, settings=("retype",) * 4)
 OUTDATED: Final = replace(RETYPING, settings=("outdate",))
@@ -594,6 +596,9 @@ MUTANTS: Final = (
     Mutant(lost_writes.node_serves_without_catching_up, "R113", "a node serves old values after a fault", 90, RETURNS),
     Mutant(lost_writes.eviction_takes_the_rounds_ballot, "R131", LOST, 20, EVICTING),
     Mutant(lost_writes.store_evicts_below_its_budget, "R131", LOST, 20, replace(EVICTING, budgets=(2000,))),
+    Mutant(recreated_keys.own_commit_ignores_floor, "R12, R36", LOST, 150, AIMED),
+    Mutant(recreated_keys.purged_base_is_rejected, "R7", "a valid put is rejected as invalid", 60, AIMED),
+    Mutant(recreated_keys.watch_waits_for_a_greater_version, "R80", "a watch is late after a purge", 200, AIMED),
     Mutant(space.usage_ignores_overwrites, "R133", "a store's size drifts", 30, CONTENDED),
     Mutant(fairness.displaced_request_still_starts, "R135", FALSE_FAILURE, 20, OVERLOADED),
     Mutant(sessions.stale_replica_serves_session_read, "R49", SESSION_REGRESSED, 100, SESSIONS),
