@@ -141,7 +141,7 @@ class Bias:
 
 NO_BIAS: Final = Bias()
 """No bias: everything is drawn, including whether the run has purges or disables anti-entropy."""
-ORDINARY: Final = Bias(aimed_fraction=0.3)
+ORDINARY: Final = Bias(aimed_fraction=0.35)
 """The bias of a campaign without a mutant."""
 
 
