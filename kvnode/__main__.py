@@ -1,6 +1,6 @@
 """Entry point for `python -m kvnode`, which is equivalent to the `kvnode` command."""
 
-from kvnode.cli import main
+from kvnode.tools.cli import main
 
 if __name__ == "__main__":
     main()

@@ -25,7 +25,7 @@ if not importlib.util.find_spec("psutil"):
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # `scripts` is imported from the clone; it is not installed
 
 from kvnode import is_compiled
-from kvnode.admin import output
+from kvnode.tools.admin import output
 from scripts.benchmarks import (
     cpu_profile,
     degraded,

@@ -29,7 +29,7 @@ import click
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # `scripts` is imported from the clone; it is not installed
 
-from kvnode.admin import output
+from kvnode.tools.admin import output
 from kvnode.util import files
 from kvnode.util.sanitize import sanitize_line
 from scripts.harness.chaos import client_stats, cluster, convergence, disks, perseus, report, run, schedule, verdict

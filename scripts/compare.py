@@ -33,7 +33,7 @@ import uvloop
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # `scripts` is imported from the clone; it is not installed
 
-from kvnode.admin import output
+from kvnode.tools.admin import output
 from scripts.benchmarks import chart
 from scripts.benchmarks.common import (
     WARM_UP_S,

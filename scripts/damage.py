@@ -18,8 +18,8 @@ from tempfile import TemporaryDirectory
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # `scripts` is imported from the clone; it is not installed
 
-from kvnode.bulk.salvage import salvage
-from kvnode.storage.errors import StorageError
+from kvnode.server.storage.errors import StorageError
+from kvnode.tools.bulk.salvage import salvage
 from scripts.harness import damage, fuse_drive
 from scripts.harness.damage import FAULTS, NEEDED, NOT_NEEDED, READ_ERROR, STATES, Sample, Violation
 from scripts.harness.stored_rows import NODE

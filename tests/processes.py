@@ -23,7 +23,7 @@ ROOT = Path(__file__).parents[1]
 PROGRAM = """
 import signal
 signal.signal(signal.SIGINT, signal.default_int_handler)
-from kvnode.cli import main
+from kvnode.tools.cli import main
 main()
 """
 

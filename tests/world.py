@@ -1,7 +1,8 @@
 """An in-process test cluster with a manual clock, and with links that a test can cut, hold and drain.
 
-The nodes are complete `kvnode.node.Node` objects except for sockets and disks. Messages pass through the real codec and
-wait in one queue per directed link. Rows are stored in a `MemoryEngine`, so a crash loses unsynced writes.
+The nodes are complete `kvnode.server.node.node.Node` objects except for sockets and disks. Messages pass through the
+real codec and wait in one queue per directed link. Rows are stored in a `MemoryEngine`, so a crash loses unsynced
+writes.
 
     world = World(3)
     call = world.put("k", b"1")          # sent to the key's first replica
@@ -27,15 +28,15 @@ from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
 from kvclient.wire.status import NodeStatus
 from kvclient.wire.values import body_content, body_pack, body_version, format_etag
-from kvnode.cluster.identity import ProcessIdentity
-from kvnode.cluster.view import EPOCH, initial_epoch
 from kvnode.config import Config, Limits, NodeConfig, StoreConfig, local
 from kvnode.core.membership import Epoch
 from kvnode.core.paxos.register import Register
-from kvnode.node import Node, ProcessHooks
-from kvnode.runtime import Runtime
-from kvnode.simulation.plaintext import PlaintextCredentials
-from kvnode.storage.memory import MemoryDisk, MemoryEngine
+from kvnode.server.cluster.identity import ProcessIdentity
+from kvnode.server.cluster.view import EPOCH, initial_epoch
+from kvnode.server.node.node import Node, ProcessHooks
+from kvnode.server.runtime import Runtime
+from kvnode.server.storage.memory import MemoryDisk, MemoryEngine
+from kvnode.testing.simulation.plaintext import PlaintextCredentials
 
 SERIES = b"session1"
 _read = m.reader(m.BETWEEN_NODES, m.CLIENT_REQUESTS, m.CLIENT_REPLIES)

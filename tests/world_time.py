@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from kvnode.cluster.timings import TICK_S
+from kvnode.server.cluster.timings import TICK_S
 
 SLOW_TICK_S = 0.5
 

@@ -1,6 +1,7 @@
 """Parse and validate the [security] and [users.*] tables of a cluster file (S4-S7).
 
-Combinations that would grant unintended access are rejected. `kvnode.security.authentication` enforces the settings.
+Combinations that would grant unintended access are rejected. `kvnode.server.security.authentication` enforces the
+settings.
 """
 
 from __future__ import annotations

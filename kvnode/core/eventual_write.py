@@ -1,6 +1,7 @@
 """Which version an eventual write gets, and whether a replica may still store it (R7, R37).
 
-`kvnode.coordinator.eventual.lww` waits until a version can be assigned, and `kvnode.replica.acceptor` stores the write.
+`kvnode.server.coordinator.eventual.lww` waits until a version can be assigned, and `kvnode.server.replica.acceptor`
+stores the write.
 """
 
 from __future__ import annotations

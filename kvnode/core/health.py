@@ -7,7 +7,7 @@ yields at most two samples, so it never makes a node slow. Neither does overload
 A node's sustained delay is compared with the other nodes' median delay, which rises a slot earlier. Nodes that become
 slow together therefore learn about each other before any of them counts as an outlier.
 
-The verdicts affect routing and readiness, never safety. `kvnode.cluster.health_monitor` takes the samples.
+The verdicts affect routing and readiness, never safety. `kvnode.server.cluster.health_monitor` takes the samples.
 """
 
 from __future__ import annotations

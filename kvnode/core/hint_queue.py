@@ -2,8 +2,8 @@
 
 A hint records that a target node may lack this node's state of a key. The state is looked up when the hint is sent, so
 a thousand writes of one key produce one hint. The exception is a node that is not a replica of the key: its hint names
-the version of one stored entry, and a newer entry replaces it. `kvnode.coordinator.hints` persists and delivers the
-hints.
+the version of one stored entry, and a newer entry replaces it. `kvnode.server.coordinator.hints` persists and delivers
+the hints.
 
 A hint is either waiting or sent. If the key is written while its hint is in flight, the key is in both states, because
 the data that was sent may be out of date.

@@ -1,7 +1,7 @@
 """Hot-key detection in constant memory, with the Misra-Gries frequent-items algorithm.
 
 When all counters are in use, each is reduced by their median, which frees half of them. A count is therefore too low by
-at most 2 / `COUNTERS_MAX` of all requests. `kvnode.metrics` samples the requests.
+at most 2 / `COUNTERS_MAX` of all requests. `kvnode.server.metrics` samples the requests.
 
 Source: Misra and Gries, "Finding Repeated Elements" (1982).
 """

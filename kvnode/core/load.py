@@ -1,7 +1,7 @@
 """Detection of overloaded nodes from the load that they report in heartbeats.
 
 Busy nodes are queried last for reads that other replicas can serve. Load never affects what counts as a quorum.
-`kvnode.cluster.peers` measures and reports it.
+`kvnode.server.cluster.peers` measures and reports it.
 
 Only event-loop lag makes a node busy, because that is all that a read waits for at a node. Each node is compared with
 the median of all nodes, including this one: if all are equally busy, reordering does not help.

@@ -5,7 +5,7 @@ The second leads to the next ring alone, or back to the old one. In a joint epoc
 the old and the new replicas (`core.quorum.Voters`), while data is streamed to the new ones.
 
 The functions here are pure: each validates a change and returns the epoch to propose.
-`kvnode.rebalance.reconfiguration` reaches consensus on it, and `kvnode.cluster.view` applies it.
+`kvnode.server.rebalance.reconfiguration` reaches consensus on it, and `kvnode.server.cluster.view` applies it.
 """
 
 from __future__ import annotations

@@ -6,9 +6,9 @@ and an inner node is the XOR of its leaves. A write therefore costs two XORs reg
 inner nodes are computed on demand. A tree of 4,096 leaves takes 32 KiB, however many keys it covers. Items and nodes
 are signed 64-bit numbers, which compiled code holds in a machine word.
 
-A comparison (`kvnode.repair.anti_entropy`) descends level by level, only below the nodes that differ. Each message
-carries 64 or 8 children per node (`LEVELS`). Nodes are sent as 4 bytes, derived from 8 with a per-session salt, so a
-collision does not repeat in the next session.
+A comparison (`kvnode.server.repair.anti_entropy`) descends level by level, only below the nodes that differ. Each
+message carries 64 or 8 children per node (`LEVELS`). Nodes are sent as 4 bytes, derived from 8 with a per-session salt,
+so a collision does not repeat in the next session.
 
 Sources: Merkle (1987); DeCandia et al., "Dynamo" (2007); Bellare & Micciancio (1997) for order-independent hashing.
 Their forgery attack does not apply, because replicas trust each other.

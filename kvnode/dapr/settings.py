@@ -1,6 +1,6 @@
 """The startup settings of the gateway and the component: stores, addresses and limits.
 
-`kvnode.cli` and `component_files` build them from `cluster.toml`, command-line options and Dapr component files.
+`kvnode.tools.cli` and `component_files` build them from `cluster.toml`, command-line options and Dapr component files.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ from cryptography import x509
 from kvclient.errors import ConfigError
 from kvclient.net.files import read_bytes
 from kvclient.net.tls import FIRST_BYTE, Channel, refuse_password
-from kvnode.security.diagnosis import pair_problem
+from kvnode.server.security.diagnosis import pair_problem
 from kvnode.util import files
 
 _TLS_REQUIRED = (

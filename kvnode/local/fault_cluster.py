@@ -14,7 +14,7 @@ from typing import Any
 from kvnode.config import Config
 from kvnode.local import daemon, statefile
 from kvnode.local.partition import Pair
-from kvnode.server.process import FAULTS_VARIABLE
+from kvnode.server.process.process import FAULTS_VARIABLE
 from kvnode.util import files
 
 REQUEST_TIMEOUT_S = 90.0

@@ -91,7 +91,7 @@ class Network:
 
     def variables(self) -> dict[str, str]:
         """Return the environment variable that points nodes to the peers file."""
-        from kvnode.server.process import (
+        from kvnode.server.process.process import (
             PEERS_VARIABLE,  # Imported lazily because it loads the storage engine.
         )
 

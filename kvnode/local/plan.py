@@ -2,8 +2,8 @@
 
 The first of these that exists is used: `--config`, the configuration that `--data-dir` was last started with,
 `./cluster.toml`, the configuration that `./.kvnode` was last started with, or three nodes on ports 7401 to 7403. Once
-nodes have served, their stored ring defines the membership (`kvnode.server.bootstrap`). Planning writes no data to the
-data directory.
+nodes have served, their stored ring defines the membership (`kvnode.server.process.bootstrap`). Planning writes no data
+to the data directory.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ def _from_saved_ring(config: Config, before: Config | None, requested: int) -> C
     Returns None if no node has served there. Raises LocalError if a different number of nodes is requested.
     """
     # Imported lazily because it loads the storage engine, which client commands do not need.
-    from kvnode.server import bootstrap
+    from kvnode.server.process import bootstrap
 
     note = bootstrap.latest_snapshot(config.data_dir, config.cluster_name, before)
     if note is None:
@@ -99,7 +99,7 @@ def _with_stored_types(config: Config, before: Config | None) -> Config:
     Release 0.1 kept plain values in stores with these names. Each node detects such values only in its own rows, so the
     nodes could choose different types, and would then refuse to connect to each other (R89).
     """
-    from kvnode.server import bootstrap
+    from kvnode.server.process import bootstrap
 
     were_typed = bootstrap.predefined_crdt_stores(before) if before else set()
     if bootstrap.predefined_crdt_stores(config) <= were_typed or statefile.is_supervised(config.data_dir):

@@ -201,7 +201,7 @@ class Supervisor:
     def _follow_ring(self) -> None:
         """Update the effective configuration from the ring, and drop nodes that have left it and exited."""
         # Imported lazily because it loads the storage engine, which the supervisor rarely needs.
-        from kvnode.server import bootstrap
+        from kvnode.server.process import bootstrap
 
         note = bootstrap.latest_snapshot(self.directory, self.config.cluster_name)
         if note is None:

@@ -1,1 +1,8 @@
-"""The node as an operating-system process: start-up, signals, resource limits and fault injection."""
+"""Everything that runs in a node, apart from the pure protocol logic in `kvnode.core`.
+
+A request arrives through `net`, is carried out by `coordinator`, and reaches `storage` through `replica`. `cluster` is
+the node's view of the other nodes, `repair` and `rebalance` work in the background, and `security` and `monitoring`
+guard and observe the node. `node` connects these components, and `process` runs the result as a process.
+
+Code that works on a cluster from outside belongs in `kvnode.tools`.
+"""

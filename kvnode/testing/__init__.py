@@ -1,1 +1,5 @@
-"""Real and simulated clusters for testing applications. Users import them from `kvclient.testing`."""
+"""Real and simulated clusters for tests. Users import them from `kvclient.testing`.
+
+`simulation` is the deterministic simulator, which the project's own harnesses use too. Only test code may import this
+package.
+"""

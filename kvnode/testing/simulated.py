@@ -16,8 +16,8 @@ from typing import Any
 
 from kvnode.config import Config
 from kvnode.local.partition import Pair, describe
-from kvnode.simulation.world import MAIN, SimHost, SimWorld
 from kvnode.testing.faults import Action, Faults
+from kvnode.testing.simulation.world import MAIN, SimHost, SimWorld
 
 PARTITIONS_A_NODE = 4
 """Enough for every node to be the primary of some keys, and few enough for a cluster to start in milliseconds."""

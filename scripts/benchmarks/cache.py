@@ -37,7 +37,7 @@ import kvclient
 from kvnode.config import Config, StoreConfig, local
 from kvnode.config.cluster import GC_GRACE_MIN_S
 from kvnode.local import daemon, plan, statefile
-from kvnode.storage import log_files
+from kvnode.server.storage import log_files
 from scripts.benchmarks.common import machine, markdown, progress
 from scripts.benchmarks.other_stores import HOST, find, servers, when_ready
 

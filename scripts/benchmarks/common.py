@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from kvnode import is_compiled
-from kvnode.admin import output
+from kvnode.tools.admin import output
 from scripts.harness.quantiles import quantile
 
 if TYPE_CHECKING:  # compare.py imports this module and must run without psutil

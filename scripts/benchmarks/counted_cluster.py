@@ -24,14 +24,14 @@ from unittest.mock import patch
 import kvclient
 from kvclient import runtime
 from kvnode.config import local
-from kvnode.simulation.clocks import SimClock, SimTimers
-from kvnode.simulation.loop import SimLoop
-from kvnode.simulation.network import SimNetwork
-from kvnode.simulation.processes import SimHandle, SimProcess, SimTask
-from kvnode.simulation.transport import Flow, SimTransport
-from kvnode.simulation.world import MAIN, SimWorld
-from kvnode.storage.rocksdb import RocksEngine
-from kvnode.storage.worker import Worker
+from kvnode.server.storage.rocksdb import RocksEngine
+from kvnode.server.storage.worker import Worker
+from kvnode.testing.simulation.clocks import SimClock, SimTimers
+from kvnode.testing.simulation.loop import SimLoop
+from kvnode.testing.simulation.network import SimNetwork
+from kvnode.testing.simulation.processes import SimHandle, SimProcess, SimTask
+from kvnode.testing.simulation.transport import Flow, SimTransport
+from kvnode.testing.simulation.world import MAIN, SimWorld
 from scripts.benchmarks import callgrind
 
 COMPONENTS = ("client", "coordinator", "replica", "log", "timers")
@@ -197,8 +197,8 @@ def main(folder: Path, only: str, runs: list[tuple[str, int]]) -> None:
                 callgrind.end_profile()
             os._exit(0)
 
-    patch("kvnode.storage.rocksdb.Worker", partial(InlineWorker, meter)).start()
-    patch("kvnode.simulation.world.SimEngine", open_engine).start()
+    patch("kvnode.server.storage.rocksdb.Worker", partial(InlineWorker, meter)).start()
+    patch("kvnode.testing.simulation.world.SimEngine", open_engine).start()
     for index in range(len(config.nodes)):
         world.start(index)
     world.run(measure())

@@ -43,15 +43,16 @@ OURS: Final = re.compile(r"\bCPy(?:Def|Py)_(\w+)")
 
 
 def packages_by_prefix(modules: Iterable[Path]) -> dict[str, str]:
-    """Map each symbol prefix that mypyc may use for these compiled modules to the module's top-level package.
+    """Map each symbol prefix that mypyc may use for these compiled modules to the module's package.
 
     mypyc identifies a module by the shortest unique suffix of its dotted name. `modules` are relative paths, such as
-    `kvnode/core/paxos/register.so`, whose package is "core".
+    `kvnode/core/paxos/register.so`, whose package is "core". The parts of `kvnode.server` count as packages, and
+    `kvclient` is one although a wheel has it in `kvnode/_client`.
     """
     packages: dict[str, str] = {}
     for module in modules:
         names = [name.partition(".")[0] for name in module.parts if not name.startswith("__init__.")]
-        package = "kvclient" if "kvclient" in names else names[1]  # a wheel has it in kvnode/_client
+        package = "kvclient" if "kvclient" in names else names[2 if names[1] == "server" else 1]
         packages |= {"___".join(names[start:]): package for start in range(len(names))}
     return packages
 

@@ -27,11 +27,11 @@ import uvloop
 import kvclient
 from kvclient.net.addresses import Address
 from kvnode import config as configuration
-from kvnode.admin.target import Target
-from kvnode.cli.status import fetch_status
 from kvnode.local import daemon, plan
 from kvnode.local.fault_cluster import FAULTS, FaultCluster
-from kvnode.server.process import FAULTS_VARIABLE
+from kvnode.server.process.process import FAULTS_VARIABLE
+from kvnode.tools.admin.target import Target
+from kvnode.tools.cli.status import fetch_status
 from scripts.benchmarks.other_stores import COPIES, HOST, find, when_ready
 
 TIMEOUT_S: Final = 5.0

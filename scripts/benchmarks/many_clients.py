@@ -24,8 +24,8 @@ import psutil  # type: ignore[import-untyped]
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))  # `scripts` is imported from the clone; it is not installed
 
-from kvnode.admin import output
 from kvnode.local import statefile
+from kvnode.tools.admin import output
 from scripts.benchmarks.common import cpu_s, machine, progress, quantile_ms
 from scripts.benchmarks.repair import BenchCluster, running
 

@@ -32,8 +32,8 @@ import kvclient
 from kvclient.errors import KvError
 from kvclient.wire import messages as m
 from kvclient.wire.status import NodeStatus
-from kvnode.admin import probe
 from kvnode.local import statefile
+from kvnode.tools.admin import probe
 from scripts.benchmarks.common import closed_loop, quantile_ms
 from scripts.benchmarks.repair import BenchCluster, LatencyRecorder, OpenLoad, offered, put_all, running
 

@@ -2,7 +2,7 @@
 
   return      One of three nodes is down during writes. Measures time to convergence and the effect on clients.
   stale       A node returns with 5% of its keys stale or missing. Measures time and bytes with anti-entropy alone.
-  difference  Cost of finding d differing keys among 1,000,000 (`kvnode.lab.merkle_cost`).
+  difference  Cost of finding d differing keys among 1,000,000 (`kvnode.tools.lab.merkle_cost`).
   idle        Background cost of repair in a healthy cluster with many keys.
 
 Convergence is detected from the Merkle roots in each node's status, without reading any key.
@@ -39,11 +39,11 @@ import kvclient
 from kvclient.errors import KvError
 from kvclient.wire.status import NodeStatus
 from kvnode import config as configuration
-from kvnode.admin import probe
 from kvnode.config import Config, StoreConfig
-from kvnode.lab import merkle_cost
 from kvnode.local import daemon, plan, statefile
 from kvnode.local.statefile import State
+from kvnode.tools.admin import probe
+from kvnode.tools.lab import merkle_cost
 from scripts.benchmarks.common import cpu_s, fill, quantile_ms
 from scripts.harness.quantiles import quantile
 

@@ -29,9 +29,9 @@ import kvclient.sync
 from kvclient.net.router import Router
 from kvclient.net.routing import Table
 from kvnode import config as configuration
-from kvnode.admin import output
-from kvnode.cluster.view import View, table_for_clients
 from kvnode.local import daemon, plan
+from kvnode.server.cluster.view import View, table_for_clients
+from kvnode.tools.admin import output
 
 RINGS = ((3, 1, 256), (3, 16, 256), (3, 16, 4096), (10, 16, 256), (10, 16, 4096))
 """Cluster shapes to measure, as (hosts, nodes per host, partitions)."""

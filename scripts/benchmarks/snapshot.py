@@ -33,13 +33,13 @@ sys.path.append(str(Path(__file__).resolve().parents[2]))  # `scripts` is import
 
 import kvclient
 from kvclient.wire.values import NO_BALLOT, TAG_BYTES, body_pack, content_pack
-from kvnode.cluster.view import View
 from kvnode.config import local
 from kvnode.core.model.hlc import timestamp_from_ms
 from kvnode.core.model.record import NO_ENTRY, NO_RECORD, KeyState, Record
 from kvnode.core.model.version import ballot_make, version_strong
 from kvnode.local import plan, statefile
-from kvnode.storage.rocksdb import RocksEngine
+from kvnode.server.cluster.view import View
+from kvnode.server.storage.rocksdb import RocksEngine
 from kvnode.util import destination
 from scripts.benchmarks.common import fill, machine
 

@@ -30,9 +30,9 @@ import uvloop
 import kvclient
 from kvclient.wire.status import NodeStatus
 from kvnode import config as configuration
-from kvnode.admin import probe
 from kvnode.config import Config
 from kvnode.local import daemon, plan
+from kvnode.tools.admin import probe
 from scripts.benchmarks.common import progress, quantile_ms
 from scripts.harness.chaos import disks
 

@@ -37,8 +37,8 @@ from kvnode import config as configuration
 from kvnode.config import Config
 from kvnode.core.model.record import KeyState, Record
 from kvnode.local import daemon, plan, statefile
-from kvnode.server.process import SWITCH_INTERVAL_S
-from kvnode.storage.rocksdb import RocksEngine
+from kvnode.server.process.process import SWITCH_INTERVAL_S
+from kvnode.server.storage.rocksdb import RocksEngine
 from scripts.benchmarks.common import closed_loop, cpu_s, fill, machine, markdown
 
 VALUE_BYTES = 100

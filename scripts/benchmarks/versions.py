@@ -19,8 +19,8 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))  # `scripts` is imported from the clone; it is not installed
 
-from kvnode.admin import output
 from kvnode.local import plan
+from kvnode.tools.admin import output
 from scripts.benchmarks.common import machine, progress
 
 ROUND = Path(__file__).with_name("version_round.py")

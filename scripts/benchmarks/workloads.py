@@ -53,9 +53,9 @@ import kvclient
 from kvclient.errors import KvError
 from kvnode import config as configuration
 from kvnode import is_compiled
-from kvnode.admin import probe
 from kvnode.local import daemon, plan
 from kvnode.local.statefile import State
+from kvnode.tools.admin import probe
 from scripts.benchmarks.common import WARM_UP_S, closed_loop, cpu_s, fill, machine, progress, quantile_ms
 
 FLOOR = Path(__file__).parents[1] / "floor.py"
@@ -252,7 +252,9 @@ def running_plaintext_cluster(nodes: int) -> Iterator[State]:
         host, _, port = state.nodes[0].address.rpartition(":")
         with suppress(ssl.SSLError):
             ssl.get_server_certificate((host, int(port)), timeout=30)
-            raise SystemExit(f"nodes still use TLS; update the patches in {NO_TLS_DIR} to match kvnode/security/")
+            raise SystemExit(
+                f"nodes still use TLS; update the patches in {NO_TLS_DIR} to match kvnode/server/security/"
+            )
         yield state
 
 

@@ -32,7 +32,7 @@ import yaml
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))  # `scripts` is imported from the clone; it is not installed
 
-from kvnode.server.process import RELOADED
+from kvnode.server.process.process import RELOADED
 from scripts.deploy.containers import Container, Image, build, make_hosts, run
 
 HERE = Path(__file__).resolve().parent

@@ -17,11 +17,11 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from kvnode.core.model.record import KeyState
-from kvnode.storage.errors import StorageError
-from kvnode.storage.log_files import WITNESS
-from kvnode.storage.log_format import record_at
-from kvnode.storage.offline import read_stopped
-from kvnode.storage.rocksdb import RocksEngine
+from kvnode.server.storage.errors import StorageError
+from kvnode.server.storage.log_files import WITNESS
+from kvnode.server.storage.log_format import record_at
+from kvnode.server.storage.offline import read_stopped
+from kvnode.server.storage.rocksdb import RocksEngine
 from scripts.harness import stored_rows
 from scripts.harness.fuse_drive import SECTOR_BYTES, Drive
 from scripts.harness.stored_rows import NODE

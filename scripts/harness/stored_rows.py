@@ -11,9 +11,9 @@ from kvclient.wire.values import NO_BALLOT, TAG_BYTES, body_pack, content_pack
 from kvnode.config import Limits, local
 from kvnode.core.model.record import NO_ENTRY, NO_RECORD, KeyState, Record
 from kvnode.core.model.version import ballot_make, version_strong
-from kvnode.server.bootstrap import open_storage
-from kvnode.storage.data_dir import DataDirectory
-from kvnode.storage.rocksdb import RocksEngine
+from kvnode.server.process.bootstrap import open_storage
+from kvnode.server.storage.data_dir import DataDirectory
+from kvnode.server.storage.rocksdb import RocksEngine
 
 NODE = "n1"
 BLOB_BYTES = 40_000

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import click
 
-from kvnode.cli import app
+from kvnode.tools.cli import app
 from scripts.reference.markdown import code, prose, table
 
 

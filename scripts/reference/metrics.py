@@ -1,4 +1,4 @@
-"""The metrics reference, read from the declarations in `kvnode/monitoring/exposition.py`."""
+"""The metrics reference, read from the declarations in `kvnode/server/monitoring/exposition.py`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def page() -> Iterator[str]:
 
 def _rows() -> Iterator[tuple[str, str, str, str]]:
     """Yield a row for each tuple or call that starts with a metric's name and labels; its last string is the help."""
-    for node in ast.walk(ast.parse((ROOT / "kvnode/monitoring/exposition.py").read_text("utf-8"))):
+    for node in ast.walk(ast.parse((ROOT / "kvnode/server/monitoring/exposition.py").read_text("utf-8"))):
         parts = node.elts if isinstance(node, ast.Tuple) else node.args if isinstance(node, ast.Call) else []
         texts = [part.value for part in parts if isinstance(part, ast.Constant) and isinstance(part.value, str)]
         if len(texts) > 1 and texts[0].startswith(("kvnode_", "process_")):

@@ -25,10 +25,10 @@ from rich.markup import escape
 import kvclient
 from kvclient import Consistency, Kv, KvError
 from kvnode import config as configuration
-from kvnode.admin import output, probe
 from kvnode.config import Config
 from kvnode.local import daemon, plan, statefile
 from kvnode.local.statefile import LocalError
+from kvnode.tools.admin import output, probe
 from scripts.walkthrough.assertions import StepFailed, expect, expect_mismatch, reason
 from scripts.walkthrough.counter import CLIENTS, Counter, racing
 from scripts.walkthrough.gateway import check_http_api

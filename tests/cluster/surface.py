@@ -124,7 +124,7 @@ def python_entries():
 
 
 def command_entries():
-    group = sys.modules[import_module("kvnode.cli").main.__module__].cli
+    group = sys.modules[import_module("kvnode.tools.cli").main.__module__].cli
     for name, command in {"": group, **group.commands}.items():
         parameters = command.get_params(click.Context(command))
         yield f"command kvnode {name} requires {sum(one.required for one in parameters)} parameters"

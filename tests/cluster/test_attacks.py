@@ -198,7 +198,7 @@ def test_a_broken_tls_record_from_a_connection_that_is_already_reset_does_not_st
 
 
 def test_requests_with_extreme_values_do_not_crash_a_node(dial: Dial) -> None:
-    """`tests/unit/cluster/test_fuzz.py` fuzzes more thoroughly; this test adds sockets, the fair queue and RocksDB."""
+    """`test_fuzz.py` fuzzes more thoroughly; this test adds sockets, the fair queue and RocksDB."""
     fuzzer, client = Fuzzer(0), dial()
     now_ms, name = client.greeting.fields["time_ms"], b"fuzzed\0k"
     fuzzer.learn(m.Mutate(1, name, bytes(8), 1, 1, 0, now_ms, now_ms + 30_000, m.PUT, 0, "", b"\0v", 0, 0))

@@ -620,7 +620,8 @@ def test_an_empty_node_uses_little_memory(shared_cluster: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("loaded", "needless"), [("kvnode.cli, kvnode.server.process", "rich"), ("kvnode.cli", "crc32c")]
+    ("loaded", "needless"),
+    [("kvnode.tools.cli, kvnode.server.process.process", "rich"), ("kvnode.tools.cli", "crc32c")],
 )
 @pytest.mark.slow
 def test_a_process_does_not_import_modules_that_only_other_commands_need(loaded: str, needless: str) -> None:

@@ -12,7 +12,7 @@ import pytest
 
 import kvclient
 from kvclient.errors import KvError
-from kvnode.server.process import FAULTS_VARIABLE
+from kvnode.server.process.process import FAULTS_VARIABLE
 from kvnode.util import files
 
 

@@ -15,9 +15,9 @@ from click.testing import CliRunner, Result
 import kvclient
 import kvclient.sync
 import kvnode
-from kvnode.admin import output, target
-from kvnode.cli.app import cli
 from kvnode.local.statefile import LocalError
+from kvnode.tools.admin import output, target
+from kvnode.tools.cli.app import cli
 
 
 @pytest.fixture(scope="module")

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from processes import PROGRAM
 
-from kvnode.lab import experiments
 from kvnode.local import statefile
+from kvnode.tools.lab import experiments
 
 LAB = (sys.executable, "-c", PROGRAM, "lab")
 

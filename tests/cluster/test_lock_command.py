@@ -19,7 +19,7 @@ from processes import PROGRAM
 
 import kvclient.sync
 from kvclient import runtime
-from kvnode.cli import lock_watchdog
+from kvnode.tools.cli import lock_watchdog
 
 Start = Callable[..., subprocess.Popen[str]]
 

@@ -23,8 +23,8 @@ import kvclient
 import kvclient.sync
 from kvnode.config.security import Rule, UserConfig
 from kvnode.local import statefile
-from kvnode.monitoring.routes import FRESH_S
-from kvnode.security.authentication import hash_token
+from kvnode.server.monitoring.routes import FRESH_S
+from kvnode.server.security.authentication import hash_token
 
 ALERTS = ROOT / "scripts/deploy/alerts.yaml"
 RULES = yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]

@@ -19,10 +19,10 @@ from processes import RealCluster, kvnode
 
 import kvclient.sync
 from kvnode.local.plan import free_ports
-from kvnode.storage.log_files import LogFolder
-from kvnode.storage.log_format import NO_CHECKPOINT
-from kvnode.storage.log_recovery import salvage
-from kvnode.storage.offline import Damage, read_stopped
+from kvnode.server.storage.log_files import LogFolder
+from kvnode.server.storage.log_format import NO_CHECKPOINT
+from kvnode.server.storage.log_recovery import salvage
+from kvnode.server.storage.offline import Damage, read_stopped
 
 pytestmark = pytest.mark.slow
 

@@ -19,7 +19,7 @@ from kvclient.errors import ConfigError
 from kvnode import __version__
 from kvnode import config as configuration
 from kvnode.local import plan
-from kvnode.server import systemd
+from kvnode.server.process import systemd
 from kvnode.util import files
 
 ROOT = Path(__file__).parents[2]

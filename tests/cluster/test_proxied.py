@@ -11,9 +11,9 @@ import pytest
 
 import kvclient
 from kvclient.errors import KvError
-from kvnode.admin import probe
 from kvnode.local import statefile
 from kvnode.local.statefile import LocalError
+from kvnode.tools.admin import probe
 
 
 @pytest.fixture

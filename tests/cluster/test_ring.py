@@ -16,8 +16,8 @@ from processes import kvnode
 
 import kvclient.sync
 from kvclient.wire import messages as m
-from kvnode.admin import probe, target
 from kvnode.local import daemon, plan, statefile
+from kvnode.tools.admin import probe, target
 
 KEYS = 40
 

@@ -10,8 +10,8 @@ from cluster.test_old_data import NODES, OldData, old  # noqa: F401
 
 from kvclient.content import encode
 from kvclient.item import item_content
-from kvnode.bulk import jsonl
-from kvnode.bulk.salvage import salvage
+from kvnode.tools.bulk import jsonl
+from kvnode.tools.bulk.salvage import salvage
 
 
 @pytest.mark.slow

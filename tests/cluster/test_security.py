@@ -27,11 +27,11 @@ from kvclient.wire import codes
 from kvclient.wire import messages as m
 from kvclient.wire.frames import Decoder, encode
 from kvnode import config as configuration
-from kvnode.admin import probe
 from kvnode.config import Config
 from kvnode.config.security import Rule, UserConfig
-from kvnode.security import certificates
-from kvnode.security.authentication import hash_token
+from kvnode.server.security import certificates
+from kvnode.server.security.authentication import hash_token
+from kvnode.tools.admin import probe
 from kvnode.util import files
 
 pytestmark = pytest.mark.slow

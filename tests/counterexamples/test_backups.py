@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from schedule import Case, both_ways, claim
 from simulation.small import put, read, run, start_world
 
-from kvnode.simulation.world import SimWorld
+from kvnode.testing.simulation.world import SimWorld
 from scripts.harness.simulator.mutants import durability
 
 Between = Callable[[SimWorld], Awaitable[None]]

@@ -11,9 +11,9 @@ from world import Call
 
 from kvclient.wire import messages as m
 from kvclient.wire.values import BALLOT_BYTES, parse_etag
-from kvnode.coordinator.strong.recovery import STARTUP_GRACE_S
 from kvnode.core.model.record import EMPTY_KEY_STATE
 from kvnode.core.paxos import quorum_read, register
+from kvnode.server.coordinator.strong.recovery import STARTUP_GRACE_S
 from scripts.harness.simulator.mutants import overlay
 
 

@@ -11,7 +11,7 @@ from schedule import Case, Caught, both_ways, catch, claim, finished, isolated, 
 from world import World, name_of
 
 from kvclient.wire import messages as m
-from kvnode.repair.anti_entropy.responder import Delivery
+from kvnode.server.repair.anti_entropy.responder import Delivery
 from scripts.harness.simulator.mutants import purge, rounds
 
 pytestmark = pytest.mark.slow

@@ -15,7 +15,7 @@ from processes import RealCluster, cluster, own_packages, run_cluster
 
 from kvnode.config import Config, GatewayConfig, local
 from kvnode.dapr.settings import GatewaySettings
-from kvnode.security import certificates
+from kvnode.server.security import certificates
 
 __all__ = ["cluster", "own_packages"]
 

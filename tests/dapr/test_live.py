@@ -21,11 +21,11 @@ from processes import RealCluster
 import kvclient
 import kvclient.sync
 from kvnode import config as configuration
-from kvnode.cli.dashboard import DashboardBackend
 from kvnode.config.security import Rule, SecurityConfig, UserConfig
 from kvnode.dapr import gateway as process
 from kvnode.dapr.settings import Bounds, DaprStore, GatewaySettings
 from kvnode.local import daemon, plan, statefile
+from kvnode.tools.cli.dashboard import DashboardBackend
 from kvnode.util.sanitize import sanitize_line
 
 with suppress(ImportError):  # The `page` fixture skips the tests that need Playwright.

@@ -18,7 +18,7 @@ from kvnode.config import Config
 from kvnode.dapr.grpc.service import SERVICE
 from kvnode.dapr.settings import Bounds
 from kvnode.dapr.tls import ServerCertificate
-from kvnode.security import certificates
+from kvnode.server.security import certificates
 
 
 @pytest.fixture

@@ -27,10 +27,10 @@ import kvclient.sync
 from kvclient.errors import ConfigError, InvalidRequest
 from kvclient.net.addresses import parse_seeds
 from kvnode import config
-from kvnode.admin.target import Target
-from kvnode.bulk import django_entries, importer, redis_source
-from kvnode.bulk.formats import ReadOptions
-from kvnode.security import certificates
+from kvnode.server.security import certificates
+from kvnode.tools.admin.target import Target
+from kvnode.tools.bulk import django_entries, importer, redis_source
+from kvnode.tools.bulk.formats import ReadOptions
 
 pytestmark = [pytest.mark.extras, pytest.mark.slow]
 

@@ -117,7 +117,7 @@ class Transaction:
 
 
 class Coordinator:
-    """The coordinator of one attempt, modelled on `kvnode.coordinator.txn.two_phase_commit`."""
+    """The coordinator of one attempt, modelled on `kvnode.server.coordinator.txn.two_phase_commit`."""
 
     def __init__(self, schedule: Schedule, txn: Transaction) -> None:
         self.schedule, self.txn, self.attempt = schedule, txn, txn.attempt

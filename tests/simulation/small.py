@@ -10,7 +10,7 @@ from typing import Any
 
 import kvclient
 from kvnode.config import Config, StoreConfig, local
-from kvnode.simulation.world import SimWorld
+from kvnode.testing.simulation.world import SimWorld
 
 CONFIG = replace(local(3), partitions=4)
 VOLATILE = replace(CONFIG, stores={"default": StoreConfig(durability="os")})

@@ -11,12 +11,12 @@ from simulation.small import CONFIG, inside, serving
 import kvclient
 from kvclient import Delete, InvalidRequest, Put, StoreFull
 from kvclient.wire import messages as m
-from kvnode.admin import store_settings
 from kvnode.config import Limits, StoreConfig, local, store_tables
-from kvnode.coordinator.budget import gate
 from kvnode.core import membership
 from kvnode.core.quorum import Quorums
 from kvnode.dapr import errors as dapr_errors
+from kvnode.server.coordinator.budget import gate
+from kvnode.tools.admin import store_settings
 
 VALUE = b"x" * 10_000
 BUDGET = 20 * len(VALUE) + 1000

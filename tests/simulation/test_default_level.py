@@ -15,7 +15,7 @@ from kvclient.ops import read_check
 from kvclient.wire import messages as m
 from kvclient.wire.status import CATCHING_UP, NO_QUORUM
 from kvnode.config import Limits, StoreConfig, local
-from kvnode.simulation.world import SimHost, SimWorld
+from kvnode.testing.simulation.world import SimHost, SimWorld
 from scripts.harness.simulator.mutants import lost_writes
 
 NAME = b"default\0k"

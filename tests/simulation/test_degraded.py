@@ -10,8 +10,8 @@ from simulation.small import inside, serving
 
 import kvclient
 from kvclient.wire.status import NO_QUORUM, SLOW_DISK, SLOW_LOOP, SLOW_NETWORK
-from kvnode.simulation.transport import Wire
-from kvnode.simulation.world import SimWorld
+from kvnode.testing.simulation.transport import Wire
+from kvnode.testing.simulation.world import SimWorld
 from scripts.harness.simulator.mutants import degraded
 from scripts.harness.simulator.patching import Patcher
 

@@ -9,12 +9,12 @@ from simulation.small import CONFIG, inside, start_world
 
 import kvclient
 from kvclient.wire import messages as m
-from kvnode.admin import survival
-from kvnode.cluster.view import initial_epoch, ring_record
 from kvnode.config import NodeConfig
 from kvnode.core.membership import pack_ring
 from kvnode.core.placement import without_hosts
-from kvnode.simulation.world import SimWorld
+from kvnode.server.cluster.view import initial_epoch, ring_record
+from kvnode.testing.simulation.world import SimWorld
+from kvnode.tools.admin import survival
 
 NODES = tuple(NodeConfig(f"n{i + 1}", f"127.0.0.{max(i, 1)}", 7401 + i, zone="z") for i in range(4))
 """n1 and n2 share a host."""

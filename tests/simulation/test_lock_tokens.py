@@ -11,7 +11,7 @@ import pytest
 import kvclient
 from kvclient import Add, Delete, Put
 from kvclient.ops.lock_keys import TOKENS
-from kvnode.simulation.world import SimWorld
+from kvnode.testing.simulation.world import SimWorld
 from scripts.harness.simulator.run import make_config
 from scripts.harness.simulator.scenario import Cluster
 

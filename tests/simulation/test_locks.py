@@ -9,7 +9,7 @@ import pytest
 
 import kvclient
 from kvclient import runtime
-from kvnode.simulation.world import SimWorld
+from kvnode.testing.simulation.world import SimWorld
 from scripts.harness.simulator.run import make_config
 from scripts.harness.simulator.scenario import Cluster
 

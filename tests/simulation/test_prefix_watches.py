@@ -14,7 +14,7 @@ import kvclient
 from kvclient.ops import subscriptions
 from kvclient.wire import messages as m
 from kvnode import config as configuration
-from kvnode.coordinator.prefix_watches import LEASE_S
+from kvnode.server.coordinator.prefix_watches import LEASE_S
 from kvnode.testing.simulated import Simulation, Simulator
 
 MARKER = ("", None)

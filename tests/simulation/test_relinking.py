@@ -9,7 +9,7 @@ import pytest
 from simulation.small import CONFIG, inside
 
 import kvclient
-from kvnode.simulation.world import SimWorld
+from kvnode.testing.simulation.world import SimWorld
 from scripts.harness.txn_workload import ACCOUNTS, CALLS, TxnWorkload
 
 LISTS = [f"list{number}" for number in range(4)]

@@ -17,12 +17,12 @@ import kvclient
 from kvclient.client import Partitions
 from kvclient.errors import QuorumUnreachable
 from kvclient.wire import messages as m
-from kvnode.bulk import archive, backup, snapshot
 from kvnode.config import local
-from kvnode.coordinator.snapshots import SNAPSHOTS_MAX
 from kvnode.core import membership
 from kvnode.core.quorum import Quorums
-from kvnode.simulation.world import MAIN, SimWorld
+from kvnode.server.coordinator.snapshots import SNAPSHOTS_MAX
+from kvnode.testing.simulation.world import MAIN, SimWorld
+from kvnode.tools.bulk import archive, backup, snapshot
 
 KEYS = {f"k{number:02}": number for number in range(24)}
 
@@ -338,7 +338,7 @@ async def test_another_connection_can_neither_read_nor_end_a_snapshot(world: Sim
 def test_only_the_pause_makes_the_nodes_snapshots_one_instant(has_pause: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The request reaches one of six nodes 20 ms late, while a client writes one key after the other."""
     if not has_pause:
-        monkeypatch.setattr("kvnode.storage.group_commit.GroupCommitter.pause", lambda groups: None)
+        monkeypatch.setattr("kvnode.server.storage.group_commit.GroupCommitter.pause", lambda groups: None)
 
     @inside(lambda: serving(replace(CONFIG, nodes=local(6).nodes, partitions=32)))
     async def scenario(world: SimWorld) -> None:

@@ -12,15 +12,15 @@ from simulation.small import CONFIG, inside, serving
 import kvclient
 from kvclient.client import Partitions
 from kvclient.wire import messages as m
-from kvnode.admin import store_settings
 from kvnode.config import StoreConfig, local, store_tables
-from kvnode.coordinator import usage_report
 from kvnode.core import membership
 from kvnode.core.acl import make_user
 from kvnode.core.quorum import Quorums
-from kvnode.monitoring import exposition
-from kvnode.replica import usage as counting
-from kvnode.replica.usage import OTHERS, Usage
+from kvnode.server.coordinator import usage_report
+from kvnode.server.monitoring import exposition
+from kvnode.server.replica import usage as counting
+from kvnode.server.replica.usage import OTHERS, Usage
+from kvnode.tools.admin import store_settings
 
 STORES = {**CONFIG.stores, "cache": StoreConfig("cache", bytes_max=100_000), "pair": StoreConfig("pair", replicas=2)}
 THREE = replace(CONFIG, stores=STORES)

@@ -10,7 +10,7 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from kvnode.runtime import Runtime
+from kvnode.server.runtime import Runtime
 
 
 @dataclass

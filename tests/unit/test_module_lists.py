@@ -9,7 +9,7 @@ import pytest
 
 import hatch_build
 import kvnode
-from kvnode.cluster import error_boundary
+from kvnode.server.cluster import error_boundary
 
 
 @pytest.mark.parametrize("name", error_boundary._COPIES)
@@ -24,7 +24,7 @@ def test_a_compile_pattern_that_matches_nothing_fails_the_build(monkeypatch):
         hatch_build.compiled_sources()
 
 
-@pytest.mark.parametrize("package", ["cluster", "coordinator", "core", "replica"])
+@pytest.mark.parametrize("package", ["core", "server/cluster", "server/coordinator", "server/replica"])
 def test_subpackages_on_the_request_path_are_compiled(package):
     modules = {
         str(path.relative_to(hatch_build.ROOT)) for path in (hatch_build.ROOT / "kvnode" / package).rglob("*.py")

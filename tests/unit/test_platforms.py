@@ -13,8 +13,8 @@ import pytest
 from packaging.requirements import Requirement
 
 from kvclient import runtime
-from kvnode.storage.data_dir import DataDirectory
-from kvnode.storage.errors import StorageError
+from kvnode.server.storage.data_dir import DataDirectory
+from kvnode.server.storage.errors import StorageError
 from kvnode.util import system
 
 

@@ -352,7 +352,7 @@ class BacklogReport(Message, tag=141):
     """1 if the sender has missed or dropped hints, which only anti-entropy can make up for."""
 
 
-# -- batches of requests, one item per key (R97); see kvnode.cluster.batching
+# -- batches of requests, one item per key (R97); see kvnode.server.cluster.batching
 
 
 class PrepareBatch(Message, tag=104):
@@ -524,7 +524,7 @@ class HintsReply(Message, tag=71):
     """One HINT_* byte per key."""
 
 
-# -- anti-entropy (R32); the packed fields are defined in kvnode.repair.anti_entropy.codec
+# -- anti-entropy (R32); the packed fields are defined in kvnode.server.repair.anti_entropy.codec
 
 
 class TreeRoots(Message, tag=80):
@@ -649,7 +649,7 @@ class StoreQuery(Message, tag=155):
 
 
 class ProgressReply(Message, tag=93):
-    """The reply to `Progress` or `StoreQuery`; see `kvnode.rebalance`."""
+    """The reply to `Progress` or `StoreQuery`; see `kvnode.server.rebalance`."""
 
     number: int
     stats: dict[str, Any]

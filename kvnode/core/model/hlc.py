@@ -2,7 +2,7 @@
 
 A timestamp is one integer: 48 bits of Unix milliseconds followed by a 16-bit counter. In this form the receive rule of
 R2 is `max + 1`, and a counter overflow carries into the milliseconds. Physical time comes from
-`kvnode.cluster.cluster_time`.
+`kvnode.server.cluster.cluster_time`.
 
 A *far-future* timestamp, more than `max_offset_ms` ahead, comes from a wrong clock. It is valid for its key, and later
 writes of that key get greater timestamps. It does not advance the clock, because one wrong clock would otherwise drag

@@ -2,8 +2,8 @@
 
 A round runs prepare and accept, or only accept if a cached promise allows it. It selects the base (current) record and
 the eventual write (overlay entry) to merge into it, runs the change function (`change`), and counts the votes.
-`kvnode.coordinator.strong.rounds` sends the messages and handles timeouts and backoff. The caller passes in each reply
-and acts on the returned `Next`:
+`kvnode.server.coordinator.strong.rounds` sends the messages and handles timeouts and backoff. The caller passes in each
+reply and acts on the returned `Next`:
 
     prepare -- promises --> ANSWERED (no accept is needed) | PROPOSE (send Accept to all N) | RETRY
     accept  -- acks ------> CHOSEN (return the results, commit lazily) | RETRY (start a new round above `seen`)

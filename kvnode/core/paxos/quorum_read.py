@@ -8,7 +8,7 @@ Two kinds of eventual write (overlay entry) force a full Paxos round: one that a
 accepted before a strong read returns it (M8d), and one that builds on a newer strong write, because it proves that the
 replies missed a change.
 
-`kvnode.coordinator.strong.reads` sends the requests, hedges them, and falls back to a round.
+`kvnode.server.coordinator.strong.reads` sends the requests, hedges them, and falls back to a round.
 """
 
 from __future__ import annotations

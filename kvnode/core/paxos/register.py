@@ -2,8 +2,8 @@
 
 The *register* (promised, accepted, committed) rejects any ballot that a greater promise forbids. The *overlay* holds
 the latest eventual write and never interacts with promises. It is visible while it is newer than the committed record,
-and the next strong operation folds it into the register. `kvnode.replica.acceptor` writes the state to disk and sends
-the replies.
+and the next strong operation folds it into the register. `kvnode.server.replica.acceptor` writes the state to disk and
+sends the replies.
 
 `latest` is the state with every change applied, and `durable` is the last state that reached the disk.
 

@@ -1,6 +1,6 @@
 """The coordinator side of two-phase commit, as in Percolator, as a state machine without I/O (R53-R55).
 
-`kvnode.coordinator.txn.two_phase_commit` sends the messages and handles delays and deadlines, and `participant`
+`kvnode.server.coordinator.txn.two_phase_commit` sends the messages and handles delays and deadlines, and `participant`
 implements the steps at each key. The caller passes in every result and acts on the returned `Next`:
 
     PREWRITE        send Prewrite with `run` to every secondary; COMMIT_PRIMARY follows once all succeed

@@ -56,7 +56,7 @@ _log = logging.getLogger("kvnode.dapr")
 
 
 class Console(Protocol):
-    """The CLI features that the live page needs. They are injected because the gateway may not import `kvnode.cli`."""
+    """The CLI features that the live page needs. They are injected because the gateway may not import the tools."""
 
     @property
     def is_open(self) -> bool:

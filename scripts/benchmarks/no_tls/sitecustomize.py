@@ -6,8 +6,8 @@ file is not installed.
 
 # mypy: disable-error-code="method-assign"
 
-from kvnode.security.authentication import Authenticator
-from kvnode.security.credentials import Credentials
+from kvnode.server.security.authentication import Authenticator
+from kvnode.server.security.credentials import Credentials
 
 # Assigning to a renamed method would succeed silently, so check that each one exists.
 assert hasattr(Credentials, "accepted")

@@ -17,8 +17,8 @@ from typing import Any, Final, NamedTuple
 
 from kvclient import Kv, KvError
 from kvclient.wire.status import NodeStatus
-from kvnode.admin import probe
-from kvnode.admin.probe import ProbeError
+from kvnode.tools.admin import probe
+from kvnode.tools.admin.probe import ProbeError
 from scripts.harness.chaos.keys import store_for_key
 
 REPAIR_INTERVAL_S: Final = 5.0

@@ -12,8 +12,8 @@ import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from kvnode.storage.log_files import NAMES, SEGMENTS
-from kvnode.storage.log_format import (
+from kvnode.server.storage.log_files import NAMES, SEGMENTS
+from kvnode.server.storage.log_format import (
     BLOCK_BYTES,
     HEADER_BYTES,
     Record,

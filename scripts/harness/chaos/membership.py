@@ -13,8 +13,8 @@ from itertools import count
 from typing import Any, Final, NamedTuple
 
 from kvclient.wire import messages as m
-from kvnode.admin import probe
-from kvnode.admin.probe import ProbeError
+from kvnode.tools.admin import probe
+from kvnode.tools.admin.probe import ProbeError
 from scripts.harness.chaos.cluster import ChaosCluster, LocalError
 
 CHANGE_S: Final = 120.0

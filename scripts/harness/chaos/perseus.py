@@ -21,8 +21,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvclient import Kv, KvError
-from kvnode.admin import output
-from kvnode.lab.availability import PUBLISHED, longest_gap_s
+from kvnode.tools.admin import output
+from kvnode.tools.lab.availability import PUBLISHED, longest_gap_s
 from scripts.harness.chaos import cluster as clusters
 from scripts.harness.chaos.cluster import ChaosCluster
 from scripts.harness.chaos.workload import connect_to

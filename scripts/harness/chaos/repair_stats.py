@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from kvclient.wire.status import NodeStatus
-from kvnode.admin import probe
-from kvnode.admin.probe import ProbeError
+from kvnode.tools.admin import probe
+from kvnode.tools.admin.probe import ProbeError
 
 POLL_S: Final = 0.5
 

@@ -12,7 +12,7 @@ from typing import Final
 
 import kvclient
 from kvclient import Kv
-from kvnode.admin import probe
+from kvnode.tools.admin import probe
 from scripts.harness.chaos import membership
 from scripts.harness.chaos.cluster import ChaosCluster, LocalError, LostDisk, NodeExit
 from scripts.harness.chaos.convergence import CONVERGE_S, Convergence, wait_for_convergence

@@ -11,8 +11,8 @@ import random
 from collections.abc import Callable, Generator, Iterable
 from pathlib import Path
 
-from kvnode.storage.log_format import NO_CHECKPOINT, Checkpoint
-from kvnode.storage.pending_rows import Item
+from kvnode.server.storage.log_format import NO_CHECKPOINT, Checkpoint
+from kvnode.server.storage.pending_rows import Item
 
 SECTOR_BYTES = 512
 PHYSICAL_BYTES = 4096

@@ -7,9 +7,9 @@ from contextlib import AbstractContextManager
 from typing import Any
 from unittest.mock import patch
 
-from kvnode.storage import log_recovery
-from kvnode.storage.log_files import SEGMENTS, LogFolder
-from kvnode.storage.log_format import (
+from kvnode.server.storage import log_recovery
+from kvnode.server.storage.log_files import SEGMENTS, LogFolder
+from kvnode.server.storage.log_format import (
     BLOCK_BYTES,
     NO_CHECKPOINT,
     Checkpoint,
@@ -18,8 +18,8 @@ from kvnode.storage.log_format import (
     find_records,
     record_at,
 )
-from kvnode.storage.log_writer import LogWriter
-from kvnode.storage.logged_rows import LoggedRows
+from kvnode.server.storage.log_writer import LogWriter
+from kvnode.server.storage.logged_rows import LoggedRows
 from scripts.harness.power_cuts.disk import SimFile
 
 Patch = AbstractContextManager[Any]

@@ -20,12 +20,12 @@ from functools import partial
 from typing import Any
 from unittest.mock import patch
 
-from kvnode.storage import log_recovery, log_writer, logged_rows
-from kvnode.storage.errors import DamagedRow
-from kvnode.storage.log_format import BLOCK_BYTES, CHECKPOINT_KEY, Checkpoint
-from kvnode.storage.log_writer import LogWriter
-from kvnode.storage.logged_rows import LoggedRows, SaveProgress
-from kvnode.storage.row_codec import META_PREFIX, with_checksum
+from kvnode.server.storage import log_recovery, log_writer, logged_rows
+from kvnode.server.storage.errors import DamagedRow
+from kvnode.server.storage.log_format import BLOCK_BYTES, CHECKPOINT_KEY, Checkpoint
+from kvnode.server.storage.log_writer import LogWriter
+from kvnode.server.storage.logged_rows import LoggedRows, SaveProgress
+from kvnode.server.storage.row_codec import META_PREFIX, with_checksum
 from scripts.harness.power_cuts.disk import SimDisk
 from scripts.harness.power_cuts.scheduler import Scheduler
 

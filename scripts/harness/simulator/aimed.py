@@ -24,8 +24,8 @@ from kvnode.config import Limits
 from kvnode.core.model.record import KeyState
 from kvnode.core.model.version import version_successor, version_text
 from kvnode.core.rate_limiter import RateLimiter
-from kvnode.simulation.loop import EPOCH_S
-from kvnode.simulation.world import SimHost, SimWorld
+from kvnode.testing.simulation.loop import EPOCH_S
+from kvnode.testing.simulation.world import SimHost, SimWorld
 from scripts.harness.aimed_workload import AimedWorkload, Start
 from scripts.harness.checkers.single_writer import Facts, KeyCall, check_single_writer
 from scripts.harness.simulator.scenario import Action, Change, Cluster, Fault, Scenario

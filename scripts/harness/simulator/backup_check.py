@@ -18,9 +18,9 @@ from typing import Any, Final
 
 import kvclient
 from kvclient.errors import KvError
-from kvnode.bulk import backup
-from kvnode.simulation.clocks import WALL_EPOCH_MS
-from kvnode.simulation.loop import EPOCH_S
+from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
+from kvnode.testing.simulation.loop import EPOCH_S
+from kvnode.tools.bulk import backup
 from scripts.harness.simulator.patching import Patcher
 from scripts.harness.simulator.scenario import Action, Fault, Scenario
 from scripts.harness.simulator.violation import fail_check

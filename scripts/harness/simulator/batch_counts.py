@@ -9,9 +9,9 @@ from collections import Counter
 from typing import Any
 
 from kvclient.wire import messages as m
-from kvnode.cluster.batching import Batch, KeyRpc
-from kvnode.cluster.no_reply import EXPIRED, LOST, UNSENT
-from kvnode.simulation.world import SimHost
+from kvnode.server.cluster.batching import Batch, KeyRpc
+from kvnode.server.cluster.no_reply import EXPIRED, LOST, UNSENT
+from kvnode.testing.simulation.world import SimHost
 
 MANY = 4
 """Number of keys from which a batch counts as large."""

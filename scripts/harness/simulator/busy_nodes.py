@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from kvnode.coordinator import load_shedding
-from kvnode.coordinator.load_shedding import Backlog
+from kvnode.server.coordinator import load_shedding
+from kvnode.server.coordinator.load_shedding import Backlog
 from scripts.harness.simulator.patching import Patcher
 
 

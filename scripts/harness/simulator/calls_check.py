@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import kvclient
 from kvclient.errors import KvError, OperationRefused
-from kvnode.simulation.clocks import WALL_EPOCH_MS
+from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
 from scripts.harness.simulator.scenario import Action
 from scripts.harness.simulator.violation import fail_check
 

@@ -16,7 +16,7 @@ import kvclient
 from kvclient.errors import KvError, OutcomeUnknown
 from kvclient.item import item_from_body
 from kvnode.core.paxos.register import visible_body
-from kvnode.simulation.world import SimWorld
+from kvnode.testing.simulation.world import SimWorld
 from scripts.harness.checkers.tokens import TOKENS_MAX, applied, miscounts, operand, times
 from scripts.harness.simulator.scenario import Action
 from scripts.harness.simulator.violation import fail_check

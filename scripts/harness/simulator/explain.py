@@ -16,11 +16,11 @@ from typing import Any, Final, Literal, NamedTuple
 from kvclient.wire import messages as m
 from kvclient.wire.frames import Decoder
 from kvclient.wire.values import BODY_HEADER_BYTES, body_content, body_version
-from kvnode.cluster.batching import item_number
 from kvnode.core.model.record import KeyState
 from kvnode.core.paxos.register import digest_parse
-from kvnode.simulation.clocks import WALL_EPOCH_MS
-from kvnode.simulation.loop import EPOCH_S
+from kvnode.server.cluster.batching import item_number
+from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
+from kvnode.testing.simulation.loop import EPOCH_S
 from scripts.harness.checkers.operation import describe
 from scripts.harness.simulator.quiescence import own_key
 from scripts.harness.simulator.run import Trial, as_violations

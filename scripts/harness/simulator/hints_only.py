@@ -1,6 +1,6 @@
 """Support for runs without anti-entropy, in which hinted handoff alone must repair replicas so that a lost hint shows.
 
-The product does not guarantee a hint in these cases (`kvnode.coordinator.hints`), so they are exempt:
+The product does not guarantee a hint in these cases (`kvnode.server.coordinator.hints`), so they are exempt:
 
 - A process ended while writes that it had sent were still unacknowledged.
 - A node stays down and keeps its pending hints.
@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvnode.simulation.world import SimHost, SimWorld
+from kvnode.testing.simulation.world import SimHost, SimWorld
 from scripts.harness.checkers.history import Operation
 from scripts.harness.simulator.scenario import Scenario
 

@@ -12,10 +12,10 @@ from typing import Any, Final
 
 import kvclient
 from kvclient.wire import messages as m
-from kvnode.cluster.view import EPOCH
 from kvnode.core.membership import Epoch, pack_ring
 from kvnode.core.quorum import Quorums
-from kvnode.simulation.world import SimHost, SimWorld
+from kvnode.server.cluster.view import EPOCH
+from kvnode.testing.simulation.world import SimHost, SimWorld
 from scripts.harness.simulator.nemesis import Nemesis
 from scripts.harness.simulator.scenario import Change, Scenario
 from scripts.harness.simulator.violation import fail_check

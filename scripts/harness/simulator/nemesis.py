@@ -10,9 +10,9 @@ import asyncio
 from collections.abc import Callable
 from math import inf
 
-from kvnode.simulation.world import SimHost, SimWorld
-from kvnode.storage.errors import StorageError
-from kvnode.storage.row_codec import META_PREFIX
+from kvnode.server.storage.errors import StorageError
+from kvnode.server.storage.row_codec import META_PREFIX
+from kvnode.testing.simulation.world import SimHost, SimWorld
 from scripts.harness.simulator.faults import ALL_GROUPS, FaultState, combine_faults
 from scripts.harness.simulator.scenario import Fault, Scenario
 

@@ -18,9 +18,9 @@ from kvclient import Kv
 from kvclient.wire.values import Version, body_content, content_payload
 from kvnode.core.model.record import KeyState, entry_body
 from kvnode.core.model.version import version_text
-from kvnode.simulation.clocks import WALL_EPOCH_MS
-from kvnode.simulation.loop import EPOCH_S
-from kvnode.simulation.world import SimWorld
+from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
+from kvnode.testing.simulation.loop import EPOCH_S
+from kvnode.testing.simulation.world import SimWorld
 from scripts.harness.checkers.promise_history import Call, Conditions, Kind, Outage, Purge
 from scripts.harness.checkers.promises import check_promises
 from scripts.harness.promise_workload import PATTERNS, PREFIX, PromiseWorkload, patterns

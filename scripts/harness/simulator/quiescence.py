@@ -21,8 +21,8 @@ from kvnode.core.model.dedup import has_txn_state
 from kvnode.core.model.record import KeyState
 from kvnode.core.model.version import version_text
 from kvnode.core.paxos.register import visible_body
-from kvnode.replica.usage import Usage
-from kvnode.simulation.world import SimHost
+from kvnode.server.replica.usage import Usage
+from kvnode.testing.simulation.world import SimHost
 from scripts.harness.simulator.faults import clocks_are_correct
 from scripts.harness.simulator.hints_only import enable_anti_entropy, find_exemption
 from scripts.harness.simulator.nemesis import Nemesis

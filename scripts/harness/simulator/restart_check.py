@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import kvclient
 from kvclient.errors import KvError
-from kvnode.simulation.world import SimHost, SimWorld
+from kvnode.testing.simulation.world import SimHost, SimWorld
 from scripts.harness.simulator.nemesis import Nemesis
 from scripts.harness.simulator.violation import fail_check
 

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 import kvclient
 from kvclient import runtime
 from kvnode.config import local
-from kvnode.simulation.world import SimWorld
+from kvnode.testing.simulation.world import SimWorld
 
 T = TypeVar("T")
 Call = Callable[[kvclient.Kv, str], Awaitable[object]]

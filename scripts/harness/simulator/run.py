@@ -21,9 +21,9 @@ from kvnode import is_compiled
 from kvnode.config import Config, Limits, NodeConfig, StoreConfig, local
 from kvnode.core.model.record import KeyState
 from kvnode.core.paxos.register import InvariantViolation
-from kvnode.simulation.clocks import WALL_EPOCH_MS
-from kvnode.simulation.loop import EPOCH_S, SimStuck, SimUnhandledError
-from kvnode.simulation.world import SimHost, SimWorld
+from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
+from kvnode.testing.simulation.loop import EPOCH_S, SimStuck, SimUnhandledError
+from kvnode.testing.simulation.world import SimHost, SimWorld
 from scripts.harness.checkers.check import check_history
 from scripts.harness.checkers.history import Operation
 from scripts.harness.checkers.operation import describe

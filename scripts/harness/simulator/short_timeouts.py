@@ -15,9 +15,9 @@ from typing import Any, Final
 from kvclient.ops import watch
 from kvnode.config import StoreConfig, schema
 from kvnode.core.model import dedup
-from kvnode.rebalance import reconfiguration
-from kvnode.repair import gap_finder, purge, row_scanner
-from kvnode.replica import live_rows
+from kvnode.server.rebalance import reconfiguration
+from kvnode.server.repair import gap_finder, purge, row_scanner
+from kvnode.server.replica import live_rows
 from scripts.harness.simulator.patching import Patcher
 from scripts.harness.simulator.watchers import WAIT_S
 

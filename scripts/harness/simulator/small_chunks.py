@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from kvnode.net import chunks, connection
+from kvnode.server.net import chunks, connection
 from scripts.harness.simulator.patching import Patcher
 from scripts.harness.simulator.scenario import Scenario
 

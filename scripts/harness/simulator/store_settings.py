@@ -18,12 +18,12 @@ from typing import Any, Final
 import kvclient
 from kvclient.wire import messages as m
 from kvclient.wire.values import body_content
-from kvnode.admin.store_settings import message
-from kvnode.cluster.view import View
 from kvnode.core.model.crdt import is_crdt
 from kvnode.core.model.record import ENTRY_BODY_AT
 from kvnode.core.store_record import Tables
-from kvnode.simulation.world import SimHost, SimWorld
+from kvnode.server.cluster.view import View
+from kvnode.testing.simulation.world import SimHost, SimWorld
+from kvnode.tools.admin.store_settings import message
 from scripts.harness.simulator.faults import PERMANENT
 from scripts.harness.simulator.scenario import Change, Scenario
 from scripts.harness.simulator.violation import fail_check

@@ -17,12 +17,12 @@ import kvclient
 from kvclient.errors import EtagMismatch, KvError, OperationRefused, OutcomeUnknown
 from kvclient.ops.lock_keys import TOKENS
 from kvclient.wire.values import NO_VERSION, VERSION_BYTES, Version
-from kvnode.coordinator.hints.store import PREFIX
 from kvnode.core.model.version import version_text
-from kvnode.simulation.clocks import WALL_EPOCH_MS
-from kvnode.simulation.loop import EPOCH_S
-from kvnode.simulation.world import SimWorld
-from kvnode.storage.row_codec import meta_key
+from kvnode.server.coordinator.hints.store import PREFIX
+from kvnode.server.storage.row_codec import meta_key
+from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
+from kvnode.testing.simulation.loop import EPOCH_S
+from kvnode.testing.simulation.world import SimWorld
 from scripts.harness.checkers.history import Recorder
 from scripts.harness.checkers.operation import Function, Value
 from scripts.harness.simulator.aimed import AimedCheck

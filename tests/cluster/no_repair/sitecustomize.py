@@ -3,8 +3,8 @@
 Python imports this module at startup in every node that has this directory on its PYTHONPATH.
 """
 
-from kvnode.coordinator.hints.handoff import Hints
-from kvnode.repair.anti_entropy.initiator import AntiEntropy
+from kvnode.server.coordinator.hints.handoff import Hints
+from kvnode.server.repair.anti_entropy.initiator import AntiEntropy
 
 # Assigning to a renamed attribute would succeed silently and leave repair enabled.
 assert hasattr(AntiEntropy, "tick")

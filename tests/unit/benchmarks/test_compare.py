@@ -104,7 +104,7 @@ def test_sample_is_attributed_to_the_innermost_recognized_function(stack: list[s
 def test_module_in_a_subpackage_is_attributed_to_its_top_level_package(
     monkeypatch: pytest.MonkeyPatch, symbol: str, package: str
 ) -> None:
-    modules = ["core/paxos/register", "core/txn/coordinator", "core/model/crdt", "coordinator/eventual/crdt"]
+    modules = ["core/paxos/register", "core/txn/coordinator", "core/model/crdt", "server/coordinator/eventual/crdt"]
     packages = cpu_profile.packages_by_prefix(Path(f"kvnode/{module}.cpython-311.so") for module in modules)
     monkeypatch.setattr(cpu_profile, "PACKAGES", packages)
     assert cpu_profile.classify_stack([f"CPyDef_{symbol} (x.so)"]) == f"kvnode: {package}"

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from kvnode.admin import probe
-from kvnode.admin.probe import ProbeError
+from kvnode.tools.admin import probe
+from kvnode.tools.admin.probe import ProbeError
 from scripts.harness.chaos import convergence
 from scripts.harness.chaos.convergence import (
     Convergence,

@@ -11,7 +11,7 @@ import pytest
 from kvclient.wire.values import Ballot
 from kvnode.config import Limits
 from kvnode.core.model.record import EMPTY_KEY_STATE
-from kvnode.storage.rocksdb import RocksEngine
+from kvnode.server.storage.rocksdb import RocksEngine
 from scripts.harness.chaos import disks
 
 ROWS = 20

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvnode.admin.probe import ProbeError
+from kvnode.tools.admin.probe import ProbeError
 from scripts.harness.chaos.repair_stats import RepairCounts, RepairTracker
 
 

@@ -6,9 +6,9 @@ import pytest
 
 from kvclient.errors import ConfigError
 from kvnode import config
-from kvnode.cluster.view import View
 from kvnode.config import store_tables
 from kvnode.core.store_record import NO_BUDGET, differences
+from kvnode.server.cluster.view import View
 
 HEAD = '[cluster]\nname = "c"\n[[nodes]]\nid = "n1"\nhost = "127.0.0.1"\nport = 1\n[stores.default]\nreplicas = 1\n'
 EVICTS = 'bytes_max = 1000\nwhen_full = "evict"\n'

@@ -11,9 +11,9 @@ from kvclient.errors import ConfigError, InvalidRequest
 from kvclient.net import credentials, files
 from kvclient.net.addresses import parse_seeds
 from kvnode import config
-from kvnode.bulk import jsonl
-from kvnode.cli import app, transact
 from kvnode.dapr import component_files
+from kvnode.tools.bulk import jsonl
+from kvnode.tools.cli import app, transact
 
 ENCODINGS = ["utf-8-sig", "utf-16", "utf-32"]
 COMPONENT = "kind: Component\nmetadata: {name: orders}\nspec: {type: state.kvnode}\n"

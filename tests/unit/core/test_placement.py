@@ -5,12 +5,12 @@ from __future__ import annotations
 import msgpack
 import pytest
 
-from kvnode.admin import survival
 from kvnode.core import membership, placement
 from kvnode.core.failure_domains import Location, critical_domains
 from kvnode.core.membership import Candidate, Epoch
 from kvnode.core.quorum import Quorums
 from kvnode.core.ring import RingNode, RingRecord, get_ring
+from kvnode.tools.admin import survival
 
 STORES = {"default": Quorums(3, 2, 2)}
 TWO_BY_TWO = "a11 a12 a21 a22 b11 b12 b21 b22"

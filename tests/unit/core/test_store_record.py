@@ -6,10 +6,10 @@ from dataclasses import fields
 
 import pytest
 
-from kvnode.cluster.view import initial_epoch
 from kvnode.config import StoreConfig, local, store_tables
 from kvnode.core import membership
 from kvnode.core.store_record import NO_RECORD, FileMemory, differences, merge, next_record, observe
+from kvnode.server.cluster.view import initial_epoch
 
 
 def tables(**stores):

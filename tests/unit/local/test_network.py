@@ -13,7 +13,7 @@ from kvnode.config import Config
 from kvnode.local.network import NODES_MAX, Network
 from kvnode.local.proxy import CLEAR, Condition
 from kvnode.local.statefile import LocalError
-from kvnode.server import process
+from kvnode.server.process import process
 
 BOTH = [["n1", "n2"], ["n2", "n1"]]
 

@@ -10,11 +10,11 @@ import pytest
 
 from kvclient.errors import ConfigError
 from kvnode import config as configuration
-from kvnode.cluster.view import initial_epoch
 from kvnode.config import NodeConfig, StoreConfig
 from kvnode.local import plan
 from kvnode.local.statefile import LocalError
-from kvnode.storage.data_dir import DataDirectory
+from kvnode.server.cluster.view import initial_epoch
+from kvnode.server.storage.data_dir import DataDirectory
 
 
 @pytest.fixture(autouse=True)

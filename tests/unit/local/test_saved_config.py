@@ -8,10 +8,10 @@ import pytest
 
 from kvclient.errors import ConfigError
 from kvnode import config as configuration
-from kvnode.admin import target
 from kvnode.local import plan, statefile
 from kvnode.local.statefile import LocalError
-from kvnode.storage.data_dir import DataDirectory
+from kvnode.server.storage.data_dir import DataDirectory
+from kvnode.tools.admin import target
 
 DATA = Path("data")
 

@@ -12,7 +12,7 @@ import pytest
 import kvclient
 from kvclient.testing import SimulatedFaults, Simulation, Simulator
 from kvnode.config import local
-from kvnode.simulation.loop import SimStuck
+from kvnode.testing.simulation.loop import SimStuck
 
 simulated = Simulator(local(3))
 Inject = Callable[[SimulatedFaults], None]

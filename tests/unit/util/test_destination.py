@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from kvclient.errors import ConfigError
-from kvnode.cli.app import cli
+from kvnode.tools.cli.app import cli
 from kvnode.util import destination, files
 
 

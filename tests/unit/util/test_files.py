@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.bulk import checkpoint
 from kvnode.local import plan, statefile
 from kvnode.local.statefile import LocalError
+from kvnode.tools.bulk import checkpoint
 from kvnode.util import files
 
 OTHER_UID = 54321

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvnode.storage.errors import REPLACE_NODE_ADVICE
+from kvnode.server.storage.errors import REPLACE_NODE_ADVICE
 from scripts.harness.chaos import disks, probes
 from scripts.harness.chaos.cluster import LocalError
 from scripts.harness.chaos.nemeses.base import MAJORITY_SERVES, NOTHING_LOST, FaultContext, nemesis

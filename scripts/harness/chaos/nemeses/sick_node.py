@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Final
 
 import kvclient
-from kvnode.server.fault_injection import SYNC_DELAY_S_MAX
+from kvnode.server.process.fault_injection import SYNC_DELAY_S_MAX
 from scripts.harness import availability
 from scripts.harness.chaos.cpu_pressure import cpu
 from scripts.harness.chaos.nemeses.base import MAJORITY_SERVES, FaultContext, nemesis

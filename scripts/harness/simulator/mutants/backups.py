@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from kvnode.bulk.salvage_merge import Transactions
-from kvnode.bulk.snapshot import ClusterSnapshot
-from kvnode.storage.group_commit import GroupCommitter
+from kvnode.server.storage.group_commit import GroupCommitter
+from kvnode.tools.bulk.salvage_merge import Transactions
+from kvnode.tools.bulk.snapshot import ClusterSnapshot
 from scripts.harness.simulator.patching import Patcher
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient.wire import messages as m
-from kvnode.cluster.batching import Batch
-from kvnode.cluster.validation import holds_only
-from kvnode.repair.anti_entropy import trees
-from kvnode.replica import acceptor
-from kvnode.replica.batch_acks import BatchAcks
+from kvnode.server.cluster.batching import Batch
+from kvnode.server.cluster.validation import holds_only
+from kvnode.server.repair.anti_entropy import trees
+from kvnode.server.replica import acceptor
+from kvnode.server.replica.batch_acks import BatchAcks
 from scripts.harness.simulator.patching import Patcher
 
 

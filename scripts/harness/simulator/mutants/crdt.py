@@ -10,13 +10,13 @@ from kvclient.ops import retry, write
 from kvclient.wire.crdt import Actor, decode, encode
 from kvclient.wire.messages import REMOVE, Conflict, ItemReply
 from kvclient.wire.values import ENTRY_CRDT, body_content, body_times, body_version
-from kvnode.coordinator.eventual import crdt as crdt_writes
-from kvnode.coordinator.eventual.crdt import CrdtWrites
 from kvnode.core.model import crdt
 from kvnode.core.model.record import NO_ENTRY, entry_version
 from kvnode.core.model.version import version_timestamp
 from kvnode.core.paxos import proposer
 from kvnode.core.paxos.register import Register
+from kvnode.server.coordinator.eventual import crdt as crdt_writes
+from kvnode.server.coordinator.eventual.crdt import CrdtWrites
 from scripts.harness.simulator.patching import Patcher
 
 

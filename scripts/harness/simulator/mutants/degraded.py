@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 
-from kvnode.cluster.peers import Peers
-from kvnode.coordinator.strong.key_queue import KeyQueue
-from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.health import Slowness
 from kvnode.core.health_table import HealthTable
-from kvnode.net import connection
+from kvnode.server.cluster.peers import Peers
+from kvnode.server.coordinator.strong.key_queue import KeyQueue
+from kvnode.server.coordinator.strong.rounds import Strong
+from kvnode.server.net import connection
 from scripts.harness.simulator.patching import Patcher
 
 

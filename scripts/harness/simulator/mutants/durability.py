@@ -8,14 +8,14 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient.wire.values import Ballot
-from kvnode.coordinator.strong.promise_cache import PromiseCache
 from kvnode.core.model.version import BallotIssuer
 from kvnode.core.paxos import register
 from kvnode.core.paxos.proposer import CachedPromise
-from kvnode.replica.acceptor import Acceptor
-from kvnode.replica.register_cache import Registers
-from kvnode.storage.errors import StorageError
-from kvnode.storage.memory import MemoryDisk
+from kvnode.server.coordinator.strong.promise_cache import PromiseCache
+from kvnode.server.replica.acceptor import Acceptor
+from kvnode.server.replica.register_cache import Registers
+from kvnode.server.storage.errors import StorageError
+from kvnode.server.storage.memory import MemoryDisk
 from scripts.harness.simulator.patching import Patcher
 
 
@@ -28,20 +28,20 @@ def promise_cache_survives_restart(patch: Patcher) -> None:
 def restart_reuses_incarnation(patch: Patcher) -> None:
     init = BallotIssuer.__init__
     patch.setattr(BallotIssuer, "__init__", lambda issuer, node, incarnation: init(issuer, node, 1))
-    patch.setattr("kvnode.cluster.promise_ceiling.ballot_greatest_at", lambda stamp: Ballot(b""))
-    patch.setattr("kvnode.node.writer_id", lambda node, incarnation: node)
+    patch.setattr("kvnode.server.cluster.promise_ceiling.ballot_greatest_at", lambda stamp: Ballot(b""))
+    patch.setattr("kvnode.server.node.node.writer_id", lambda node, incarnation: node)
 
 
 def restart_ignores_promise_ceiling(patch: Patcher) -> None:
-    patch.setattr("kvnode.cluster.promise_ceiling.ballot_greatest_at", lambda stamp: Ballot(b""))
+    patch.setattr("kvnode.server.cluster.promise_ceiling.ballot_greatest_at", lambda stamp: Ballot(b""))
 
 
 def promises_are_never_synced(patch: Patcher) -> None:
-    patch.setattr("kvnode.cluster.promise_ceiling.Ceiling.covers", lambda ceilings, ballot: True)
+    patch.setattr("kvnode.server.cluster.promise_ceiling.Ceiling.covers", lambda ceilings, ballot: True)
 
 
 def stale_data_directory_is_not_detected(patch: Patcher) -> None:
-    patch.setattr("kvnode.cluster.identity.Identities._check_generation", lambda *arguments, **options: None)
+    patch.setattr("kvnode.server.cluster.identity.Identities._check_generation", lambda *arguments, **options: None)
 
 
 def reply_before_sync(patch: Patcher) -> None:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient.wire import messages as m
-from kvnode.coordinator.eventual.replication import Replication
-from kvnode.coordinator.eventual.unsynced import UnsyncedWrites
 from kvnode.core.write_quorum import WriteAcks
-from kvnode.replica.acceptor import Acceptor
+from kvnode.server.coordinator.eventual.replication import Replication
+from kvnode.server.coordinator.eventual.unsynced import UnsyncedWrites
+from kvnode.server.replica.acceptor import Acceptor
 from scripts.harness.simulator.patching import Patcher
 
 

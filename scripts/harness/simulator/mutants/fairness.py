@@ -6,9 +6,9 @@ mutants that are only unfair.
 
 from __future__ import annotations
 
-from kvnode.cluster.peers import Link
-from kvnode.coordinator import load_shedding
-from kvnode.coordinator.load_shedding import Backlog
+from kvnode.server.cluster.peers import Link
+from kvnode.server.coordinator import load_shedding
+from kvnode.server.coordinator.load_shedding import Backlog
 from scripts.harness.simulator.patching import Patcher
 
 

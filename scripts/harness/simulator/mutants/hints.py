@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient.wire import messages as m
-from kvnode.cluster.rpc import UNSENT, NoReply
-from kvnode.coordinator.hints.handoff import Hints
-from kvnode.coordinator.hints.store import HintStore
-from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.hint_queue import HintQueue
 from kvnode.core.model.record import NO_ENTRY
+from kvnode.server.cluster.rpc import UNSENT, NoReply
+from kvnode.server.coordinator.hints.handoff import Hints
+from kvnode.server.coordinator.hints.store import HintStore
+from kvnode.server.coordinator.strong.rounds import Strong
 from scripts.harness.simulator.mutants.purge import stale_writes_are_accepted
 from scripts.harness.simulator.patching import Patcher
 

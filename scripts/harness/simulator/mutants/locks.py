@@ -8,7 +8,7 @@ from typing import Any
 from kvclient import runtime
 from kvclient.ops.lock import Lease
 from kvclient.ops.lock_queue import LockQueue, Waiter
-from kvnode.coordinator import validation
+from kvnode.server.coordinator import validation
 from scripts.harness.simulator.patching import Patcher
 
 

@@ -7,13 +7,13 @@ from typing import Any
 from kvclient.ops import read_check
 from kvclient.state.session import SessionVersions
 from kvclient.wire.values import TOMBSTONE
-from kvnode.coordinator.budget.gauge import Gauge
 from kvnode.core.model import dedup
 from kvnode.core.model.record import NO_ENTRY
 from kvnode.core.paxos import change
 from kvnode.core.paxos.key_state import WorkingState
 from kvnode.core.paxos.proposer import Round
-from kvnode.repair.catch_up import CatchUp
+from kvnode.server.coordinator.budget.gauge import Gauge
+from kvnode.server.repair.catch_up import CatchUp
 from scripts.harness.simulator.patching import Patcher
 
 

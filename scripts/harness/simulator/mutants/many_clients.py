@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from kvclient.net.activity import Activity
 from kvclient.net.pool import ConnectionPool
-from kvnode.net import connection_slots
+from kvnode.server.net import connection_slots
 from scripts.harness.simulator.patching import Patcher
 
 

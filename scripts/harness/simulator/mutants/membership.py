@@ -7,22 +7,22 @@ from typing import Any
 from kvclient.wire import codes
 from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT
-from kvnode.cluster.epochs import Epochs
-from kvnode.cluster.identity import Identities
-from kvnode.cluster.view import View, ring_key
-from kvnode.coordinator.hints.handoff import Hints
-from kvnode.coordinator.scan import Scans
 from kvnode.core import membership
 from kvnode.core.model.record import EMPTY_KEY_STATE
 from kvnode.core.model.version import version_is_absent
 from kvnode.core.paxos.proposer import Round
 from kvnode.core.quorum import Quorums, Tally, Voters
-from kvnode.rebalance.reconfiguration import Reconfiguration
-from kvnode.rebalance.streaming import Streaming
-from kvnode.repair.anti_entropy.responder import Responder
-from kvnode.repair.purge import Purge
-from kvnode.replica.acceptor import Acceptor, make_repair_record
-from kvnode.replica.register_cache import Registers
+from kvnode.server.cluster.epochs import Epochs
+from kvnode.server.cluster.identity import Identities
+from kvnode.server.cluster.view import View, ring_key
+from kvnode.server.coordinator.hints.handoff import Hints
+from kvnode.server.coordinator.scan import Scans
+from kvnode.server.rebalance.reconfiguration import Reconfiguration
+from kvnode.server.rebalance.streaming import Streaming
+from kvnode.server.repair.anti_entropy.responder import Responder
+from kvnode.server.repair.purge import Purge
+from kvnode.server.replica.acceptor import Acceptor, make_repair_record
+from kvnode.server.replica.register_cache import Registers
 from scripts.harness.simulator.patching import Patcher
 
 
@@ -84,7 +84,9 @@ def non_participant_proposes_under_wrong_epoch(patch: Patcher) -> None:
         steps = propose(change, rpc, epoch)
         try:
             with Patcher() as now:
-                now.setattr("kvnode.rebalance.reconfiguration.ring_key", lambda number: ring_key(change._view.epoch))
+                now.setattr(
+                    "kvnode.server.rebalance.reconfiguration.ring_key", lambda number: ring_key(change._view.epoch)
+                )
                 next(steps)
             while True:
                 steps.send((yield))
@@ -162,7 +164,7 @@ def streaming_skips_records_without_value(patch: Patcher) -> None:
         known = key_state._replace(settled=False)
         return make_repair_record(key, EMPTY_KEY_STATE if version_is_absent(known.committed.version) else known)
 
-    patch.setattr("kvnode.rebalance.streaming._record_to_stream", whole)
+    patch.setattr("kvnode.server.rebalance.streaming._record_to_stream", whole)
 
 
 def streaming_skips_pending_writes(patch: Patcher) -> None:
@@ -336,7 +338,7 @@ def ring_is_used_before_sync(patch: Patcher) -> None:
 
 
 def promise_cache_survives_ring_change(patch: Patcher) -> None:
-    from kvnode.coordinator.strong.rounds import Strong
+    from kvnode.server.coordinator.strong.rounds import Strong
 
     patch.setattr(Strong, "on_epoch", lambda strong: None)
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient.wire.values import body_times
-from kvnode.coordinator.eventual.lww import Eventual
-from kvnode.coordinator.strong.reads import StrongReads
 from kvnode.core.model.operation import NOT_APPLIED, VALUE, Result
 from kvnode.core.paxos.key_state import WorkingState
 from kvnode.core.paxos.proposer import Round
 from kvnode.core.quorum import Voters
+from kvnode.server.coordinator.eventual.lww import Eventual
+from kvnode.server.coordinator.strong.reads import StrongReads
 from scripts.harness.simulator.patching import Patcher
 
 

@@ -7,14 +7,14 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient.wire.values import BALLOT_BYTES, NO_BASE_BALLOT, NO_VERSION
-from kvnode.coordinator.eventual.lww import Eventual
-from kvnode.coordinator.strong.reads import AGAIN, ROUND
-from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.eventual_write import is_unconfirmed, new_version
 from kvnode.core.model.hlc import HybridClock
 from kvnode.core.model.operation import VALUE, Result
 from kvnode.core.model.version import ballot_timestamp, version_base_ballot, version_timestamp
 from kvnode.core.paxos import proposer, quorum_read, register
+from kvnode.server.coordinator.eventual.lww import Eventual
+from kvnode.server.coordinator.strong.reads import AGAIN, ROUND
+from kvnode.server.coordinator.strong.rounds import Strong
 from scripts.harness.simulator.patching import Patcher
 
 
@@ -60,7 +60,7 @@ def eventual_write_builds_on_unchosen_proposal(patch: Patcher) -> None:
             key_state = key_state._replace(committed_ballot=key_state.accepted_ballot, committed=key_state.accepted)
         return new_version(key_state, token, *rest)
 
-    patch.setattr("kvnode.coordinator.eventual.lww.new_version", mutated)
+    patch.setattr("kvnode.server.coordinator.eventual.lww.new_version", mutated)
 
 
 def eventual_write_ignores_undecided_proposal(patch: Patcher) -> None:
@@ -72,7 +72,7 @@ def eventual_write_ignores_undecided_proposal(patch: Patcher) -> None:
 
 
 def wait_for_undecided_proposal_is_unbounded(patch: Patcher) -> None:
-    patch.setattr("kvnode.coordinator.eventual.lww.undecided_wait_s", lambda limits: 1000.0)
+    patch.setattr("kvnode.server.coordinator.eventual.lww.undecided_wait_s", lambda limits: 1000.0)
 
 
 def client_token_is_not_confirmed(patch: Patcher) -> None:
@@ -80,11 +80,11 @@ def client_token_is_not_confirmed(patch: Patcher) -> None:
         return new_version(key_state, token and NO_BASE_BALLOT + token[BALLOT_BYTES:], *rest)
 
     client_token_is_used_as_base(patch)
-    patch.setattr("kvnode.coordinator.eventual.lww.new_version", without_base)
+    patch.setattr("kvnode.server.coordinator.eventual.lww.new_version", without_base)
 
 
 def client_token_is_used_as_base(patch: Patcher) -> None:
-    patch.setattr("kvnode.coordinator.eventual.lww.is_unconfirmed", lambda seen, key_state: False)
+    patch.setattr("kvnode.server.coordinator.eventual.lww.is_unconfirmed", lambda seen, key_state: False)
 
 
 def accept_never_reports_unseen_overlay(patch: Patcher) -> None:

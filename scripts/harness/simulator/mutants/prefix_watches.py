@@ -8,7 +8,7 @@ from typing import Any
 from kvclient.ops import watch_prefix
 from kvclient.ops.subscriptions import Subscriptions
 from kvclient.ops.watch_prefix import PrefixWatch
-from kvnode.coordinator.prefix_watches import PrefixWatches
+from kvnode.server.coordinator.prefix_watches import PrefixWatches
 from scripts.harness.simulator.patching import Patcher
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient.wire.values import NO_BALLOT, NO_BASE_BALLOT, body_times
-from kvnode.cluster.view import View
 from kvnode.core.model import operation
 from kvnode.core.model.dedup import DedupTable
 from kvnode.core.model.hlc import timestamp_from_ms
@@ -15,11 +14,12 @@ from kvnode.core.paxos import change, proposer, register
 from kvnode.core.paxos.proposer import Round
 from kvnode.core.paxos.quorum_read import FastRead
 from kvnode.core.paxos.register import Register, Verdict
-from kvnode.repair.anti_entropy import responder
-from kvnode.repair.purge import Purge
-from kvnode.replica.acceptor import Acceptor
-from kvnode.replica.register_cache import Registers
-from kvnode.replica.tombstones import Tombstones
+from kvnode.server.cluster.view import View
+from kvnode.server.repair.anti_entropy import responder
+from kvnode.server.repair.purge import Purge
+from kvnode.server.replica.acceptor import Acceptor
+from kvnode.server.replica.register_cache import Registers
+from kvnode.server.replica.tombstones import Tombstones
 from scripts.harness.simulator.patching import Patcher
 
 
@@ -69,7 +69,7 @@ def purge_skips_unreachable_replicas(patch: Patcher) -> None:
 
     patch.setattr(Purge, "_missing", lambda self, placement: -1)
     patch.setattr(Purge, "_run_step", few)
-    patch.setattr("kvnode.coordinator.strong.rounds.identity_read", identity)
+    patch.setattr("kvnode.server.coordinator.strong.rounds.identity_read", identity)
 
 
 def purge_skips_settle_step(patch: Patcher) -> None:
@@ -164,7 +164,7 @@ def read_repair_spreads_settled_tombstones(patch: Patcher) -> None:
         return [replica for replica, digest in read._digests.items() if digest.greatest < read.ballot]
 
     patch.setattr(FastRead, "laggards", property(behind))
-    patch.setattr("kvnode.coordinator.eventual.lww.exposed_body", register.visible_body)
+    patch.setattr("kvnode.server.coordinator.eventual.lww.exposed_body", register.visible_body)
 
 
 def commit_ignores_floor(patch: Patcher) -> None:

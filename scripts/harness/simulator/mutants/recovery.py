@@ -10,9 +10,9 @@ from collections.abc import Callable
 from typing import Any
 
 from kvclient.wire.values import NO_BALLOT
-from kvnode.cluster.cluster_time import ClusterClock
-from kvnode.replica.cached_register import CachedRegister
-from kvnode.replica.disk_space import DiskSpace
+from kvnode.server.cluster.cluster_time import ClusterClock
+from kvnode.server.replica.cached_register import CachedRegister
+from kvnode.server.replica.disk_space import DiskSpace
 from scripts.harness.simulator.patching import Patcher
 
 

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvnode.coordinator.eventual.watches import Watches
 from kvnode.core.model.record import Record, entry_is_absent_based
 from kvnode.core.model.version import entry_visible
 from kvnode.core.paxos import change, register
 from kvnode.core.paxos.register import Register, Verdict
-from kvnode.replica.register_cache import Registers
+from kvnode.server.coordinator.eventual.watches import Watches
+from kvnode.server.replica.register_cache import Registers
 from scripts.harness.simulator.patching import Patcher
 
 
 def own_commit_ignores_floor(patch: Patcher) -> None:
     """The coordinator does not notice that its own replica has rejected a commit."""
-    patch.setattr("kvnode.coordinator.strong.rounds._FLOOR", None)
+    patch.setattr("kvnode.server.coordinator.strong.rounds._FLOOR", None)
     purged_base_is_rejected(patch)  # it would also keep the token of a record that is below the floor
     commit = Registers.commit
 
@@ -30,7 +30,7 @@ def own_commit_ignores_floor(patch: Patcher) -> None:
 
 
 def purged_base_is_rejected(patch: Patcher) -> None:
-    patch.setattr("kvnode.coordinator.eventual.lww.is_past", lambda seen, cached: False)
+    patch.setattr("kvnode.server.coordinator.eventual.lww.is_past", lambda seen, cached: False)
 
 
 def accept_unsettles_tombstone(patch: Patcher) -> None:
@@ -68,7 +68,7 @@ def proposal_lifts_the_floor(patch: Patcher) -> None:
 
 
 def settled_tombstone_is_exposed(patch: Patcher) -> None:
-    patch.setattr("kvnode.coordinator.eventual.lww.exposed_body", register.visible_body)
+    patch.setattr("kvnode.server.coordinator.eventual.lww.exposed_body", register.visible_body)
 
 
 def watch_waits_for_a_greater_version(patch: Patcher) -> None:

@@ -6,8 +6,8 @@ from typing import Any
 
 from kvnode.core.merkle import item_hash
 from kvnode.core.model.record import NO_ENTRY, KeyState
-from kvnode.repair.anti_entropy import codec, initiator, responder, trees
-from kvnode.replica.acceptor import make_repair_record
+from kvnode.server.repair.anti_entropy import codec, initiator, responder, trees
+from kvnode.server.replica.acceptor import make_repair_record
 from scripts.harness.simulator.patching import Patcher
 
 

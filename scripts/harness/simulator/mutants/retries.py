@@ -7,8 +7,6 @@ from typing import Any
 from kvclient.ops import refusal
 from kvclient.wire.integers import parse_integer, with_sum
 from kvclient.wire.values import body_pack
-from kvnode.coordinator.eventual.lww import Eventual
-from kvnode.coordinator.strong.rounds import Strong
 from kvnode.core.model import dedup
 from kvnode.core.model.dedup import DedupTable
 from kvnode.core.model.operation import CHECK_ETAG, CONFLICT, Result
@@ -18,6 +16,8 @@ from kvnode.core.paxos import change
 from kvnode.core.paxos.change import Change
 from kvnode.core.paxos.key_state import WorkingState
 from kvnode.core.paxos.proposer import Next, Round
+from kvnode.server.coordinator.eventual.lww import Eventual
+from kvnode.server.coordinator.strong.rounds import Strong
 from scripts.harness.simulator.patching import Patcher
 
 

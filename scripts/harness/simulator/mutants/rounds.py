@@ -7,13 +7,13 @@ from typing import Any
 from msgspec.structs import replace
 
 from kvclient.wire.values import Ballot
-from kvnode.coordinator.eventual.lww import Eventual
 from kvnode.core.model.version import ballot_timestamp
 from kvnode.core.paxos import register
 from kvnode.core.paxos.proposer import CachedPromise, ReplicaState, Round
 from kvnode.core.paxos.quorum_read import Evidence, FastRead
 from kvnode.core.quorum import Quorums
-from kvnode.replica.acceptor import Acceptor
+from kvnode.server.coordinator.eventual.lww import Eventual
+from kvnode.server.replica.acceptor import Acceptor
 from scripts.harness.simulator.patching import Patcher
 
 

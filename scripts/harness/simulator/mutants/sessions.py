@@ -9,9 +9,9 @@ from kvclient.state import session
 from kvclient.state.read_cache import ReadCache
 from kvclient.state.session import SessionVersions
 from kvclient.wire.values import NO_VERSION, body_version
-from kvnode.coordinator.eventual import lww
 from kvnode.core.paxos.quorum_read import local_read_obstacle
 from kvnode.core.paxos.register import visible_body
+from kvnode.server.coordinator.eventual import lww
 from scripts.harness.simulator.patching import Patcher
 
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from kvnode.replica.deltas import Deltas
-from kvnode.replica.gaps import Gaps
-from kvnode.replica.usage import Counts
-from kvnode.storage.engine import Engine
+from kvnode.server.replica.deltas import Deltas
+from kvnode.server.replica.gaps import Gaps
+from kvnode.server.replica.usage import Counts
+from kvnode.server.storage.engine import Engine
 from scripts.harness.simulator.patching import Patcher
 
 

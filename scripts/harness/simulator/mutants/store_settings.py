@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvnode.cluster.write_fence import WriteFence
 from kvnode.core import store_record
+from kvnode.server.cluster.write_fence import WriteFence
 from scripts.harness.simulator.patching import Patcher
 
 

@@ -5,10 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient.wire.values import TOMBSTONE, body_expires_ms
-from kvnode.coordinator.eventual import lww
-from kvnode.coordinator.strong.key_queue import KeyQueue
-from kvnode.coordinator.strong.rounds import Strong
-from kvnode.coordinator.txn import two_phase_commit
 from kvnode.core.model.dedup import DedupTable
 from kvnode.core.model.operation import APPLIED, FENCED, Result
 from kvnode.core.model.record import NO_ENTRY, Record
@@ -19,6 +15,10 @@ from kvnode.core.paxos.proposer import Round
 from kvnode.core.txn import coordinator, participant
 from kvnode.core.txn.coordinator import Next, TxnStateMachine
 from kvnode.core.txn.participant import CheckTxnStatus, CommitPrimary, Prewrite, ResolveIntent
+from kvnode.server.coordinator.eventual import lww
+from kvnode.server.coordinator.strong.key_queue import KeyQueue
+from kvnode.server.coordinator.strong.rounds import Strong
+from kvnode.server.coordinator.txn import two_phase_commit
 from scripts.harness.simulator.patching import Patcher
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvclient.net.connection import NodeConnection
 from kvclient.net.zone_router import ZoneRouter
-from kvnode.coordinator.contention import Contention
+from kvnode.server.coordinator.contention import Contention
 from scripts.harness.simulator.patching import Patcher
 
 

@@ -13,7 +13,7 @@ from kvclient.net.direct_connection import DirectConnection
 from kvclient.net.tls import FIRST_BYTE, make_uri
 from kvclient.wire import messages as m
 from kvnode.config import Config, local
-from kvnode.security import certificates
+from kvnode.server.security import certificates
 
 
 @pytest.fixture(autouse=True)

@@ -34,7 +34,7 @@ async def test_no_value_is_transferred(cluster: Any, kv: Any, monkeypatch: pytes
 async def test_a_count_in_small_batches_equals_a_scan(
     cluster: Any, kv: Any, steps: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvnode.coordinator.count.STEPS", steps)
+    monkeypatch.setattr("kvnode.server.coordinator.count.STEPS", steps)
     await kv.put_many({f"{start}{number}": 1 for start in "abé" for number in range(30)}, w=3)
     await kv.delete_many([f"b{number}" for number in range(20)], w=3)
     counts = [await kv.count(prefix) for prefix in ("", "a", "b", "é", "a1", "c")]

@@ -1,4 +1,0 @@
-"""Background repair: anti-entropy, tombstone purging, and recovery of abandoned proposals and transactions.
-
-No client request waits for this work. `kvnode.background` creates and drives it.
-"""

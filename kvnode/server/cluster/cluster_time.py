@@ -1,0 +1,188 @@
+"""Cluster time: a wall clock agreed by a majority of nodes, which never goes back and which no single clock can move.
+
+Deadlines, expiry and deduplication (R2-R5, R24, R63) need a time that does not go back: an operation whose outcome was
+discarded at noon must not look new again at ten. Wall clocks do go back when one that was ahead is corrected. A clock
+that is ahead also does lasting harm, because its promises and timestamps persist. The rules are:
+
+- **The majority wins.** A node follows its own wall clock while that is close to the clocks of a majority of the nodes,
+  itself included. If a majority is far from it, the node uses the median of all clocks.
+- **A forward jump is followed only once other nodes confirm it.** A jump is detected immediately by comparison with the
+  monotonic clock. Until it is confirmed, the node extrapolates from the time before the jump. If no other node is
+  reachable it keeps doing so, because being behind is harmless and being ahead is not.
+- **Time never falls below the majority time**, the latest time that a majority of clocks has reached. If those clocks
+  are set back, time continues from there at `_PACE` times real speed until they catch up. Nodes exchange the majority
+  time in heartbeats and store it on disk, so it also binds nodes that were down, and survives restarts. A node whose
+  clock alone was ahead has not advanced the majority time, and goes back immediately.
+- **Without a majority, the earliest clock wins**, but never one before the majority time. With one of three nodes down
+  the other two must still agree, or each rejects the other's ballots; and a promise made at a time far ahead blocks its
+  key until that time.
+
+Invariant: the monotonic clock is read before the wall clock. A process pause between the two readings then looks like a
+forward jump that ends with the next reading. In the opposite order, the wall clock would first look late, and then look
+as if it had jumped.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from statistics import median
+from typing import Final
+
+from kvnode.server.runtime import Clock
+
+_PACE: Final = 0.9
+"""Speed of cluster time relative to real time while clocks that were set back catch up. A two-hour correction takes
+twenty hours, and timeouts and TTLs grow by at most a ninth.
+"""
+
+_log: Final = logging.getLogger("kvnode")
+
+
+class ClusterClock:
+    """A `Clock` that returns cluster time: the machine's wall clock, guarded against jumps and skew.
+
+    In the normal case each call reads the machine's clock once.
+    """
+
+    def __init__(self, clock: Clock, offset_ms_max: int, majority_time_ms: int = 0) -> None:
+        """Wrap the machine's `clock`.
+
+
+        `majority_time_ms` is the latest time that a majority of clocks had reached, as stored before the last restart.
+        """
+        self._wall_ms = clock.wall_ms
+        self.monotonic_s = clock.monotonic_s
+        self._jump_ms_max = offset_ms_max
+        self._near_ms = offset_ms_max // 2
+        self._anchor_s = clock.monotonic_s()
+        self._anchor_ms = float(clock.wall_ms())
+        self._follows = True
+        """If false, the wall clock is ignored and time is extrapolated from `_anchor_ms` with the monotonic clock."""
+        self._majority_s, self._majority_ms = self._anchor_s, float(majority_time_ms)
+        self._from_ms = self._until_ms = 0
+        """Fast path: a wall clock reading in this range is returned without further checks."""
+        self.ahead_ms = 0
+        """How far cluster time is ahead of the wall clocks because they were set back; 0 if it is not ahead."""
+
+    def wall_ms(self) -> int:
+        """Return the cluster time in milliseconds since the Unix epoch."""
+        now_ms = self._wall_ms()
+        if self._from_ms <= now_ms < self._until_ms:
+            return now_ms
+        return self._evaluate()
+
+    def machine_ms(self) -> int:
+        """Return the machine's uncorrected wall clock, which other nodes compare with their own."""
+        return self._wall_ms()
+
+    def majority_time_ms(self) -> int:
+        """Return the latest time that a majority of clocks is known to have reached.
+
+        It is sent to peers and stored on disk.
+        """
+        return int(self._majority_at(self.monotonic_s()))
+
+    def learn(self, majority_time_ms: int) -> None:
+        """Adopt another node's report of the latest time that a majority of clocks has reached, if it is later."""
+        now_s = self.monotonic_s()
+        if majority_time_ms > self._majority_at(now_s):
+            self._majority_s, self._majority_ms = now_s, float(majority_time_ms)
+            self._from_ms = self._until_ms = 0
+
+    def on_offsets(self, offsets_ms: Sequence[tuple[int, int]], nodes: int) -> None:
+        """Adjust cluster time to the majority of the measured clocks, or to the earliest clock if there is no majority.
+
+        Args:
+            offsets_ms: For each reachable node, how far its clock is ahead of this node's time, and the measurement
+                error.
+            nodes: The total number of nodes, including this one.
+        """
+        now_s = self.monotonic_s()
+        now_ms = self.wall_ms()
+        own_ms = self._wall_ms() - now_ms
+        near = 1 + sum(abs(offset - own_ms) + error <= self._near_ms for offset, error in offsets_ms)
+        far = sum(abs(offset - own_ms) - error > self._near_ms for offset, error in offsets_ms)
+        middle_ms = median([own_ms, *(offset for offset, _ in offsets_ms)]) if far else own_ms
+        if near * 2 > nodes or (far * 2 > nodes and middle_ms == own_ms):
+            if not self._follows:
+                _log.warning("a majority of nodes confirms the local wall clock; using it again")
+            self._follows, self._anchor_s, self._anchor_ms = True, now_s, float(now_ms + own_ms)
+        elif far * 2 > nodes:
+            if self._follows:
+                _log.warning(
+                    "clock skew: the local clock is %+d ms from the majority; using the majority's time. Check NTP",
+                    own_ms - middle_ms,
+                )
+            if self._follows or abs(now_ms + middle_ms - self._expected_ms(now_s)) > self._near_ms / 2:
+                self._anchor_s, self._anchor_ms = now_s, now_ms + middle_ms
+            self._follows = False
+        else:
+            self._use_earliest(min((sum(each) for each in offsets_ms), default=0))
+            return
+        self.learn(int(self._expected_ms(now_s)) - self._near_ms)
+        self._evaluate()
+
+    def _use_earliest(self, earliest_ms: int) -> None:
+        """Follow the clock that is furthest behind, if it lags by more than half the maximum allowed clock offset.
+
+        `earliest_ms` is that clock's offset from this node's time.
+
+        This requires a lower bound: a time that a majority of clocks is known to have reached. Without one, a machine
+        whose clock has no battery would set the time back to 1970.
+        """
+        now_s, now_ms = self.monotonic_s(), self.wall_ms()
+        if earliest_ms < -self._near_ms and self._majority_ms and self._majority_at(now_s) < now_ms - 2 * self._near_ms:
+            _log.warning(
+                "clock skew: the clocks of the reachable nodes differ by %d ms and there is no majority; using the"
+                " earliest clock. Check NTP on all nodes",
+                -earliest_ms,
+            )
+            self._follows, self._anchor_s, self._anchor_ms = False, now_s, float(now_ms + earliest_ms)
+            self._evaluate()
+
+    def _evaluate(self) -> int:
+        """Return the cluster time: the wall clock, or a time extrapolated with the monotonic clock while the wall clock
+        has jumped forward or disagrees with the other nodes.
+
+        It is never less than the latest time that a majority of clocks has reached.
+        """
+        now_s = self.monotonic_s()
+        now_ms = self._wall_ms()
+        expected_ms = self._expected_ms(now_s)
+        jump_ms = now_ms - expected_ms
+        if self._follows and jump_ms > self._jump_ms_max:
+            _log.warning(
+                "the wall clock jumped forward by %d ms; ignoring the jump until a majority of nodes confirms"
+                " the new time",
+                jump_ms,
+            )
+            self._follows = False
+        elif not self._follows and abs(jump_ms) <= self._near_ms:
+            _log.warning("the wall clock has returned to the expected time; using it again")
+            self._follows = True
+        if self._follows:
+            self._anchor_s, self._anchor_ms = now_s, float(now_ms)
+            expected_ms = float(now_ms)
+        majority_time_ms = self._majority_at(now_s)
+        self._note_ahead(max(0, round(majority_time_ms - expected_ms)))
+        if self._follows and not self.ahead_ms:
+            self._from_ms, self._until_ms = now_ms, now_ms + self._jump_ms_max
+        else:
+            self._from_ms = self._until_ms = 0
+        return int(max(expected_ms, majority_time_ms))
+
+    def _expected_ms(self, now_s: float) -> float:
+        return self._anchor_ms + (now_s - self._anchor_s) * 1000
+
+    def _majority_at(self, now_s: float) -> float:
+        return self._majority_ms + (now_s - self._majority_s) * 1000 * _PACE
+
+    def _note_ahead(self, ahead_ms: int) -> None:
+        if ahead_ms > self._jump_ms_max and not self.ahead_ms:
+            _log.warning(
+                "the wall clocks of a majority of nodes were set back; cluster time is %d ms ahead of them and runs"
+                " 10%% slower until they catch up",
+                ahead_ms,
+            )
+        self.ahead_ms = ahead_ms

@@ -1,0 +1,124 @@
+"""Epoch transitions: how a node learns of a newer ring, stores it, adopts it and passes it on.
+
+A ring is used only once it is durable, and ring numbers only increase. Only a ring that Paxos has chosen is used or
+passed on. A node learns of it from the row in which it was chosen, or from a node that has it: immediately, or when
+heartbeats reveal that the two have different epochs. A node may skip epochs. `rebalance.reconfiguration` proposes new
+rings.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from kvclient.wire import messages as m
+from kvclient.wire.values import body_content, content_payload
+from kvnode.core.membership import Epoch, describe, unpack
+from kvnode.core.model.record import KeyState
+from kvnode.server.cluster.identity import ProcessIdentity
+from kvnode.server.cluster.peers import Link, Peers
+from kvnode.server.cluster.view import RING_PREFIX
+from kvnode.server.storage.engine import Engine, RowReader
+
+_META: Final = "ring"
+
+_log: Final = logging.getLogger("kvnode")
+
+
+def load_epoch(engine: RowReader) -> Epoch | None:
+    """Return the epoch stored on disk, or None if the node has never left the initial epoch."""
+    packed = engine.load_meta(_META)
+    return unpack(packed) if packed else None
+
+
+def parse_decision(body: bytes) -> Epoch:
+    """Return the epoch stored in `body`, the value that Paxos chose for a membership change (R39)."""
+    return unpack(content_payload(body_content(body)))
+
+
+class Epochs:
+    """Moves one node to newer rings as it learns of them."""
+
+    def __init__(
+        self,
+        peers: Peers,
+        engine: Engine,
+        own: ProcessIdentity,
+        *,
+        on_nodes: Callable[[], None],
+        enter: Callable[[Callable[[], None]], None],
+        on_epoch: Callable[[], None],
+    ) -> None:
+        """Start in the epoch of the peers' view.
+
+        For each new ring, `on_nodes` is called as soon as the view has adopted it. `enter` then prepares this node for
+        the ring, and calls its argument, `on_epoch`, once the node may take part.
+        """
+        self._peers = peers
+        self._view = peers.view
+        self._engine = engine
+        self._own = own
+        self._latest = self._view.epoch
+        """Number of the newest epoch that is on disk or being written."""
+        self._on_nodes = on_nodes
+        self._enter = enter
+        self._on_epoch = on_epoch
+
+    def on_ring(self, link: Link, message: m.Ring) -> None:
+        """Handle another node's ring: adopt it if it is newer, and reply with the local ring if it is older.
+
+        Raises MessageError if the ring is malformed.
+        """
+        try:
+            epoch = unpack(message.ring)
+        except ValueError as error:
+            raise m.MessageError(str(error)) from error
+        if epoch.number < self._view.membership.number:
+            self.send_ring(link)
+        elif self._is_same_cluster(epoch):
+            self.take(epoch)
+
+    def _is_same_cluster(self, epoch: Epoch) -> bool:
+        """Return whether `epoch` belongs to this node's cluster.
+
+        Two clusters that share a name and a port by accident must not affect each other.
+        """
+        named = epoch.member(self._own.name)
+        if named is not None:
+            return named.node_id in (0, self._own.node_id)
+        return self._own.node_id in epoch.former or self._view.membership.member(self._own.name) is not None
+
+    def on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
+        """Handle a change to a local key: if it commits the Paxos decision on the next ring, adopt that ring (R39)."""
+        if key.startswith(RING_PREFIX) and after.committed_ballot and not after.committed.is_tombstone:
+            self.take(parse_decision(after.committed.body))
+
+    def take(self, epoch: Epoch) -> None:
+        """Send an epoch that Paxos has chosen to the other nodes, store it, and switch to it once it is on disk.
+
+        An old epoch is ignored.
+        """
+        if epoch.number <= self._latest:
+            return
+        self._latest = epoch.number
+        packed = epoch.pack()
+        for index in self._view.others:
+            link = self._peers.nodes[index].link
+            if link is not None:
+                link.send(m.Ring(packed))
+        self._engine.put_meta(_META, packed, sync=True, callback=partial(self._use, epoch))
+
+    def _use(self, epoch: Epoch) -> None:
+        if epoch.number <= self._view.membership.number:
+            return
+        is_settings = (epoch.stores.fenced or epoch.stores != self._view.membership.stores) and not epoch.is_joint
+        _log.info("ring %d: %s", epoch.number, "the store settings change" if is_settings else describe(epoch))
+        self._view.adopt(epoch)
+        self._on_nodes()
+        self._enter(self._on_epoch)
+
+    def send_ring(self, link: Link) -> None:
+        """Send the current ring to a node with a different epoch, so that the node that is behind catches up."""
+        link.send(m.Ring(self._view.membership.pack()))

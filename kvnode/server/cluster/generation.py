@@ -1,0 +1,98 @@
+"""The generation of this node's data directory: a durable counter that grows when the directory changes (R1, R44).
+
+Other nodes remember the highest generation that this node has reported, and reject a directory with a lower one (see
+`identity`). This detects a directory that was restored from a backup or a machine snapshot.
+
+The incarnation number detects a backup only if the node was restarted after the backup was taken. A copy taken while
+the process was running has the current incarnation, but lacks what was promised and acknowledged afterwards. The
+generation therefore grows with every write that must not be lost: each row written before a reply, and each promise
+ceiling.
+
+- The first row after an idle second is written in the same group commit as the next generation. The row is not
+  acknowledged before that generation is durable, and the other nodes receive the generation with the acknowledgement.
+- Under continuous writes the generation grows once a second.
+
+A restore goes undetected if the directory changed for less than `PERIOD_S` after the backup (plus one tick, one sync,
+one message and the other node's sync), or if no running node was notified of the lost incarnation.
+
+The generation is a counter and not a timestamp, because a timestamp stops advancing when the clocks do. The cluster
+time is stored alongside it (`on_put`).
+
+Invariant: `durable` is on disk, and it is the only generation reported to other nodes, so a crash never makes a
+directory look restored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from kvnode.server.runtime import Clock
+from kvnode.server.storage.engine import Engine
+
+PERIOD_S: Final = 1.0
+"""Minimum time between two increments of the data directory's generation counter.
+
+Other nodes store each reported generation, which costs them one small row per second for each node that is being
+written to.
+"""
+_META: Final = "age"
+
+
+class DirectoryGeneration:
+    """The generation of this node's data directory: a counter on disk that grows while the node writes data.
+
+    It grows at most once per `PERIOD_S`. Other nodes remember it, so a lower value reveals a restored backup.
+    """
+
+    def __init__(
+        self, engine: Engine, clock: Clock, *, on_put: Callable[[], None], on_raised: Callable[[int], None]
+    ) -> None:
+        """Load the generation, the counter on disk by which other nodes detect a restored backup of this node.
+
+        `on_put` is called when a new generation is written, so that related values can join the same group commit.
+        `on_raised` is called with each new generation once it is durable.
+        """
+        stored = engine.load_meta(_META)
+        self.found = int.from_bytes(stored, "big") if stored else 0
+        """The value of the data directory's change counter (its generation) when this process started."""
+        self.durable = self.found
+        self.is_noted = False
+        """True if data was written since the directory's change counter last grew, so `tick` must increment it."""
+        self.commit_s = 0.0
+        """Seconds that the latest write of the directory's change counter took to reach the disk."""
+        self._engine = engine
+        self._clock = clock
+        self._on_put = on_put
+        self._on_raised = on_raised
+        self._put = self.found
+        self._next_s = clock.monotonic_s()
+
+    def note(self) -> None:
+        """Increment the directory's change counter, now or when next due, because a durable write is about to be made.
+
+        The call may be skipped while `is_noted` is true.
+        """
+        now_s = self._clock.monotonic_s()
+        if now_s >= self._next_s:
+            self._increment(now_s)
+        else:
+            self.is_noted = True
+
+    def tick(self, now_s: float) -> None:
+        """Increment the directory's change counter if data was written and `PERIOD_S` has passed since it last grew."""
+        if self.is_noted and now_s >= self._next_s:
+            self._increment(now_s)
+
+    def _increment(self, now_s: float) -> None:
+        self.is_noted = False
+        self._next_s = now_s + PERIOD_S
+        self._put = generation = self._put + 1
+
+        def on_durable() -> None:
+            self.durable = generation
+            self.commit_s = self._clock.monotonic_s() - now_s
+            self._on_raised(generation)
+
+        self._engine.put_meta(_META, generation.to_bytes(8, "big"), sync=True, callback=on_durable)
+        self._on_put()

@@ -1,0 +1,183 @@
+"""Measures the delays from which `core.health` decides whether this node, or a peer, is degraded (R101).
+
+- The event loop's lag is the lateness of the node's tick.
+- The age of a disk write is counted in ticks without a completed group commit, so a lagging loop does not add to it.
+- Each peer is sent a `HealthProbe` once per slot, or once a second while this node is idle and nothing is slow. An
+  unanswered probe counts with its age, because a stalled peer reports nothing. The node's own network delay is the
+  delay in which a majority answers.
+
+Nothing is measured per request. The findings go into the `HealthTable`, which orders the replicas (R102).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Any, Final
+
+from kvclient.wire import messages as m
+from kvclient.wire.status import DEGRADED_CAUSES, SLOW_DISK, SLOW_LOOP, SLOW_NETWORK, NodeStatus
+from kvnode.core.health import LIMITS_S, SLOT_S, Baseline, Slowness
+from kvnode.server.cluster.peers import Link, Peers
+from kvnode.server.cluster.timings import TICK_S
+from kvnode.server.metrics import Statistics
+from kvnode.server.runtime import Clock
+from kvnode.server.storage.engine import Engine
+
+_IDLE_SLOTS: Final = 4
+"""Slots between two probes of a peer while the node is idle."""
+_PROBES_PER_SLOT: Final = 16
+"""In a larger cluster than this, peers that show no delay are probed less often."""
+_NOTABLE_S: Final = LIMITS_S[SLOW_NETWORK] / 2
+"""A delay that makes the node probe in every slot."""
+_CAUSE_CHARACTERS_MAX: Final = 40
+_PROBE_ROW: Final = "health-probe"
+"""The name of a metadata value that never exists. Removing it costs a sync and changes nothing."""
+
+_log: Final = logging.getLogger("kvnode")
+
+
+class _Probing:
+    """The probes of one peer on its current link."""
+
+    def __init__(self, link: Link) -> None:
+        self.link = link
+        self.slowness = Slowness(LIMITS_S[SLOW_NETWORK])
+        self.baseline = Baseline()
+        self.sent_s: float | None = None
+        """When the outstanding probe was sent."""
+        self.rtt_s = 0.0
+        self.reported_s: float | None = None
+        """The delay that the peer last reported for itself."""
+        self.sample_s = 0.0
+
+
+class HealthMonitor:
+    """Samples this node's delays and probes its peers."""
+
+    def __init__(
+        self, peers: Peers, engine: Engine, statistics: Statistics, clock: Clock, on_change: Callable[[], None]
+    ) -> None:
+        """Create the monitor. `on_change` is called when this node's `peers.health.degraded` has changed."""
+        self._peers = peers
+        self._health = peers.health
+        self._engine = engine
+        self._statistics = statistics
+        self._clock = clock
+        self._on_change = on_change
+        self._probings: dict[int, _Probing] = {}
+        self._slot = 0
+        self._slot_ends_s = 0.0
+        self._loop_s = self._sync_s = 0.0
+        """The longest delays in the current slot."""
+        self._completed = self._sync_ticks = self._activity = self._times_degraded = 0
+
+    def handlers(self) -> dict[type[m.Message], Callable[[Any, Any], None]]:
+        """Return the handlers for probes and their replies, by message type."""
+        return {m.HealthProbe: self._on_probe, m.HealthReply: self._on_reply}
+
+    def on_peer_up(self, index: int, link: Link) -> None:
+        """Start probing node `index` on a new link."""
+        self._probings[index] = probing = _Probing(link)
+        _probe(probing, self._clock.monotonic_s())
+
+    def _on_probe(self, link: Link, probe: m.HealthProbe) -> None:
+        link.send_short(m.HealthReply(self._health.degraded, round(self._health.delay_s * 1e6)))
+
+    def _on_reply(self, link: Link, reply: m.HealthReply) -> None:
+        probing = self._probings.get(link.index)
+        if probing is None or probing.link is not link or probing.sent_s is None:
+            return
+        now_s = self._clock.monotonic_s()
+        probing.rtt_s, probing.sent_s = now_s - probing.sent_s, None
+        probing.baseline.add(probing.rtt_s, now_s)
+        probing.reported_s = max(0, reply.delay_us) / 1e6
+        row = self._peers.health_table.rows[link.index]
+        row.degraded, row.distance = reply.degraded[:_CAUSE_CHARACTERS_MAX], probing.baseline.distance
+
+    def tick(self, now_s: float, is_serving: bool) -> None:
+        """Sample the local delays, and update the verdicts at the end of a slot. Call it after `Peers.tick`."""
+        groups = self._engine.groups
+        if groups.is_idle:
+            self._sync_ticks = 0
+        elif not groups.is_paused:  # the pause of a snapshot says nothing about the disk (R115)
+            self._sync_ticks = self._sync_ticks + 1 if groups.completed_count == self._completed else 1
+        self._completed = groups.completed_count
+        sync_s = max(0.0, self._sync_ticks - 0.5) * TICK_S  # on average, it began half a tick before it was first seen
+        self._health.on_sync_age(sync_s)
+        self._sync_s = max(self._sync_s, sync_s)
+        self._loop_s = max(self._loop_s, self._peers.late_s)
+        if now_s >= self._slot_ends_s:
+            self._slot_ends_s = now_s + SLOT_S - TICK_S / 2
+            self._update_slow_peers(now_s)
+            self._update_own_health(is_serving)
+            self._send_probes(now_s)
+            self._loop_s = self._sync_s = 0.0
+
+    def _update_slow_peers(self, now_s: float) -> None:
+        nodes = self._peers.nodes
+        self._probings = {at: each for at, each in self._probings.items() if nodes[at].link is each.link}
+        medians_s = [each.slowness.delays.median_s for each in self._probings.values()]
+        for position, (index, probing) in enumerate(self._probings.items()):
+            rtt_s = probing.rtt_s if probing.sent_s is None else now_s - probing.sent_s
+            # The local loop delays both the probe and its reply.
+            probing.sample_s = max(0.0, probing.baseline.excess_s(rtt_s) - 2 * self._loop_s)
+            if self._peers.transferring >> index & 1:  # a link that is busy with a large message is not faulty
+                probing.sample_s = 0.0
+            probing.slowness.add(probing.sample_s, medians_s[:position] + medians_s[position + 1 :])
+            self._peers.health_table.rows[index].is_slow = probing.slowness.is_slow
+
+    def _update_own_health(self, is_serving: bool) -> None:
+        health, probings = self._health, self._probings.values()
+        samples_s = sorted([each.sample_s for each in probings])
+        needed = (1 + len(self._peers.view.others)) // 2  # the peers that form a majority with this node
+        network_s = samples_s[needed - 1] if 0 < needed <= len(samples_s) else 0.0
+        before = health.degraded
+        health.add(
+            {SLOW_LOOP: self._loop_s, SLOW_DISK: self._sync_s, SLOW_NETWORK: network_s},
+            [each.reported_s for each in probings if each.reported_s is not None],
+            not (is_serving and self._peers.is_cut_off()),
+        )
+        self._announce(before)
+
+    def on_catching_up(self, is_catching_up: bool) -> None:
+        """Record whether this node is receiving the backlog of an outage, and announce any change at once (R113)."""
+        before = self._health.degraded
+        self._health.on_catching_up(is_catching_up)
+        self._announce(before)
+
+    def _announce(self, before: str) -> None:
+        health = self._health
+        if health.degraded != before:
+            if health.degraded:
+                self._times_degraded += 0 if before else 1
+                _log.warning("this node is degraded: %s", DEGRADED_CAUSES[health.degraded])
+            else:
+                _log.warning("this node is no longer degraded")
+            self._on_change()
+
+    def _send_probes(self, now_s: float) -> None:
+        """Probe the peers that are due and, if the disk is slow but has nothing to do, the disk."""
+        self._slot += 1
+        activity = sum(self._statistics.done.values()) + self._completed
+        slots = max(1 if activity != self._activity else _IDLE_SLOTS, len(self._probings) // _PROBES_PER_SLOT)
+        self._activity = activity
+        is_delayed = max(self._loop_s, self._sync_s, self._health.delay_s) >= _NOTABLE_S
+        for index, probing in self._probings.items():
+            is_due = is_delayed or probing.sample_s >= _NOTABLE_S or not (self._slot + index) % slots
+            if is_due and probing.sent_s is None:
+                _probe(probing, now_s)
+        engine = self._engine
+        if self._health.causes[SLOW_DISK].is_slow and engine.groups.is_idle and engine.has_reserve:
+            engine.remove_meta(_PROBE_ROW, sync=True, callback=None)
+
+    def stats(self) -> NodeStatus:
+        """Return the STATUS fields for this node's health."""
+        causes = self._health.causes
+        delays_ms = {cause: round(slowness.delays.median_s * 1e3, 1) for cause, slowness in causes.items()}
+        return {"degraded": self._health.degraded, "times_degraded": self._times_degraded, "delays_ms": delays_ms}
+
+
+def _probe(probing: _Probing, now_s: float) -> None:
+    probing.sent_s = now_s
+    probing.link.send_short(m.HealthProbe())

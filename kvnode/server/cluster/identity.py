@@ -1,0 +1,360 @@
+"""Node identities: detect clones, wiped directories and restored backups, and determine when a node may serve (R1).
+
+A node's name is bound to one node id until the node is replaced, and its incarnation number only increases. Each node
+stores the bindings of the others on disk, and presents its own identity in every handshake. Each node also reports the
+generation of its data directory (see `generation`), and the others store the highest one. That detects a backup of the
+current incarnation, or a machine that was rolled back to a snapshot.
+
+A node that is not in the ring is a *candidate*. It is rejected but remembered, and keeps retrying, so that an operator
+can admit it (R44). A node that presents a known name with a different id has a new data directory, and is also a
+candidate.
+
+WELCOME is sent only after the binding is durable. A node with a new directory serves once more than half of the other
+nodes have welcomed it. A node with an existing directory first gives every other node the chance to reject it: it
+serves once each has welcomed it or has been found unreachable.
+
+Generations travel over two links, the dialled one and the accepted one, so they can be reordered. Only values that
+cannot be reordered are compared: the generation that a process found at startup with those reported by earlier
+processes, and the generation in a HELLO with those reported over links that its sender dialled earlier.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+import msgpack  # type: ignore[import-untyped]
+
+from kvclient.wire import codes
+from kvclient.wire.messages import MIN_VERSION_HOSTS, MIN_VERSION_PEER, MIN_VERSION_STORES
+from kvnode.config import Config
+from kvnode.core.membership import Candidate
+from kvnode.core.ring import RingNode
+from kvnode.core.store_record import NO_RECORD
+from kvnode.server.cluster.generation import DirectoryGeneration
+from kvnode.server.cluster.timings import candidate_gone_s
+from kvnode.server.cluster.view import View
+from kvnode.server.storage.engine import Engine
+from kvnode.server.storage.errors import REPLACE_NODE_ADVICE
+
+_CANDIDATES_MAX: Final = 64
+_SAVE_S: Final = 0.25
+"""Minimum interval between disk writes of the change counters (generations) of other nodes' data directories.
+
+With one sync per report, the number of syncs would grow with the square of the number of nodes.
+"""
+
+
+class ProcessIdentity(NamedTuple):
+    """Identifies one process: the node's name and id, its incarnation (start count) and a random process number."""
+
+    name: str
+    node_id: int
+    incarnation: int
+    process: int
+    """Random for each process. Distinguishes a reconnect from a clone with the same incarnation."""
+
+
+class Identities:
+    """Checks other nodes' identities in handshakes, and tracks which nodes have accepted this node's identity."""
+
+    def __init__(
+        self,
+        config: Config,
+        view: View,
+        own: ProcessIdentity,
+        engine: Engine,
+        generation: DirectoryGeneration,
+        *,
+        is_new: bool,
+    ) -> None:
+        self.own = own
+        self._view = view
+        self._config = config
+        self._engine = engine
+        self._generation = generation
+        self._bound_by: set[str] = set()
+        self._untried = set(self._others)
+        self.is_new = is_new
+        self._bindings: dict[str, ProcessIdentity] = {}
+        self._durable: dict[str, ProcessIdentity] = {}
+        """The identity stored on disk for each node name. A new identity takes effect only once it is stored (R1)."""
+        self._generations: dict[str, int] = {}
+        """The highest value that each node has reported for its data directory's change counter (generation)."""
+        self._candidates: dict[str, tuple[Candidate, float]] = {}
+        """Non-members that have tried to connect, by name, each with the time of its last attempt."""
+        self._now_s = 0.0
+        self._unsaved: set[str] = set()
+        """Nodes whose latest reported change counter (generation) has not been written to the local disk yet."""
+        self._save_s = 0.0
+        self.on_epoch()
+
+    @property
+    def _others(self) -> set[str]:
+        return {self._view.names[index] for index in self._view.others}
+
+    def on_epoch(self) -> None:
+        """Store the node id that the current ring gives for each other node's name.
+
+        A changed id means a new data directory, so the change counter (generation) stored for that name is reset.
+        """
+        for name in sorted(self._others):
+            if name not in self._generations:
+                self._generations[name] = int.from_bytes(self._engine.load_meta(_generation_meta(name)) or b"", "big")
+                if (binding := self._load(name)) is not None:
+                    self._bindings[name] = self._durable[name] = binding
+            node, known = self._view.membership.member(name), self._bindings.get(name)
+            if node is not None and node.node_id and (known is None or known.node_id != node.node_id):
+                self._put(ProcessIdentity(name, node.node_id, 0, 0), callback=None)
+                self._generations[name] = 0
+                self._engine.put_meta(_generation_meta(name), bytes(8), sync=True, callback=None)
+
+    @property
+    def bound(self) -> dict[str, int]:
+        """The node id bound to each name.
+
+        This node is included only once it may serve, because its directory may have been wiped.
+        """
+        own = {self.own.name: self.own.node_id} if self.may_serve else {}
+        return own | {name: each.node_id for name, each in self._bindings.items()}
+
+    @property
+    def address(self) -> tuple[str, int]:
+        """The host and port that this node announces."""
+        node = self._config.node(self.own.name)
+        return node.host, node.port
+
+    # -- serving
+
+    @property
+    def may_serve(self) -> bool:
+        """Whether this node is a member and enough other nodes have accepted its identity.
+
+        A new directory needs more than half of the other nodes. An existing directory needs each other node to have
+        accepted it or to be unreachable.
+        """
+        if self._view.membership.member(self.own.name) is None:
+            return False
+        if self.is_new and self._others:
+            return len(self._bound_by) * 2 > len(self._others)
+        return not self._untried
+
+    def reset(self) -> None:
+        """Treat this node's data directory as new, so that it serves only after most other nodes accept it again."""
+        self.is_new = True
+        self._bound_by.clear()
+
+    def on_bound_by(self, name: str) -> None:
+        """Record that node `name` has sent WELCOME, which means that it has stored this node's identity on disk."""
+        self._bound_by.add(name)
+        self._untried.discard(name)
+
+    def on_unreachable(self, name: str) -> None:
+        """Record that node `name` is unreachable, so that this node does not wait for it before serving."""
+        self._untried.discard(name)
+
+    def stop_waiting(self) -> None:
+        """Treat every node that has not replied to the handshake as unreachable."""
+        self._untried.clear()
+
+    # -- handshakes
+
+    def handshake_fields(self) -> dict[str, Any]:
+        """Return the fields that this node presents in every handshake."""
+        own, node = self.own, self._config.node(self.own.name)
+        return {
+            "host": node.host,
+            "port": node.port,
+            "zone": node.zone,
+            "weight": node.weight,
+            "cluster": self._config.cluster_name,
+            "name": own.name,
+            "node_id": own.node_id,
+            "incarnation": own.incarnation,
+            "process": own.process,
+            "epoch": self._view.membership.number,
+            "found": self._generation.found,
+            "age": self._generation.durable,
+            "placing": self._view.digest,
+        }
+
+    def check_handshake(self, fields: dict[str, Any], expected_name: str = "") -> tuple[str, str] | None:
+        """Check a peer's handshake fields. Return the rejection as (code, text), or None to accept the peer.
+
+        `expected_name` is the node that was dialled, or empty for an incoming connection. Nothing is written to disk.
+        """
+        name = fields["name"]
+        if fields["cluster"] != self._config.cluster_name:
+            return (
+                codes.WRONG_CLUSTER,
+                f"this is cluster {self._config.cluster_name!r}, not {fields['cluster']!r}; check the addresses",
+            )
+        if expected_name and name != expected_name:
+            return (
+                codes.WRONG_CLUSTER,
+                f"expected node {expected_name!r} at this address, but found {name!r}; check the addresses",
+            )
+        if name == self.own.name:
+            return (
+                codes.WRONG_CLUSTER,
+                f"duplicate node name: another process also uses {name!r}; give each node a unique name",
+            )
+        if _version(fields) < MIN_VERSION_PEER:
+            # Not IDENTITY_REJECTED, which would let one new node stop all the old ones.
+            return codes.PROTOCOL_ERROR, (
+                f"{name} runs a release older than 0.3, which cannot share a cluster with 0.4 or later; upgrade every"
+                " node to 0.3 first, or stop all nodes and upgrade them together (docs/how-to/upgrade.md)"
+            )
+        if _version(fields) < MIN_VERSION_STORES and self._view.membership.stores != NO_RECORD:
+            return codes.IDENTITY_REJECTED, (
+                f"{name} runs a release that cannot read the store settings that this cluster has decided; upgrade it"
+                " to 0.4 or later"
+            )
+        if fields["epoch"] > self._view.membership.number:
+            return None  # a peer with a newer ring has newer membership information, and is about to send that ring
+        if (refusal := self._check_member(fields)) is not None:
+            return refusal
+        if fields["epoch"] == self._view.membership.number and fields.get("placing") != self._view.digest:
+            return codes.WRONG_CLUSTER, (
+                f"nodes {self.own.name!r} and {name!r} have different cluster files: nodes (with zones and weights),"
+                " partitions, and the replicas, q1, q2 and type of each store must be the same on all nodes"
+            )
+        other = ProcessIdentity(name, fields["node_id"], fields["incarnation"], fields["process"])
+        return self._check_identity(other) or self._check_generation(other, fields, is_welcome=bool(expected_name))
+
+    def _check_member(self, fields: dict[str, Any]) -> tuple[str, str] | None:
+        """Return the rejection for a node that is not a member or is no longer one (R44), or None."""
+        name, node_id, epoch = fields["name"], fields["node_id"], self._view.membership
+        if node_id in epoch.dead:
+            return codes.IDENTITY_REJECTED, (
+                f"{name} was declared dead, and is still listed in ring {epoch.number}; once its removal is complete"
+                " (see `kvnode ring`), start it again so that it transfers any writes that only it holds and exits"
+            )
+        known = self._bindings.get(name)
+        if name in self._others and (known is None or known.node_id == node_id):
+            return None
+        if node_id in epoch.former and name not in self._others:
+            return None  # a removed node streams out its data and then exits
+        if node_id in epoch.former:
+            return codes.IDENTITY_REJECTED, (
+                f"{name} was replaced: ring {epoch.number} has a different data directory under that name, so this"
+                " one cannot rejoin and can be deleted"
+            )
+        self._note_candidate(fields)
+        if known is None or name not in self._others:
+            return codes.CANDIDATE, f"{name} is not a member of ring {epoch.number}; run `kvnode join {name}` to add it"
+        return codes.CANDIDATE, (
+            f"{name} has a new data directory (id {node_id:016x}, previously {known.node_id:016x}) and cannot serve;"
+            f" restore the original directory unchanged or, if it is lost, run `kvnode replace {name}`"
+        )
+
+    def _note_candidate(self, fields: dict[str, Any]) -> None:
+        """Remember a node that wants to join. Its handshake fields are untrusted input."""
+        name, host, port = fields["name"], fields.get("host"), fields.get("port")
+        zone, weight = fields.get("zone"), fields.get("weight")
+        if not (type(host) is str and type(port) is int and type(zone) is str and isinstance(weight, int | float)):
+            return
+        self._candidates.pop(name, None)
+        if len(self._candidates) >= _CANDIDATES_MAX:
+            del self._candidates[next(iter(self._candidates))]
+        node = RingNode(name, zone, float(weight), fields["node_id"])
+        self._candidates[name] = Candidate(node, (host, port), _version(fields) >= MIN_VERSION_HOSTS), self._now_s
+
+    def candidates(self) -> list[tuple[Candidate, float]]:
+        """Return the nodes that recently tried to join, each with the seconds since its last attempt."""
+        silent = [(candidate, self._now_s - last_attempt_s) for candidate, last_attempt_s in self._candidates.values()]
+        return [
+            (candidate, silent_s) for candidate, silent_s in silent if silent_s < candidate_gone_s(self._config.limits)
+        ]
+
+    def _check_identity(self, other: ProcessIdentity) -> tuple[str, str] | None:
+        known = self._bindings.get(other.name)
+        if known is None or (known.node_id == other.node_id and other.incarnation > known.incarnation):
+            return None
+        if known.node_id != other.node_id:
+            return None  # a node that has left; its name is now free or belongs to another node
+        if other.incarnation == known.incarnation and other.process == known.process:
+            return None
+        return codes.IDENTITY_REJECTED, (
+            f"node {other.name!r} has incarnation {other.incarnation}, but {known.incarnation} was already seen: its"
+            " data directory is a copy or an old backup; use the latest original directory, or replace the node"
+        )
+
+    def _check_generation(
+        self, other: ProcessIdentity, fields: dict[str, Any], *, is_welcome: bool
+    ) -> tuple[str, str] | None:
+        known, reported = self._bindings.get(other.name), self._generations.get(other.name, 0)
+        is_same_process = known is not None and known.process == other.process
+        if is_same_process and is_welcome:
+            return None
+        presented = fields["age"] if is_same_process else fields["found"]
+        if presented >= reported:
+            return None
+        return codes.IDENTITY_REJECTED, (
+            f"the data directory of node {other.name!r} is at generation {presented}, but {self.own.name!r} has"
+            f" seen generation {reported}: it was restored from a backup or snapshot and lacks acknowledged writes;"
+            f" restore the newest copy, or {REPLACE_NODE_ADVICE}"
+        )
+
+    def on_generation(self, name: str, process: int, generation: int) -> None:
+        """Record the change counter (generation) of node `name`'s data directory, to detect a later restore.
+
+        The report is ignored unless it comes from that node's current process and raises the counter.
+        """
+        known = self._bindings.get(name)
+        if known is not None and known.process == process and generation > self._generations.get(name, 0):
+            self._generations[name] = generation
+            self._unsaved.add(name)
+
+    def tick(self, now_s: float) -> None:
+        """Write the other nodes' directory change counters (generations) to disk, at most once per `_SAVE_S`.
+
+        Does not wait for the sync.
+
+        Also called at shutdown.
+        """
+        self._now_s = now_s
+        if self._unsaved and now_s >= self._save_s:
+            self._save_s = now_s + _SAVE_S
+            for name in sorted(self._unsaved):
+                self._engine.put_meta(
+                    _generation_meta(name), self._generations[name].to_bytes(8, "big"), sync=True, callback=None
+                )
+            self._unsaved.clear()
+
+    def bind(self, fields: dict[str, Any], callback: Callable[[], None]) -> None:
+        """Store the id and start count (incarnation) from a peer's handshake, and call `callback` once on disk."""
+        other = ProcessIdentity(fields["name"], fields["node_id"], fields["incarnation"], fields["process"])
+        is_ahead = fields["epoch"] > self._view.membership.number
+        if self._durable.get(other.name) == other or other.name not in self._others or is_ahead:
+            callback()
+            return
+
+        def on_durable() -> None:
+            self._durable[other.name] = other
+            callback()
+
+        if _version(fields) != self.last_version(other.name):
+            self._engine.put_meta(f"version/{other.name}", b"%d" % _version(fields), sync=True, callback=None)
+        self._put(other, callback=on_durable)
+
+    def last_version(self, name: str) -> int:
+        """Return the feature version of the latest process of node `name` that this node has bound, or 0."""
+        return int(self._engine.load_meta(f"version/{name}") or b"0")
+
+    def _put(self, binding: ProcessIdentity, callback: Callable[[], None] | None) -> None:
+        self._bindings[binding.name] = binding
+        self._engine.put_meta(f"binding/{binding.name}", msgpack.packb(list(binding)), sync=True, callback=callback)
+
+    def _load(self, name: str) -> ProcessIdentity | None:
+        stored = self._engine.load_meta(f"binding/{name}")
+        return ProcessIdentity(*msgpack.unpackb(stored)) if stored else None
+
+
+def _version(fields: dict[str, Any]) -> int:
+    version = fields.get("version")
+    return version if type(version) is int else 1
+
+
+def _generation_meta(name: str) -> str:
+    return f"told/{name}"

@@ -1,0 +1,72 @@
+"""The promise ceiling: a durable bound below which Paxos promises need no disk sync (R11). Also issues ballots.
+
+A promise at or below the ceiling is not written to disk, because after a restart every key is treated as having
+promised at least the ceiling. The ceiling lies half of `max_offset` ahead of the current time. Once half of that margin
+is used up, the next ballot that this node issues or promises raises it, in a group commit that is written anyway.
+`core.model.version` explains what makes ballots unique.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvclient.wire.values import Ballot
+from kvnode.core.model.hlc import timestamp_from_ms, timestamp_to_ms
+from kvnode.core.model.version import BallotIssuer, ballot_greatest_at, ballot_timestamp
+from kvnode.server.cluster.generation import DirectoryGeneration
+from kvnode.server.runtime import Clock
+from kvnode.server.storage.engine import Engine
+
+_META: Final = "ceiling"
+
+
+class Ceiling:
+    """Issues ballots, and tracks the durable bound up to which this node can promise a ballot without a disk sync."""
+
+    def __init__(
+        self, engine: Engine, clock: Clock, issuer: BallotIssuer, max_offset_ms: int, generation: DirectoryGeneration
+    ) -> None:
+        stored = engine.load_meta(_META)
+        self.durable = int.from_bytes(stored, "big") if stored else 0
+        """The HLC timestamp, stored on disk, up to which ballots can be promised without a disk sync."""
+        self.restart_promise = ballot_greatest_at(self.durable) if stored else Ballot(b"")
+        """The ballot that every key is assumed to have promised at startup, or empty on a new node (R11).
+
+        It is at least as high as any promise that was not written to disk before the restart.
+        """
+        self._engine = engine
+        self._clock = clock
+        self._issuer = issuer
+        self._reserve_ms = max(1, max_offset_ms // 2)
+        self._generation = generation
+        self._renewing = False
+
+    def ballot(self, seen: Ballot, now_ms: int) -> tuple[Ballot, Ballot]:
+        """Return a new ballot above `seen`, and its successor for the following round."""
+        if timestamp_to_ms(self.durable) - now_ms <= self._reserve_ms // 2:
+            self.renew(now_ms)
+        ballot = self._issuer.issue(timestamp_from_ms(now_ms), seen)
+        return ballot, self._issuer.follow(ballot)
+
+    def covers(self, ballot: Ballot) -> bool:
+        """Return whether `ballot` can be promised without a disk sync, because the bound on disk covers it (R11)."""
+        return ballot_timestamp(ballot) <= self.durable
+
+    def renew(self, now_ms: int) -> None:
+        """Raise the stored bound on promised ballots in the current group commit, so that new promises need no sync.
+
+        Does nothing if a raise is already in progress. `now_ms` is the time of a ballot that was just issued or
+        promised. The local clock alone is not used: if it were years ahead, every key would count as promised that far
+        after a restart.
+        """
+        ceiling = timestamp_from_ms(min(now_ms, self._clock.wall_ms()) + self._reserve_ms)
+        if self._renewing or ceiling <= self.durable:
+            return
+        self._renewing = True
+
+        def on_durable() -> None:
+            self._renewing = False
+            self.durable = ceiling
+
+        self._generation.note()
+        self._engine.put_meta(_META, ceiling.to_bytes(8, "big"), sync=True, callback=on_durable)

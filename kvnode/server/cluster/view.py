@@ -1,0 +1,414 @@
+"""The cluster as one node sees it: the list of nodes, and the replicas of each key.
+
+A view uses one epoch at a time; `adopt` switches to the next. The `Placement` of a key lists its replicas and quorums
+in one epoch, and is immutable. An operation keeps the placement that it started with, and its messages carry that
+placement's epoch (R40).
+
+A node is identified by its index in an append-only list, and a set of nodes is a bitmask. The placements of every store
+and partition are computed when an epoch begins, so routing a request costs one hash and two lookups. Stores that are
+not configured share the placements of "default". Store and key names are validated (length and UTF-8) during the
+lookup.
+
+The next ring is chosen by Paxos on a special key (`ring_key`), which is replicated on all nodes and exists only in its
+own epoch (R39). See also `core.membership` and `core.ring`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import fields
+from typing import Any, Final, NamedTuple
+
+from xxhash import xxh3_64_digest, xxh3_64_intdigest
+
+from kvclient.wire.crdt import TYPES
+from kvclient.wire.values import KEY_BYTES_MAX, STORE_BYTES_MAX
+from kvnode.config import DEFAULT_STORE, Config, StoreConfig, store_tables
+from kvnode.core.membership import Epoch
+from kvnode.core.model.unsigned import u64_modulo
+from kvnode.core.placement import spread_over_hosts
+from kvnode.core.quorum import NO_QUORUMS, Quorums, Voters
+from kvnode.core.ring import RingNode, RingRecord, get_ring
+from kvnode.core.store_record import Tables
+from kvnode.server.cluster.write_fence import WriteFence
+from kvnode.server.metrics import StoreTraffic
+
+EPOCH: Final = 1
+"""Number of a cluster's initial epoch."""
+RING_PREFIX: Final = b"\xff\xfe"
+"""Replaces the partition number in the row keys on which the next ring is chosen."""
+_RINGS: Final = b"\0ring/"
+_DIGITS_MAX: Final = 18
+_name_digest: Final = xxh3_64_digest
+"""The client's `name_hash` as eight big-endian bytes. Compiled code would need an object for the 64-bit integer."""
+_STORE_FIELDS: Final = tuple(field.name for field in fields(StoreConfig) if field.name != "name")
+_CLIENT_FALLBACKS: Final = 2
+"""Number of fallback nodes per partition in the clients' routing table.
+
+A client may use any node, but with 160 nodes each node would send a client a full table of 800 KB.
+"""
+_LIMITS: Final = (
+    "value_bytes_max", "timeout_s", "timeout_s_max", "link_requests_max", "scan_page_max", "max_offset_ms",
+)  # fmt: skip
+
+
+class BadName(ValueError):
+    """The store or key name in a request is invalid. The message says which, and why."""
+
+
+class Placement(NamedTuple):
+    """The replicas and quorum sizes of one partition of one store in one epoch."""
+
+    prefix: bytes
+    """The partition number, as the first two bytes of the row key."""
+    preference: tuple[int, ...]
+    """All nodes that serve clients, in preference order: the replicas, then the fallbacks."""
+    owners: tuple[int, ...]
+    """The replicas. During a membership change, the future replicas follow the current ones."""
+    members: int
+    """`owners` as a bitmask."""
+    quorums: Quorums
+    store: StoreConfig
+    others: tuple[int, ...]
+    """`owners` without the local node."""
+    is_local: bool
+    """True if the local node is a replica that serves clients. A future replica is not one until the
+    change completes.
+    """
+    voters: Voters
+    epoch: int
+    traffic: StoreTraffic | None = None
+    """The request counters of the store, if it is declared."""
+    is_crdt: bool = False
+    """Whether the store holds CRDTs."""
+
+
+class View:
+    """The nodes of the cluster, and the placement of every store and partition in the current epoch."""
+
+    def __init__(self, config: Config, local: int, epoch: Epoch | None = None, stores: Tables | None = None) -> None:
+        """Build the view of the node with index `local`.
+
+        Without `epoch`, use the initial epoch from the configuration. `stores` are the store settings to use
+        until an epoch has a record of them (R120); by default those of the configuration.
+        """
+        self.local = local
+        self.local_bit = 1 << local
+        self.names = [node.id for node in config.nodes]
+        """Names of all nodes known since this process started, by index. The index of a removed node is not reused."""
+        self.others: list[int] = []
+        """Indexes of the other live nodes."""
+        self.partitions = config.partitions
+        self.store_tables: Tables = stores or store_tables.to_tables(config.stores)
+        """The store settings in use, except for the quorum sizes."""
+        self.stores: dict[str, StoreConfig] = {}
+        self.traffic: dict[str, StoreTraffic] = {}
+        self.fence = WriteFence()
+        self.newly_strong_only: set[str] = set()
+        """Stores that have just become strong-only, and accept eventual writes until the clients know that (R120)."""
+        self.refuses_undeclared = config.undeclared_stores == "refuse"
+        """Whether the names in client requests must pass `check_declared`."""
+        self.max_offset_ms = config.limits.max_offset_ms
+        self.adopt(epoch or initial_epoch(config))
+
+    def adopt(self, epoch: Epoch) -> None:
+        """Switch to `epoch` and recompute all placements."""
+        self.membership = epoch
+        self.epoch = epoch.number
+        self.partitions = epoch.ring.partitions
+        self.names += [node.id for node in epoch.live_nodes if node.id not in self.names]
+        self.others = [at for node in epoch.live_nodes if (at := self.names.index(node.id)) != self.local]
+        old = _Layout(epoch, epoch.ring, self.names)
+        new = _Layout(epoch, epoch.next, self.names) if epoch.next is not None else old
+        self._placement_digest = old.table.digest(epoch.ring.stores)
+        self._adopt_stores(epoch)
+        self.digest = self.digest_with(self.store_tables)
+        """A hash of the replica placement, quorum sizes and store types. Two nodes in the same epoch compare it to
+        check that they agree on these (R89).
+        """
+        self.preference = old.preference
+        """For each partition, all nodes that serve clients, in preference order."""
+        alike: dict[tuple[int, Quorums, int, Quorums], Voters] = {}
+        self._tables = {}
+        self.traffic = {name: self.traffic.get(name) or StoreTraffic() for name in self.stores}
+        models: dict[tuple[Quorums, Quorums], list[Placement]] = {}
+        for name, store in self.stores.items():
+            numbers, traffic = (old.ring.quorums(name), new.ring.quorums(name)), self.traffic[name]
+            if numbers not in models:
+                models[numbers] = [self._place(store, at, old, new, alike) for at in range(self.partitions)]
+            # Stores with equal quorums share the computation. With many partitions, repeating it would double the pause
+            # that a membership change causes.
+            self._tables[name.encode()] = [
+                each._replace(store=store, traffic=traffic, is_crdt=store.type in TYPES) for each in models[numbers]
+            ]
+        undeclared = self.stores[DEFAULT_STORE].inherited_by(DEFAULT_STORE)
+        self._default = [each._replace(store=undeclared, traffic=None) for each in self._tables[b"default"]]
+        self._recent_store, self._recent_table = b"\0", self._default
+        """The latest store that was looked up, with its zero byte, and its placements. The next is usually the same."""
+        self.ranges = [
+            {store.replicas: self._tables[name.encode()][partition] for name, store in self.stores.items()}
+            for partition in range(self.partitions)
+        ]
+        """For each partition, the placement for each replication factor in use."""
+        self.voters = list(alike.values())
+        """The distinct combinations of replicas and quorum sizes, over all stores and partitions."""
+        self._rings = self._place_rings(epoch)
+
+    def _adopt_stores(self, epoch: Epoch) -> None:
+        """Combine the store settings of `epoch`, or else this node's own, with the ring's quorum sizes."""
+        if epoch.stores.tables:
+            self.store_tables = store_tables.with_defaults(epoch.stores.tables)
+        self.fence.set_decided(epoch.stores.fenced)
+        before, declared = self.stores, store_tables.from_tables(self.store_tables)
+        self.stores = {}
+        for name in (*declared, *epoch.ring.stores):
+            store = declared.get(name) or declared[DEFAULT_STORE].inherited_by(name)
+            self.stores[name] = store.with_quorums(*epoch.ring.quorums(name))
+            if before and store.mix == "strong-only" and before.get(name, before[DEFAULT_STORE]).mix != store.mix:
+                self.newly_strong_only.add(name)
+        self.unsynced = {name.encode() for name, store in self.stores.items() if store.durability == "os"}
+        """Names of the stores whose writes are acknowledged without a disk sync."""
+        self.has_budgets: bool = any(store.bytes_max for store in self.stores.values())
+        """Whether any store has a budget. If not, requests skip that check (R130)."""
+        self.grace_ms_min = 1000 * min(store.gc_grace_s for store in self.stores.values())
+        """The shortest gc_grace of any store. A write younger than this is never rejected as stale (R37)."""
+
+    def use_own_stores(self, tables: Tables) -> None:
+        """Switch to other store settings within an epoch that has no record of them. The view must be active."""
+        self.store_tables = tables
+        self.adopt(self.membership)
+
+    def digest_with(self, tables: Tables) -> int:
+        """Return the `digest` that this view would have with the store types of `tables`."""
+        return self._placement_digest ^ types_digest(tables)
+
+    @property
+    def is_active(self) -> bool:
+        """Whether this node takes part in the current epoch.
+
+        It is false until the node has deleted the stale rows that it must not use in the new ring (R42). Until then,
+        the node rejects other nodes' requests.
+        """
+        return self.epoch == self.membership.number
+
+    def index_of(self, name: str) -> int:
+        """Return the index of the node `name`, assigning a new one if the node is not in the list."""
+        if name not in self.names:
+            self.names.append(name)
+        return self.names.index(name)
+
+    def _place(
+        self,
+        store: StoreConfig,
+        partition: int,
+        old: _Layout,
+        new: _Layout,
+        alike: dict[tuple[int, Quorums, int, Quorums], Voters],
+    ) -> Placement:
+        owners, quorums = old.owners(store.name, partition)
+        members, joining, joining_quorums = _bits(owners), 0, NO_QUORUMS
+        also: tuple[int, ...] = ()
+        if new is not old:
+            also, joining_quorums = new.owners(store.name, partition)
+            joining = _bits(also)
+            if joining == members and joining_quorums == quorums:
+                joining, joining_quorums = 0, NO_QUORUMS
+        sets = (members, quorums, joining, joining_quorums)
+        all_owners = tuple(dict.fromkeys([*owners, *also]))
+        return Placement(
+            partition.to_bytes(2, "big"),
+            self.preference[partition],
+            all_owners,
+            members | joining,
+            quorums,
+            store,
+            tuple(index for index in all_owners if index != self.local),
+            self.local in owners,
+            alike.setdefault(sets, Voters(*sets)),
+            self.epoch,
+        )
+
+    def _place_rings(self, epoch: Epoch) -> Placement:
+        """Return the placement of the key on which Paxos chooses the next ring. Only current members vote (R39)."""
+        owners = tuple(self.names.index(node.id) for node in epoch.ring.nodes if node.node_id not in epoch.dead)
+        half, members = len(owners) // 2 + 1, _bits(owners)
+        quorums = Quorums(len(owners), half, half)
+        others = tuple(index for index in owners if index != self.local)
+        store, voters = self.stores[DEFAULT_STORE], Voters(members, quorums)
+        return Placement(
+            RING_PREFIX, owners, owners, members, quorums, store, others, self.local in owners, voters, self.epoch
+        )
+
+    def placements(self, partition: int) -> list[Placement]:
+        """Return the placements of `partition` in all stores."""
+        return [table[partition] for table in self._tables.values()]
+
+    def of_key(self, key: bytes) -> Placement:
+        """Return the placement of a row key. Raises BadName.
+
+        Each epoch has a key on which Paxos chooses the next ring. Such a key from another epoch gets a placement with
+        that epoch, so that every node rejects requests for it.
+        """
+        if not key.startswith(RING_PREFIX):
+            return self.of(key[2:])
+        number = key[len(RING_PREFIX) + len(_RINGS) :]
+        if not key.startswith(_RINGS, 2) or not number.isdigit() or len(number) > _DIGITS_MAX:
+            raise BadName("invalid ring key")
+        return self._rings if int(number) == self.epoch else self._rings._replace(epoch=int(number), is_local=False)
+
+    def of(self, name: bytes) -> Placement:
+        """Return the placement of the name `store + 0x00 + key`. Raises BadName."""
+        is_recent = name.startswith(self._recent_store)
+        store_bytes = len(self._recent_store) - 1 if is_recent else _store_end(name, 0)
+        if not 0 < store_bytes <= STORE_BYTES_MAX or not 0 < len(name) - store_bytes - 1 <= KEY_BYTES_MAX:
+            raise BadName(_describe_bad_name(*name.partition(b"\0")))
+        if not name.isascii():
+            _check_utf8(name)
+        if not is_recent:
+            self._recent_store = name[: store_bytes + 1]
+            self._recent_table = self._tables.get(name[:store_bytes], self._default)
+        return self._recent_table[u64_modulo(_name_digest(name), self.partitions)]
+
+    def check_declared(self, name: bytes) -> None:
+        """Raise BadName unless the store of a valid name is declared in the store settings or in the ring."""
+        store = name.partition(b"\0")[0]
+        if store not in self._tables:
+            raise BadName(
+                f'store {store.decode()!r} is not declared, and the cluster has undeclared_stores = "refuse"; check'
+                " the name, or add a [stores.NAME] table to the cluster file and run `kvnode apply`"
+            )
+
+    def of_partition(self, store: str, partition: int) -> Placement:
+        """Return the placement of one partition of a store."""
+        return self._tables.get(store.encode(), self._default)[partition]
+
+    def owns(self, key: bytes) -> bool:
+        """Return whether this node is a current or future replica of a row key."""
+        placement = self.of_key(key)
+        return placement.epoch == self.membership.number and bool(placement.members & self.local_bit)
+
+    def is_row_key(self, key: bytes) -> bool:
+        """Return whether `key` is a valid name prefixed with its correct partition number.
+
+        A row with any other key would be misinterpreted, or would crash the code that reads it.
+        """
+        try:
+            return key.startswith(self.of_key(key).prefix)
+        except BadName:
+            return False
+
+    def grace_ms(self, key: bytes) -> int:
+        """Return the tombstone retention time (gc_grace) of the key's store, in milliseconds.
+
+        An eventual write older than this may predate a delete whose tombstone was already purged (R37).
+        """
+        return 1000 * self.of_key(key).store.gc_grace_s
+
+    def settle_after_ms(self, key: bytes) -> int:
+        """Return how long all replicas must hold a key's tombstone before it may be marked ready to purge (R35).
+
+        This is `grace_ms` plus the maximum difference between two clocks.
+        """
+        return self.grace_ms(key) + 2 * self.max_offset_ms
+
+
+class _Layout:
+    """The replicas of each partition in one ring, as node indexes of a view. Nodes declared dead are left out."""
+
+    def __init__(self, epoch: Epoch, ring: RingRecord, names: list[str]) -> None:
+        self.ring = ring
+        self.table = get_ring(ring.nodes, ring.partitions)
+        indexes = [-1 if node.node_id and node.node_id in epoch.dead else names.index(node.id) for node in ring.nodes]
+        self._orders = [tuple(indexes[at] for at in order) for order in self.table.preference]
+        self.preference = [tuple(at for at in order if at >= 0) for order in self._orders]
+
+    def owners(self, store: str, partition: int) -> tuple[tuple[int, ...], Quorums]:
+        """Return the live replicas of a partition in preference order, and the quorum sizes for them."""
+        quorums = self.ring.quorums(store)
+        order = self._orders[partition][: quorums.n]
+        living = tuple(at for at in order if at >= 0)
+        return living, quorums.without(len(order) - len(living))
+
+
+def store_of(key: bytes) -> bytes:
+    """Return the store name in a valid row key."""
+    return key[2 : _store_end(key, 2)]
+
+
+def _store_end(name: bytes, start: int) -> int:
+    """Return the position of the first zero byte from `start`, or -1.
+
+    Compiled, the loop takes a fifth of the instructions of `bytes.find` for a usual store name.
+    """
+    for at in range(start, min(len(name), start + STORE_BYTES_MAX + 1)):
+        if not name[at]:
+            return at
+    return -1
+
+
+def _bits(nodes: Iterable[int]) -> int:
+    return sum(1 << index for index in nodes)
+
+
+def ring_key(epoch: int) -> bytes:
+    """Return the row key on which Paxos chooses the ring that follows `epoch`."""
+    return b"%b%b%d" % (RING_PREFIX, _RINGS, epoch)
+
+
+def initial_epoch(config: Config) -> Epoch:
+    """Return the initial epoch of a new cluster that is started with `config`."""
+    addresses = {node.id: (node.host, node.port) for node in config.nodes}
+    return Epoch(EPOCH, spread_over_hosts(ring_record(config), addresses), None, addresses)
+
+
+def ring_record(config: Config) -> RingRecord:
+    """Return the ring that `config` describes: the nodes, the number of partitions and each store's quorum sizes."""
+    nodes = tuple(RingNode(node.id, node.zone, node.weight) for node in config.nodes)
+    numbers = {name: Quorums(store.replicas, store.q1, store.q2) for name, store in config.stores.items()}
+    default = numbers[DEFAULT_STORE]
+    others = {name: found for name, found in numbers.items() if found != default}
+    return RingRecord(config.partitions, nodes, {DEFAULT_STORE: default, **others})
+
+
+def crdt_types(tables: Tables) -> dict[str, str]:
+    """Return the type of each store that does not hold plain values."""
+    return {store: str(table["type"]) for store, table in tables.items() if table["type"] != StoreConfig.type}
+
+
+def types_digest(tables: Tables) -> int:
+    """Return a digest of the store types for comparing two configurations; 0 if there are no CRDT stores."""
+    typed = sorted(crdt_types(tables).items())
+    return xxh3_64_intdigest(repr(typed).encode()) if typed else 0
+
+
+def table_for_clients(config: Config, view: View) -> dict[str, Any]:
+    """Return the routing table, store settings and limits that a client receives in WELCOME."""
+    listed = max(store.replicas for store in view.stores.values()) + _CLIENT_FALLBACKS
+    nodes = sorted({index for order in view.preference for index in order})
+    numbers = {index: number for number, index in enumerate(nodes)}
+    return {
+        "nodes": [[view.names[index], *view.membership.addresses[view.names[index]]] for index in nodes],
+        "zones": {node.id: node.zone for node in view.membership.ring.nodes},
+        "partitions": view.partitions,
+        "preference": [[numbers[index] for index in order[:listed]] for order in view.preference],
+        "stores": {
+            name: {field: getattr(store, field) for field in _STORE_FIELDS} for name, store in view.stores.items()
+        },
+        "added_stores": view.membership.stores.added,
+        "limits": {name: getattr(config.limits, name) for name in _LIMITS},
+    }
+
+
+def _check_utf8(name: bytes) -> None:
+    try:
+        name.decode()
+    except UnicodeDecodeError as error:
+        raise BadName(f"store name and key must be valid UTF-8: {error}") from None
+
+
+def _describe_bad_name(store: bytes, separator: bytes, key: bytes) -> str:
+    if not separator:
+        return "invalid name: the zero byte between store and key is missing"
+    if not 0 < len(store) <= STORE_BYTES_MAX:
+        return f"store name must be 1 to {STORE_BYTES_MAX} bytes long, got {len(store)}"
+    return f"key must be 1 to {KEY_BYTES_MAX} bytes of UTF-8, got {len(key)}"

@@ -1,0 +1,646 @@
+"""Admission control: validate each client request, then dispatch it or forward it to a replica.
+
+This module enforces the request limits and the store's policy, and selects the strong, eventual, transactional or
+slow-request path (protocol section 2). An overloaded node rejects a request immediately, before anything is sent.
+
+A request for a key that this node does not replicate is forwarded to the first reachable replica, for one hop only. If
+the reply is lost after forwarding, the outcome is unknown (R66).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, Protocol, cast
+
+from msgspec.structs import astuple
+
+from kvclient.wire import codes
+from kvclient.wire import messages as m
+from kvclient.wire.crdt import TAG_COUNTER
+from kvclient.wire.messages import Message
+from kvclient.wire.status import HotKey, NodeStatus
+from kvclient.wire.values import NO_VERSION, STAMP_BYTES, VERSION_BYTES, Version
+from kvnode.config import Limits, StoreConfig
+from kvnode.core.acl import READ, User
+from kvnode.core.model.hlc import is_plausible
+from kvnode.core.model.operation import CHECK_NONE, Edit, Operation, Result, read_operation
+from kvnode.core.model.version import version_timestamp
+from kvnode.server.cluster.peers import ClientLink, Link
+from kvnode.server.cluster.rpc import EXPIRED, NEXT_REPLY, UNSENT, Rpc, RpcTable, Steps
+from kvnode.server.cluster.view import BadName, Placement
+from kvnode.server.cluster.write_fence import StoreFenced
+from kvnode.server.coordinator.authorization import Authorizer
+from kvnode.server.coordinator.budget.gate import Budgets
+from kvnode.server.coordinator.eventual.crdt import CrdtWrites
+from kvnode.server.coordinator.eventual.lww import Eventual, EventualWrite
+from kvnode.server.coordinator.explain import Explanations
+from kvnode.server.coordinator.load_shedding import TEXT, Backlog
+from kvnode.server.coordinator.prefix_watches import PrefixWatches
+from kvnode.server.coordinator.request import LARGE_BYTES, ForwardLink, Request
+from kvnode.server.coordinator.scan import Scans
+from kvnode.server.coordinator.slow_requests import SlowRequestQueue
+from kvnode.server.coordinator.snapshots import Snapshots
+from kvnode.server.coordinator.strong.rounds import Strong
+from kvnode.server.coordinator.txn.two_phase_commit import Transactions
+from kvnode.server.coordinator.validation import BadField, Edits, is_token_counter
+from kvnode.server.metrics import STATUS, Statistics
+from kvnode.server.net.connection import SocketLink
+from kvnode.server.runtime import Runtime
+
+_FORWARD_GRACE_S: Final = 0.25
+_FENCE_POLL_S: Final = 0.05
+_FENCE_WAIT_S: Final = 2.0
+_HOT_KEYS_MAX: Final = 20
+Callback = Callable[[Result], None]
+
+_fields: Final = astuple
+"""Returns a message's fields in their order on the wire, for less than it costs compiled code to read three by name."""
+_GetFields = tuple[int, bytes, int, int, int, int]
+_MutateFields = tuple[int, bytes, bytes, int, int, int, int, int, int, int, str, bytes, int, int]
+_WriteFields = tuple[int, bytes, int, int, bytes, int, Version, bytes]
+
+
+class Maintenance(Protocol):
+    """The administrative operations that clients can request: repair, compaction and membership changes."""
+
+    def repair(self, store: str) -> None:
+        """Start anti-entropy for `store`, or for all stores if it is empty, unless a repair is already running."""
+
+    def repair_progress(self) -> dict[str, Any]:
+        """Return the progress of the requested repair."""
+
+    def compact(self, begin: bool) -> dict[str, Any]:
+        """Return the progress of the node's compaction, after requesting one if `begin` is true."""
+
+    def report_usage(self, request: m.UsageRequest, user: User | None) -> dict[str, Any]:
+        """Return the usage of the stores that `user` may read."""
+
+    def change(self, request: Request, change: m.ChangeMembership) -> None:
+        """Apply a membership change, and reply to `request`."""
+
+
+class SkewedRequest(Exception):
+    """A request's timestamp is far from this node's time, so this node or the client's time source is wrong."""
+
+
+class Admission:
+    """The entry point for client requests: authorizes, limits, validates and dispatches them."""
+
+    def __init__(
+        self,
+        rpcs: RpcTable,
+        strong: Strong,
+        eventual: Eventual,
+        crdts: CrdtWrites,
+        transactions: Transactions,
+        scans: Scans,
+        snapshots: Snapshots,
+        explanations: Explanations,
+        slow_requests: SlowRequestQueue,
+        maintenance: Maintenance,
+        statistics: Statistics,
+        runtime: Runtime,
+        limits: Limits,
+        stats: Callable[[], NodeStatus],
+        authorizer: Authorizer,
+        prefix_watches: PrefixWatches,
+        budgets: Budgets,
+    ) -> None:
+        """Connect the request paths. `stats` returns the fields of a STATUS reply."""
+        self._rpcs = rpcs
+        self._peers = rpcs.peers
+        self._fence = rpcs.peers.view.fence
+        self._strong = strong
+        self._contention = strong.contention
+        self._eventual = eventual
+        self._unsynced = eventual.unsynced
+        self._crdts = crdts
+        self._transactions = transactions
+        self._scans = scans
+        self._snapshots = snapshots
+        self._explanations = explanations
+        self._slow_requests = slow_requests
+        self._maintenance = maintenance
+        self._statistics = statistics
+        self._clock, self._rng = runtime.clock, runtime.rng
+        self._monotonic_s = runtime.clock.monotonic_s
+        self._limits = limits
+        self._batcher = rpcs.batcher
+        self._in_flight_max: int = limits.requests_in_flight_max
+        self._link_requests_max: int = limits.link_requests_max
+        self._timeout_ms_max = int(limits.timeout_s_max * 1000)
+        self._value_bytes_in_flight_max = limits.outbox_bytes_max // 4
+        self._edits = Edits(limits)
+        self._stats = stats
+        self._authorizer = authorizer
+        self._prefix_watches = prefix_watches
+        self._budgets = budgets
+        self._backlog = Backlog(runtime, self._begin, strong)
+        self.is_serving = False
+
+    def handlers(self) -> dict[type[Message], Callable[[Any, Any], None]]:
+        """Return the handlers for client requests, by message type."""
+        return {
+            **dict.fromkeys(m.CLIENT_REQUESTS, self.on_request),
+            m.CancelWatch: self._eventual.watches.on_cancel,  # it affects only the client's own requests
+        }
+
+    # -- admission
+
+    @property
+    def is_refusing(self) -> bool:
+        """True while load shedding rejects every new request of some tenant."""
+        return self._backlog.is_shedding
+
+    def on_request(self, link: SocketLink | ClientLink, message: Any) -> None:
+        """Handle a client request: reject it if the user is not authorized, and otherwise admit it.
+
+        The annotation names the usual class of link, whose attributes compiled code can then read directly.
+        """
+        if link.user is not None and (denial := self._authorizer.refusal(link, link.user, message)):
+            link.send(m.Failed(message.number, codes.DENIED, "not applied", int(_is_only_attempt(message)), denial))
+            self._statistics.on_rejected(_operation_label(message), codes.DENIED)
+        else:
+            self._admit(link, message, is_forwarded=False)
+
+    def on_forward(self, link: Link, forward: m.Forward) -> None:
+        """Handle a request forwarded by another node.
+
+        The reply goes to that node; the request is not forwarded again.
+        """
+        self._admit(ForwardLink(link, forward.number), forward.request, is_forwarded=True)
+
+    def _admit(self, link: SocketLink | Link, message: Any, *, is_forwarded: bool) -> None:
+        statistics, kind, number = self._statistics, type(message), message.number
+        if self._backlog.is_shedding and kind in _PATHS and self._backlog.sheds(link):
+            link.send(m.Failed(number, codes.OVERLOADED, "not applied", 0, TEXT))
+            statistics.on_rejected(_operation_label(message), codes.OVERLOADED)
+            return
+        statistics.in_flight += 1
+        link.requests = requests = link.requests + 1
+        request = Request(link, number, _KINDS[kind], self._monotonic_s(), statistics, is_forwarded)
+        if not self.is_serving:
+            request.fail(codes.NOT_CONNECTED, "this node is starting or shutting down; try another node")
+        elif requests > self._link_requests_max:
+            request.fail(
+                codes.OVERLOADED,
+                f"connection limit of {self._link_requests_max} requests in flight reached; retry later",
+            )
+        elif statistics.value_bytes_in_flight > self._value_bytes_in_flight_max and _has_large_value(message):
+            request.fail(
+                codes.OVERLOADED, f"{statistics.value_bytes_in_flight} bytes of large values are in flight; retry later"
+            )
+        elif statistics.in_flight > self._in_flight_max and not self._backlog.make_room(link):
+            request.fail(
+                codes.OVERLOADED,
+                f"node limit of {self._in_flight_max} requests in flight reached; retry later",
+            )
+        elif request.started_s < self._backlog.until_s or kind not in _PATHS or self._backlog.open(request):
+            self._begin(request, message)
+        else:
+            self._backlog.take(request, message, _max_wait_s(message, self._batcher.now_ms()))
+
+    def _begin(self, request: Request, message: Any) -> None:
+        path = _PATHS.get(type(message))
+        try:
+            if path is None:
+                self._begin_without_key(request, message)
+                return
+            view = self._peers.view
+            name: bytes = message.name
+            placement = view.of(name)
+            if view.refuses_undeclared:
+                view.check_declared(name)
+            request.store_class = placement.store.type if placement.is_crdt else _PLAIN_TYPE
+            if placement.is_local:
+                request.traffic = placement.traffic
+                has_budget = view.has_budgets and placement.store.bytes_max > 0
+                if has_budget and not self._fits_budget(request, placement, message):
+                    return
+                statistics = self._statistics
+                statistics.until_sample -= 1
+                if not statistics.until_sample:
+                    request.sample_weight = statistics.sample(request.kind, name, request.started_s)
+                path(self, request, placement, message)
+            else:
+                self._forward(request, placement, message)
+        except SkewedRequest as skewed:
+            request.fail(codes.CLOCK_SKEW, str(skewed))
+        except StoreFenced as fenced:
+            self._hold(request, message, str(fenced))
+        except (BadName, BadField) as error:
+            request.fail(codes.INVALID_REQUEST, str(error), is_final=_is_only_attempt(message))
+        except Exception as unexpected:
+            self._rpcs.errors.take(unexpected, request)
+
+    def _begin_without_key(self, request: Request, message: Any) -> None:
+        if isinstance(message, m.WatchPrefix):
+            self._prefix_watches.on_request(request, message)
+        elif isinstance(message, m.ReadVersions):
+            self._prefix_watches.on_read_versions(request, message)
+        elif isinstance(message, m.TakeSnapshot | m.KeepSnapshot | m.ReadSnapshot):
+            self._snapshots.on_request(request, message)
+        elif isinstance(message, m.UsageRequest):
+            self._slow_requests.submit(request, partial(self._report_usage, request, message))
+        else:
+            self._queue_slow_request(request, message)
+
+    def _fits_budget(self, request: Request, placement: Placement, message: Any) -> bool:
+        """Return whether a request may run now. If not, it was refused, or will begin again shortly (R130)."""
+        timeout_s = _timeout_s(message, self._batcher.now_ms())
+        return self._budgets.admit(request, placement, message, timeout_s, self._begin)
+
+    def _hold(self, request: Request, message: Any, reason: str) -> None:
+        """Begin a write to a fenced store again shortly, or reject it if it has waited too long (R121)."""
+        if request.open_writes is not None:  # a transaction whose primary is in another store
+            request.open_writes.count -= 1
+            request.open_writes = None
+        waited_s = self._clock.monotonic_s() - request.started_s
+        if waited_s + _FENCE_POLL_S < min(_FENCE_WAIT_S, _timeout_s(message, self._clock.wall_ms()) / 2):
+            # mark: write-waits-for-fence
+            self._rpcs.pause(partial(self._begin, request, message), _FENCE_POLL_S)
+        else:
+            # mark: write-refused-by-fence
+            request.fail(codes.NOT_CONNECTED, reason)
+
+    def _queue_slow_request(
+        self,
+        request: Request,
+        message: m.Status | m.Scan | m.AntiEntropyRequest | m.ChangeMembership | m.CompactionRequest,
+    ) -> None:
+        if isinstance(message, m.Status):
+            self._slow_requests.submit(request, partial(self._status, request))
+        elif isinstance(message, m.Scan):
+            request.sample_weight = 1
+            self._slow_requests.submit(request, partial(self._scans.scan, request, message))
+        elif isinstance(message, m.CompactionRequest):
+            self._slow_requests.submit(request, partial(self._compact, request, message))
+        elif isinstance(message, m.ChangeMembership):
+            self._slow_requests.submit(request, partial(self._maintenance.change, request, message))
+        else:
+            self._slow_requests.submit(request, partial(self._repair, request, message))
+
+    # -- request paths
+
+    def _status(self, request: Request) -> None:
+        user, stats = None if request.is_forwarded else cast(ClientLink, request.link).user, self._stats()
+        if user is not None and not user.is_admin:
+            stats.pop("settings", None)  # it names stores that the user may not see
+            stats["writable"] = [name_prefix.decode().split("\0", 1) for name_prefix in user.writable]
+        request.reply(m.Result(request.number, {**stats, "hot": [] if request.is_forwarded else self._hot_keys(user)}))
+
+    def _hot_keys(self, user: User | None) -> list[HotKey]:
+        """Return the most requested keys, among those that `user` may read (S6)."""
+        hot: list[HotKey] = []
+        for name, per_s in self._statistics.hot.rates(self._clock.monotonic_s()):
+            if len(hot) < _HOT_KEYS_MAX and (user is None or user.is_allowed(READ, name)):
+                store, _, key = name.decode().partition("\0")
+                hot.append({"store": store, "key": key, "per_s": round(per_s, 1)})
+        return hot
+
+    def _report_usage(self, request: Request, message: m.UsageRequest) -> None:
+        user = cast(ClientLink, request.link).user
+        request.reply(m.Result(request.number, self._maintenance.report_usage(message, user)))
+
+    def _compact(self, request: Request, message: m.CompactionRequest) -> None:
+        request.reply(m.Result(request.number, self._maintenance.compact(message.begin != 0)))
+
+    def _repair(self, request: Request, message: m.AntiEntropyRequest) -> None:
+        if message.begin:
+            self._maintenance.repair(message.store)
+        request.reply(m.Result(request.number, self._maintenance.repair_progress()))
+
+    def _get(self, request: Request, placement: Placement, get: m.Get) -> None:
+        _number, name, strong, r, timeout_ms, flags = cast(_GetFields, _fields(get))
+        key = placement.prefix + name
+        request.set_read_flags(flags)
+        self._check_timeout(timeout_ms)
+        if r not in (0, 1) and not 0 < r <= placement.store.replicas:
+            raise BadField(f"invalid r={r}: this store has {placement.store.replicas} replicas")
+        if self._unsynced.lacks(key):
+            self._unsynced.read(request, key, get, partial(self._begin, request, get))
+            return
+        if strong:
+            request.kind = "strong get"
+            min_replies = r if r > placement.voters.read_quorum else 0
+            self._read_strongly(request, key, placement, timeout_ms, request.reply_read_result, min_replies)
+            return
+        self._eventual.read(request, key, placement, r, request.started_s + timeout_ms / 1000)
+
+    def _watch(self, request: Request, placement: Placement, watch: m.Watch) -> None:
+        self._check_timeout(watch.timeout_ms)
+        if len(watch.seen) not in (0, VERSION_BYTES):
+            raise BadField(f"version must be {VERSION_BYTES} bytes long, got {len(watch.seen)}")
+        if self._eventual.watches.count >= self._limits.watchers_max:
+            request.fail(codes.OVERLOADED, f"node limit of {self._limits.watchers_max} watches reached (watchers_max)")
+            return
+        self._eventual.watch(request, placement.prefix + watch.name, placement, watch.seen, watch.timeout_ms / 1000)
+
+    def _read_strongly(
+        self,
+        request: Request,
+        key: bytes,
+        placement: Placement,
+        timeout_ms: int,
+        callback: Callback,
+        min_replies: int = 0,
+    ) -> None:
+        if self._contention.clients:
+            callback = self._contention.advising(request.link, key, callback)
+        operation = read_operation(self._batcher.now_ms(), timeout_ms, callback, min_replies)
+        operation.is_explained = request.is_explained
+        self._strong.submit(key, placement, operation)
+
+    def _get_for_session(self, request: Request, placement: Placement, get: m.SessionGet) -> None:
+        """Serve a session read locally if this replica is as recent as what the session has seen (R49).
+
+        Otherwise, run it as a strong read.
+        """
+        self._check_timeout(get.timeout_ms)
+        request.set_read_flags(get.explain)
+        key = placement.prefix + get.name
+        if self._unsynced.lacks(key):
+            self._unsynced.read(request, key, _as_strong_read(get), partial(self._begin, request, get))
+        elif reason := self._eventual.try_local_read(request, key, get.seen):
+            request.kind = "session get, sent on"
+            why = f"{self._peers.view.names[self._peers.view.local]} could not serve the read locally: {reason}"
+            self._read_strongly(request, key, placement, get.timeout_ms, partial(_reply_after_fallback, request, why))
+
+    def _mutate(self, request: Request, placement: Placement, mutate: m.Mutate) -> None:
+        (
+            _number, name, series, sequence, attempt, first_incomplete, issued_at_ms, deadline_ms, action, check, etag,
+            content, ttl_ms, w,
+        ) = cast(_MutateFields, _fields(mutate))  # fmt: skip
+        _check_operation_id(series, sequence, attempt, first_incomplete)
+        self._check_times(issued_at_ms, deadline_ms)
+        # the other keys of a transaction may be in stores with a budget
+        is_unchecked = self._peers.view.has_budgets and action == m.ATOMIC and not placement.store.bytes_max
+        if is_unchecked and not self._fits_budget(request, placement, mutate):
+            return
+        request.open_writes = self._fence.admit(name)
+        is_plain = action in (m.PUT, m.PUT_KEEP_TTL, m.TOUCH) and check == CHECK_NONE
+        request.kind = "strong put" if is_plain else _ACTIONS.get(action, "first-write")
+        if action == m.ATOMIC:
+            request.weigh(content)
+            self._transactions.begin(request, mutate)
+            return
+        steps = self._edits.parse(placement, name, action, check, etag, content, ttl_ms, issued_at_ms)
+        if w and not 0 < w <= placement.store.replicas:
+            raise BadField(f"invalid w={w}: this store has {placement.store.replicas} replicas")
+        key = placement.prefix + name
+        callback: Callback = request.reply_result
+        if self._contention.clients:
+            callback = self._contention.advising(request.link, key, callback)
+        operation = Operation(steps, series, sequence, attempt, first_incomplete, issued_at_ms, deadline_ms, callback)
+        operation.min_replies = w if w > placement.quorums.q2 else 0
+        request.weigh(content)
+        self._strong.submit(key, placement, operation)
+
+    def _check_times(self, issued_at_ms: int, deadline_ms: int) -> None:
+        timeout_ms = deadline_ms - issued_at_ms
+        if not 0 < timeout_ms <= self._timeout_ms_max or not 0 < issued_at_ms < 1 << 47:
+            longest_s = self._limits.timeout_s_max
+            raise BadField(f"deadline must be 1 ms to {longest_s:g} s after a valid issue time, got {timeout_ms} ms")
+        if issued_at_ms > self._batcher.now_ms() + _FUTURE_MS:
+            raise SkewedRequest("the operation's issue time is over an hour ahead of this node; try another node")
+
+    def _write(self, request: Request, placement: Placement, message: m.Write) -> None:
+        _number, name, w, timeout_ms, content, ttl_ms, token, timestamp = cast(_WriteFields, _fields(message))
+        request.open_writes = self._fence.admit(name)
+        write = self._eventual_write(request, placement, name, timeout_ms, w, token)
+        self._edits.check_content(content, ttl_ms)
+        write.content, write.ttl_ms = content, ttl_ms
+        request.weigh(content)
+        if is_token_counter(name):
+            self._write_token_counter(request, placement, message)
+        elif not placement.is_local:
+            self._eventual.keep(write)
+        elif len(timestamp) in (0, STAMP_BYTES):
+            self._eventual.write(write, timestamp)
+        else:
+            raise BadField(f"timestamp must be {STAMP_BYTES} bytes long, got {len(timestamp)}")
+
+    def _write_token_counter(self, request: Request, placement: Placement, message: m.Write) -> None:
+        """Run an eventual write to a fencing token counter as a strong write that keeps the larger value (R81).
+
+        Taking a maximum is idempotent, so a retry does not need the operation id of the first attempt.
+        """
+        if not placement.is_local:
+            request.fail_no_quorum(self._peers, placement, placement.quorums.q2, is_write=True)
+            return
+        step = Edit(CHECK_NONE, NO_VERSION, message.content, 0, never_lowers=True)
+        series, now_ms = self._rng.getrandbits(64).to_bytes(8, "big"), self._clock.wall_ms()
+        operation = Operation((step,), series, 1, 1, 1, now_ms, now_ms + message.timeout_ms, request.reply_result)
+        self._strong.submit(placement.prefix + message.name, placement, operation)
+
+    def _merge(self, request: Request, placement: Placement, merge: m.Merge) -> None:
+        request.open_writes = self._fence.admit(merge.name)
+        deadline_s, w = self._check_eventual(request, placement, merge.timeout_ms, merge.w)
+        expires_at_ms = self._clock.wall_ms() + merge.ttl_ms if merge.ttl_ms else 0
+        crdt_op = self._edits.parse_crdt_op(
+            placement, merge.action, merge.content, merge.ttl_ms, expires_at_ms, merge.read
+        )
+        if merge.action in (m.PUT, m.DELETE) and crdt_op.tag == TAG_COUNTER:
+            raise BadField("setting or deleting a counter requires strong consistency")
+        request.weigh(merge.content)
+        key = placement.prefix + merge.name
+        if not (self._crdts.is_stuck and self._unsynced.merge_elsewhere(request, key, placement, merge)):
+            self._crdts.merge(request, key, placement, max(1, w), deadline_s, crdt_op)
+
+    def _get_timestamp(self, request: Request, placement: Placement, message: m.GetTimestamp) -> None:
+        write = self._eventual_write(request, placement, message.name, message.timeout_ms, 1, message.token)
+        self._eventual.get_timestamp(write)
+
+    def _eventual_write(
+        self, request: Request, placement: Placement, name: bytes, timeout_ms: int, w: int, token: Version
+    ) -> EventualWrite:
+        deadline_s, w = self._check_eventual(request, placement, timeout_ms, w)
+        if placement.is_crdt:
+            raise BadField(f"store {placement.store.name!r} holds CRDTs and does not accept plain writes")
+        if len(token) not in (0, VERSION_BYTES):
+            raise BadField(f"token must be {VERSION_BYTES} bytes long, got {len(token)}")
+        if token and not is_plausible(version_timestamp(token), self._batcher.now_ms()):
+            raise BadField("invalid token: its timestamp is too far in the future to have been issued by a node")
+        return EventualWrite(request, placement.prefix + name, placement, deadline_s, w, token)
+
+    def _check_eventual(self, request: Request, placement: Placement, timeout_ms: int, w: int) -> tuple[float, int]:
+        """Validate an eventual write, and return its monotonic deadline and `w`, the acknowledgements that it needs.
+
+        Raises BadField.
+        """
+        self._check_timeout(timeout_ms)
+        if placement.store.mix == "strong-only" and placement.store.name not in self._peers.view.newly_strong_only:
+            raise BadField(f'store {placement.store.name!r} accepts only strong writes (mix = "strong-only")')
+        if w not in (0, 1) and not 0 < w <= placement.store.replicas:
+            raise BadField(f"invalid w={w}: this store has {placement.store.replicas} replicas")
+        return request.started_s + timeout_ms / 1000, w
+
+    def _explain(self, request: Request, placement: Placement, explain: m.Explain) -> None:
+        self._slow_requests.submit(request, partial(self._explanations.explain, request, placement, explain.name))
+
+    # -- validation
+
+    def _check_timeout(self, timeout_ms: int) -> None:
+        if not 0 < timeout_ms <= self._timeout_ms_max:
+            raise BadField(f"timeout must be 1 ms to {self._limits.timeout_s_max:g} s, got {timeout_ms} ms")
+
+    # -- forwarding
+
+    def _forward(self, request: Request, placement: Placement, message: Any) -> None:
+        request.kind = _operation_label(message)
+        if request.is_forwarded or isinstance(message, m.Watch):
+            # mark: request-at-former-replica
+            request.fail(
+                codes.NOT_CONNECTED, "this node is not a replica of the key; the ring may have changed, so retry"
+            )
+            return
+        # a session read is served only by a replica's own copy, so forward it as a strong read
+        if isinstance(message, m.SessionGet):
+            message = _as_strong_read(message)
+        peers = self._peers
+        # not joining nodes
+        serving = tuple(index for index in placement.owners if placement.voters.members >> index & 1)
+        owners = peers.health_table.order(serving)
+        if isinstance(message, m.Write) and message.w == 0 and not message.stamp:  # with w="any", a hint is enough
+            owners = tuple(index for index in serving if peers.responsive >> index & 1)
+            if not owners:
+                self._write(request, placement, message)
+                return
+        rpc = self._rpcs.begin(request)
+        rpc.run(self._relay(rpc, request, owners, message))
+
+    def _relay(self, rpc: Rpc, request: Request, owners: tuple[int, ...], message: Any) -> Steps:
+        """Forward a request to the first reachable replica, and relay the reply to the client."""
+        timeout_s = _timeout_s(message, self._clock.wall_ms()) + _FORWARD_GRACE_S
+        has_effect = isinstance(message, m.Mutate | m.Write | m.Merge)
+        for target in owners:
+            request.may_have_effect = has_effect
+            rpc.send((target,), request.started_s + timeout_s, _forward, message)
+            _, reply = yield NEXT_REPLY
+            if isinstance(reply, m.ForwardReply):
+                reply.answer.number = request.number
+                request.reply(reply.answer)
+            elif reply is UNSENT:
+                request.may_have_effect = False
+                continue
+            elif has_effect:
+                # mark: forwarded-write-unanswered
+                request.reply_unknown()
+            else:
+                # mark: forwarded-read-unanswered
+                request.fail(codes.DEADLINE_EXCEEDED if reply is EXPIRED else codes.QUORUM_UNREACHABLE)
+            return
+        placement = self._peers.view.of(message.name)
+        request.fail_no_quorum(self._peers, placement, _replicas_needed(placement, message), is_write=has_effect)
+
+
+def _check_operation_id(series: bytes, sequence: int, attempt: int, first_incomplete: int) -> None:
+    is_id = len(series) == 8 and sequence > 0 and sequence.bit_length() < 64
+    if not is_id or not 0 <= first_incomplete <= sequence or attempt < 1:
+        raise BadField(
+            "malformed operation id: expected an 8-byte series, a positive sequence and attempt,"
+            " and a first incomplete sequence that is not above the sequence"
+        )
+
+
+def _operation_label(message: Any) -> str:
+    """Return the operation label for the statistics of a request that is rejected or forwarded."""
+    return "strong get" if isinstance(message, m.Get) and message.strong else _KINDS[type(message)]
+
+
+def _has_large_value(message: Message) -> bool:
+    return isinstance(message, m.Mutate | m.Write | m.Merge) and len(message.content) > LARGE_BYTES
+
+
+def _replicas_needed(placement: Placement, message: Message) -> int:
+    """Return how many replicas must be reachable for a request to succeed."""
+    quorums = placement.quorums
+    if isinstance(message, m.Mutate):
+        return max(quorums.q1, quorums.q2, message.w)
+    if isinstance(message, m.Get):
+        return max(quorums.read if message.strong else 1, message.r)
+    return max(1, message.w) if isinstance(message, m.Write | m.Merge) else 1
+
+
+def _as_strong_read(get: m.SessionGet) -> m.Get:
+    return m.Get(0, get.name, 1, 0, get.timeout_ms, get.explain)
+
+
+def _reply_after_fallback(request: Request, why: str, result: Result) -> None:
+    if result.explanation is not None:
+        result = result._replace(explanation={**result.explanation, "session": why})
+    request.reply_read_result(result)
+
+
+def _forward(number: int, epoch: int, message: Any) -> m.Forward:
+    """Build a Forward message. It carries no epoch, because the receiver looks up the key's placement itself."""
+    return m.Forward(number, message)
+
+
+def _timeout_s(message: Any, now_ms: int) -> float:
+    if isinstance(message, _MUTATE):
+        remaining_ms = message.deadline_ms - now_ms
+    else:
+        remaining_ms = 5000 if isinstance(message, _EXPLAIN) else message.timeout_ms
+    return min(max(remaining_ms, 0), 3_600_000) / 1000
+
+
+def _max_wait_s(message: Any, now_ms: int) -> float:
+    """Return how many seconds a request may wait in the queue: its timeout, or the time left until its deadline.
+
+    A retry may arrive after its deadline to learn the operation's outcome, so it gets at least `_RETRY_S` (R24).
+    """
+    timeout_s = _timeout_s(message, now_ms)
+    return max(timeout_s, _RETRY_S) if isinstance(message, _MUTATE) and message.attempt > 1 else timeout_s
+
+
+def _is_only_attempt(message: Any) -> bool:
+    """Return whether this must be the operation's first attempt, so that rejecting it proves that it had no effect.
+
+    It does not for a retry, or for an eventual write, which may have been sent before with the same timestamp. Limits
+    can differ between nodes and over time, so the earlier attempt may have been applied (R21).
+    """
+    return message.attempt == 1 if isinstance(message, m.Mutate) else not isinstance(message, m.Write)
+
+
+_MUTATE: Final = m.Mutate
+_EXPLAIN: Final = m.Explain
+_PLAIN_TYPE: Final = StoreConfig.type
+_RETRY_S: Final = 5.0
+_FUTURE_MS: Final = 3_600_000
+"""How far ahead an operation's issue time may be. The client may have taken it from another node, and strong operations
+must keep working when clocks differ (R4).
+"""
+_KINDS: Final[dict[type[Message], str]] = {
+    m.Get: "eventual get",
+    m.SessionGet: "session get",
+    m.Mutate: "strong put",
+    m.Write: "eventual put",
+    m.GetTimestamp: STATUS,
+    m.Merge: "merge",
+    m.Scan: "scan",
+    m.ReadSnapshot: "scan",
+    m.TakeSnapshot: STATUS,
+    m.KeepSnapshot: STATUS,
+    m.Status: STATUS,
+    m.Explain: "explain",
+    m.AntiEntropyRequest: STATUS,
+    m.CompactionRequest: STATUS,
+    m.UsageRequest: STATUS,
+    m.ChangeMembership: STATUS,
+    m.Watch: STATUS,
+    m.WatchPrefix: STATUS,
+    m.ReadVersions: STATUS,
+}
+_ACTIONS: Final = {m.DELETE: "strong delete", m.TRANSACT: "transact", m.ADD: "add", m.ATOMIC: "transact"}
+_PATHS: Final[dict[type[Message], Callable[[Admission, Request, Placement, Any], None]]] = {
+    m.Get: Admission._get,
+    m.SessionGet: Admission._get_for_session,
+    m.Mutate: Admission._mutate,
+    m.Write: Admission._write,
+    m.GetTimestamp: Admission._get_timestamp,
+    m.Merge: Admission._merge,
+    m.Explain: Admission._explain,
+    m.Watch: Admission._watch,
+}

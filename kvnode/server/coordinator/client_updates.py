@@ -1,0 +1,99 @@
+"""Tells clients how to route: the ring and the store settings in WELCOME, and later changes of those and of health."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from kvclient.wire import messages as m
+from kvnode.config import DEFAULT_STORE, Config
+from kvnode.core.acl import User
+from kvnode.server.cluster.peers import Link, Peers
+from kvnode.server.cluster.timings import CLIENTS_FOLLOW_S, RING_UPDATE_JITTER_S
+from kvnode.server.cluster.view import table_for_clients
+from kvnode.server.net.connection import SocketLink
+from kvnode.server.net.listener import Listener
+from kvnode.server.runtime import Runtime
+
+_STORES_UPDATE_S: Final = 0.005
+"""Jitter per client for new store settings, up to `RING_UPDATE_JITTER_S`. A few clients learn of them at once."""
+_PRIVATE: Final = ("incarnation", "process", "found", "age", "ring", "placing")
+"""Identity fields that only nodes may see (R1). Clients get 0 for each, because older clients require them."""
+
+
+class ClientUpdates:
+    """The routing table that clients get, and the clients that lack its latest version."""
+
+    def __init__(
+        self, config: Config, peers: Peers, listener: Listener, runtime: Runtime, welcome: Callable[[], dict[str, Any]]
+    ) -> None:
+        """`welcome` returns the fields of the WELCOME that a node gets."""
+        self._config = config
+        self._peers = peers
+        self._view = view = peers.view
+        self._listener = listener
+        self._runtime = runtime
+        self._welcome = welcome
+        self._stale: set[Link] = set()
+        """Clients that have not been sent the current ring yet."""
+        self._table = table_for_clients(config, view)
+        self._stores = view.store_tables
+        """The store settings in that table."""
+
+    def welcome(self, user: User | None) -> dict[str, Any]:
+        """Return the WELCOME fields for a client. A user sees only the stores for which it has a rule."""
+        welcome = self._welcome() | dict.fromkeys(_PRIVATE, 0) | self._table
+        if user is not None:
+            welcome["stores"] = {
+                name: settings
+                for name, settings in welcome["stores"].items()
+                if name == DEFAULT_STORE or user.has_store_access(name)
+            }
+            welcome["added_stores"] = [name for name in welcome["added_stores"] if name in welcome["stores"]]
+        return welcome
+
+    def on_address(self) -> None:
+        """Rebuild the clients' table after a node has moved to another address."""
+        self._table = table_for_clients(self._config, self._view)
+        self._announce_ring()
+
+    def on_lost(self, link: Link) -> None:
+        """Forget a client whose link has ended."""
+        self._stale.discard(link)
+
+    def update(self) -> None:
+        """Rebuild the clients' table, and announce it if the store settings have changed or the ring is stable."""
+        view = self._view
+        self._table = table_for_clients(self._config, view)
+        self._stale = {
+            link for link in self._listener.clients if link.greeting.get("version", 1) >= m.MIN_VERSION_MEMBERSHIP
+        }
+        if self._stores != view.store_tables:
+            self._stores = view.store_tables
+            self._announce_ring(min(RING_UPDATE_JITTER_S, _STORES_UPDATE_S * len(self._stale)))
+            if lenient := set(view.newly_strong_only):
+                enforce = partial(view.newly_strong_only.difference_update, lenient)
+                self._runtime.timers.call_later(CLIENTS_FOLLOW_S, enforce)
+        elif not view.membership.is_joint:
+            self._announce_ring()
+
+    def _announce_ring(self, jitter_s: float = RING_UPDATE_JITTER_S) -> None:
+        """Send the current ring to each client after a short random delay. Older clients are not notified."""
+        for link in self._listener.clients:
+            if link in self._stale:
+                self._runtime.timers.call_later(jitter_s * self._runtime.rng.random(), partial(self.send_ring, link))
+
+    def send_ring(self, link: Link) -> bool:
+        """Send a client the current ring if it lacks it, and return whether the client is now up to date."""
+        if link in self._stale:
+            assert isinstance(link, SocketLink)
+            if link.send(m.Welcome(self.welcome(link.user))):
+                self._stale.remove(link)
+        return link not in self._stale
+
+    def announce_health(self) -> None:
+        """Tell the clients that this node has become degraded or has recovered (R101)."""
+        for link in self._listener.clients:
+            if link.greeting.get("version", 1) >= m.MIN_VERSION_HEALTH:
+                link.send_short(m.HealthUpdate(self._peers.health.degraded))

@@ -1,0 +1,64 @@
+"""Counts the keys of this node's replicas, for a scan with SCAN_COUNT (R107).
+
+A count needs no order, so it reads one partition after the other. That saves the seek in every partition and the merge
+that each page of a scan costs.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvclient.ops.lock_keys import TOKENS, is_queue_key
+from kvclient.wire import messages as m
+from kvclient.wire.values import body_without_payload
+from kvnode.server.replica.live_rows import LiveRows
+from kvnode.server.replica.register_cache import Registers
+from kvnode.server.replica.row_traits import held_bytes
+
+STEPS: Final = 2048
+"""Work limit for one reply, in the steps of a scan: one for each row, and one for every `_STEP_BYTES` of it."""
+_STEP_BYTES: Final = 16 * 1024
+_SEEK_STEPS: Final = 16
+_UNDECIDED_STEPS: Final = 4
+"""Extra steps for a key that is returned, which keep a reply with the longest keys below half a megabyte."""
+_TOKENS: Final = TOKENS.encode()
+_QUEUE_MARK: Final = b"\x1f"
+
+
+def count_keys(
+    registers: Registers, reading: LiveRows, scan: m.Scan, now_ms: int, has_locks: bool, unrecovered: list[bytes]
+) -> tuple[int, int, str, list[tuple[str, bytes]]]:
+    """Return the fields of `CountedInPart` for one batch of work. The internal keys of locks are not counted.
+
+    Row keys that need recovery are appended to `unrecovered` (R65).
+    """
+    prefix, after = scan.prefix.encode(), scan.after.encode()
+    keys, steps, with_marks = 0, 0, scan.options & m.SCAN_MARKS
+    undecided: list[tuple[str, bytes]] = []
+    for finished, partition in enumerate(scan.partitions):
+        if steps >= STEPS:
+            return keys, finished, "", undecided
+        base = partition.to_bytes(2, "big") + scan.store.encode() + b"\0"
+        start = after + b"\0" if after and after >= prefix and not finished else prefix
+        tokens = base + _TOKENS if has_locks else b""
+        steps += _SEEK_STEPS
+        rows = reading.rows(base + start, base + prefix + b"\xff" * 8)
+        try:
+            for row_key, key_state in rows:
+                if registers.scans.needs_recovery(row_key, key_state):
+                    unrecovered.append(row_key)
+                body = registers.scans.visible(row_key, key_state, now_ms)
+                if row_key == tokens or (_QUEUE_MARK in row_key and is_queue_key(row_key[len(base) :].decode())):
+                    pass
+                elif with_marks and registers.scans.may_hide(row_key, key_state):
+                    header = body and body_without_payload(body)
+                    undecided.append((row_key[len(base) :].decode(), m.UNDECIDED_MARK + header))
+                    steps += _UNDECIDED_STEPS
+                elif body:
+                    keys += 1
+                steps += 1 + held_bytes(key_state) // _STEP_BYTES
+                if steps >= STEPS:
+                    return keys, finished, row_key[len(base) :].decode(), undecided
+        finally:
+            rows.close()
+    return keys, len(scan.partitions), "", undecided

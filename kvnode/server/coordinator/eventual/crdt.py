@@ -1,0 +1,166 @@
+"""Eventual operations on CRDTs. Any replica can apply one, even when isolated, and no operation is lost (R88).
+
+The coordinator applies the operation to its own replica, and then sends the resulting state to the others.
+`core.model.crdt` implements the operations; strong CRDT operations go through `strong.rounds`.
+
+Neither the client nor the node retries an operation, because it would be applied twice. A caller that needs a definite
+outcome uses a strong operation.
+"""
+
+from __future__ import annotations
+
+from kvclient.wire import codes
+from kvclient.wire import messages as m
+from kvclient.wire.crdt import TAG_SIBLINGS, decode
+from kvclient.wire.values import body_content, body_expires_ms, body_is_absent, body_version
+from kvnode.core.model.crdt import CrdtOp, LimitExceeded, Origin, apply_op, make_overlay_entry
+from kvnode.core.model.dedup import has_write_intent
+from kvnode.core.model.hlc import HybridClock
+from kvnode.core.model.record import entry_body, entry_version
+from kvnode.core.model.version import version_timestamp
+from kvnode.core.paxos.register import visible_body
+from kvnode.server.cluster.rpc import NEXT_REPLY, Rpc, RpcTable, Steps
+from kvnode.server.cluster.view import Placement
+from kvnode.server.coordinator.eventual.replication import Batch, PendingWrite, Replication
+from kvnode.server.coordinator.request import Request, error_text
+from kvnode.server.coordinator.strong.recovery import Recovery
+from kvnode.server.coordinator.strong.rounds import Strong
+from kvnode.server.replica.disk_space import DiskSpace
+from kvnode.server.replica.register_cache import Registers
+from kvnode.server.runtime import Runtime
+
+
+class _CrdtWrite(PendingWrite):
+    """The state of a CRDT after an operation. Its client gets the new value, and cannot retry."""
+
+    __slots__ = ()
+
+    def reply_applied(self) -> None:
+        self.request.reply(m.ItemReply(self.request.number, entry_body(self.entry), {}))
+
+    def reply_unknown(self) -> None:
+        self.request.reply_unknown(codes.NOT_RETRYABLE)
+
+
+class CrdtWrites:
+    """Coordinates eventual operations on CRDTs (counters, sets and siblings)."""
+
+    def __init__(
+        self,
+        rpcs: RpcTable,
+        registers: Registers,
+        disk: DiskSpace,
+        hlc: HybridClock,
+        since: int,
+        strong: Strong,
+        recovery: Recovery,
+        replication: Replication,
+        runtime: Runtime,
+    ) -> None:
+        """Connect the collaborators.
+
+
+        `since` is this node's first writer id after its last unclean shutdown. No later write was lost (R85).
+        """
+        self._rpcs = rpcs
+        self._peers = rpcs.peers
+        self._registers = registers
+        self._disk = disk
+        self._hlc = hlc
+        self._since = since
+        self._strong = strong
+        self._recovery = recovery
+        self._replication = replication
+        self._clock = runtime.clock
+        self.bytes_max = 0
+        """Size of the largest CRDT state produced here, including its causal metadata."""
+        self.siblings_max = 0
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether the local replica rejects operations because its sync has been overdue for too long."""
+        return self._peers.health.sync_overdue and self._disk.is_write_stalled
+
+    def merge(
+        self, request: Request, key: bytes, placement: Placement, w: int, deadline_s: float, crdt_op: CrdtOp
+    ) -> None:
+        """Apply `crdt_op` locally, and reply with the new item once `w` replicas have it (R29)."""
+        rpc = self._rpcs.begin(request)
+        rpc.run(self._merge(rpc, request, key, placement, w, deadline_s, crdt_op))
+
+    def _merge(
+        self,
+        rpc: Rpc,
+        request: Request,
+        key: bytes,
+        placement: Placement,
+        w: int,
+        deadline_s: float,
+        crdt_op: CrdtOp,
+    ) -> Steps:
+        if not placement.voters.includes_at_least(self._peers.up, w):
+            request.fail_no_quorum(self._peers, placement, w, is_write=True)
+            return
+        # Without these waits, a removal could miss elements that this node served before a restart (R65), or that a
+        # committed transaction added.
+        if self._registers.get(key).needs_recovery:
+            # mark: merge-waits-for-recovery
+            yield from self._recovery.until_learned(rpc, key, deadline_s)
+        if has_write_intent(self._registers.get(key).latest):
+            yield from self._strong.until_free(rpc, key, deadline_s)
+        # only a Paxos round can expire the value on all replicas; operations that it missed then count towards a new
+        # value
+        if self._has_expired(key):
+            # mark: merge-finds-expired-value
+            left_s = deadline_s - self._clock.monotonic_s()
+            result = yield from self._strong.read(rpc, key, placement, max(0, int(left_s * 1000)))
+            # the expired value may not be durable yet, so the round may have missed it
+            if result.code or self._has_expired(key):
+                # mark: merge-cannot-expire-value
+                request.fail(result.code or codes.OVERLOADED, error_text(result, is_write=True) if result.code else "")
+                return
+
+        if placement.epoch != self._peers.view.epoch:
+            placement = rpc.place(key)
+            if not placement.is_local:
+                # mark: merge-at-former-replica
+                request.fail_no_quorum(self._peers, placement, w, is_write=True)
+                return
+        # No other operation may run between this read and the write below, or both would get the same operation number.
+        # For the same reason, start from the latest state, even if it is not durable yet.
+        register = self._registers.get(key)
+        before = visible_body(register.latest)
+        timestamp = self._hlc.issue(self._clock.wall_ms(), version_timestamp(body_version(before)))
+        try:
+            body = apply_op(before, crdt_op, Origin(self._hlc.writer, self._since, timestamp))
+        except LimitExceeded:
+            request.reply(m.Conflict(request.number, visible_body(register.durable)))
+            return
+        # with an overlay, the current value may not be durable, or only on this node
+        if body == before and not register.latest.overlay:
+            request.reply(m.ItemReply(request.number, visible_body(register.durable), {}))
+            return
+        self._measure(body_content(body), crdt_op)
+        write = _CrdtWrite(request, key, placement, deadline_s, w)
+        write.entry = make_overlay_entry(body)
+        batch = Batch(write, self._peers.view.local_bit, may_be_kept=True)
+        self._replication.store_locally(rpc, batch)
+        # rejected locally; other replicas must not get an operation that this node lacks
+        if entry_version(register.latest.overlay) != body_version(body):
+            # mark: merge-refused-locally
+            _, refusal = yield NEXT_REPLY
+            is_elsewhere = rpc.has_moved(refusal)  # this node is not active in the current ring yet
+            code = refusal.code if isinstance(refusal, m.Refused) else codes.OVERLOADED
+            request.fail(codes.QUORUM_UNREACHABLE if is_elsewhere else code)
+            return
+        request.may_have_effect = True
+        yield from self._replication.complete(rpc, batch)  # joining the same state twice changes nothing
+
+    def _measure(self, content: bytes, crdt_op: CrdtOp) -> None:
+        self.bytes_max = max(self.bytes_max, len(content))
+        if crdt_op.tag == TAG_SIBLINGS:
+            self.siblings_max = max(self.siblings_max, len(decode(content).dots))
+
+    def _has_expired(self, key: bytes) -> bool:
+        body = visible_body(self._registers.get(key).latest)
+        return not body_is_absent(body) and 0 < body_expires_ms(body) <= self._clock.wall_ms()

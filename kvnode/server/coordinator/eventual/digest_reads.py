@@ -1,0 +1,82 @@
+"""The first try of an eventual read with R > 1: compare digests, as Cassandra does, instead of fetching values (R31).
+
+If R - 1 other replicas have the digest of the local one, they have the same visible version, so the local value is the
+result and nothing needs repair. The requests of a frame's reads share one message and one reply for each node (R97).
+After any other digest, or once too few replicas remain, the caller reads the full states instead. A waiting
+read holds no value in memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from kvclient.wire import messages as m
+from kvnode.server.cluster.batching import KeyRpc
+from kvnode.server.cluster.no_reply import NoReply
+from kvnode.server.cluster.view import Placement
+from kvnode.server.coordinator.request import Request
+
+
+class DigestRead(KeyRpc):
+    """Waits for the digests of one key, and then calls `on_done`."""
+
+    __slots__ = ("_on_done", "agreeing", "deadline_s", "digest", "key", "placement", "r", "request")
+
+    def __init__(
+        self,
+        request: Request,
+        key: bytes,
+        placement: Placement,
+        r: int,
+        deadline_s: float,
+        digest: bytes,
+        local: int,
+        on_done: Callable[[DigestRead, bool], None],
+    ) -> None:
+        """`digest` is that of the local replica, whose index is `local`.
+
+        `on_done` receives this read, and whether R replicas agree. The caller enforces `deadline_s`.
+        """
+        KeyRpc.__init__(self, placement.epoch)
+        self.request = request
+        self.key = key
+        self.placement = placement
+        self.r = r
+        self.deadline_s = deadline_s
+        self.agreeing = 1 << local
+        """Bitmask of the replicas that have the local digest."""
+        self.digest = digest
+        self._on_done = on_done
+
+    def on_ack(self, index: int, ack: bytes) -> None:
+        """Compare the digest `ack` of node `index` with the local one."""
+        if ack != self.digest:
+            # mark: eventual-digests-differ
+            self._finish(False)
+            return
+        self.agreeing |= 1 << index
+        self._count()
+
+    def on_reply(self, index: int, reply: m.Message | NoReply) -> None:
+        """Handle a digest that came alone, a rejection or a missing reply."""
+        if isinstance(reply, m.Digest):
+            self.on_ack(index, reply.digest)
+        else:
+            self._count()
+
+    def _count(self) -> None:
+        voters = self.placement.voters
+        if voters.includes_at_least(self.agreeing, self.r):
+            self._finish(True)
+        elif not voters.includes_at_least(self.agreeing | self.pending, self.r):
+            # mark: eventual-digests-too-few
+            self._finish(False)
+
+    def _finish(self, is_agreed: bool) -> None:
+        self.end()
+        self._on_done(self, is_agreed)
+
+    def on_internal_error(self) -> None:
+        """Fail the request."""
+        self.end()
+        self.request.on_internal_error()

@@ -1,0 +1,519 @@
+"""Eventual reads and writes: Dynamo-style R and W quorums with last-write-wins and read repair (R27, R29, R31).
+
+An eventual write is stored in the key's overlay, next to the Paxos register (see `core.paxos.register`). Its version
+consists of a base, which is the latest strong write that it has seen, and an HLC timestamp, so it never overrides a
+strong write that it has not seen (R7).
+
+A write gets its timestamp once, at a replica (R25); sent twice with two timestamps, it would be two writes (C2). The
+base must be a *chosen* change. An undecided proposal for the key is given a moment to commit first, and a timestamp or
+token supplied by a client is used only once its base is known to be chosen (R7).
+
+`replication` sends a write once it has its version.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial, reduce
+from typing import Final
+
+from kvclient.wire import codes
+from kvclient.wire import messages as m
+from kvclient.wire.values import (
+    NO_BALLOT,
+    NO_BASE_BALLOT,
+    NO_VERSION,
+    Version,
+    body_header,
+    body_is_absent,
+    body_pack,
+    body_version,
+    stamp_pack,
+    stamp_unpack,
+)
+from kvnode.config import Limits
+from kvnode.core.eventual_write import is_past, is_unconfirmed, new_version
+from kvnode.core.model.crdt import is_crdt, join, make_overlay_entry
+from kvnode.core.model.dedup import has_write_intent
+from kvnode.core.model.hlc import HybridClock, is_plausible, timestamp_to_ms
+from kvnode.core.model.record import NO_RECORD, entry_make, expiry_ms
+from kvnode.core.model.version import (
+    version_base_ballot,
+    version_eventual,
+    version_timestamp,
+)
+from kvnode.core.paxos.proposer import ReplicaState
+from kvnode.core.paxos.quorum_read import local_read_obstacle
+from kvnode.core.paxos.register import exposed_body
+from kvnode.server.cluster.rpc import EXPIRED, MOVED_S, NEXT_REPLY, Inbox, Rpc, RpcTable, Steps, sleep
+from kvnode.server.cluster.timings import RECOVERY_S, undecided_wait_s
+from kvnode.server.cluster.validation import parse_promise, to_key_state
+from kvnode.server.cluster.view import Placement
+from kvnode.server.coordinator.eventual.digest_reads import DigestRead
+from kvnode.server.coordinator.eventual.replication import PendingWrite, Replication
+from kvnode.server.coordinator.eventual.unsynced import UnsyncedWrites
+from kvnode.server.coordinator.eventual.watches import Watches
+from kvnode.server.coordinator.hints.handoff import Hints
+from kvnode.server.coordinator.request import Request, error_text
+from kvnode.server.coordinator.strong.commits import Commits
+from kvnode.server.coordinator.strong.reads import DIGESTS
+from kvnode.server.coordinator.strong.recovery import Recovery
+from kvnode.server.coordinator.strong.rounds import Strong
+from kvnode.server.metrics import Statistics
+from kvnode.server.replica.register_cache import Registers
+from kvnode.server.replica.row_traits import held_bytes
+from kvnode.server.runtime import Runtime
+
+_ITEM_REPLY: Final = m.ItemReply
+_TIMESTAMP_REPLY: Final = m.TimestampReply
+_UNDECIDED_STEP_S: Final = 0.005
+_STATES_BYTES_MAX: Final = 64 << 20
+"""Limit on the total size of the replies that quorum reads hold in memory while they wait for more replies."""
+
+
+class EventualWrite(PendingWrite):
+    """A last-write-wins put or delete."""
+
+    __slots__ = ("content", "token", "ttl_ms")
+
+    def __init__(
+        self, request: Request, key: bytes, placement: Placement, deadline_s: float, w: int, token: Version
+    ) -> None:
+        PendingWrite.__init__(self, request, key, placement, deadline_s, w)
+        self.token = token
+        self.content = b""
+        self.ttl_ms = 0
+
+    def assign(self, version: Version, is_absent: bool) -> None:
+        """Give the write its version, and build its entry. `is_absent` is whether it builds on an absent key."""
+        created_ms = timestamp_to_ms(version_timestamp(version))
+        expires_ms = created_ms + self.ttl_ms if self.ttl_ms and self.content else 0
+        self.entry = entry_make(body_pack(version, expires_ms, created_ms, self.content), absent=is_absent)
+
+
+class Eventual:
+    """Coordinates eventual (last-write-wins) reads and writes."""
+
+    def __init__(
+        self,
+        rpcs: RpcTable,
+        registers: Registers,
+        replication: Replication,
+        unsynced: UnsyncedWrites,
+        hlc: HybridClock,
+        commits: Commits,
+        strong: Strong,
+        recovery: Recovery,
+        hints: Hints,
+        statistics: Statistics,
+        runtime: Runtime,
+        limits: Limits,
+    ) -> None:
+        self._undecided_wait_s = undecided_wait_s(limits)
+        self._rpcs = rpcs
+        self._peers = rpcs.peers
+        self._batcher = rpcs.batcher
+        self._local_only = (self._peers.view.local,)
+        self._registers = registers
+        self._replication = replication
+        self.unsynced = unsynced
+        self._hlc = hlc
+        self._commits = commits
+        self._strong = strong
+        self._recovery = recovery
+        self._hints = hints
+        self._statistics = statistics
+        self._clock = runtime.clock
+        self.watches = Watches(registers, runtime.timers)
+        self._states_bytes = 0
+        self._digest_reads: dict[DigestRead, None] = {}
+
+    # -- writes
+
+    def write(self, write: EventualWrite, timestamp: bytes) -> None:
+        """Send a write to all replicas, and reply once W of them have it on disk (R29).
+
+        `timestamp` is the version that `get_timestamp` assigned to the write earlier, or empty to assign one now.
+        """
+        if not self._can_reach(write):
+            return
+        if timestamp:
+            version, is_absent = stamp_unpack(timestamp)
+            if not self._is_in_range(write, version):
+                return
+            write.assign(version, is_absent)
+            if is_unconfirmed(version, self._registers.get(write.key).latest):
+                # mark: timestamp-unconfirmed
+                rpc = self._rpcs.begin(write.request)
+                rpc.run(self._write_when_confirmed(rpc, write, version))
+            else:
+                self._replication.submit(write)
+        elif self._is_clear(write.key, write.token):
+            self._stamp_and_submit(write)
+        else:
+            rpc = self._rpcs.begin(write.request)
+            rpc.run(self._when_clear(rpc, write, self._stamp_and_submit))
+
+    def get_timestamp(self, write: EventualWrite) -> None:
+        """Reply with the version that the write would get, without writing anything (R25)."""
+        if not self._can_reach(write):
+            return
+        if self._is_clear(write.key, write.token):
+            self._reply_timestamp(write)
+        else:
+            rpc = self._rpcs.begin(write.request)
+            rpc.run(self._when_clear(rpc, write, self._reply_timestamp))
+
+    def timestamp_if_clear(self, write: EventualWrite) -> bytes:
+        """Return what `get_timestamp` would reply with, or empty bytes if it would have to wait (R107)."""
+        if not self._is_clear(write.key, write.token):
+            return b""
+        key_state = self._registers.get(write.key).latest
+        version, is_absent = new_version(key_state, write.token, self._hlc, self._batcher.now_ms())
+        return stamp_pack(version, is_absent)
+
+    def _stamp_and_submit(self, write: EventualWrite) -> None:
+        key_state = self._registers.get(write.key).latest
+        version, is_absent = new_version(key_state, write.token, self._hlc, self._batcher.now_ms())
+        write.assign(version, is_absent)
+        self._replication.submit(write)
+
+    def _reply_timestamp(self, write: EventualWrite) -> None:
+        key_state = self._registers.get(write.key).latest
+        version, is_absent = new_version(key_state, write.token, self._hlc, self._batcher.now_ms())
+        write.request.reply(_TIMESTAMP_REPLY(write.request.number, stamp_pack(version, is_absent)))
+
+    # -- timestamps
+
+    def _is_clear(self, key: bytes, token: Version) -> bool:
+        """Return whether a write can be assigned its version now.
+
+        The version builds on the key's latest strong write. This replica must know that write to be chosen, and no
+        transaction may be about to replace it (R7, R56).
+        """
+        register = self._registers.get(key)
+        latest = register.latest
+        return not (
+            latest.accepted_ballot
+            or register.needs_recovery
+            or is_unconfirmed(token, latest)
+            or has_write_intent(latest)
+        )
+
+    def _when_clear(self, rpc: Rpc, write: EventualWrite, proceed: Callable[[EventualWrite], None]) -> Steps:
+        """Wait for any undecided proposal or write intent on the key, then call `proceed` unless the request failed."""
+        key, request = write.key, write.request
+        yield from self._until_decided(rpc, write)
+        if request.is_open and has_write_intent(self._registers.get(key).latest):
+            yield from self._strong.until_free(rpc, key, write.deadline_s)
+        if request.is_open and is_unconfirmed(write.token, self._registers.get(key).latest):
+            # mark: token-unconfirmed
+            yield from self._read_strongly(rpc, write)
+            if not self._may_be_base(key, write.token):
+                # mark: token-dropped
+                write.token = NO_VERSION  # it is from another cluster, or from before a restore
+        if request.is_open and self._can_reach(write):
+            proceed(write)
+
+    def _may_be_base(self, key: bytes, version: Version) -> bool:
+        """Return whether a write may build on the base of a client's `version`, after a strong read of the key (R7)."""
+        register = self._registers.get(key)
+        return not is_unconfirmed(version, register.latest) or is_past(version, register)
+
+    def _can_reach(self, write: EventualWrite) -> bool:
+        """Return whether W replicas in the current ring are connected.
+
+        If not, fail the request as not applied (R67).
+        """
+        placement = write.placement
+        if placement.epoch != self._peers.view.epoch:
+            # mark: write-follows-new-ring
+            placement = write.placement = self._peers.view.of_key(write.key)
+        if placement.is_local and placement.voters.includes_at_least(self._peers.up, write.w):
+            return True
+        write.request.fail_no_quorum(self._peers, placement, write.w, is_write=True)
+        return False
+
+    def _until_decided(self, rpc: Rpc, write: EventualWrite) -> Steps:
+        """Wait until the key's accepted proposal is decided (R7, R65).
+
+        The commit notification usually arrives within moments. If it does not, or if the proposal predates a restart,
+        query the other replicas.
+        """
+        register, now_s = self._registers.get(write.key), self._clock.monotonic_s()
+        awaited = max(register.latest.accepted_ballot, register.needs_recovery)
+        grace_until_s = now_s + self._undecided_wait_s
+        while register.latest.committed_ballot < awaited:
+            if register.needs_recovery or now_s >= grace_until_s:
+                # mark: write-queries-undecided-proposal
+                yield from self._recovery.until_learned(rpc, write.key, write.deadline_s)
+                return
+            # mark: write-waits-for-commit
+            yield from sleep(_UNDECIDED_STEP_S)
+            register, now_s = self._registers.get(write.key), self._clock.monotonic_s()
+            if now_s > write.deadline_s:
+                # mark: write-expires-before-commit
+                write.request.fail(codes.DEADLINE_EXCEEDED)
+            if not (write.request.is_open and self._can_reach(write)):
+                return
+
+    def _read_strongly(self, rpc: Rpc, write: EventualWrite) -> Steps:
+        """Read the key strongly, which also commits the chosen record locally. If that fails, fail the request."""
+        remaining_ms = max(0, int((write.deadline_s - self._clock.monotonic_s()) * 1000))
+        result = yield from self._strong.read(rpc, write.key, write.placement, remaining_ms)
+        if result.code:
+            # mark: confirming-read-fails
+            write.request.fail(result.code, error_text(result, is_write=True))
+
+    def _is_in_range(self, write: EventualWrite, version: Version) -> bool:
+        """Return whether a node could have issued the client-supplied `version` recently; if not, fail the request."""
+        request, timestamp, now_ms = write.request, version_timestamp(version), self._batcher.now_ms()
+        if now_ms - timestamp_to_ms(timestamp) > 1000 * write.placement.store.gc_grace_s:
+            request.fail(codes.INVALID_REQUEST, "timestamp is older than gc_grace; the key may have been purged since")
+        elif not is_plausible(timestamp, now_ms):
+            request.fail(
+                codes.INVALID_REQUEST, "invalid timestamp: too far in the future to have been issued by a node"
+            )
+        return request.is_open
+
+    def _write_when_confirmed(self, rpc: Rpc, write: EventualWrite, version: Version) -> Steps:
+        """Submit a write once a strong read has confirmed the base of its client-supplied `version`.
+
+        A client may resend a write with the same version any number of times (R25). A version that no coordinator
+        issued is rejected, because the ballot in it could outrank every future ballot (R7).
+        """
+        yield from self._read_strongly(rpc, write)
+        if not (write.request.is_open and self._can_reach(write)):
+            return
+        if self._may_be_base(write.key, version):
+            # mark: timestamp-confirmed
+            self._replication.submit(write)
+        else:
+            # mark: timestamp-rejected
+            write.request.fail(
+                codes.INVALID_REQUEST, "invalid timestamp: it refers to a strong write that no replica has"
+            )
+
+    # -- writes at a node that is not a replica
+
+    def keep(self, write: EventualWrite) -> None:
+        """Store a w="any" write as durable hints, because none of the key's replicas is reachable (R28, R29)."""
+        rpc = self._rpcs.begin(write.request)
+        rpc.run(self._keep(rpc, write))
+
+    def _keep(self, rpc: Rpc, write: EventualWrite) -> Steps:
+        """Store the write as hints, versioned as if the key were absent, and reply once they are durable.
+
+        This node knows of no strong write to the key, so any replica that has one keeps it and the hinted write is
+        superseded. The request is rejected if the client's version token refers to a strong write, because only a read
+        could confirm that write.
+        """
+        request, placement = write.request, write.placement
+        if version_base_ballot(write.token) > NO_BASE_BALLOT:
+            request.fail_no_quorum(self._peers, placement, 1, is_write=True)
+            return
+        timestamp = self._hlc.issue(self._clock.wall_ms(), version_timestamp(write.token))
+        version = version_eventual(NO_BASE_BALLOT, timestamp, self._hlc.writer)
+        write.assign(version, True)
+        entry, is_synced = write.entry, placement.store.durability == "fsync"
+        rpc.renew(write.deadline_s)
+        request.may_have_effect = True
+        stored: Inbox[bool] = Inbox(rpc)
+        if not self._hints.keep(write.key, placement.others, entry, sync=is_synced, callback=partial(stored.put, True)):
+            request.fail_no_quorum(self._peers, placement, 1, is_write=True)
+        elif (yield from stored.get_before_deadline()):
+            request.reply(m.Applied(request.number, version, 0))
+        else:
+            request.reply_unknown()
+
+    # -- reads
+
+    def try_local_read(self, request: Request, key: bytes, seen: Version) -> str:
+        """Serve a session read locally and return "", or return the reason why it needs a strong read (R49)."""
+        key_state = self._registers.get(key).durable
+        if self._registers.behind or self._registers.awaited:
+            return "it is still receiving the writes that it missed while it was down"
+        if not (reason := local_read_obstacle(key_state, seen, self._clock.wall_ms())):
+            self._reply(request, key_state.committed.body, self._local_only, ())
+        return reason
+
+    def read(self, request: Request, key: bytes, placement: Placement, r: int, deadline_s: float) -> None:
+        """Reply with the newest visible version among `r` replicas, and read-repair those that are behind (R31)."""
+        if r <= 1:
+            register = self._registers.get(key)
+            if register.needs_recovery or has_write_intent(register.latest):
+                rpc = self._rpcs.begin(request)
+                rpc.run(self._read_when_recovered(rpc, request, key, deadline_s))
+            else:
+                self._reply_from_local(request, key)
+        elif not placement.voters.includes_at_least(self._peers.up, r):
+            request.fail_no_quorum(self._peers, placement, r, is_write=False)
+        else:
+            self._compare_digests(request, key, placement, r, deadline_s)
+
+    def _compare_digests(self, request: Request, key: bytes, placement: Placement, r: int, deadline_s: float) -> None:
+        """Ask the other replicas for digests, unless the local state could not be the result even if they agreed."""
+        register, view = self._registers.get(key), self._peers.view
+        key_state = register.durable
+        is_unsettled = bool(register.needs_recovery or key_state.accepted_ballot) or has_write_intent(key_state)
+        if is_unsettled or placement.epoch != view.epoch or not placement.others:
+            self._read_states(request, key, placement, r, deadline_s)
+            return
+        digest = self._registers.digest(register)
+        read = DigestRead(request, key, placement, r, deadline_s, digest, view.local, self._on_digests)
+        self._digest_reads[read] = None
+        self._batcher.send(read, placement.others, DIGESTS, (key,), len(key))
+
+    def _on_digests(self, read: DigestRead, is_agreed: bool) -> None:
+        del self._digest_reads[read]
+        register = self._registers.get(read.key)
+        if is_agreed and self._registers.digest(register) == read.digest:
+            responders = tuple([index for index in read.placement.owners if read.agreeing >> index & 1])
+            self._reply(read.request, exposed_body(register.durable), responders, ())
+        else:
+            self._read_states(read.request, read.key, read.placement, read.r, read.deadline_s)
+
+    def tick(self, now_s: float) -> None:
+        """Fail the reads that are still waiting for digests at their deadline."""
+        for read in [late for late in self._digest_reads if late.deadline_s < now_s]:
+            del self._digest_reads[read]
+            read.end()
+            read.request.fail(codes.DEADLINE_EXCEEDED)
+
+    def _read_states(self, request: Request, key: bytes, placement: Placement, r: int, deadline_s: float) -> None:
+        rpc = self._rpcs.begin(request)
+        rpc.epoch = placement.epoch
+        rpc.run(self._read(rpc, request, key, placement, r, deadline_s))
+
+    def watch(self, request: Request, key: bytes, placement: Placement, seen: Version, wait_s: float) -> None:
+        """Reply like a local `read` once the key has a version newer than `seen`, or after `wait_s` seconds (R80).
+
+        A waiting watch does not count as a request in flight: it uses no resources, and a shutdown does not wait for
+        it.
+        """
+        statistics, errors = self._statistics, self._rpcs.errors
+
+        def reply() -> None:
+            statistics.in_flight += 1
+            deadline_s = self._clock.monotonic_s() + RECOVERY_S
+            errors.run(request, partial(self.read, request, key, placement, 1, deadline_s))
+
+        statistics.in_flight -= 1
+        if statistics.on_idle is not None and not statistics.in_flight:
+            statistics.on_idle()
+        self.watches.add(request, key, seen, wait_s, reply)
+
+    def _read_when_recovered(self, rpc: Rpc, request: Request, key: bytes, deadline_s: float) -> Steps:
+        if self._registers.get(key).needs_recovery:
+            # mark: local-read-waits-for-recovery
+            yield from self._recovery.until_learned(rpc, key, deadline_s)
+        if has_write_intent(self._registers.get(key).latest):
+            yield from self._strong.until_free(rpc, key, deadline_s)
+        if self._peers.view.of_key(key).is_local:
+            self._reply_from_local(request, key)
+        else:  # the local copy may have been dropped (R43)
+            # mark: local-read-at-former-replica
+            request.fail(codes.QUORUM_UNREACHABLE)
+
+    def _reply_from_local(self, request: Request, key: bytes) -> None:
+        self._reply(request, exposed_body(self._registers.get(key).durable), self._local_only, ())
+
+    def _read(
+        self,
+        rpc: Rpc,
+        request: Request,
+        key: bytes,
+        placement: Placement,
+        r: int,
+        deadline_s: float,
+        *,
+        has_waited: bool = False,
+    ) -> Steps:
+        states: dict[int, ReplicaState] = {}
+        left, responders, held = placement.members, 0, 0
+        has_moved = False
+        rpc.send(placement.owners, deadline_s, m.Read, key, m.READ_RECOVERED)
+        try:
+            while not placement.voters.includes_at_least(responders, r):
+                index, reply = yield NEXT_REPLY
+                left &= ~(1 << index)
+                if isinstance(reply, m.Promise):
+                    responders |= 1 << index
+                    states[index] = state = parse_promise(reply)
+                    size_bytes = held_bytes(to_key_state(state))
+                    held += size_bytes
+                    self._states_bytes += size_bytes
+                has_moved = has_moved or rpc.has_moved(reply)
+                is_over = not placement.voters.includes_at_least(responders | left, r)
+                if reply is EXPIRED:
+                    request.fail(codes.DEADLINE_EXCEEDED)
+                elif is_over and has_moved and self._clock.monotonic_s() < deadline_s:
+                    # mark: eventual-read-follows-new-ring
+                    yield from sleep(MOVED_S)
+                    placement, has_moved = rpc.place(key), False
+                    left, responders, states = placement.members, 0, {}
+                    rpc.send(placement.owners, deadline_s, m.Read, key, m.READ_RECOVERED)
+                elif is_over:
+                    # mark: eventual-read-loses-quorum
+                    request.fail_no_quorum(self._peers, placement, r, is_write=False)
+                elif self._states_bytes > _STATES_BYTES_MAX and not placement.voters.includes_at_least(responders, r):
+                    request.fail(codes.OVERLOADED)
+                if not request.is_open:
+                    return
+        finally:
+            self._states_bytes -= held
+        if not has_waited and any(has_write_intent(to_key_state(state)) for state in states.values()):
+            # mark: eventual-read-finds-intent
+            yield from self._strong.until_free(rpc, key, deadline_s)
+            yield from self._read(rpc, request, key, rpc.place(key), r, deadline_s, has_waited=True)
+            return
+        self._reply_newest(request, key, states)
+
+    def _reply_newest(self, request: Request, key: bytes, states: dict[int, ReplicaState]) -> None:
+        bodies = {index: exposed_body(to_key_state(state)) for index, state in states.items()}
+        visible = {index: body_version(body) for index, body in bodies.items()}
+        newest = max(visible, key=visible.__getitem__)
+        if is_crdt(bodies[newest]):
+            self._reply_joined(request, key, bodies)
+            return
+        behind = [index for index, version in visible.items() if version < visible[newest]]
+        repaired = [index for index in behind if self._repair(index, key, states[newest])]
+        self._reply(request, bodies[newest], tuple(bodies), tuple(repaired))
+
+    def _reply_joined(self, request: Request, key: bytes, bodies: dict[int, bytes]) -> None:
+        """Reply with the join of the replicas' CRDT states, and send it to the replicas that lack part of it (R87)."""
+        body = reduce(join, bodies.values())
+        self._statistics.joined += body not in bodies.values()
+        repaired = [
+            index
+            for index, visible in bodies.items()
+            if not (visible == body or body_is_absent(body))
+            and self._commits.repair(index, key, NO_BALLOT, NO_RECORD, make_overlay_entry(body))
+        ]
+        self._statistics.repairs += len(repaired)
+        self._reply(request, body, tuple(bodies), tuple(repaired))
+
+    def _repair(self, index: int, key: bytes, state: ReplicaState) -> bool:
+        """Send replica `index` the committed record and eventual write in `state`.
+
+        Return False if they could not be sent.
+        """
+        ballot = NO_BALLOT if state.settled else state.committed_ballot
+        if not self._commits.repair(index, key, ballot, state.committed, state.overlay):
+            return False
+        self._statistics.repairs += 1
+        return True
+
+    def _reply(self, request: Request, body: bytes, responders: tuple[int, ...], repaired: tuple[int, ...]) -> None:
+        if body and 0 < expiry_ms(body) <= self._batcher.now_ms():
+            # expired: the key is absent, but the reader still gets its version as a token
+            body = body_header(body)
+        explanation = {}
+        if request.is_explained:
+            names = self._peers.view.names
+            explanation = {
+                "path": request.kind.removesuffix(" get"),
+                "answered": [names[index] for index in responders],
+                "repaired": [names[index] for index in repaired],
+            }
+        request.reply(_ITEM_REPLY(request.number, body, explanation))

@@ -1,0 +1,181 @@
+"""Read-your-writes at a coordinator that has acknowledged an eventual write before its own copy was durable (R29).
+
+A replica exposes only durable state (R6), so until its disk catches up it would answer a read of such a key with the
+previous value. The read is therefore forwarded to a replica that acknowledged the write. If none replies, or if the
+read was itself forwarded, it waits for the local disk until its deadline.
+
+A disk that hangs for long enough fills its backlog, and the replica then rejects writes. A CRDT operation needs a
+replica that accepts it (R88), so it is forwarded too. A rejected write reaches this replica as a hint, some time after
+the disk has caught up. Reads are still forwarded until then, but they do not wait if no other replica replies.
+
+At most `KEYS_MAX` keys are tracked in each of the two stages. Beyond that, the key that was written longest ago is read
+locally again.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from functools import partial
+from typing import Final, NamedTuple
+
+from kvclient.wire import codes
+from kvclient.wire import messages as m
+from kvclient.wire.values import Version, body_version
+from kvnode.core.paxos.register import exposed_body
+from kvnode.server.cluster.rpc import NEXT_REPLY, UNSENT, Rpc, RpcTable, Steps, sleep
+from kvnode.server.cluster.view import Placement
+from kvnode.server.coordinator.request import Request
+from kvnode.server.replica.register_cache import Registers
+from kvnode.server.runtime import Clock
+
+KEYS_MAX: Final = 65_536
+_REPLY_S: Final = 1.0
+"""How long a forwarded read waits for one replica before it tries the next, or the local copy if that has caught up."""
+_POLL_S: Final = 0.02
+_HINTS_S: Final = 60.0
+"""How long after the disk has caught up the writes that it rejected are expected as hints."""
+
+
+class _Unsynced(NamedTuple):
+    version: Version
+    holders: int
+    """Bitmask of the replicas that have acknowledged the write."""
+    barrier: int
+    """The number of the first write barrier that follows the write."""
+
+
+class UnsyncedWrites:
+    """The keys with an acknowledged write that is not on the local disk yet."""
+
+    def __init__(self, rpcs: RpcTable, registers: Registers, clock: Clock) -> None:
+        self._rpcs = rpcs
+        self._peers = rpcs.peers
+        self._registers = registers
+        self._clock = clock
+        self.keys: OrderedDict[bytes, _Unsynced] = OrderedDict()
+        self._barriers = 0
+        """Number of write barriers begun. Exactly one is outstanding while `keys` is not empty."""
+        self._passed: OrderedDict[bytes, _Unsynced] = OrderedDict()
+        """The keys whose barrier has passed. The write is on the local disk unless that had rejected it."""
+        self._passed_until_s = 0.0
+
+    def add(self, key: bytes, version: Version, holders: int) -> None:
+        """Record that the replicas in the bitmask `holders` have `version` of `key` on disk, and this one may not."""
+        keys = self.keys
+        earlier = keys.get(key)
+        if earlier is not None and earlier.version > version:
+            return
+        is_first = not keys
+        keys[key] = _Unsynced(version, holders, self._barriers + 1)
+        keys.move_to_end(key)
+        if len(keys) > KEYS_MAX:
+            keys.popitem(last=False)
+        if is_first:
+            self._begin_barrier()
+
+    def _begin_barrier(self) -> None:
+        self._barriers += 1
+        self._registers.when_written(partial(self._on_barrier, self._barriers))
+
+    def _on_barrier(self, number: int) -> None:
+        keys, passed = self.keys, self._passed
+        while keys and next(iter(keys.values())).barrier <= number:
+            key, unsynced = keys.popitem(last=False)
+            passed[key] = unsynced
+            passed.move_to_end(key)
+            if len(passed) > KEYS_MAX:
+                passed.popitem(last=False)
+        self._passed_until_s = self._clock.monotonic_s() + _HINTS_S
+        if keys:
+            self._begin_barrier()
+
+    def lacks(self, key: bytes) -> bool:
+        """Return whether the local copy of `key` may lack a write that this node has acknowledged."""
+        if not self.keys and not self._passed:
+            return False
+        if key in self.keys:
+            return True
+        passed = self._passed
+        if passed and self._clock.monotonic_s() > self._passed_until_s:
+            passed.clear()
+        if key not in passed:
+            return False
+        if body_version(exposed_body(self._registers.get(key).durable)) < passed[key].version:
+            # mark: acknowledged-write-missing-locally
+            return True
+        del passed[key]
+        return False
+
+    def read(self, request: Request, key: bytes, get: m.Get, read_locally: Callable[[], None]) -> None:
+        """Answer `get` from a replica that has the key's write, or call `read_locally` once this one has it."""
+        rpc = self._rpcs.begin(request)
+        rpc.run(self._read(rpc, request, key, get, read_locally))
+
+    def _read(self, rpc: Rpc, request: Request, key: bytes, get: m.Get, read_locally: Callable[[], None]) -> Steps:
+        deadline_s, tried = request.started_s + get.timeout_ms / 1000, 0
+        while self.lacks(key):
+            is_pending = key in self.keys
+            unsynced = self.keys[key] if is_pending else self._passed[key]
+            now_s = self._clock.monotonic_s()
+            if now_s >= deadline_s:
+                # mark: unsynced-read-expires
+                request.fail(codes.DEADLINE_EXCEEDED)
+                return
+            untried = 0 if request.is_forwarded else unsynced.holders & self._peers.up & ~tried
+            if not untried and not is_pending:
+                # mark: unsynced-read-falls-back
+                del self._passed[key]
+                break
+            if not untried:
+                # mark: unsynced-read-waits-for-disk
+                tried = 0
+                yield from sleep(_POLL_S)
+                continue
+            target = (untried & ~self._peers.health_table.suspected or untried).bit_length() - 1
+            tried |= 1 << target
+            rpc.send((target,), min(deadline_s, now_s + _REPLY_S), _forward, get)
+            _, reply = yield NEXT_REPLY
+            if not isinstance(reply, m.ForwardReply):
+                continue
+            if isinstance(reply.answer, m.ItemReply) or (is_pending and isinstance(reply.answer, m.Failed)):
+                # mark: unsynced-read-relayed
+                _relay(request, reply)
+                return
+        read_locally()
+
+    def merge_elsewhere(self, request: Request, key: bytes, placement: Placement, merge: m.Merge) -> bool:
+        """Forward a CRDT operation that the local replica would reject. Return False if no other one is healthy."""
+        healthy = (
+            placement.voters.members & self._peers.up & ~self._peers.health_table.avoided & ~self._peers.view.local_bit
+        )
+        if request.is_forwarded or not healthy:
+            return False
+        # mark: merge-forwarded
+        rpc = self._rpcs.begin(request)
+        rpc.run(self._merge(rpc, request, key, healthy.bit_length() - 1, merge))
+        return True
+
+    def _merge(self, rpc: Rpc, request: Request, key: bytes, target: int, merge: m.Merge) -> Steps:
+        request.may_have_effect = True
+        rpc.send((target,), request.started_s + merge.timeout_ms / 1000, _forward, merge)
+        _, reply = yield NEXT_REPLY
+        if isinstance(reply, m.ForwardReply):
+            if isinstance(reply.answer, m.ItemReply):
+                self.add(key, body_version(reply.answer.body), 1 << target)
+            _relay(request, reply)
+        elif reply is UNSENT:
+            request.fail(codes.OVERLOADED)
+        else:
+            # mark: forwarded-merge-unanswered
+            request.reply_unknown(codes.NOT_RETRYABLE)
+
+
+def _relay(request: Request, reply: m.ForwardReply) -> None:
+    request.traffic = None  # the other replica has counted the request (R134)
+    reply.answer.number = request.number
+    request.reply(reply.answer)
+
+
+def _forward(number: int, epoch: int, request: m.Get | m.Merge) -> m.Forward:
+    return m.Forward(number, request)

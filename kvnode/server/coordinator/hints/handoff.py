@@ -1,0 +1,432 @@
+"""Hinted handoff: record on disk which keys a replica may have missed, and send them when it is back (R32).
+
+A hint is created in three cases:
+
+- An overlay entry, proposal or commit notification is sent while a replica is disconnected or suspected.
+- A replica becomes suspected, loses its link or rejects a message. It gets a hint for every recently sent key that it
+  has not acknowledged (see `unacked`).
+- A node that is not a replica accepts a w="any" write. It stores the whole entry for each replica.
+
+A hint never counts towards a strong quorum or a numeric W (R28). On delivery, the node sends its current state of the
+key: the committed record and the overlay, never a proposal (R13). The hint waits while a proposal is undecided. A hint
+therefore cannot resurrect a deleted or purged key. The receiver applies it by R12, R29 and R37.
+
+The hint's row (see `store`) is written before the key's row, in the same group commit or an earlier one. It is
+therefore durable when the write is acknowledged, and needs no sync of its own.
+
+Hints are sent in batches, one batch at a time per node. The target applies a batch in one event-loop iteration and one
+group commit, and replies once. The next batch follows when the repair budgets of both nodes allow it. Neither side
+blocks for more than about a millisecond, and a slow target throttles the sender.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import Final
+
+from kvclient.wire import codes
+from kvclient.wire import messages as m
+from kvclient.wire.status import NodeStatus
+from kvnode.config import Limits
+from kvnode.core.hint_queue import HINT_BYTES, EnqueueResult, Hint, HintQueue, HintQueues
+from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, entry_version
+from kvnode.core.rate_limiter import DEFICIT_MAX_S
+from kvnode.server.cluster.peers import Link
+from kvnode.server.cluster.repair_budget import RepairBudget
+from kvnode.server.cluster.rpc import NEXT_REPLY, NoReply, Rpc, RpcTable, Steps, sleep
+from kvnode.server.cluster.timings import TICK_S
+from kvnode.server.coordinator.hints.store import HintStore
+from kvnode.server.coordinator.hints.unacked import UnackedKeys
+from kvnode.server.replica.acceptor import make_repair_record
+from kvnode.server.replica.disk_space import DiskSpace
+from kvnode.server.replica.register_cache import Registers
+from kvnode.server.runtime import Runtime
+from kvnode.server.storage.engine import Engine
+
+BATCH_HINTS: Final = 32
+"""Hints per batch; about half a millisecond of work on each side."""
+_BATCH_BYTES: Final = 32 * 1024
+_REPLY_S: Final = 30.0
+"""Timeout for the reply to a batch. The target may have dropped the reply because its outbox was full."""
+_EXAMINED_MAX: Final = 64
+"""Maximum number of hints examined for one batch. Some may have to wait or may be obsolete."""
+_BACKFILLS_MAX: Final = 256
+"""Maximum number of batches of unacknowledged keys that wait to be converted to hints.
+
+A batch holds the keys sent in about one second.
+"""
+_KEYS_PER_TICK: Final = 256
+"""Keys processed per tick; about a millisecond of work."""
+_REFUSED_S: Final = 0.25
+"""Minimum interval between two passes that create hints for nodes that rejected a write because of its epoch.
+
+It must be short enough that the pass precedes the heartbeat reply that would mark the rejected keys as delivered.
+"""
+_LATER_S: Final = 1.0
+"""Pause before the next batch after the target has deferred a hint."""
+
+
+class Hints:
+    """Creates, stores and delivers the hints of one node."""
+
+    def __init__(
+        self,
+        rpcs: RpcTable,
+        registers: Registers,
+        engine: Engine,
+        disk: DiskSpace,
+        budget: RepairBudget,
+        runtime: Runtime,
+        limits: Limits,
+    ) -> None:
+        self._rpcs = rpcs
+        self._peers = peers = rpcs.peers
+        self._view = view = peers.view
+        self._registers = registers
+        self._disk = disk
+        self._budget = budget
+        self._clock = runtime.clock
+        self._age_ms = round(limits.hint_age_s * 1000)
+        self.is_on = limits.hint_bytes_max > 0
+        self.queues = HintQueues(view.others, limits.hint_bytes_max, limits.hints_max)
+        self.unacked = UnackedKeys(limits.hints_max)
+        self._rows = HintStore(view.names, engine)
+        self._backfills: deque[tuple[int, Iterator[tuple[bytes, int]]]] = deque()
+        self._losses: defaultdict[int, int] = defaultdict(int)
+        self._lossy = 0
+        self._refusing = 0
+        """Bitmask of the nodes that have rejected an eventual write because of its epoch."""
+        self._backfill_s = 0.0
+        """Earliest monotonic time at which hints are next created for the nodes in `_refusing`."""
+        self._delivering: set[int] = set()
+        """Nodes to which hints are being delivered."""
+        self._available = 0
+        self._reported: dict[int, tuple[int, bool]] = {}
+        """For each node, the state at the last PendingHints report to it.
+
+        The state is the number of times that its link had been lost, and whether any hints were pending.
+        """
+        if self.is_on:
+            self._rows.begin_loading()
+
+    def on_epoch(self) -> None:
+        """Create a hint queue for each new node."""
+        for index in self._view.others:
+            self.queues.by_node.setdefault(index, HintQueue())
+
+    # -- creating hints
+
+    def on_send(self, key: bytes, members: int) -> None:
+        """Record that an update of `key` is about to be sent to the replicas in the bitmask `members`.
+
+        Unavailable replicas get a hint. Call this before writing the key's row.
+        """
+        missing = members & (~self._peers.up | self._peers.lossy)
+        self.unacked.keys[key] = members & ~missing  # a replica that gets a hint needs no acknowledgement tracking
+        if missing:
+            self.note(key, missing)
+
+    def note(self, key: bytes, missing: int) -> None:
+        """Create a hint for `key` for each node in the bitmask `missing`. Call this before writing the key's row."""
+        missing &= ~self._view.local_bit
+        if not self.is_on:
+            return
+        now_ms = self._clock.wall_ms()
+        while missing:
+            target = (missing & -missing).bit_length() - 1
+            missing &= missing - 1
+            if self.queues.enqueue(target, key, now_ms) is EnqueueResult.NEW:
+                self._rows.put(target, key, now_ms)
+
+    def keep(
+        self, key: bytes, owners: tuple[int, ...], entry: Entry, *, sync: bool, callback: Callable[[], None]
+    ) -> bool:
+        """Store a w="any" write as hints for unreachable replicas, and call `callback` once they are durable.
+
+        Returns False, and stores nothing, if hints are disabled or the hint queues are full.
+        """
+        if not self.is_on:
+            return False
+        now_ms, version = self._clock.wall_ms(), entry_version(entry)
+        rows = [t for t in owners if self.queues.enqueue(t, key, now_ms, version, len(entry)) is EnqueueResult.NEW]
+        for target in rows:
+            self._rows.put(target, key, now_ms, entry, sync=sync, callback=callback if target == rows[-1] else None)
+        return bool(rows)
+
+    # -- events
+
+    def on_heartbeat(self, index: int, sent_s: float) -> None:
+        """Treat the keys sent to node `index` before the heartbeat at `sent_s` as delivered, now that it has replied.
+
+        The reply is ignored if a link was lost since the last tick: the keys sent on that link must become hints first.
+        """
+        if self._peers.nodes[index].losses == self._losses[index]:
+            self.unacked.acknowledge(index, sent_s)
+
+    def on_refused(self, link: Link, refused: m.Refused) -> None:
+        """Handle a rejection: arrange hints for updates that the node may have missed, and notify the RPC."""
+        if refused.code == codes.STALE_EPOCH and not refused.number:  # an entry that no RPC waits for
+            # mark: entry-refused-for-epoch
+            self._refusing |= 1 << link.index
+        if refused.code in (codes.OVERLOADED, codes.CLOCK_SKEW):
+            self._peers.on_refusal(link.index, self._clock.monotonic_s())
+            if link.index == self._view.local:
+                self._registers.has_missed = True  # a node cannot store hints for itself
+        self._rpcs.on_reply(link, refused)
+
+    def tick(self, now_s: float) -> None:
+        """Create hints for nodes that were lost or may miss messages, expire old hints, and start deliveries."""
+        peers = self._peers
+        if not self.is_on:
+            self.unacked.keys.clear()
+            self._available = peers.up
+            self._report_pending()
+            return
+        self._rows.load(self.queues, self._registers.is_row_key, self._redirect)
+        missing = peers.lossy & ~self._lossy
+        if self._refusing and now_s >= self._backfill_s:
+            missing, self._refusing, self._backfill_s = missing | self._refusing, 0, now_s + _REFUSED_S
+        for target in self.queues.by_node:
+            losses = peers.nodes[target].losses
+            if losses != self._losses[target] or missing >> target & 1:
+                self._losses[target] = losses
+                self._backfill(target, now_s)
+        self._lossy = peers.lossy
+        self.unacked.tick(now_s, peers.up & ~self._view.local_bit)
+        self._run_backfills()
+        self._available = peers.up & ~peers.lossy
+        for (
+            target,
+            _,
+        ) in self._backfills:  # a key delivered before the backfill would get a second hint, and be sent twice
+            self._available &= ~(1 << target)
+        for target, queue in self.queues.by_node.items():
+            if queue.waiting:
+                self._expire(target, queue)
+                if target not in self._view.others and self._view.is_active:
+                    self._gather(target, queue)
+            if target not in self._delivering and self._may_deliver(target):
+                self._delivering.add(target)
+                rpc = self._rpcs.begin()
+                rpc.run(self._deliver(rpc, target))
+        self._report_pending()
+
+    def _report_pending(self) -> None:
+        """Report to each available node whether hints are pending for it, once per link and whenever that changes.
+
+        Until all nodes have reported that none are pending, a restarted node checks each key with the other replicas
+        before using it (R65).
+        """
+        if self._rows.is_loading:
+            return
+        for target, queue in self.queues.by_node.items():
+            peer = self._peers.nodes[target]
+            report, link = (peer.losses, queue.missing > 0), peer.link
+            if link is None or not self._available >> target & 1 or self._reported.get(target) == report:
+                continue
+            if link.send(m.PendingHints(queue.missing)):
+                self._reported[target] = report
+
+    def backlog(self, target: int) -> tuple[int, bool]:
+        """Return the number of hints for node `target`, or -1 if more may follow, and whether any were lost (R113)."""
+        queue = self.queues.by_node.get(target)
+        if queue is None or not self.is_on:
+            return 0, not self.is_on
+        is_known = self._peers.nodes[target].losses == self._losses[target] and not self._rows.is_loading
+        return len(queue) if is_known and self._available >> target & 1 else -1, queue.missing > len(queue)
+
+    def on_compared(self, target: int) -> None:
+        """Record that anti-entropy has brought node `target` up to date, which makes up for any dropped hints."""
+        self.queues.by_node[target].mark_repaired()
+
+    def _backfill(self, target: int, now_s: float) -> None:
+        """Schedule hints for the recently sent keys that node `target` has not acknowledged.
+
+        Later ticks create them.
+        """
+        self.unacked.close(now_s)
+        for keys in self.unacked.unacknowledged(target):
+            if len(self._backfills) < _BACKFILLS_MAX:
+                self._backfills.append((target, iter(keys.items())))
+            else:
+                self.queues.by_node[target].dropped += len(keys)
+
+    def _run_backfills(self) -> None:
+        left = _KEYS_PER_TICK
+        while self._backfills and left:
+            target, keys = self._backfills[0]
+            some = list(islice(keys, left))
+            for key, members in some:
+                if members >> target & 1:
+                    self.note(key, 1 << target)
+            if len(some) < left:
+                self._backfills.popleft()
+            left -= len(some)
+
+    # -- delivering and expiring hints
+
+    def _expire(self, target: int, queue: HintQueue) -> None:
+        before_ms = self._clock.wall_ms() - self._age_ms
+        for _ in range(_KEYS_PER_TICK):
+            key = queue.take_expired(before_ms)
+            if key is None:
+                return
+            self._rows.remove(target, key)
+
+    def _may_deliver(self, target: int) -> bool:
+        is_available = self._view.is_active and self._available >> target & 1
+        return bool(is_available and self.queues.by_node[target].waiting)
+
+    def _deliver(self, rpc: Rpc, target: int) -> Steps:
+        """Deliver hints to node `target` in batches, until none is ready or the node becomes unavailable."""
+        queue = self.queues.by_node[target]
+        while self._may_deliver(target):
+            rpc.epoch = self._view.epoch  # each batch is built from the current placements
+            wait_s = self._budget.wait_s()
+            if wait_s <= 0.0:
+                records, size_bytes = self._gather(target, queue)
+                if not records:
+                    break
+                fields = [field for record in records for field in record]
+                if rpc.send((target,), self._clock.monotonic_s() + _REPLY_S, m.Hints, fields):
+                    self._budget.charge(size_bytes, len(records))
+                _, reply = yield NEXT_REPLY
+                wait_s = self._on_reply(target, [key for key, *_ in records], reply)
+            if wait_s > 0.0:
+                yield from sleep(wait_s)
+        self._delivering.discard(target)
+
+    def _on_reply(self, target: int, keys: list[bytes], reply: m.Message | NoReply) -> float:
+        """Process the outcome of each hint in a batch, and return the seconds to wait before the next batch.
+
+        If the batch was rejected or got no reply, all its hints are requeued.
+        """
+        queue = self.queues.by_node[target]
+        if not isinstance(reply, m.HintsReply) or len(reply.outcomes) != len(keys) or reply.wait_ms < 0:
+            # mark: hint-batch-fails
+            for key in reversed(keys):
+                queue.requeue(key, first=True)
+            if isinstance(reply, m.HintsReply):
+                self._delivering.discard(target)
+                text = f"invalid reply to {len(keys)} hints: {len(reply.outcomes)} outcomes, wait_ms={reply.wait_ms}"
+                raise m.MessageError(text)
+            return TICK_S
+        for key, outcome in zip(keys, reply.outcomes, strict=True):
+            if outcome == m.HINT_LATER:
+                # mark: hint-deferred
+                queue.requeue(key, first=False)
+                continue
+            if outcome == m.HINT_STALE:
+                queue.stale += 1
+            else:
+                queue.delivered += 1
+            self._complete(target, queue, key)
+        is_refused = m.HINT_LATER in reply.outcomes
+        return max(min(reply.wait_ms / 1000, DEFICIT_MAX_S), self._budget.wait_s(), _LATER_S if is_refused else 0.0)
+
+    def _gather(self, target: int, queue: HintQueue) -> tuple[list[list[bytes]], int]:
+        """Dequeue up to one batch of the oldest deliverable hints.
+
+        Return the records to send and their size in bytes.
+        """
+        now_ms, view = self._clock.wall_ms(), self._view
+        records: list[list[bytes]] = []
+        size_bytes = 0
+        for _ in range(min(_EXAMINED_MAX, len(queue.waiting))):
+            if len(records) >= BATCH_HINTS or size_bytes >= _BATCH_BYTES:
+                break
+            taken = queue.take()
+            if taken is None:
+                continue
+            key, hint = taken
+            placement = view.of_key(key)
+            if placement.epoch != view.epoch or not placement.members >> target & 1:
+                self._end_obsolete(target, queue, key, hint)
+                continue
+            age_ms = now_ms - hint.since_ms
+            if age_ms > view.grace_ms_min and age_ms > view.grace_ms(key):
+                # mark: hint-older-than-grace
+                queue.expired += 1  # it could resurrect a key that was deleted since (R37)
+                self._complete(target, queue, key)
+                continue
+            record = self._hinted_record(target, key, hint) if hint.version else self._local_record(key)
+            if record is None:
+                queue.requeue(key, first=False)
+            elif not any(record[1:]):
+                self._complete(target, queue, key)
+            else:
+                records.append(record)
+                size_bytes += HINT_BYTES + sum(map(len, record)) - len(record[1])  # HINT_BYTES covers the ballot
+        return records, size_bytes
+
+    def _end_obsolete(self, target: int, queue: HintQueue, key: bytes, hint: Hint) -> None:
+        """End a hint whose target is no longer a replica. A write that it stores is passed on first (R43)."""
+        if hint.version:
+            entry, is_replica = self._rows.entry(target, key), self._view.of_key(key).members & self._view.local_bit
+            # the hint is not on disk yet, or the local replica would reject the write
+            if entry_version(entry) != hint.version or (is_replica and self._disk.is_write_stalled):
+                # mark: redirection-waits
+                queue.requeue(key, first=False)
+                return
+            # mark: hinted-write-redirected
+            queue.acknowledge(key)  # the new hint may need its place
+            self._redirect(key, entry)
+        self._complete(target, queue, key)
+
+    def _redirect(self, key: bytes, entry: Entry) -> None:
+        """Redirect a hinted write to the key's current replicas, because its target is no longer one of them (R43)."""
+        placement = self._view.of_key(key)
+        if placement.members & self._view.local_bit:
+            self._peers.send((self._view.local,), m.Entry(0, placement.epoch, key, entry))
+        self.keep(key, placement.others, entry, sync=False, callback=lambda: None)
+
+    def _local_record(self, key: bytes) -> list[bytes] | None:
+        """Return the local replica's state of `key` as a repair record, or None if it cannot be sent yet."""
+        register = self._registers.peek(key)
+        if register is not None and register.pins:
+            # mark: hint-waits-for-sync
+            return None  # the latest state is not durable yet, and must not be exposed (R6)
+        key_state = self._registers.durable(key)
+        if key_state.accepted_ballot:
+            # mark: hint-waits-for-proposal
+            self._registers.undecided.hurry(key)
+            return None
+        return make_repair_record(key, key_state)
+
+    def _hinted_record(self, target: int, key: bytes, hint: Hint) -> list[bytes] | None:
+        """Return the write stored in a w="any" hint as a repair record, or None if the hint is not on disk yet."""
+        entry = self._rows.entry(target, key)
+        if not entry or entry_version(entry) != hint.version:
+            return None
+        return make_repair_record(key, EMPTY_KEY_STATE._replace(overlay=entry))
+
+    def _complete(self, target: int, queue: HintQueue, key: bytes) -> None:
+        if queue.acknowledge(key):
+            self._rows.remove(target, key)
+
+    # -- status
+
+    def has_pending_for(self, target: int) -> bool:
+        """Return whether hints are pending for node `target`. Anti-entropy waits until they are delivered."""
+        return target in self.queues.by_node and len(self.queues.by_node[target]) > 0
+
+    @property
+    def has_pending(self) -> bool:
+        """Whether any hints are pending, or stored hints are still being loaded."""
+        return self._rows.is_loading or self.queues.total > 0
+
+    def stats(self) -> NodeStatus:
+        """Return the STATUS fields: pending hints by node, and the hints delivered or dropped since startup."""
+        queues = self.queues.by_node
+        return {
+            "hints": self.queues.total,
+            "hints_owed": {self._view.names[target]: len(queue) for target, queue in queues.items() if len(queue)},
+            "hints_delivered": sum(queue.delivered for queue in queues.values()),
+            "hints_dropped": {
+                "full": sum(queue.dropped for queue in queues.values()) + self.unacked.forgotten,
+                "expired": sum(queue.expired for queue in queues.values()),
+                "stale": sum(queue.stale for queue in queues.values()),
+            },
+        }

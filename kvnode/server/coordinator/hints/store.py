@@ -1,0 +1,116 @@
+"""On-disk storage for hints, so that they survive a restart: one row for each target node and key.
+
+A row holds the time at which the hint was created. It also holds the overlay entry if this node has no other copy of it
+(w="any"). Rows are removed without a sync: a crash may bring back delivered hints, but delivering a hint twice is
+harmless (R12, R29).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from itertools import islice
+from typing import Final
+
+from kvclient.wire.values import NO_VERSION
+from kvnode.core.hint_queue import HINT_BYTES, Hint, HintQueues
+from kvnode.core.model.record import NO_ENTRY, Entry, entry_version
+from kvnode.server.storage.engine import Engine, RowReader
+
+PREFIX: Final = "hint/"
+_LOAD_BATCH: Final = 256
+"""Rows loaded per tick after a restart; about a millisecond of work."""
+_TIME_BYTES: Final = 8
+
+Rows = Generator[tuple[str, bytes], None, None]
+
+
+def keeps_entries(engine: RowReader, store: str) -> bool:
+    """Return whether this node holds hinted w="any" writes for `store`."""
+    rows = engine.scan_meta(PREFIX)
+    return any(len(row) > _TIME_BYTES and name.split("/", 3)[3].startswith(f"{store}\0") for name, row in rows)
+
+
+def parse_hint(name: str, row: bytes) -> tuple[str, bytes, Entry]:
+    """Return a stored hint's target node, its row key, and its overlay entry, which may be empty."""
+    node, _, rest = name[len(PREFIX) :].partition("/")
+    partition, _, key_name = rest.partition("/")
+    return node, bytes.fromhex(partition) + key_name.encode(), Entry(row[_TIME_BYTES:])
+
+
+class HintStore:
+    """Reads and writes the on-disk hints of one node."""
+
+    def __init__(self, names: list[str], engine: Engine) -> None:
+        self._names = names
+        self._engine = engine
+        self._left: Rows | None = None
+        self._removed: set[tuple[int, bytes]] = set()
+        """Hints that were removed during loading. The scan may still return their rows."""
+
+    def put(
+        self,
+        target: int,
+        key: bytes,
+        since_ms: int,
+        entry: Entry = NO_ENTRY,
+        *,
+        sync: bool = False,
+        callback: Callable[[], None] | None = None,
+    ) -> None:
+        """Write a hint for node `target`, and call `callback` once it is durable."""
+        row = since_ms.to_bytes(_TIME_BYTES, "big") + entry
+        self._engine.put_meta(self._name(target, key), row, sync=sync, callback=callback)
+
+    def remove(self, target: int, key: bytes) -> None:
+        """Remove the hint's row, without a sync."""
+        if self._left is not None:
+            self._removed.add((target, key))
+        self._engine.remove_meta(self._name(target, key), sync=False, callback=None)
+
+    def entry(self, target: int, key: bytes) -> Entry:
+        """Return the eventual write stored in a hint; empty if it has none or its row has not been written yet."""
+        row = self._engine.load_meta(self._name(target, key))
+        return Entry(row[_TIME_BYTES:]) if row else NO_ENTRY
+
+    def _name(self, target: int, key: bytes) -> str:
+        return f"{PREFIX}{self._names[target]}/{key[:2].hex()}/{key[2:].decode()}"
+
+    # -- loading after a restart
+
+    def begin_loading(self) -> None:
+        """Start a scan of the hints that an earlier process stored. Calls of `load` advance it."""
+        self._left = self._engine.scan_meta(PREFIX)
+
+    @property
+    def is_loading(self) -> bool:
+        """True until all hints stored by an earlier process have been loaded."""
+        return self._left is not None
+
+    def load(
+        self, queues: HintQueues, is_row_key: Callable[[bytes], bool], redirect: Callable[[bytes, Entry], None]
+    ) -> None:
+        """Load the next batch of stored hints into `queues`.
+
+
+        If a hint is for a removed node, `redirect` receives the eventual write that the hint stores.
+        """
+        if self._left is None:
+            return
+        some = list(islice(self._left, _LOAD_BATCH))
+        targets = {name: index for index, name in enumerate(self._names)}
+        for name, row in some:
+            node, key, entry = parse_hint(name, row)
+            target = targets.get(node, -1)
+            queue = queues.by_node.get(target)
+            is_possible = queues.has_room and is_row_key(key)
+            if queue is None or not is_possible:  # the node was removed, or the limits have changed
+                if queue is None and is_possible and entry:
+                    redirect(key, entry)
+                self._engine.remove_meta(name, sync=False, callback=None)
+            elif not queue.contains(key) and (target, key) not in self._removed:
+                version = entry_version(entry) if entry else NO_VERSION
+                since_ms = int.from_bytes(row[:_TIME_BYTES], "big")
+                queues.restore(target, key, Hint(since_ms, len(key) + HINT_BYTES + len(entry), version))
+        if len(some) < _LOAD_BATCH:
+            self._left = None
+            self._removed.clear()

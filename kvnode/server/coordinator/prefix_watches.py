@@ -1,0 +1,296 @@
+"""Prefix subscriptions: bounded sets of changed keys, which clients collect by long polling (R108).
+
+A subscription reports every key under its prefix whose state changes on this replica, once the change is exposed (R6).
+It reports the key's version and never its value, because the client reads the key strongly. A subscription that may
+have missed a change either ends or reports an overflow.
+
+Without subscriptions, no listener is registered. With them, a change costs one dictionary lookup for each distinct
+prefix length.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from itertools import islice
+from math import inf
+from typing import Final
+
+from kvclient.wire import codes
+from kvclient.wire import messages as m
+from kvclient.wire.values import KEY_BYTES_MAX, NO_VERSION, STORE_BYTES_MAX, Version, body_is_absent, body_version
+from kvnode.config import Limits
+from kvnode.core.model.record import KeyState
+from kvnode.core.paxos.register import visible_body
+from kvnode.core.quorum import Voters
+from kvnode.server.cluster.peers import Link
+from kvnode.server.cluster.rpc import RpcTable
+from kvnode.server.coordinator.request import Request
+from kvnode.server.coordinator.validation import BadField
+from kvnode.server.replica.register_cache import OnChange, Registers
+from kvnode.server.runtime import Runtime
+
+LEASE_S: Final = 10.0
+"""How long a subscription survives without a poll."""
+_REPLY_KEYS_MAX: Final = 512
+"""Keys in one reply. With keys of the maximum length that is about 540 KiB, which fits into every client's frames."""
+_NODE_KEYS_MAX: Final = 65_536
+"""Uncollected keys of all subscriptions together, beyond which each subscription may hold only `_RESERVED_KEYS`."""
+_RESERVED_KEYS: Final = 64
+_SWEEP_S: Final = 0.5
+_NO_QUORUM: Final = "this node has no quorum for the store, so it may miss changes"
+_OTHER_RING: Final = "the ring has changed; subscribe again"
+
+
+class _Subscription:
+    """One client's subscription to a prefix."""
+
+    def __init__(self, number: int, link: Link, name: bytes) -> None:
+        self.number = number
+        self.link = link
+        self.name = name
+        self.store = name.partition(b"\0")[0]
+        self.keys: dict[bytes, None] = {}
+        """The row keys that have changed since they were last reported, oldest first."""
+        self.has_overflowed = False
+        self.poll: Request | None = None
+        self.until_s = 0.0
+        """Monotonic time at which the waiting poll gets an empty reply or, if there is none, the subscription ends."""
+
+
+class PrefixWatches:
+    """The prefix subscriptions of one node."""
+
+    def __init__(
+        self, rpcs: RpcTable, registers: Registers, runtime: Runtime, limits: Limits, send_ring: Callable[[Link], bool]
+    ) -> None:
+        """Connect the collaborators. `send_ring` sends a client the current ring unless it has it already."""
+        self._peers = rpcs.peers
+        self._errors = rpcs.errors
+        self._registers = registers
+        self._clock, self._timers = runtime.clock, runtime.timers
+        self._limits = limits
+        self._send_ring = send_ring
+        self._listener: OnChange = self._on_change
+        self._subscriptions: dict[int, _Subscription] = {}
+        self._by_name: dict[bytes, list[_Subscription]] = {}
+        self._ends: list[int] = []
+        """The distinct offsets at which the subscribed prefixes end in a row key, in ascending order."""
+        self._voters: dict[bytes, set[Voters]] = {}
+        """For each watched store, the replica sets of the partitions that this node replicates."""
+        self._changed: dict[bytes, bool] = {}
+        """The watched keys that changed in this loop iteration, and whether the change must reach the disk first."""
+        self._held_keys = 0
+        self._last = 0
+        self._sweep_s = 0.0
+
+    @property
+    def count(self) -> int:
+        """The number of subscriptions."""
+        return len(self._subscriptions)
+
+    # -- requests
+
+    def on_request(self, request: Request, message: m.WatchPrefix) -> None:
+        """Create, poll or cancel a subscription. Raises BadField."""
+        if not 0 <= message.timeout_ms <= self._limits.timeout_s_max * 1000:
+            raise BadField(f"timeout must be 0 to {self._limits.timeout_s_max:g} s, got {message.timeout_ms} ms")
+        if not message.subscription:
+            self._subscribe(request, message)
+            return
+        subscription = self._subscriptions.get(message.subscription)
+        # Comparing the name ensures that the permission was checked for the subscription's own prefix (S6).
+        if subscription is None or subscription.link is not request.link or subscription.name != message.name:
+            request.fail(codes.NOT_CONNECTED, "the subscription has ended; subscribe again")
+        elif not message.timeout_ms:
+            self._end(subscription, codes.NOT_CONNECTED, "the subscription was cancelled")
+            request.reply(m.ChangedKeys(request.number, subscription.number, 0, []))
+        elif subscription.poll is not None:
+            raise BadField("a poll of this subscription is already waiting; send one at a time")
+        else:
+            self._hold(subscription, request, message.timeout_ms / 1000)
+            if subscription.keys or subscription.has_overflowed:
+                self._answer(subscription)
+
+    def on_read_versions(self, request: Request, message: m.ReadVersions) -> None:
+        """Reply with the versions of keys under a prefix, once their pending writes are durable. Raises BadName."""
+        view, start = self._peers.view, len(_parse_store(message.name)) + 1
+        names = [message.name[:start] + key.encode() for key in message.keys]
+        if not all(name.startswith(message.name) for name in names):  # the permission covers only the prefix (S6)
+            raise BadField("every key must start with the prefix")
+        keys = [view.of(name).prefix + name for name in names]
+        reply = partial(self._errors.run, request, partial(self._reply_versions, request, message, keys))
+        if any((register := self._registers.peek(key)) is not None and register.pins for key in keys):
+            self._registers.when_written(reply)
+        else:
+            reply()
+
+    def _reply_versions(self, request: Request, message: m.ReadVersions, keys: list[bytes]) -> None:
+        view, registers = self._peers.view, self._registers
+        found: list[tuple[str, bytes]] = []
+        if view.is_active and message.epoch == view.membership.number and not view.membership.is_joint:
+            for key, row_key in zip(message.keys, keys, strict=True):
+                if view.of_key(row_key).is_local and not registers.scans.may_hide(row_key, registers.durable(row_key)):
+                    found.append((key, self._version(row_key)))
+        request.reply(m.ChangedKeys(request.number, 0, 0, found))
+
+    def _subscribe(self, request: Request, message: m.WatchPrefix) -> None:
+        view, limit = self._peers.view, self._limits.prefix_watches_max
+        store = _parse_store(message.name)
+        if not self._send_ring(request.link) or message.epoch != view.membership.number or not view.is_active:
+            request.fail(codes.QUORUM_UNREACHABLE, _OTHER_RING)
+            return
+        if self.count >= limit:
+            request.fail(codes.OVERLOADED, f"node limit of {limit} prefix watches reached (prefix_watches_max)")
+            return
+        if not self._has_quorum(store):
+            request.fail(codes.QUORUM_UNREACHABLE, _NO_QUORUM)
+            return
+        self._last += 1
+        subscription = _Subscription(self._last, request.link, message.name)
+        if not self._subscriptions:
+            self._registers.listeners.append(self._listener)
+        self._subscriptions[subscription.number] = subscription
+        self._by_name.setdefault(subscription.name, []).append(subscription)
+        self._ends = sorted({*self._ends, 2 + len(subscription.name)})
+        # An eventual write that is still on its way to the disk is not reported, and a scan would not see it yet.
+        self._hold(subscription, request, inf)
+        self._registers.when_written(partial(self._answer, subscription))
+
+    def _hold(self, subscription: _Subscription, request: Request, wait_s: float) -> None:
+        """Let a request wait. It does not count as in flight meanwhile, so a shutdown does not wait for it."""
+        subscription.poll, subscription.until_s = request, request.started_s + wait_s
+        statistics = request.statistics
+        statistics.in_flight -= 1
+        if statistics.on_idle is not None and not statistics.in_flight:
+            statistics.on_idle()
+
+    def _release(self, subscription: _Subscription) -> Request | None:
+        """Return the subscription's waiting request, if any, which the caller must answer."""
+        request, subscription.poll = subscription.poll, None
+        if request is not None:
+            request.statistics.in_flight += 1
+            subscription.until_s = self._clock.monotonic_s() + LEASE_S
+        return request
+
+    def _answer(self, subscription: _Subscription) -> None:
+        request = self._release(subscription)
+        if request is not None:
+            self._errors.run(request, partial(self._reply, subscription, request))
+
+    def _reply(self, subscription: _Subscription, request: Request) -> None:
+        keys, start = list(islice(subscription.keys, _REPLY_KEYS_MAX)), 3 + len(subscription.store)
+        for key in keys:
+            del subscription.keys[key]
+        self._held_keys -= len(keys)
+        has_overflowed, subscription.has_overflowed = subscription.has_overflowed, False
+        changes: list[tuple[str, bytes]] = [(key[start:].decode(), self._version(key)) for key in keys]
+        request.reply(m.ChangedKeys(request.number, subscription.number, int(has_overflowed), changes))
+
+    def _version(self, key: bytes) -> Version:
+        body = visible_body(self._registers.durable(key))
+        return NO_VERSION if body_is_absent(body) else body_version(body)
+
+    # -- changes
+
+    def _on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
+        for end in self._ends:
+            if key[2:end] in self._by_name:
+                if not self._changed:
+                    self._timers.call_soon(self._flush)
+                self._changed[key] = bool(after.overlay)
+                return
+
+    def _flush(self) -> None:
+        """Report the changes of a loop iteration: commits at once, and eventual writes when they are durable (R6)."""
+        changed, self._changed = self._changed, {}
+        if unwritten := [key for key, has_overlay in changed.items() if has_overlay]:
+            self._registers.when_written(partial(self._report, unwritten))
+        self._report([key for key, has_overlay in changed.items() if not has_overlay])
+
+    def _report(self, keys: list[bytes]) -> None:
+        touched: dict[int, _Subscription] = {}
+        for key in keys:
+            for end in self._ends:
+                if end > len(key):
+                    break
+                for subscription in self._by_name.get(key[2:end], ()):
+                    self._add(subscription, key)
+                    touched[subscription.number] = subscription
+        for subscription in touched.values():
+            if subscription.until_s != inf:  # otherwise it is not confirmed yet
+                self._answer(subscription)
+
+    def _add(self, subscription: _Subscription, key: bytes) -> None:
+        keys = subscription.keys
+        if subscription.has_overflowed or key in keys:
+            return
+        is_node_full = self._held_keys >= _NODE_KEYS_MAX and len(keys) >= _RESERVED_KEYS
+        if is_node_full or len(keys) >= self._limits.prefix_watch_keys_max:
+            subscription.has_overflowed = True
+            self._held_keys -= len(keys)
+            keys.clear()
+        else:
+            keys[key] = None
+            self._held_keys += 1
+
+    # -- ending subscriptions
+
+    def tick(self, now_s: float) -> None:
+        """Answer the polls whose time is up, and end the subscriptions that are abandoned or have no quorum."""
+        if now_s < self._sweep_s:
+            return
+        self._sweep_s = now_s + _SWEEP_S
+        stores = {subscription.store for subscription in self._subscriptions.values()}
+        self._voters = {store: voters for store, voters in self._voters.items() if store in stores}
+        cut_off = {store for store in stores if not self._has_quorum(store)}
+        for subscription in list(self._subscriptions.values()):
+            is_due = now_s >= subscription.until_s
+            if not subscription.link.is_open or (is_due and subscription.poll is None):
+                self._end(subscription, codes.NOT_CONNECTED, "the client has disconnected")
+            elif subscription.store in cut_off:
+                self._end(subscription, codes.QUORUM_UNREACHABLE, _NO_QUORUM)
+            elif is_due:
+                self._answer(subscription)
+
+    def on_epoch(self) -> None:
+        """End all subscriptions, because each was made for the placement of the previous ring."""
+        self._voters.clear()
+        for subscription in list(self._subscriptions.values()):
+            self._end(subscription, codes.QUORUM_UNREACHABLE, _OTHER_RING)
+
+    def _has_quorum(self, store: bytes) -> bool:
+        view, healthy = self._peers.view, self._peers.responsive
+        if store not in self._voters:
+            placements = [view.of_partition(store.decode(), number) for number in range(view.partitions)]
+            self._voters[store] = {placement.voters for placement in placements if placement.is_local}
+        return all(voters.can_complete_round(healthy) for voters in self._voters[store])
+
+    def _end(self, subscription: _Subscription, code: str, text: str) -> None:
+        del self._subscriptions[subscription.number]
+        self._held_keys -= len(subscription.keys)
+        alike = self._by_name[subscription.name]
+        alike.remove(subscription)
+        if not alike:
+            del self._by_name[subscription.name]
+            self._ends = sorted({2 + len(name) for name in self._by_name})
+        if not self._subscriptions:
+            self._registers.listeners.remove(self._listener)
+        request = self._release(subscription)
+        if request is not None:
+            request.fail(code, text)
+
+
+def _parse_store(name: bytes) -> bytes:
+    """Return the store of `store + 0x00 + prefix`. Raises BadField if that is not a valid prefix of names."""
+    store, separator, prefix = name.partition(b"\0")
+    if not separator or not 0 < len(store) <= STORE_BYTES_MAX or len(prefix) > KEY_BYTES_MAX:
+        raise BadField(
+            f"a prefix watch needs a store name of 1 to {STORE_BYTES_MAX} bytes, a zero byte, and a prefix of at most"
+            f" {KEY_BYTES_MAX} bytes"
+        )
+    try:
+        name.decode()
+    except UnicodeDecodeError as error:
+        raise BadField(f"store name and prefix must be valid UTF-8: {error}") from None
+    return store

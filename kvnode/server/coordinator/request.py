@@ -1,0 +1,299 @@
+"""The state of a client request in flight, and the conversion of its result to a reply message (R21).
+
+Every admitted request gets exactly one reply.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final, cast
+
+from kvclient.wire import codes
+from kvclient.wire import messages as m
+from kvclient.wire.frames import pack
+from kvclient.wire.messages import Message
+from kvclient.wire.values import body_is_absent, body_without_payload
+from kvnode.core.model import operation as op
+from kvnode.core.model.operation import Result
+from kvnode.server.cluster.peers import ClientLink, Link, Peers
+from kvnode.server.cluster.view import Placement
+from kvnode.server.cluster.write_fence import OpenWrites
+from kvnode.server.metrics import NO_STORE, STATUS, Statistics, StoreTraffic
+from kvnode.server.net.connection import SocketLink
+
+LARGE_BYTES: Final = 64 * 1024
+_SHORT_BYTES: Final = 512
+_APPLIED: Final = m.Applied
+_ITEM_REPLY: Final = m.ItemReply
+_FAILURES: Final = frozenset((m.Failed, m.Conflict, m.Fenced))
+
+_UNREAD: Final = "too many unread replies are queued for this connection; request fewer large values at once"
+_WRITE_NOT_APPLIED: Final = "; the write was not applied"
+
+TEXTS: Final = {
+    codes.DEADLINE_EXCEEDED: "the request timed out before it could run; nothing was applied",
+    codes.OVERLOADED: "a queue, the key's deduplication table or a replica's disk is full; retry later",
+    codes.QUORUM_UNREACHABLE: "no quorum: too few replicas are available, or the ring is changing; nothing was applied",
+    codes.ALREADY_COMPLETED: "this operation has already completed and is not run again",
+    codes.OUTCOME_EVICTED: "the operation's outcome was evicted from the key's deduplication table by later writes",
+    codes.OUTCOME_EXPIRED: "the operation's deadline passed too long ago for its outcome to be known",
+    codes.IN_DOUBT: "the write was sent, but too few replicas acknowledged it; it may or may not be applied",
+    codes.NOT_RETRYABLE: "the operation was sent, but too few replicas acknowledged it; a retry could apply it twice",
+    codes.CLOCK_SKEW: "this node's clock is too far from the other nodes' clocks; try another node",
+    codes.TXN_IN_PROGRESS: "the key is locked by a transaction that is still in progress",
+    codes.OPERATION_ID_REUSED: "this operation id was already used for a different transaction; use a new id",
+    codes.LIMITS_DIFFER: "the nodes have different size or step limits; configure the same limits on all nodes",
+    codes.INTERNAL: "internal error on the node; nothing was applied. See the node's log for details",
+}
+"""The default message for each error code. The codes are part of the wire protocol."""
+
+
+class Request:
+    """An admitted client request: the link and request number for its reply, and its statistics."""
+
+    __slots__ = (
+        "_value_bytes",
+        "is_explained",
+        "is_forwarded",
+        "is_open",
+        "is_read",
+        "kind",
+        "link",
+        "may_have_effect",
+        "number",
+        "omits_value",
+        "open_writes",
+        "sample_weight",
+        "started_s",
+        "statistics",
+        "store_class",
+        "traffic",
+    )
+
+    def __init__(
+        self, link: Link, number: int, kind: str, started_s: float, statistics: Statistics, is_forwarded: bool
+    ) -> None:
+        self.link: SocketLink | Link = link
+        """The link for the reply. Naming the usual class lets compiled code call it directly."""
+        self.number = number
+        self.kind = kind
+        self.started_s = started_s
+        self.statistics = statistics
+        self.is_forwarded = is_forwarded
+        self.store_class = NO_STORE
+        self.traffic: StoreTraffic | None = None
+        self.is_read = False
+        self.sample_weight = 0
+        """Sampling weight: the number of requests that this one's latency represents, or 0 if it is not sampled."""
+        self.is_explained = False
+        self.omits_value = False
+        self.may_have_effect = False
+        """True once a message was sent or a write was made that may change data, so "not applied" may be false."""
+        self.open_writes: OpenWrites | None = None
+        """For a write, the count that includes it until it is answered (R121)."""
+        self._value_bytes = 0
+        self.is_open = True
+
+    def set_read_flags(self, flags: int) -> None:
+        """Apply the GET_* flags of a read."""
+        self.is_read = True
+        self.is_explained = flags & m.GET_EXPLAIN != 0
+        self.omits_value = flags & m.GET_HEADER != 0
+
+    def weigh(self, content: bytes) -> None:
+        """Count `content` towards the node's limit on value bytes in flight, if it exceeds `LARGE_BYTES`.
+
+        Smaller values are bounded by the limit on the number of requests.
+        """
+        if len(content) > LARGE_BYTES:
+            self.statistics.value_bytes_in_flight += len(content) - self._value_bytes  # a held write is weighed again
+            self._value_bytes = len(content)
+
+    def reply(self, message: Message) -> None:
+        """Send the reply and update the statistics.
+
+        A second reply is dropped, because a timeout may have replied first.
+        """
+        if not self.is_open:
+            return
+        if self.omits_value and isinstance(message, m.ItemReply):
+            message = m.ItemReply(message.number, body_without_payload(message.body), message.explanation)
+        if not self.link.send(message):  # send first: if encoding raises, the request must stay open
+            message = self._shortened(message)
+            self.link.send_short(message)
+        self.is_open = False
+        requests: int = self.link.requests
+        self.link.requests = requests - 1
+        if self.open_writes is not None:
+            self.open_writes.count -= 1
+        statistics = self.statistics
+        if self._value_bytes:
+            statistics.value_bytes_in_flight -= self._value_bytes
+        if self.sample_weight:
+            statistics.time(self.kind, self.started_s, self.sample_weight)
+        traffic = self.traffic
+        if traffic is not None:
+            if self.is_read and isinstance(message, _ITEM_REPLY):
+                if body_is_absent(message.body):
+                    traffic.misses += 1
+                else:
+                    traffic.hits += 1
+            elif self.kind != STATUS:
+                traffic.others += 1
+        kind = type(message)
+        is_ok = kind is _ITEM_REPLY or kind is _APPLIED or kind not in _FAILURES
+        outcome = "ok" if is_ok else self._count_failure(message)
+        statistics.on_reply(self.kind, self.started_s, self.store_class, outcome)
+
+    def _shortened(self, message: Message) -> Message:
+        """Return a short reply to send when the client's outbox is full.
+
+        Some reply must be sent, because after GOODBYE a client takes a missing reply to mean "not applied" (R21).
+        """
+        if isinstance(message, m.ItemReply | m.Page | m.SnapshotPage | m.Result) and not self.may_have_effect:
+            return m.Failed(self.number, codes.OVERLOADED, "not applied", 0, _UNREAD)
+        if isinstance(message, m.Failed) or len(pack(message)) <= _SHORT_BYTES:
+            return message
+        return m.Failed(self.number, codes.OUTCOME_UNKNOWN, "unknown", 0, _UNREAD)
+
+    def _count_failure(self, message: Message) -> str:
+        """Return the statistics label of a failure reply: "conflict", "unknown" or "not applied".
+
+        For "not applied", also count the error code.
+        """
+        if not isinstance(message, m.Failed):
+            return "conflict"
+        if message.outcome != "not applied":
+            return "unknown"
+        self.statistics.on_refusal(message.code)
+        return "not applied"
+
+    def fail(self, code: str, text: str = "", *, is_final: bool = False) -> None:
+        """Reply with the error `code`, stating that this attempt had no effect.
+
+        With `is_final`, the reply states that no other attempt of the same operation had any effect either.
+        """
+        self.reply(m.Failed(self.number, code, "not applied", int(is_final), text or TEXTS[code]))
+
+    def fail_no_quorum(self, peers: Peers, placement: Placement, needed: int, *, is_write: bool) -> None:
+        """Reply that nothing was applied because fewer than `needed` replicas are reachable."""
+        result = no_quorum_result(describe_no_quorum(peers, placement, needed))
+        self.fail(codes.QUORUM_UNREACHABLE, error_text(result, is_write=is_write))
+
+    def reply_unknown(self, why: str = codes.IN_DOUBT) -> None:
+        """Reply that the operation may or may not have taken effect.
+
+        With the default `why`, a retry may determine the outcome. With any other, it cannot.
+        """
+        self.reply(make_reply(self.number, Result(op.UNKNOWN, code=why)))
+
+    def on_internal_error(self) -> None:
+        """Reply to the client after an internal error.
+
+        The reply says "unknown" if the request may have taken effect, and otherwise "not applied".
+        """
+        if self.may_have_effect:
+            self.reply_unknown()
+        else:
+            self.fail(codes.INTERNAL)
+
+    def reply_result(self, result: Result) -> None:
+        """Reply with the result of a strong write."""
+        self.reply(make_reply(self.number, result))
+
+    def reply_read_result(self, result: Result) -> None:
+        """Reply with the result of a strong read."""
+        self.reply(make_reply(self.number, result, is_write=False))
+
+
+def describe_no_quorum(peers: Peers, placement: Placement, needed: int) -> str:
+    """Return an error message with the number of reachable replicas and the names of those that are down.
+
+    Returns "" if `needed` of the current replicas are connected, because the failure then has another cause.
+    """
+    replicas = [index for index in placement.owners if placement.voters.members >> index & 1]
+    down = sorted(peers.view.names[index] for index in replicas if not peers.up >> index & 1)
+    reachable, needed = len(replicas) - len(down), min(needed, len(replicas))
+    if reachable >= needed:
+        return ""
+    subject = f"{down[0]} is" if len(down) == 1 else f"{', '.join(down[:-1])} and {down[-1]} are"
+    total = f"{len(replicas)} replica{'' if len(replicas) == 1 else 's'}"
+    return f"no quorum: {reachable} of {total} reachable, {needed} needed ({subject} down)"
+
+
+def no_quorum_result(description: str) -> Result:
+    """Return a "quorum-unreachable" result that carries a message from `describe_no_quorum`, for `error_text`."""
+    return Result(op.NOT_APPLIED, code=codes.QUORUM_UNREACHABLE, text=description)
+
+
+def error_text(result: Result, *, is_write: bool) -> str:
+    """Return the message for a failed result: its own description if it has one, or the default for its code."""
+    if not result.text:
+        return TEXTS[result.code]
+    return result.text + _WRITE_NOT_APPLIED if is_write else result.text
+
+
+def make_reply(
+    number: int, result: Result, *, is_write: bool = True
+) -> m.Applied | m.ItemReply | m.Conflict | m.Fenced | m.Failed:
+    """Convert an operation's result to the reply message for request `number`."""
+    kind, code = result.kind, result.code
+    if kind is op.APPLIED:
+        return _APPLIED(number, result.payload, result.expires_at_ms)
+    if kind is op.VALUE:
+        return _ITEM_REPLY(number, result.body, result.explanation or {})
+    if kind is op.CONFLICT:
+        return m.Conflict(number, result.body)
+    if kind is op.FENCED:
+        return m.Fenced(number, result.run)
+    if kind is op.NOT_APPLIED:
+        return m.Failed(number, code, "not applied", int(result.is_final), error_text(result, is_write=is_write))
+    return m.Failed(number, codes.OUTCOME_UNKNOWN, "unknown", int(code != codes.IN_DOUBT), TEXTS[code])
+
+
+def parse_reply(reply: Message) -> Result:
+    """Convert another node's reply to a transaction request back to a result."""
+    if isinstance(reply, m.Applied):
+        return Result(op.APPLIED, reply.payload)
+    if isinstance(reply, m.Conflict):
+        return Result(op.CONFLICT, body=reply.body)
+    if isinstance(reply, m.Fenced):
+        return Result(op.FENCED, run=reply.run)
+    if isinstance(reply, m.Failed) and reply.outcome == "not applied" and reply.code in TEXTS:
+        return Result(op.NOT_APPLIED, code=reply.code)
+    return Result(op.UNKNOWN, code=codes.IN_DOUBT)
+
+
+class ForwardLink:
+    """The link of a request that another node forwarded. It wraps each reply in a ForwardReply to that node."""
+
+    __slots__ = ("_number", "index", "peer", "requests")
+
+    def __init__(self, peer: Link, number: int) -> None:
+        self.peer = peer
+        self._number = number
+        self.index = -1
+        self.requests = 0
+
+    @property
+    def is_open(self) -> bool:
+        """False once the link to the forwarding node has closed."""
+        return self.peer.is_open
+
+    def send(self, reply: Any) -> bool:
+        """Send the reply to the forwarding node."""
+        return self.peer.send(m.ForwardReply(self._number, reply))
+
+    def send_short(self, reply: Any) -> bool:
+        """Send a short substitute reply to the forwarding node."""
+        return self.peer.send_short(m.ForwardReply(self._number, reply))
+
+
+def tenant_of(link: Link) -> object:
+    """Return the key under which a request on `link` is queued: its user's name, or else its connection (R135).
+
+    A forwarded request does not name its user, so its connection is the one from the forwarding node.
+    """
+    if isinstance(link, ForwardLink):
+        return link.peer
+    user = cast(ClientLink, link).user
+    return link if user is None else user.name

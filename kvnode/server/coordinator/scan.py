@@ -1,0 +1,388 @@
+"""SCAN: list the keys or the store names on this node, page by page.
+
+A page reflects the current state of the local replica. The client sends each partition's scan to that partition's first
+replica, and merges the pages. Long runs of deleted keys are skipped without being read (R96).
+
+There is no catalogue of stores that could become stale, so a store disappears as soon as its last key is deleted or
+expires. Rows are ordered by partition, store and key, so a seek past the last possible key of a store finds the next
+store. Listing stores therefore costs one seek of about 40 us per partition and store.
+A few seeks run in each event-loop iteration, for one request at a time.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import deque
+from collections.abc import Callable, Generator
+from functools import partial
+from itertools import islice
+from typing import Final
+
+from kvclient.wire import codes
+from kvclient.wire import messages as m
+from kvclient.wire.values import NO_VERSION, body_without_payload
+from kvnode.config import Limits
+from kvnode.core.merkle import FRAMING_BYTES
+from kvnode.server.cluster.error_boundary import ErrorBoundary
+from kvnode.server.cluster.peers import Link
+from kvnode.server.cluster.rpc import MOVED_S, NEXT_REPLY, Rpc, RpcTable, Steps, sleep
+from kvnode.server.coordinator.count import count_keys
+from kvnode.server.coordinator.eventual.lww import Eventual, EventualWrite
+from kvnode.server.coordinator.request import Request
+from kvnode.server.coordinator.slow_requests import SlowRequestQueue
+from kvnode.server.coordinator.strong.recovery import Recovery
+from kvnode.server.replica.live_rows import LiveRows
+from kvnode.server.replica.register_cache import Registers
+from kvnode.server.replica.row_traits import held_bytes
+from kvnode.server.runtime import Runtime
+
+_PAGE_BYTES: Final = 1 << 20
+"""A page with values ends after this many bytes, so that it always fits into a frame."""
+_STEPS: Final = 1024
+"""Work limit for one page: one step for each row examined, plus one for every `_STEP_BYTES` of the row. Over 256
+partitions this takes about 30 ms, a third of it for the initial seeks.
+"""
+_STEP_BYTES: Final = 16 * 1024
+
+_CAUGHT_UP_PART: Final = 0.25
+"""Fraction of its timeout that a scan may spend on each of two waits.
+
+It waits for pending hints to arrive, and for the other replicas to confirm that its ring is current.
+"""
+_NOT_CONFIRMED: Final = (
+    "no quorum: a complete scan needs more replicas to confirm that this node is up to date; start the"
+    " nodes that are down (see `kvnode status`) and retry"
+)
+_ELSEWHERE: Final = "some of these partitions have moved to other nodes; retry the scan"
+"""Error text for a scan of partitions that this node no longer replicates.
+
+An empty page would wrongly say that they have no keys.
+"""
+_NO_KEYS: Final[list[bytes]] = []
+SEEKS: Final = 16
+"""Seeks per event-loop iteration when listing stores."""
+ROWS: Final = 64
+"""Maximum number of deleted or expired rows that a listing of stores skips in one step before it saves its position."""
+
+
+class Scans:
+    """Handles SCAN requests."""
+
+    def __init__(
+        self, rpcs: RpcTable, registers: Registers, recovery: Recovery, slow_requests: SlowRequestQueue,
+        runtime: Runtime, limits: Limits, send_ring: Callable[[Link], bool], eventual: Eventual,
+    ) -> None:  # fmt: skip
+        """Connect the collaborators.
+
+        `send_ring` sends a client the current ring unless it has it already, and returns False if that fails.
+        """
+        self._send_ring = send_ring
+        self._eventual = eventual
+        self._rpcs = rpcs
+        self._view = rpcs.peers.view
+        self._registers = registers
+        self._recovery = recovery
+        self._slow_requests = slow_requests
+        self._errors = rpcs.errors
+        self._clock = runtime.clock
+        self._timeout_s = limits.timeout_s
+        self._page_max = limits.scan_page_max
+        self._stores = Stores(registers, runtime, self._errors)
+
+    def scan(self, request: Request, scan: m.Scan) -> None:
+        """Reply with one sorted page of the partitions' keys, or of store names if `scan.store` is empty.
+
+        A page ends after `_STEPS` of work even if it is empty, and then carries the last key examined as a cursor. A
+        client that does not set SCAN_STEPS gets its reply only once a key is found or the scan ends. A restarted node
+        first waits for its hints (R65).
+        """
+        if not all(0 <= number < self._view.partitions for number in scan.partitions):
+            request.fail(codes.INVALID_REQUEST, f"partition numbers must be 0 to {self._view.partitions - 1}")
+            return
+        if "\0" in scan.store:  # it would match keys of another store
+            request.fail(codes.INVALID_REQUEST, f"invalid store name {scan.store!r:.80}")
+            return
+        if not 0 < scan.limit <= self._page_max:
+            text = f"limit must be 1 to {self._page_max} (scan_page_max), got {scan.limit}"
+            request.fail(codes.INVALID_REQUEST, text)
+            return
+        resume = partial(self._errors.run, request, partial(self._scan, request, scan))
+        self._recovery.when_caught_up(request.started_s + _CAUGHT_UP_PART * self._timeout_s, resume)
+
+    def _scan(self, request: Request, scan: m.Scan) -> None:
+        if scan.options & m.SCAN_COMPLETE:
+            rpc = self._rpcs.begin(request)
+            rpc.run(self._confirm_ring(rpc, request, scan))
+        else:
+            self._dispatch(request, scan)
+
+    def _confirm_ring(self, rpc: Rpc, request: Request, scan: m.Scan) -> Steps:
+        """Continue the scan once enough replicas confirm that they use the same ring as this node [J18].
+
+        Their replies rule out that writes have completed in a newer ring.
+        """
+        view, until_s = self._view, self._clock.monotonic_s() + _CAUGHT_UP_PART * self._timeout_s
+        while self._check_serves(request, scan):
+            placements = [view.of_partition(scan.store, number) for number in set(scan.partitions)]
+            others = tuple(sorted({index for placement in placements for index in placement.others}))
+            lacking = {placement.voters for placement in placements}
+            agreeing, outstanding, is_changing = view.local_bit, len(others), False
+            rpc.epoch = view.membership.number
+            rpc.send(others, until_s, m.ReadMany, _NO_KEYS)  # only nodes in this epoch reply (R40)
+            while (lacking := {voters for voters in lacking if not voters.can_scan(agreeing)}) and outstanding:
+                index, reply = yield NEXT_REPLY
+                outstanding -= 1
+                if isinstance(reply, m.Digests):
+                    agreeing |= 1 << index
+                is_changing = is_changing or rpc.has_moved(reply)
+            if not lacking and view.is_active:
+                self._slow_requests.submit(request, partial(self._dispatch, request, scan))
+                return
+            is_cut_off = bool([voters for voters in lacking if not voters.old.can_scan(agreeing)]) and not is_changing
+            if is_cut_off or self._clock.monotonic_s() >= until_s:
+                # mark: scan-ring-unconfirmed
+                request.fail(codes.QUORUM_UNREACHABLE, _NOT_CONFIRMED)
+                return
+            # mark: scan-waits-for-ring
+            yield from sleep(MOVED_S)
+
+    def _dispatch(self, request: Request, scan: m.Scan) -> None:
+        if scan.store:
+            self._read(request, scan, frozenset())
+        elif self._check_serves(request, scan):
+            self._stores.submit(request, scan)
+
+    def _check_serves(self, request: Request, scan: m.Scan) -> bool:
+        """Return whether this node replicates all requested partitions. If it does not, fail the request."""
+        has_ring = self._send_ring(request.link)  # the client needs the ring to know how many replicas to read [J18]
+        if has_ring and all(self._view.of_partition(scan.store, number).is_local for number in scan.partitions):
+            return True
+        # mark: scan-at-former-replica
+        request.fail(codes.QUORUM_UNREACHABLE, _ELSEWHERE)
+        return False
+
+    def _read(self, request: Request, scan: m.Scan, attempted: frozenset[bytes]) -> None:
+        if not scan.options & m.SCAN_COUNT:
+            self._make_page(request, scan, attempted)
+        elif self._check_serves(request, scan):
+            self._count(request, scan, attempted)
+
+    def _make_page(self, request: Request, scan: m.Scan, attempted: frozenset[bytes]) -> None:
+        """Build a page and reply with it.
+
+        If the page includes keys that need recovery, recover them and build it again. The keys in `attempted` have
+        already been through recovery, and are not retried (R65).
+        """
+        if not self._check_serves(request, scan):
+            return
+        with_values = scan.options & m.SCAN_VALUES
+        unrecovered: list[bytes] = []
+        reading = LiveRows(self._registers)
+        streams = [self._keys(reading, number, scan, unrecovered) for number in sorted(set(scan.partitions))]
+        page: list[tuple[str, bytes]] = []
+        size, steps, more, reached = 0, 0, m.NO_MORE, b""
+        for key, body, row_bytes in heapq.merge(*streams, key=lambda row: row[0]):
+            if len(page) == scan.limit or size > _PAGE_BYTES:
+                more = m.MORE
+                break
+            if steps >= _STEPS:
+                more = m.MORE_AFTER_CURSOR
+                break
+            steps += 1 + row_bytes // _STEP_BYTES
+            reached = key
+            if body is not None:
+                page.append((key.decode(), body if with_values else b""))
+                size += len(key) + (len(body) if with_values else 0)
+        for stream in streams:
+            stream.close()
+        reading.finish()
+        if fresh := frozenset(unrecovered) - attempted:
+            # mark: scan-waits-for-recovery
+            self._recover(request, scan, fresh, attempted)
+            return
+        if scan.options & m.SCAN_TIMESTAMPS:
+            page = [(listed, self._timestamp(request, f"{scan.store}\0{listed}".encode())) for listed, _ in page]
+        if more == m.MORE_AFTER_CURSOR:
+            if scan.options & m.SCAN_STEPS:
+                page.append((reached.decode(), b""))
+            elif page:
+                more = m.MORE
+            else:
+                scan.after = reached.decode()
+                self._slow_requests.submit(request, partial(self._make_page, request, scan, attempted))
+                return
+        request.reply(m.Page(request.number, page, more))
+
+    def _timestamp(self, request: Request, name: bytes) -> bytes:
+        """Return a timestamp for an eventual write of the key `name`, or empty bytes if none can be issued now."""
+        placement = self._view.of(name)
+        write = EventualWrite(request, placement.prefix + name, placement, request.started_s, 1, NO_VERSION)
+        return self._eventual.timestamp_if_clear(write)
+
+    def _count(self, request: Request, scan: m.Scan, attempted: frozenset[bytes]) -> None:
+        """Reply with the number of keys in one batch of work, after recovering keys as `_make_page` does (R107)."""
+        unrecovered: list[bytes] = []
+        has_locks = self._view.of_partition(scan.store, 0).store.type == "value"
+        reading = LiveRows(self._registers)
+        keys, finished, after, undecided = count_keys(
+            self._registers, reading, scan, self._clock.wall_ms(), has_locks, unrecovered
+        )
+        reading.finish()
+        if fresh := frozenset(unrecovered) - attempted:
+            # mark: count-waits-for-recovery
+            self._recover(request, scan, fresh, attempted)
+        elif undecided:
+            # mark: count-finds-undecided-key
+            request.reply(m.CountedInPart(request.number, keys, finished, after, undecided))
+        else:
+            request.reply(m.Counted(request.number, keys, finished, after))
+
+    def _recover(self, request: Request, scan: m.Scan, keys: frozenset[bytes], attempted: frozenset[bytes]) -> None:
+        def on_recovered(are_known: bool) -> None:
+            if are_known or not scan.options & m.SCAN_COMPLETE:
+                again = partial(
+                    self._slow_requests.submit, request, partial(self._read, request, scan, attempted | keys)
+                )
+                self._errors.run(request, again)
+            else:
+                # mark: scan-recovery-fails
+                request.fail(codes.QUORUM_UNREACHABLE, _NOT_CONFIRMED)
+
+        self._recovery.learn_all(sorted(keys), request.started_s + self._timeout_s, on_recovered)
+
+    def _keys(
+        self, reading: LiveRows, partition: int, scan: m.Scan, unrecovered: list[bytes]
+    ) -> Generator[tuple[bytes, bytes | None, int], None, None]:
+        """Yield (key, visible body, row size) for each matching row of one partition.
+
+        The body is None for an absent key, and empty for a key whose latest write is undecided (see SCAN_UNDECIDED)
+        unless the scan asks for marks. Row keys that need recovery are appended to `unrecovered`.
+        """
+        prefix, after, with_undecided = scan.prefix.encode(), scan.after.encode(), scan.options & m.SCAN_UNDECIDED
+        with_marks = scan.options & m.SCAN_MARKS
+        base = partition.to_bytes(2, "big") + scan.store.encode() + b"\0"
+        start = base + (after + b"\0" if after >= prefix and after else prefix)
+        now_ms = self._clock.wall_ms()
+        rows = reading.rows(start, base + prefix + b"\xff" * 8)
+        try:
+            for row_key, key_state in rows:
+                if self._registers.scans.needs_recovery(row_key, key_state):
+                    unrecovered.append(row_key)
+                is_undecided = (with_undecided or with_marks) and self._registers.scans.may_hide(row_key, key_state)
+                if is_undecided and not with_marks:
+                    body: bytes | None = b""
+                else:
+                    body = self._registers.scans.visible(row_key, key_state, now_ms) or None
+                if body and scan.options & m.SCAN_SIZES:
+                    body = (len(row_key) + len(body) - FRAMING_BYTES).to_bytes(4, "big")
+                elif body and scan.options & m.SCAN_HEADERS:
+                    body = body_without_payload(body)
+                if is_undecided and with_marks:
+                    # mark: scan-finds-undecided-key
+                    body = m.UNDECIDED_MARK + (body or b"")
+                yield row_key[len(base) :], body, held_bytes(key_state)
+        finally:
+            rows.close()
+
+
+class _Names:
+    """The progress of one request for store names: a k-way merge over partitions, up to `limit` names."""
+
+    __slots__ = ("end", "heads", "known", "limit", "more", "names", "request", "todo", "with_undecided")
+
+    def __init__(self, request: Request, scan: m.Scan) -> None:
+        prefix, after = scan.prefix.encode(), scan.after.encode()
+        self.request = request
+        self.end = prefix + b"\xff"  # names are UTF-8, which never contains this byte
+        self.limit = scan.limit
+        self.with_undecided = bool(scan.options & m.SCAN_UNDECIDED)
+        self.names: list[bytes] = []
+        self.known: set[bytes] = set()
+        self.more = 0
+        start = max(prefix, _after_store(after)) if after else prefix
+        self.todo = [(number.to_bytes(2, "big"), start) for number in sorted(set(scan.partitions))]
+        """The partitions that need a seek, each with its start key."""
+        self.heads: list[tuple[bytes, bytes]] = []
+        """Heap of (next store name, partition) for the partitions whose next store has already been found."""
+
+    def reply(self) -> None:
+        """Reply with the names found."""
+        names = [(name.decode(), b"") for name in self.names]
+        self.request.reply(m.Page(self.request.number, names, self.more))
+
+    def take(self) -> bool:
+        """Move the smallest name from the heap to the result. Return False if there is none, or if the page is full."""
+        if not self.heads:
+            return False
+        name, partition = heapq.heappop(self.heads)
+        if not self.names or self.names[-1] != name:
+            if len(self.names) == self.limit:
+                self.more = 1
+                return False
+            self.names.append(name)
+        self.todo.append((partition, _after_store(name)))
+        return True
+
+
+def _after_store(name: bytes) -> bytes:
+    """Return a seek position after all keys of store `name` (prefix `name + 0x00`) and before later stores."""
+    return name + b"\x01"
+
+
+class Stores:
+    """Lists the stores that have keys on this node."""
+
+    def __init__(self, registers: Registers, runtime: Runtime, errors: ErrorBoundary) -> None:
+        self._registers = registers
+        self._runtime = runtime
+        self._errors = errors
+        self._open: deque[_Names] = deque()  # bounded by the limit on requests in flight
+
+    def submit(self, request: Request, scan: m.Scan) -> None:
+        """Reply with a sorted page of the names of the stores that have a key in the scan's partitions."""
+        self._open.append(_Names(request, scan))
+        if len(self._open) == 1:
+            self._runtime.timers.call_soon(self._work)
+
+    def _work(self) -> None:
+        listing = self._open[0]
+        self._errors.run(listing.request, partial(self._advance, listing))
+        if not listing.request.is_open:
+            self._open.popleft()
+        if self._open:
+            self._runtime.timers.call_soon(self._work)
+
+    def _advance(self, listing: _Names) -> None:
+        reading = LiveRows(self._registers)
+        for _ in range(SEEKS):
+            if listing.todo:
+                self._seek(reading, listing, *listing.todo.pop())
+            elif not listing.take():
+                reading.finish()
+                listing.reply()
+                return
+        reading.finish()
+
+    def _seek(self, reading: LiveRows, listing: _Names, partition: bytes, start: bytes) -> None:
+        """Find the next store in `partition` with a readable key.
+
+        After `ROWS` rows without one, save the position for later.
+        """
+        now_ms = self._runtime.clock.wall_ms()
+        rows = reading.rows(partition + start, partition + listing.end)
+        key = b""
+        try:
+            for key, key_state in islice(rows, ROWS):
+                name = key[2 : key.index(b"\0", 2)]
+                is_there = name in listing.known or self._registers.scans.visible(key, key_state, now_ms)
+                may_be = listing.with_undecided and self._registers.scans.may_hide(key, key_state)
+                if (
+                    is_there or may_be or self._registers.scans.needs_recovery(key, key_state)
+                ):  # a key scan will find out
+                    listing.known.add(name)
+                    heapq.heappush(listing.heads, (name, partition))
+                    return
+            if next(rows, None) is not None:
+                listing.todo.append((partition, key[2:] + b"\0"))
+        finally:
+            rows.close()

@@ -1,0 +1,154 @@
+"""The node's side of a snapshot backup: pause, take a snapshot of the rows, and serve it in pages (R115, R116).
+
+During the pause no group commit completes, so the node acknowledges no write (R6), as if a sync took that long. It
+rejects nothing and keeps serving reads. `kvnode.tools.bulk.snapshot` pauses the nodes together and merges their rows.
+
+A snapshot belongs to one client connection, and no other can read it. The pause ends at the client's request or at its
+time limit. The snapshot is closed with its connection, when its lease ends, or when the disk is full.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+from typing import Final
+
+from kvclient.wire import codes
+from kvclient.wire import messages as m
+from kvnode.core.model.dedup import has_txn_state
+from kvnode.core.model.record import KeyState
+from kvnode.server.cluster.peers import Link
+from kvnode.server.cluster.view import RING_PREFIX, View
+from kvnode.server.coordinator.request import Request
+from kvnode.server.coordinator.slow_requests import SlowRequestQueue
+from kvnode.server.runtime import Runtime, TimerHandle
+from kvnode.server.storage.engine import Engine
+from kvnode.server.storage.snapshot import Snapshot
+
+SNAPSHOTS_MAX: Final = 4
+"""Further snapshots are refused. Each keeps up to two log segments in memory."""
+PAGE_ROWS_MAX: Final = 1000
+_PAGE_BYTES: Final = 512 * 1024
+
+_log: Final = logging.getLogger("kvnode")
+
+
+class _Lease:
+    def __init__(self, number: int, snapshot: Snapshot, time_ms: int, ends_s: float) -> None:
+        self.number = number
+        self.snapshot = snapshot
+        self.time_ms = time_ms
+        self.ends_s = ends_s
+        self.pause: TimerHandle | None = None
+        """While the node is paused for this snapshot, the timer that ends the pause."""
+
+
+class Snapshots:
+    """The snapshots that clients hold on this node."""
+
+    def __init__(self, view: View, engine: Engine, slow_requests: SlowRequestQueue, runtime: Runtime) -> None:
+        self._view = view
+        self._engine = engine
+        self._slow_requests = slow_requests
+        self._clock, self._timers = runtime.clock, runtime.timers
+        self._leases: dict[Link, _Lease] = {}
+
+    @property
+    def count(self) -> int:
+        """The number of open snapshots."""
+        return len(self._leases)
+
+    def on_request(self, request: Request, message: m.TakeSnapshot | m.KeepSnapshot | m.ReadSnapshot) -> None:
+        """Handle a request of an admin. Only reads are queued, so that a pause is as short as possible."""
+        if isinstance(message, m.TakeSnapshot):
+            self._take(request, message)
+        elif isinstance(message, m.KeepSnapshot):
+            self._keep(request, message)
+        else:
+            self._slow_requests.submit(request, partial(self._read, request, message))
+
+    def tick(self, now_s: float) -> None:
+        """Close the snapshots that may no longer keep their disk space."""
+        for link, lease in list(self._leases.items()):
+            if not link.is_open:
+                self._close(link)
+            elif now_s > lease.ends_s or not self._engine.writable:
+                why = "its lease has ended" if now_s > lease.ends_s else "the disk is full"
+                _log.warning("closing the snapshot of a backup, because %s", why)
+                self._close(link)
+
+    def _take(self, request: Request, message: m.TakeSnapshot) -> None:
+        if not 0 < message.pause_ms <= m.SNAPSHOT_PAUSE_MS_MAX:
+            limit = m.SNAPSHOT_PAUSE_MS_MAX
+            request.fail(codes.INVALID_REQUEST, f"a pause must last 1 to {limit} ms, got {message.pause_ms} ms")
+            return
+        self._close(request.link)
+        if obstacle := self._obstacle(message.epoch):
+            request.fail(codes.OVERLOADED, obstacle)
+            return
+        ends_s = self._clock.monotonic_s() + m.SNAPSHOT_LEASE_S
+        lease = _Lease(message.number, self._engine.snapshot(), self._clock.wall_ms(), ends_s)
+        self._leases[request.link] = lease
+        self._engine.groups.pause()
+        lease.pause = self._timers.call_later(message.pause_ms / 1000, partial(self._resume, lease))
+        request.reply(m.SnapshotReply(request.number, lease.time_ms, 1))
+
+    def _obstacle(self, epoch: int) -> str:
+        """Return why no snapshot can be taken now, or ""."""
+        membership = self._view.membership
+        if membership.is_joint or not self._view.is_active:
+            return "a membership change is in progress"
+        if epoch != membership.number:
+            return f"it has epoch {membership.number}, and the command has epoch {epoch}"
+        if len(membership.live_nodes) < len(membership.ring.nodes):  # clients do not know the reduced replica sets
+            return "a node that was declared dead is still in the ring"
+        if not self._engine.writable:
+            return "its disk is full"
+        if self._engine.groups.is_paused or len(self._leases) >= SNAPSHOTS_MAX:
+            return "other backups are running"
+        return ""
+
+    def _keep(self, request: Request, message: m.KeepSnapshot) -> None:
+        if (lease := self._renewed(request, message.snapshot)) is None:
+            return
+        was_paused = lease.pause is not None
+        self._resume(lease)
+        if not message.keep:
+            self._close(request.link)
+        request.reply(m.SnapshotReply(request.number, lease.time_ms, int(was_paused)))
+
+    def _read(self, request: Request, message: m.ReadSnapshot) -> None:
+        if (lease := self._renewed(request, message.snapshot)) is None:
+            return
+        rows_max = min(max(1, message.limit), PAGE_ROWS_MAX)
+        states, more = lease.snapshot.page(message.start, min(message.end, RING_PREFIX), rows_max, _PAGE_BYTES)
+        request.reply(m.SnapshotPage(request.number, [snapshot_row(key, state) for key, state in states], int(more)))
+
+    def _renewed(self, request: Request, number: int) -> _Lease | None:
+        """Renew and return the lease of the request's snapshot. If there is none, fail the request."""
+        lease = self._leases.get(request.link)
+        if lease is None or lease.number != number:
+            request.fail(codes.INVALID_REQUEST, "it has closed the snapshot; see its log")
+            return None
+        lease.ends_s = self._clock.monotonic_s() + m.SNAPSHOT_LEASE_S
+        return lease
+
+    def _resume(self, lease: _Lease) -> None:
+        if lease.pause is not None:
+            lease.pause.cancel()
+            lease.pause = None
+            self._engine.groups.resume()
+
+    def _close(self, link: Link) -> None:
+        if (lease := self._leases.pop(link, None)) is not None:
+            self._resume(lease)
+            lease.snapshot.close()
+
+
+def snapshot_row(key: bytes, state: KeyState) -> m.SnapshotRow:
+    """Return the part of a key's state that decides its value (R15). It is usually the same on all replicas."""
+    is_proposed = state.accepted_ballot > state.committed_ballot
+    ballot = state.accepted_ballot if is_proposed else state.committed_ballot
+    record = state.accepted if is_proposed else state.committed
+    dedup_table = record.dedup_table if has_txn_state(record.dedup_table) else b""
+    return key, ballot, record.body, dedup_table, state.overlay, int(state.settled and not is_proposed)

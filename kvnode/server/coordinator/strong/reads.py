@@ -1,0 +1,441 @@
+"""Strong reads: compare the digests of a quorum, with hedging, and fall back to Paxos if they prove nothing (R20).
+
+A read first queries the local replica and just enough others for a quorum. It queries the rest only if a reply takes
+longer than the observed p95, or if the digests disagree. A node that has caused several hedges is queried last for a
+while (`core.health_table`). A dead or slow replica therefore costs an occasional hedge, but does not determine the
+latency. Only reads are hedged, because they have no side effects.
+
+Reads that are queued together for a key share one quorum read. A read never joins one whose requests were already sent.
+The reads of one frame query the same replicas, so that their requests share a message (R97). `core.paxos.quorum_read`
+evaluates the digests, and `rounds` passes in the replies and acts on the returned `Found`.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from itertools import islice
+from typing import Any, Final
+
+from kvclient.wire import codes
+from kvclient.wire import messages as m
+from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, body_is_absent
+from kvnode.config import Limits
+from kvnode.core.model.operation import VALUE, Operation, Result
+from kvnode.core.model.record import expiry_ms
+from kvnode.core.paxos.proposer import ReplicaState
+from kvnode.core.paxos.quorum_read import Evidence, FastRead
+from kvnode.core.paxos.register import Verdict, digest_greatest, digest_is_committed, digests_agree
+from kvnode.server.cluster.batching import KeyRpc, RequestKind
+from kvnode.server.cluster.no_reply import EXPIRED, UNSENT, NoReply
+from kvnode.server.cluster.rpc import RpcTable
+from kvnode.server.cluster.validation import parse_promise
+from kvnode.server.cluster.view import Placement
+from kvnode.server.coordinator.strong.commits import Commits
+from kvnode.server.metrics import Statistics
+from kvnode.server.replica.register_cache import Registers
+from kvnode.server.runtime import Runtime
+
+_SILENT_HEDGES: Final = 8
+"""A node is queried last after it has caused this many hedged reads without replying. A few are normal, because a
+read is hedged at the 95th percentile of the response time.
+"""
+_HEDGES_PER_TICK: Final = 256
+_SAMPLES: Final = 128
+
+
+class Step(Enum):
+    """The next action of a read that has neither a result nor an error yet."""
+
+    WAIT = "wait for another reply"
+    AGAIN = "pause, so that a concurrent write can finish, and then query all replicas again"
+    ROUND = "fall back to a Paxos round"
+
+
+WAIT: Final = Step.WAIT
+AGAIN: Final = Step.AGAIN
+ROUND: Final = Step.ROUND
+_SLOW: Final = NoReply.SLOW
+_STALLED: Final = NoReply.STALLED
+Found = Result | str | Step
+"""The result of a read, its error code, or its next step."""
+
+DIGESTS: Final = RequestKind(None, m.ReadBatch)
+_STATES: Final = RequestKind(lambda number, epoch, item: m.Read(number, epoch, item[0], m.READ_STATE), None)
+
+
+class Reading:
+    """The state of one quorum read of one key."""
+
+    __slots__ = (
+        "first",
+        "hedged_s",
+        "is_hedged",
+        "is_second",
+        "key",
+        "latest",
+        "local",
+        "missing",
+        "needed",
+        "operations",
+        "placement",
+        "proof",
+        "queried",
+        "repaired",
+        "rpc",
+        "started_s",
+        "unsent",
+    )  # fmt: skip
+
+    def __init__(self, rpc: KeyRpc, key: bytes, placement: Placement, operations: list[Operation]) -> None:
+        self.rpc = rpc
+        self.key = key
+        self.placement = placement
+        self.operations = operations
+        self.needed = max(placement.voters.read_quorum, operations[0].min_replies)
+        self.started_s = self.hedged_s = 0.0
+        self.local = b""
+        """The digest of the local replica."""
+        self.queried = 0
+        """Bitmask of the remote replicas that were queried and have not failed."""
+        self.unsent = 0
+        """Bitmask of the replicas whose links did not take a request."""
+        self.first = 0
+        """Bitmask of the replicas that were queried before the read was hedged."""
+        self.latest = 0
+        """Index of the replica that replied last."""
+        self.proof: FastRead | None = None
+        self.is_second = False
+        self.is_hedged = False
+        self.repaired: tuple[int, ...] = ()
+        self.missing: Ballot = NO_BALLOT
+        """The chosen ballot whose record is being fetched from another replica, or NO_BALLOT."""
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether a quorum has replied, but the read still needs a digest or a record that may never arrive."""
+        return bool(self.missing) or (self.proof is not None and self.proof.is_inconclusive)
+
+
+class StrongReads:
+    """Runs linearizable reads that need no Paxos round."""
+
+    def __init__(
+        self,
+        rpcs: RpcTable,
+        registers: Registers,
+        commits: Commits,
+        statistics: Statistics,
+        runtime: Runtime,
+        limits: Limits,
+    ) -> None:
+        self._peers = rpcs.peers
+        self._health_table = rpcs.peers.health_table
+        self._batcher = rpcs.batcher
+        self._local = self._peers.view.local
+        self._registers = registers
+        self._commits = commits
+        self._statistics = statistics
+        self._clock, self._timers = runtime.clock, runtime.timers
+        self._limits = limits
+        self.hedge = Hedge(limits.hedge_min_s, limits.hedge_max_s)
+        self._open: dict[KeyRpc, Reading] = {}
+        """The reads that have not been hedged yet, oldest first."""
+        self._hedged: dict[KeyRpc, Reading] = {}
+        self._hedges_caused: dict[int, int] = {}
+        """By node index, the number of hedges that the node has caused since its last reply."""
+        self._is_armed = False
+        self._turn = 0
+        """Counts the frames with reads. The reads of one frame query the replicas in the same order."""
+        self._turn_at = -1
+        self._order: tuple[int, ...] = ()
+        """The order of the frame's latest read, for the replicas in the bitmask `_ordered_members`."""
+        self._ordered_members = 0
+        self._completed = 0
+
+    def begin(self, reading: Reading) -> Found:
+        """Send digest requests to a quorum, or to all replicas on the second try (R20)."""
+        if not reading.placement.is_local:  # the local digest counts towards the quorum (R40)
+            # mark: quorum-read-at-former-replica
+            return codes.QUORUM_UNREACHABLE
+        now_s, rpc = self._batcher.now_s(), reading.rpc
+        reading.local = self._registers.digest(self._registers.get(reading.key))
+        if reading.is_second:
+            reading.hedged_s = now_s
+            self._hedged[rpc] = reading
+        else:
+            reading.started_s = now_s
+            self._open[rpc] = reading
+        if not self._is_armed:
+            self._is_armed = True
+            self._timers.call_later(self.hedge.delay_s, self._check_hedges)
+        rpc.end()  # no deadline: `rounds` ends the read when its last operation expires
+        count = len(reading.placement.others) if reading.is_second else reading.needed - 1
+        if self._query(reading, count) + 1 < reading.needed:
+            return codes.QUORUM_UNREACHABLE
+        if reading.is_second or not count:
+            return self._evaluate(reading, self._begin_proof(reading))
+        return WAIT
+
+    def begin_again(self, reading: Reading) -> Found:
+        """Start the second try, after the pause that AGAIN asks for."""
+        if reading.placement.epoch != self._peers.view.membership.number:
+            # mark: ring-changes-between-reads
+            return ROUND  # the ring has changed, and the local copy may have been dropped (R40)
+        reading.queried, reading.proof, reading.missing = 0, None, NO_BALLOT
+        reading.is_second = reading.is_hedged = True
+        return self.begin(reading)
+
+    def forget(self, rpc: KeyRpc) -> None:
+        """Stop hedging the read of `rpc`. Call this whenever a read returns anything but WAIT."""
+        if rpc in self._open:
+            del self._open[rpc]
+        else:
+            self._hedged.pop(rpc, None)
+
+    def on_event(self, reading: Reading, index: int, reply: m.Message | NoReply) -> Found:
+        """Handle a digest, a full state, a hedge timer, a rejection or a missing reply."""
+        if isinstance(reply, m.Digest):
+            return self.on_digest(reading, index, reply.digest)
+        if isinstance(reply, m.Promise):
+            return self._on_state(reading, parse_promise(reply))
+        if reply is _SLOW:
+            self._hedge(reading)
+            return WAIT
+        if reply is _STALLED or (isinstance(reply, m.Refused) and reply.code == codes.STALE_EPOCH):
+            # mark: quorum-read-stalls
+            return ROUND  # a round retries until this node has the newer ring
+        if reply is UNSENT:
+            reading.unsent |= 1 << index
+        return codes.DEADLINE_EXCEEDED if reply is EXPIRED else self._without(reading, index)
+
+    def _query(self, reading: Reading, count: int) -> int:
+        """Request digests from up to `count` more replicas, fastest first. Return the number of requests sent."""
+        sent, others = 0, reading.placement.others
+        if count < len(others):
+            if self._turn_at != self._batcher.flushes:
+                self._turn_at, self._ordered_members = self._batcher.flushes, 0
+                self._turn += 1
+            if self._ordered_members != reading.placement.members:
+                self._ordered_members = reading.placement.members
+                self._order = self._health_table.order(others, self._turn)
+            others = self._order
+        for index in others:
+            if sent < count and not reading.queried >> index & 1 and self._send(reading, index, DIGESTS):
+                sent += 1
+        return sent
+
+    def _send(self, reading: Reading, index: int, kind: RequestKind) -> bool:
+        if not (self._peers.up & ~reading.unsent) >> index & 1:
+            return False
+        self._batcher.add(reading.rpc, index, kind, (reading.key,), len(reading.key))
+        reading.queried |= 1 << index
+        return True
+
+    # -- evaluating replies
+
+    def on_digest(self, reading: Reading, index: int, digest: bytes) -> Found:
+        """Handle a replica's digest.
+
+        If two replies form a read quorum and the digest matches the local one, the read ends without parsing it.
+        """
+        if self._hedges_caused:
+            self._hedges_caused.pop(index, None)
+        reading.latest = index
+        if reading.proof is None:
+            if reading.needed == 2 and digest and digests_agree(reading.local, digest):
+                ballot = digest_greatest(digest)
+                if not digest_is_committed(digest):  # one of the two replicas has only accepted it
+                    self._commits.remind(reading.key, ballot, reading.placement)
+                return self._record(reading, ballot)
+            self._begin_proof(reading)
+        assert reading.proof is not None
+        try:
+            verdict = reading.proof.on_digest(index, digest)
+        except ValueError as error:
+            self._batcher.protocol_error = m.MessageError(str(error))
+            return self._without(reading, index)
+        return self._evaluate(reading, verdict)
+
+    def _begin_proof(self, reading: Reading) -> Evidence:
+        quorums = reading.placement.quorums
+        reading.proof = FastRead(quorums, needed=reading.needed, is_second=reading.is_second)
+        return reading.proof.on_digest(self._local, reading.local)
+
+    def _evaluate(self, reading: Reading, verdict: Evidence) -> Found:
+        proof, key, placement = reading.proof, reading.key, reading.placement
+        assert proof is not None
+        if verdict is Evidence.PROVED:
+            for laggard in proof.laggards:
+                self._repair(reading, laggard, proof.ballot)
+            if proof.needs_commit_notification:
+                self._commits.remind(key, proof.ballot, placement)
+            return self._record(reading, proof.ballot)
+        if verdict is Evidence.ROUND:
+            # mark: quorum-read-needs-round
+            return ROUND
+        if verdict is Evidence.UNPROVED:
+            # mark: quorum-read-unproved
+            return AGAIN
+        if proof.is_inconclusive and not self._query(reading, len(placement.others)):
+            return self._on_no_candidates(reading)
+        return WAIT
+
+    def _without(self, reading: Reading, index: int) -> Found:
+        """Query another replica in place of node `index`, which was lost or rejected the request."""
+        # mark: quorum-read-loses-replica
+        reading.queried &= ~(1 << index)
+        return WAIT if self._query(reading, 1) else self._on_no_candidates(reading)
+
+    def _on_no_candidates(self, reading: Reading) -> Found:
+        """Choose the next step when no replica is left to query: wait for outstanding replies, try again, or fail."""
+        queried = reading.queried.bit_count()
+        if queried + 1 < reading.needed:
+            # mark: quorum-read-loses-quorum
+            return codes.QUORUM_UNREACHABLE
+        return AGAIN if reading.proof is not None and reading.proof.replies > queried else WAIT
+
+    # -- fetching the record
+
+    def _record(self, reading: Reading, ballot: Ballot) -> Found:
+        """Return the result for the chosen `ballot` if its record is local; otherwise start fetching the record."""
+        key = reading.key
+        if not ballot:
+            return self._result(reading, b"")
+        key_state = self._registers.get(key).durable
+        if key_state.committed_ballot >= ballot:
+            return self._result(reading, b"" if key_state.settled else key_state.committed.body)
+        if key_state.accepted_ballot == ballot:
+            # mark: quorum-read-commits-proposal
+            self._registers.commit(key, ballot, key_state.accepted)  # the digests proved it chosen
+            return self._result(reading, key_state.accepted.body)
+        if not reading.missing:
+            # mark: quorum-read-fetches-record
+            reading.missing = ballot
+            reading.rpc.end()
+            for index in reading.placement.others:
+                self._send(reading, index, _STATES)
+        return WAIT
+
+    def _on_state(self, reading: Reading, state: ReplicaState) -> Found:
+        """Handle a replica's full state.
+
+        If it has the missing record or a later committed one, commit that locally and return it. A record below the
+        local purge floor cannot be committed, and needs a round (R12).
+        """
+        missing = reading.missing
+        if state.committed_ballot >= missing:
+            if state.settled:
+                # mark: fetched-tombstone-settled
+                return self._result(reading, b"")  # R38
+            ballot, record = state.committed_ballot, state.committed
+        elif state.accepted_ballot == missing:
+            # mark: fetched-record-only-accepted
+            ballot, record = missing, state.accepted
+        else:
+            # mark: fetched-state-lacks-record
+            return WAIT
+        if self._registers.commit(reading.key, ballot, record)[1] is Verdict.FLOOR:
+            # mark: fetched-record-below-floor
+            return ROUND
+        self._statistics.repairs += 1
+        return self._result(reading, record.body)
+
+    def _result(self, reading: Reading, body: bytes) -> Found:
+        if body and 0 < expiry_ms(body) <= self._batcher.now_ms() and not body_is_absent(body):
+            # mark: quorum-read-finds-expired-value
+            return ROUND  # expired by the local clock; a round decides by its ballot's time (R63)
+        self._completed += 1
+        if not self._completed & 7 and not reading.is_second:
+            was_first = not reading.is_hedged or reading.first >> reading.latest & 1
+            self.hedge.observe(self._batcher.now_s() - (reading.started_s if was_first else reading.hedged_s))
+        explanation = None
+        for operation in reading.operations:
+            if operation.is_explained:
+                explanation = self._explain(reading)
+        return Result(VALUE, NO_VERSION, body, "", False, explanation)
+
+    def _explain(self, reading: Reading) -> dict[str, Any]:
+        names, queried = (
+            self._peers.view.names,
+            reading.queried & ~reading.rpc.pending,
+        )  # the replicas that have replied
+        if reading.proof is not None:
+            responders = reading.proof.responders
+        else:
+            responders = [self._local, *(index for index in range(len(names)) if queried >> index & 1)]
+        return {
+            "path": "digests, asked twice" if reading.is_second else "digests",
+            "answered": [names[index] for index in responders],
+            "repaired": [names[index] for index in reading.repaired],
+            "hedged": reading.is_hedged,
+        }
+
+    def _repair(self, reading: Reading, laggard: int, ballot: Ballot) -> None:
+        key_state = self._registers.get(reading.key).durable
+        if key_state.committed_ballot == ballot:
+            record = key_state.committed
+        elif key_state.accepted_ballot == ballot:
+            record = key_state.accepted
+        else:
+            # mark: read-repair-lacks-record
+            return  # the local replica is behind too; it is repaired once the record has been fetched
+        if self._commits.repair(laggard, reading.key, ballot, record):
+            self._statistics.repairs += 1
+            reading.repaired += (laggard,)
+
+    # -- hedging
+
+    def _check_hedges(self) -> None:
+        """Hedge the reads that are older than the hedge delay, oldest first.
+
+        Hedged reads that have a quorum of replies but still depend on a silent replica fall back to a Paxos round.
+        """
+        now_s = self._clock.monotonic_s()
+        self._batcher.hold()
+        try:
+            for rpc, reading in list(islice(self._open.items(), _HEDGES_PER_TICK)):
+                if now_s - reading.started_s < self.hedge.delay_s:
+                    break
+                self._batcher.notify(rpc, self._local, _SLOW)
+            for rpc, reading in list(self._hedged.items()):
+                if reading.is_stuck and now_s - reading.hedged_s >= self._limits.hedge_max_s:
+                    self._batcher.notify(rpc, self._local, _STALLED)
+        finally:
+            self._batcher.release()
+        self._is_armed = bool(self._open or self._hedged)
+        if self._is_armed:
+            self._timers.call_later(self.hedge.delay_s, self._check_hedges)
+
+    def _hedge(self, reading: Reading) -> None:
+        """Query all remaining replicas, and count the hedge against those that were queried first."""
+        now_s, others = self._clock.monotonic_s(), reading.placement.others
+        reading.is_hedged, reading.hedged_s, reading.first = True, now_s, reading.queried
+        self._hedged[reading.rpc] = self._open.pop(reading.rpc)
+        for index in others:
+            if reading.queried >> index & 1:
+                self._hedges_caused[index] = self._hedges_caused.get(index, 0) + 1
+                if self._hedges_caused[index] >= _SILENT_HEDGES:
+                    self._health_table.on_missed_reads(index, now_s)
+        self._query(reading, len(others))
+
+
+class Hedge:
+    """Tracks the hedge delay: the p95 of replica response times, clamped to a range.
+
+    Hedged reads are sampled too. Otherwise slow replies would be missing from the samples, and if all replicas were
+    slow, every read would be hedged.
+    """
+
+    def __init__(self, shortest_s: float, longest_s: float) -> None:
+        self.delay_s = longest_s
+        self._shortest_s = shortest_s
+        self._longest_s = longest_s
+        self._samples: list[float] = []
+
+    def observe(self, latency_s: float) -> None:
+        """Record the response time of the reply that completed a read."""
+        self._samples.append(latency_s)
+        if len(self._samples) == _SAMPLES:
+            self._samples.sort()
+            self.delay_s = min(self._longest_s, max(self._shortest_s, self._samples[_SAMPLES * 95 // 100]))
+            self._samples.clear()

@@ -1,0 +1,313 @@
+"""Recovery after a restart: query the other replicas for the outcome of undecided proposals, in batches (R65).
+
+Commits are kept in memory for a while (R12), so a node that was killed holds accepted proposals without knowing that
+they were chosen, although it may have served them. A key with such a proposal *needs recovery* from the moment its row
+is loaded, until the other replicas' digests or a commit notification reveal the chosen value. No eventual operation
+reads or builds on the key before that. All keys requested in one event-loop iteration are queried together, hundreds
+per message. If the digests prove nothing (see `core.paxos.quorum_read`), a Paxos round decides.
+
+A node that was down has also missed writes, which the other nodes replay from their hints. Until each of them has
+reported that no hints are pending, every key needs recovery on first use, and scans wait. Keys also need recovery while
+the node catches up after it was cut off or frozen (`repair.catch_up`).
+
+Recovery needs a quorum. For `STARTUP_GRACE_S` after startup a node expects the others to come up, and a request for a
+key with an undecided proposal waits for up to 90% of its timeout. Other requests, and all requests after that period,
+are served immediately from the state that is known to be chosen.
+
+Waiting requests count against the limit on requests in flight. Background queries, which come from
+`repair.proposal_resolver`, are limited to `KEYS_MAX` keys at a time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from functools import partial
+from typing import Final
+
+from kvclient.wire import messages as m
+from kvclient.wire.values import NO_BALLOT, Ballot
+from kvnode.core.model.operation import ACCEPT_AGAIN, Result, read_operation
+from kvnode.core.model.record import NO_RECORD
+from kvnode.core.paxos.quorum_read import latest_chosen
+from kvnode.core.paxos.register import Digest, digest_parse, make_digest
+from kvnode.core.quorum import Voters
+from kvnode.server.cluster.rpc import NEXT_REPLY, Inbox, Rpc, RpcTable, Steps
+from kvnode.server.cluster.timings import RECOVERY_QUERY_S, RECOVERY_S
+from kvnode.server.cluster.view import Placement
+from kvnode.server.coordinator.strong.rounds import Strong
+from kvnode.server.replica.cached_register import MISSED
+from kvnode.server.replica.register_cache import Registers
+from kvnode.server.runtime import Runtime
+
+STARTUP_GRACE_S: Final = 10.0
+"""How long after startup a node waits for the other nodes. All may have been killed, and may start one by one."""
+KEYS_MAX: Final = 4096
+_WAIT_FRACTION: Final = 0.9
+"""Maximum fraction of a request's remaining timeout spent waiting for its key to be recovered."""
+
+Callback = Callable[[bool], None]
+
+
+class Recovery:
+    """Finds out from the other replicas which value is chosen for keys whose local state may be out of date."""
+
+    def __init__(self, rpcs: RpcTable, registers: Registers, strong: Strong, runtime: Runtime) -> None:
+        self._rpcs = rpcs
+        self._peers = rpcs.peers
+        self._registers = registers
+        self._strong = strong
+        self._clock, self._timers = runtime.clock, runtime.timers
+        self._grace_until_s = runtime.clock.monotonic_s() + STARTUP_GRACE_S
+        self._waiting: dict[bytes, list[tuple[float, Callback]]] = {}
+        """The waiters for each key, each with its monotonic deadline. A deadline of 0 waits for one query only."""
+        self._next: list[bytes] = []
+        """Keys for the next query, which is sent at the end of this event-loop iteration."""
+        self._later: list[bytes] = []
+        """Keys to query again on the next tick, because too few replicas replied."""
+        self._catching_up: list[tuple[float, Callable[[], None]]] = []
+
+    @property
+    def has_room(self) -> bool:
+        """Whether more background queries, which no request waits for, may be submitted."""
+        return len(self._waiting) < KEYS_MAX
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether this node started so recently that the other nodes may still be starting too."""
+        return self._clock.monotonic_s() < self._grace_until_s
+
+    # -- entry points
+
+    def learn(self, key: bytes, deadline_s: float, callback: Callable[[], None]) -> None:
+        """Recover `key`: find out from the other replicas which value is chosen.
+
+        `callback` is called when that is done, or when a request with the deadline `deadline_s` can wait no longer.
+        """
+        self.learn_all((key,), deadline_s, lambda are_known: callback())
+
+    def until_learned(self, rpc: Rpc, key: bytes, deadline_s: float) -> Steps:
+        """Suspend `rpc` until `key` is recovered, or until a request with this deadline can wait no longer.
+
+        Recovery finds out from the other replicas which value is chosen.
+        """
+        done: Inbox[bool] = Inbox(rpc)
+        self.learn(key, deadline_s, partial(done.put, True))
+        yield from done.get()
+
+    def learn_all(self, keys: Collection[bytes], deadline_s: float, callback: Callback) -> None:
+        """Recover the distinct `keys` like `learn`, and call `callback` once with whether all were recovered."""
+        now_s = self._clock.monotonic_s()
+        until_s = now_s + _WAIT_FRACTION * (deadline_s - now_s)
+        left, are_known = len(keys), True
+
+        def on_key(is_known: bool) -> None:
+            nonlocal left, are_known
+            left -= 1
+            are_known = are_known and is_known
+            if not left:
+                callback(are_known)
+
+        for key in keys:
+            self._enqueue(key, until_s, on_key)
+
+    def check_status(self, key: bytes, callback: Callback) -> None:
+        """Query the outcome of the key's proposal in the background.
+
+        `callback` receives whether the replies revealed it.
+        """
+        self._enqueue(key, 0.0, callback)
+
+    def when_caught_up(self, deadline_s: float, callback: Callable[[], None]) -> None:
+        """Call `callback` once all hints for this node have arrived, or `deadline_s` or the grace period has passed."""
+        if self._registers.behind and self.is_starting:
+            self._catching_up.append((deadline_s, callback))
+        else:
+            callback()
+
+    def _enqueue(self, key: bytes, until_s: float, callback: Callback) -> None:
+        waiters = self._waiting.get(key)
+        if waiters is not None:
+            waiters.append((until_s, callback))
+            return
+        self._waiting[key] = [(until_s, callback)]
+        if not self._next:
+            self._timers.call_soon(self._send_queries)
+        self._next.append(key)
+
+    # -- queries
+
+    def _send_queries(self) -> None:
+        keys, self._next = self._next, []
+        alike: dict[Voters, tuple[Placement, list[bytes]]] = {}
+        for key in keys:
+            placement = self._peers.view.of_key(key)
+            alike.setdefault(placement.voters, (placement, []))[1].append(key)
+        for placement, group in alike.values():
+            for start in range(0, len(group), m.READ_MANY_MAX):
+                rpc = self._rpcs.begin()
+                rpc.run(self._query(rpc, placement, group[start : start + m.READ_MANY_MAX]))
+
+    def _query(self, rpc: Rpc, placement: Placement, keys: list[bytes]) -> Steps:
+        """Read the digests of `keys` from the other replicas, and re-evaluate the unresolved keys after each reply."""
+        left = {key: at for at, key in enumerate(keys)}
+        lacking: set[bytes] = set()
+        replies: dict[int, list[Digest]] = {}
+        sent_s, outstanding, responders = self._clock.monotonic_s(), len(placement.others), self._peers.view.local_bit
+        rpc.send(placement.others, sent_s + RECOVERY_S, m.ReadMany, keys)
+        is_quorum = placement.voters.can_read(responders)
+        while True:
+            if is_quorum:
+                rpc.until_s = min(rpc.until_s, sent_s + RECOVERY_QUERY_S)
+                may_have_hints = rpc.pending & (self._registers.behind | self._registers.awaited)
+                self._evaluate(left, lacking, replies, placement.voters, may_have_hints)
+            if not left or not outstanding:
+                break
+            index, reply = yield NEXT_REPLY
+            outstanding -= 1
+            if isinstance(reply, m.Digests) and (digests := _parse_digests(rpc, reply, len(keys))):
+                replies[index] = digests
+                responders |= 1 << index
+                is_quorum = placement.voters.can_read(responders)
+        for key in left:
+            if is_quorum:
+                self._decide(key, 1 + len(replies) if key in lacking else 0)
+            else:
+                # mark: recovery-without-quorum
+                self._retry_later(key)
+
+    def _evaluate(
+        self,
+        left: dict[bytes, int],
+        lacking: set[bytes],
+        replies: dict[int, list[Digest]],
+        voters: Voters,
+        may_have_hints: int,
+    ) -> None:
+        """Finish the recovery of each key in `left` if the replies prove its chosen value and this node holds it.
+
+        Finished keys are removed from `left`. A key for which another replica has a newer chosen record or eventual
+        write is added to `lacking`. `may_have_hints` is the bitmask of the replicas that have not replied and may hold
+        the only copy of an eventual write.
+        """
+        for key, at in list(left.items()):
+            if may_have_hints and self._registers.get(key).needs_recovery == MISSED:
+                # mark: recovery-waits-for-hint-holder
+                continue
+            others = {index: reply[at] for index, reply in replies.items()}
+            local = digest_parse(make_digest(self._registers.get(key).durable, NO_BALLOT))
+            ballot = latest_chosen({self._peers.view.local: local, **others}, voters)
+            if ballot is None:
+                # mark: recovery-digests-prove-nothing
+                continue
+            if self._lacks_entry(key, local, others.values()) or not self._commit_chosen(key, ballot):
+                # mark: recovery-finds-newer-data
+                lacking.add(key)
+            else:
+                del left[key]
+                self._finish(key, is_known=True)
+
+    def _lacks_entry(self, key: bytes, local: Digest, others: Collection[Digest]) -> bool:
+        """Return whether another replica has an eventual write that this node missed while it was down."""
+        newest = local.overlay_version if local.is_settled else max(local.overlay_version, local.committed_version)
+        return self._registers.get(key).needs_recovery == MISSED and any(
+            other.overlay_version > newest for other in others
+        )
+
+    def _commit_chosen(self, key: bytes, ballot: Ballot) -> bool:
+        """Commit `ballot` locally as the latest chosen one and mark the key recovered.
+
+        Return False if its record is missing.
+        """
+        register = self._registers.get(key)
+        if ballot > register.latest.committed_ballot:
+            if register.latest.accepted_ballot != ballot:
+                return False
+            self._registers.commit(key, ballot, NO_RECORD)
+        register.needs_recovery = NO_BALLOT
+        return True
+
+    def _decide(self, key: bytes, copies: int) -> None:
+        """Recover a key with a Paxos round or a strong read, if a request is still waiting for it.
+
+        With `copies` 0, no other replica has newer data, and a round at a new ballot decides the local proposal. If the
+        proposal stayed undecided, it could be chosen later and undo a write made now. With `copies` above 0, a strong
+        read of that many replicas (as many as replied) fetches the newer data; an eventual write may exist on only one
+        of them.
+        """
+        remaining_ms = int(1000 * (self._until_s(key) - self._clock.monotonic_s()))
+        if remaining_ms <= 0:
+            self._finish(key, is_known=False)
+            return
+        placement, on_result = self._peers.view.of_key(key), partial(self._on_result, key)
+        if not copies:
+            # mark: recovery-runs-round
+            if not self._strong.resolve(key, placement, ACCEPT_AGAIN, on_result):
+                self._retry_later(key)
+            return
+        now_ms = self._clock.wall_ms()
+        self._strong.execute(key, placement, read_operation(now_ms, remaining_ms, on_result, copies))
+
+    def _on_result(self, key: bytes, result: Result) -> None:
+        if result.code:
+            # mark: recovery-round-fails
+            self._retry_later(key)
+        else:
+            self._registers.get(key).needs_recovery = NO_BALLOT
+            self._finish(key, is_known=True)
+
+    def _retry_later(self, key: bytes) -> None:
+        """Query the key again on the next tick if a request is waiting and a quorum is, or may soon be, available."""
+        placement, now_s = self._peers.view.of_key(key), self._clock.monotonic_s()
+        is_quorum = placement.voters.can_read(self._peers.up)
+        may_come = self.is_starting and bool(self._registers.get(key).latest.accepted_ballot)
+        if self._until_s(key) > now_s and (is_quorum or may_come):
+            self._later.append(key)
+        else:
+            # mark: recovery-given-up
+            self._finish(key, is_known=False)
+
+    def _until_s(self, key: bytes) -> float:
+        return max((until_s for until_s, _ in self._waiting[key]), default=0.0)
+
+    def _finish(self, key: bytes, *, is_known: bool) -> None:
+        for _, callback in self._waiting.pop(key):
+            callback(is_known)
+
+    def on_pending_hints(self, index: int, count: int) -> None:
+        """Handle a report from node `index` that it has `count` hints left to deliver to this node."""
+        if not count:
+            self._registers.behind &= ~(1 << index)
+
+    # -- periodic work
+
+    def tick(self, now_s: float) -> None:
+        """Stop expecting hints from nodes that are down, release expired waiters, and retry queries."""
+        if self._registers.behind and not self.is_starting:
+            self._registers.behind &= self._peers.up
+        catching_up, self._catching_up = self._catching_up, []
+        for deadline_s, callback in catching_up:
+            if now_s < deadline_s:
+                self.when_caught_up(deadline_s, callback)
+            else:
+                callback()
+        for waiters in list(self._waiting.values()):
+            late = [waiter for waiter in waiters if 0.0 < waiter[0] < now_s]
+            for waiter in late:
+                # mark: recovery-outlasts-request
+                waiters.remove(waiter)
+                waiter[1](False)
+        later, self._later = self._later, []
+        if later:
+            self._next += later
+            self._send_queries()
+
+
+def _parse_digests(rpc: Rpc, reply: m.Digests, count: int) -> list[Digest]:
+    """Parse a reply with `count` digests. If it is malformed, set the RPC's protocol error and return an empty list."""
+    try:
+        if len(reply.digests) == count:
+            return [digest_parse(encoded) for encoded in reply.digests]
+        rpc.protocol_error = m.MessageError(f"expected {count} digests, got {len(reply.digests)}")
+    except ValueError as error:
+        rpc.protocol_error = m.MessageError(f"malformed digest: {error}")
+    return []

@@ -1,0 +1,778 @@
+"""Strong operations: batch the operations that wait for a key, and run each batch as one Paxos round.
+
+`Strong._work` serves a key for as long as operations are queued for it, one batch at a time: either a quorum read (see
+`reads`) or a round over all operations that were queued when it began (R14). A coordinator therefore never competes
+with itself, and a hot key gets larger batches instead of a longer queue.
+
+Each `KeyQueue` is a state machine that replies and timers advance. The requests of all keys that advance in one frame
+travel together (R97, `cluster.batching`), but each key has its own ballot, votes and retries.
+
+This module handles timeouts, retries with backoff (R18, R24) and the use of cached promises (R19). The Paxos rules
+themselves are in `core.paxos.proposer`.
+
+At most `key_queue_max` operations wait for one key, and at most `requests_in_flight_max` keys have a queue. Further
+operations are rejected as overloaded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from typing import Final
+
+from kvclient.wire import codes
+from kvclient.wire import messages as m
+from kvclient.wire.status import RoundStatus
+from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, Version
+from kvnode.config import Limits
+from kvnode.core.full_disk import is_read_or_delete, spare_disk
+from kvnode.core.model.dedup import decode_txn_state, latest_intent
+from kvnode.core.model.intents import Intent
+from kvnode.core.model.operation import (
+    ACCEPT_AGAIN,
+    ANCHOR,
+    CHECK_ETAG,
+    EVICT,
+    LOCKED,
+    NOT_APPLIED,
+    RESOLVE,
+    Edit,
+    Operation,
+    Result,
+    identity_read,
+    read_operation,
+)
+from kvnode.core.model.record import NO_ENTRY, Entry
+from kvnode.core.model.version import ballot_ms
+from kvnode.core.paxos.proposer import Next, Round
+from kvnode.core.paxos.register import Verdict
+from kvnode.server.cluster.batching import RequestKind
+from kvnode.server.cluster.no_reply import EXPIRED, NoReply
+from kvnode.server.cluster.promise_ceiling import Ceiling
+from kvnode.server.cluster.rpc import MOVED_S, Inbox, Rpc, RpcTable, Steps, Waiting
+from kvnode.server.cluster.timings import INTENT_WAIT_S
+from kvnode.server.cluster.validation import committed_only, parse_promise
+from kvnode.server.cluster.view import Placement
+from kvnode.server.coordinator.contention import Contention
+from kvnode.server.coordinator.hints.handoff import Hints
+from kvnode.server.coordinator.request import describe_no_quorum, no_quorum_result
+from kvnode.server.coordinator.strong.commits import Commits
+from kvnode.server.coordinator.strong.key_queue import BATCH_MAX, KeyQueue, QueueOwner, batch_size, fail
+from kvnode.server.coordinator.strong.promise_cache import PromiseCache
+from kvnode.server.coordinator.strong.reads import AGAIN, WAIT, Found, Reading, StrongReads
+from kvnode.server.replica.register_cache import Registers
+from kvnode.server.runtime import Runtime
+
+_LATE_ROUNDS: Final = 4
+"""Number of rounds that a retry may use after its deadline to determine the operation's outcome (R24)."""
+_LAST_REFUSAL_S: Final = 0.1
+"""After full disks have rejected an Accept, how long to wait for the remaining replies. If every replica rejects it,
+the outcome is "not applied" instead of unknown (R21).
+"""
+_SMOOTHING: Final = 0.05
+_SLACK: Final = 4.0
+"""The factor by which timeouts and backoffs exceed the expected duration of a round."""
+
+_ACCEPT: Final = m.Accept
+_ACCEPTED: Final = m.Accepted
+
+
+def _accept(number: int, epoch: int, item: tuple[bytes, Ballot, bytes, bytes, Version, Ballot, Ballot]) -> m.Accept:
+    key, ballot, body, dedup_table, base, next_ballot, commit = item
+    return _ACCEPT(number, epoch, key, ballot, body, dedup_table, base, next_ballot, commit)
+
+
+_PREPARES: Final = RequestKind(None, m.PrepareBatch)
+_RESERVE_PREPARES: Final = RequestKind(lambda number, epoch, item: m.PrepareInReserve(number, epoch, *item[:2]), None)
+_ACCEPTS: Final = RequestKind(_accept, m.AcceptBatch)
+_BALLOTS_BYTES: Final = 140
+"""Approximate size of the ballots and versions in one request."""
+
+_WAIT: Final = Next.WAIT
+_PROPOSE: Final = Next.PROPOSE
+_CHOSEN: Final = Next.CHOSEN
+_RETRY: Final = Next.RETRY
+_FLOOR: Final = Verdict.FLOOR
+
+
+class Strong(QueueOwner):
+    """Queues strong (linearizable) operations by key, and runs their Paxos rounds and quorum reads."""
+
+    def __init__(
+        self,
+        rpcs: RpcTable,
+        registers: Registers,
+        ceiling: Ceiling,
+        commits: Commits,
+        hints: Hints,
+        reads: StrongReads,
+        runtime: Runtime,
+        limits: Limits,
+        on_blocked: Callable[[bytes, Intent, bool], None],
+        contention: Contention,
+    ) -> None:
+        """Connect the collaborators.
+
+        `on_blocked` is called when an intent blocks a key, with the key, the intent, and whether an older transaction
+        is waiting.
+        """
+        self._rpcs = rpcs
+        self._peers = rpcs.peers
+        self._batcher = rpcs.batcher
+        self._registers = registers
+        self._ceiling = ceiling
+        self._commits = commits
+        self._hints = hints
+        self._reads = reads
+        self._clock, self._timers, self._rng = runtime.clock, runtime.timers, runtime.rng
+        self._limits = limits
+        self._queues_max: int = limits.requests_in_flight_max
+        self._waiting_max: int = limits.key_queue_max
+        self._round_timeout_s: float = limits.round_timeout_s
+        self._queues: dict[bytes, KeyQueue] = {}
+        self._promises = PromiseCache(limits.cached_promises_max, limits.register_bytes_max // 2)
+        self._on_blocked = on_blocked
+        self.contention = contention
+        self.piggybacked: dict[bytes, Operation] = {}
+        """Low-priority operations to piggyback on each key's next round; they do not justify a round of their own."""
+        self.ready: list[KeyQueue] = []
+        """The queues that `start_ready` will start."""
+        self.round_s = 0.0
+        """Moving average of the round duration."""
+        self._begun = self._retried = self._prepares_avoided = 0
+
+    def stats(self) -> RoundStatus:
+        """Return the STATUS fields for Paxos rounds since startup."""
+        return {
+            "begun": self._begun,
+            "retried": self._retried,
+            "prepares_avoided": self._prepares_avoided,
+            "takes_ms": round(self.round_s * 1e3, 3),
+        }
+
+    # -- submitting operations
+
+    def submit(self, key: bytes, placement: Placement, operation: Operation) -> None:
+        """Queue an operation from a frame of messages. The dispatcher calls `start_ready` at the end of the frame.
+
+        Operations that are submitted before `start_ready`, or while the key is busy, share the next round.
+        """
+        queue = self._queues.get(key) or self._open(key, placement, operation)
+        if queue is None:
+            return
+        if len(queue.waiting) >= self._waiting_max:
+            operation.complete(Result(NOT_APPLIED, code=codes.OVERLOADED))
+            return
+        queue.waiting.append(operation)
+        if queue.is_blocked and operation.is_read:
+            self._unblock(queue)
+
+    def submit_part(self, key: bytes, placement: Placement, operation: Operation) -> None:
+        """Like `submit`, for a step of a multi-key transaction."""
+        queue = self._queues.get(key) or self._open(key, placement, operation)
+        if queue is not None:
+            queue.add_part(operation, self._waiting_max)
+            self._unblock(queue)
+
+    def execute(self, key: bytes, placement: Placement, operation: Operation) -> None:
+        """Queue an operation or a transaction step of this node, and start it unless the key is busy."""
+        if operation.part is None:
+            self.submit(key, placement, operation)
+        else:
+            self.submit_part(key, placement, operation)
+        self.start_ready()
+
+    def read(self, rpc: Rpc, key: bytes, placement: Placement, timeout_ms: int) -> Waiting[Result]:
+        """Run a strong read of `key` as a step of `rpc`, and return its result."""
+        results: Inbox[Result] = Inbox(rpc)
+        self.execute(key, placement, read_operation(self._clock.wall_ms(), timeout_ms, results.put))
+        return (yield from results.get())
+
+    def _open(self, key: bytes, placement: Placement, operation: Operation) -> KeyQueue | None:
+        """Create the key's queue. If the node has too many queues, reject `operation` and return None."""
+        # a stalled disk keeps queues alive past their deadlines
+        if len(self._queues) >= self._queues_max:
+            operation.complete(Result(NOT_APPLIED, code=codes.OVERLOADED))
+            return None
+        queue = self._queues[key] = KeyQueue(self, key, placement)
+        self.ready.append(queue)
+        return queue
+
+    def on_ended(self, key: bytes, code: str = "") -> None:
+        """Resume a key after an attempt to resolve its intent.
+
+        A non-empty `code` fails the blocked operations with that error.
+        """
+        queue = self._queues.get(key)
+        if queue is not None:
+            queue.holder = None
+            if queue.is_blocked and code:
+                queue.give_up(code)
+            self._unblock(queue)
+        self.start_ready()
+
+    def until_free(self, rpc: Rpc, key: bytes, deadline_s: float) -> Steps:
+        """Make an eventual operation wait until the intent on its key is resolved, by running a strong read (R56).
+
+        The client may already know that the transaction has committed. Without a quorum, or after a second, the
+        operation continues with the locally committed value.
+        """
+        # mark: eventual-operation-waits-for-intent
+        rpc.renew(inf)
+        left_s = min(INTENT_WAIT_S, deadline_s - self._clock.monotonic_s())
+        yield from self.read(rpc, key, rpc.place(key), max(1, int(left_s * 1000)))
+
+    def _unblock(self, queue: KeyQueue) -> None:
+        if queue.is_blocked:
+            queue.is_blocked = False
+            self.ready.append(queue)
+
+    def start_ready(self) -> None:
+        """Start the queues that have become ready since the last call."""
+        ready, self.ready = self.ready, []
+        self._batcher.hold()
+        try:
+            for queue in ready:
+                self._start(queue)
+        finally:
+            self._batcher.release()
+
+    def on_epoch(self) -> None:
+        """Discard the cached promises, which were made in the previous epoch (R40)."""
+        self._promises.clear()
+
+    def resolve(
+        self,
+        key: bytes,
+        placement: Placement,
+        identity: int = RESOLVE,
+        callback: Callable[[Result], None] | None = None,
+        version: Version = NO_VERSION,
+    ) -> bool:
+        """Run a background Paxos round on `key`, which decides any accepted proposal without changing the value.
+
+        With EVICT, the round also removes the value with `version`. Returns False, and does nothing, if the key is busy
+        or the node has too many active keys.
+        """
+        queue = self._queues.get(key)
+        if queue is None and len(self._queues) < self._queues_max // 2:
+            queue = self._queues[key] = KeyQueue(self, key, placement)
+        elif queue is None or not queue.is_blocked:
+            # mark: background-round-finds-key-busy
+            return False
+        queue.is_blocked = False  # resolving a proposal does not wait for a transaction
+        copies = 0
+        if identity == ANCHOR:
+            copies = placement.quorums.n
+            self._promises.take(key)  # the round must see every replica's overlay, at a fresh ballot
+        queue.batch = [self._identity_read(identity, copies, callback)]
+        if identity == EVICT:
+            queue.batch[0].steps = (Edit(CHECK_ETAG, version, b"", 0),)
+        self._start_alone(queue)
+        return True
+
+    def accept_again(self, key: bytes, placement: Placement) -> None:
+        """Accept the key's record at a new ballot. Unlike `resolve`, this waits for its turn if the key is busy."""
+        self.execute(key, placement, self._identity_read(ACCEPT_AGAIN, 0, None))
+
+    def _identity_read(self, identity: int, copies: int, callback: Callable[[Result], None] | None) -> Operation:
+        now_ms, timeout_s = self._clock.wall_ms(), self._limits.timeout_s
+        return identity_read(identity, copies, now_ms, timeout_s, callback or (lambda result: None))
+
+    def _start(self, queue: KeyQueue) -> None:
+        if self._rpcs.is_stopped:
+            return
+        queue.is_starting = False
+        try:
+            if not queue.batch or self._begin_round(queue):
+                self._work(queue)
+        except Exception as error:
+            self._rpcs.errors.take(error, queue)
+
+    def _start_alone(self, queue: KeyQueue) -> None:
+        self._batcher.hold()
+        try:
+            self._start(queue)
+        finally:
+            self._batcher.release()
+
+    # -- serving one key
+    #
+    # A method that advances the running batch returns True if the batch has ended, and `_work` then takes the next.
+    # Otherwise the queue waits for a reply or a timer.
+
+    def _work(self, queue: KeyQueue) -> None:
+        """Run batches for one key until one has to wait, or the queue is empty or blocked by a transaction (R14)."""
+        while self._take_batch(queue):
+            if not self._begin_batch(queue):
+                return
+        if not queue.is_blocked:
+            del self._queues[queue.key]
+
+    def _begin_batch(self, queue: KeyQueue) -> bool:
+        if queue.epoch != self._peers.view.epoch and not self._follow(queue):
+            # mark: coordinator-no-longer-replica
+            return self._give_up(queue, codes.QUORUM_UNREACHABLE)  # the client retries at one of the new replicas
+        if queue.attempts or queue.placement.voters.joining or not _are_reads(queue.batch):
+            return self._begin_round(queue)
+        reading = queue.reading = Reading(queue, queue.key, queue.placement, queue.batch)
+        return self._on_found(queue, reading, self._reads.begin(reading))
+
+    def on_reply(self, queue: KeyQueue, index: int, reply: m.Message | NoReply) -> None:
+        """Pass a reply of node `index`, or the reason why there is none, to the queue's round or read."""
+        round_, reading = queue.round, queue.reading
+        if queue.is_paused:
+            if round_ is not None and not isinstance(reply, m.Accepted | NoReply):
+                # mark: refusal-after-failed-round
+                round_.on_refused(index)
+        elif round_ is not None:
+            if self._on_step(queue, round_, self._vote(queue, round_, index, reply)):
+                self._work(queue)
+        elif reading is not None and self._on_found(queue, reading, self._reads.on_event(reading, index, reply)):
+            self._work(queue)
+
+    def on_ack(self, queue: KeyQueue, index: int, ack: bytes) -> None:
+        """Pass an acknowledgement of node `index` to the queue's round or read, as the reply that it stands for."""
+        round_, reading, known = queue.round, queue.reading, queue.known
+        if queue.is_paused:
+            return
+        if round_ is not None:
+            if known is None:
+                step = round_.on_accepted(index, NO_ENTRY)
+            else:
+                step = round_.on_promise(index, known, self._batcher.now_ms())
+            if self._on_step(queue, round_, step):
+                self._work(queue)
+        elif reading is not None and self._on_found(queue, reading, self._reads.on_digest(reading, index, ack)):
+            self._work(queue)
+
+    def _pause(self, queue: KeyQueue, delay_s: float, then: Callable[[], bool] | None = None) -> bool:
+        """Continue with `then`, or else with the next batch, after `delay_s` seconds. Always returns False."""
+        queue.is_paused, queue.until_s = True, inf
+        self._rpcs.pause(partial(self._resume, queue, queue.ticket, then), delay_s)
+        return False
+
+    def _resume(self, queue: KeyQueue, ticket: int, then: Callable[[], bool] | None) -> None:
+        if ticket != queue.ticket or self._rpcs.is_stopped:
+            return
+        queue.is_paused = False
+        self._batcher.hold()
+        try:
+            if then is None or then():
+                self._work(queue)
+        except Exception as error:
+            self._rpcs.errors.take(error, queue)
+        finally:
+            self._batcher.release()
+
+    def _on_found(self, queue: KeyQueue, reading: Reading, found: Found) -> bool:
+        """Act on the state of a quorum read: wait, complete it, try again, or fall back to a round (R20)."""
+        if found is WAIT:
+            return False
+        self._reads.forget(queue)
+        queue.end_batch()
+        if isinstance(found, Result):
+            for operation in queue.batch:
+                operation.complete(found)
+            return True
+        if isinstance(found, str):
+            return self._give_up(queue, found, is_quorum_read=True)
+        if found is AGAIN and not reading.is_second:
+            # mark: quorum-read-repeated
+            self.contention.mark(queue.key)  # another coordinator is writing
+            return self._pause(queue, self._limits.hedge_min_s, partial(self._read_again, queue, reading))
+        self._take_more(queue)
+        return self._begin_round(queue)
+
+    def _read_again(self, queue: KeyQueue, reading: Reading) -> bool:
+        queue.reading = reading
+        return self._on_found(queue, reading, self._reads.begin_again(reading))
+
+    def _take_batch(self, queue: KeyQueue) -> bool:
+        """Select the next batch. Return False if the queue is empty or everything in it is blocked by a transaction."""
+        if queue.is_idle:
+            return False
+        if queue.endings:
+            queue.batch, queue.endings, queue.holder = queue.endings, [], None
+            return True
+        intent = self.current_intent(queue)
+        if intent is not None:
+            queue.take_while_locked(intent)
+            if queue.batch:
+                return True
+            queue.is_blocked = True
+            self._on_blocked(queue.key, intent, queue.has_older(intent))
+            return False
+        if _has_ended(queue.waiting, self._batcher.now_ms()):
+            queue.waiting = [op for op in queue.waiting if not self._end_if_late(queue, op)]
+        queue.take_all()
+        # the callback of an expired operation may have submitted more
+        return bool(queue.batch) or self._take_batch(queue)
+
+    def current_intent(self, queue: KeyQueue) -> Intent | None:
+        """Return the transaction intent that locks the queue's key, as far as this node knows, or None."""
+        return latest_intent(self._registers.get(queue.key).latest) or queue.holder
+
+    def _follow(self, queue: KeyQueue) -> bool:
+        """Look up the key's placement in the new ring. Return False if this node is no longer a replica (R40)."""
+        queue.placement = self._peers.view.of_key(queue.key)
+        queue.epoch = queue.placement.epoch
+        return queue.placement.is_local
+
+    def _take_more(self, queue: KeyQueue) -> None:
+        """Add newly queued operations to a batch of reads that is falling back to a Paxos round (R20)."""
+        if not queue.batch[0].min_replies:
+            count = min(BATCH_MAX - len(queue.batch), batch_size(queue.waiting))
+            queue.batch, queue.waiting = queue.batch + queue.waiting[:count], queue.waiting[count:]
+
+    def _end_if_late(self, queue: KeyQueue, operation: Operation) -> bool:
+        """Fail a queued operation whose deadline has passed, and return whether it can be removed from the queue.
+
+        A retry is kept, because a round must still determine the outcome of its earlier attempts.
+        """
+        if operation.on_result is None:
+            return True
+        if operation.deadline_ms >= self._clock.wall_ms():
+            return False
+        if operation.attempt > 1:
+            # mark: late-retry-kept
+            # a cached ballot may predate the deadline, and then cannot prove the outcome
+            self._promises.take(queue.key)
+            return False
+        # mark: queued-operation-late
+        fail(operation, codes.DEADLINE_EXCEEDED, is_final=True)  # there was no earlier attempt
+        return True
+
+    # -- running one round
+
+    def _begin_round(self, queue: KeyQueue) -> bool:
+        """Start a Paxos round for the batch: prepare, then accept. A cached promise skips the prepare (R14-R19)."""
+        placement, min_replies = queue.placement, queue.batch[0].min_replies
+        if not placement.voters.can_complete_round(self._peers.up, min_replies):
+            if not placement.voters.lacks_only_joining(self._peers.up, min_replies):
+                return self._give_up(queue, codes.QUORUM_UNREACHABLE)
+            # mark: round-waits-for-joining-node
+            queue.requeue(queue.batch)
+            queue.batch = []
+            return self._pause(queue, MOVED_S)
+        queue.since_s = self._batcher.now_s()
+        round_ = queue.round = self._make_round(queue)
+        self._begun += 1
+        if round_.sent:
+            self._prepares_avoided += 1
+            self._propose(queue, round_)
+        else:
+            register = self._registers.get(queue.key)
+            round_.local = register.durable.overlay
+            known = queue.known = committed_only(register.latest)
+            item = (queue.key, round_.ballot, known.committed_ballot)
+            kind = _RESERVE_PREPARES if queue.uses_reserve and _add_no_data(queue.batch) else _PREPARES
+            if kind is _RESERVE_PREPARES and self._registers.is_disk_full:
+                spare_disk(queue.batch)
+            self._batcher.send(queue, placement.owners, kind, item, len(queue.key) + _BALLOTS_BYTES)
+        queue.until_s = self._until_s(queue)
+        return False
+
+    def _on_step(self, queue: KeyQueue, round_: Round, step: Next) -> bool:
+        """Take the step that the round asks for after a reply."""
+        if step is _WAIT:
+            return False
+        if step is _PROPOSE:
+            self._propose(queue, round_)
+            return False
+        if step is _RETRY:
+            return self._retry(queue, round_)
+        queue.end_batch()
+        self._finish(queue, round_, step)
+        return True
+
+    def _make_round(self, queue: KeyQueue) -> Round:
+        """Create a round for the batch. It starts in phase 2 if the key has a usable cached promise."""
+        placement, cached = queue.placement, self._promises.take(queue.key)
+        if (
+            self.piggybacked
+            and not queue.batch[0].min_replies
+            and (cleanup := self.piggybacked.pop(queue.key, None)) is not None
+        ):
+            queue.batch.append(cleanup)
+        now_ms = self._batcher.now_ms()
+        ballot, next_ballot = self._ceiling.ballot(cached.ballot if cached else queue.seen, now_ms)
+        if cached is not None:
+            round_ = Round(cached.ballot, next_ballot, queue.batch, placement.voters)
+            local = self._registers.get(queue.key).durable.overlay
+            if round_.begin_cached(cached, local, now_ms) is _PROPOSE:
+                return round_
+        return Round(ballot, next_ballot, queue.batch, placement.voters)
+
+    def _propose(self, queue: KeyQueue, round_: Round) -> None:
+        """Send Accept to all replicas, piggybacking the commit notification of the previous round (R12)."""
+        key, placement, record = queue.key, queue.placement, round_.record
+        commit = self._commits.take(key)
+        self._hints.on_send(key, placement.members)
+        queue.known = None
+        item = (key, round_.ballot, record.body, record.dedup_table, round_.base_version, round_.next_ballot, commit)
+        size_bytes = len(key) + len(record.body) + len(record.dedup_table) + _BALLOTS_BYTES
+        self._batcher.send(queue, placement.owners, _ACCEPTS, item, size_bytes)
+
+    def _until_s(self, queue: KeyQueue) -> float:
+        """Return the monotonic time at which the round times out (R18).
+
+        The timeout grows when rounds are slow, because a retry would add load and would be no faster.
+        """
+        timeout_s = self._round_timeout_s
+        expected_s = timeout_s if queue.has_timed_out else min(self.round_s, timeout_s)
+        return queue.since_s + max(timeout_s, _SLACK * expected_s)
+
+    def _vote(self, queue: KeyQueue, round_: Round, index: int, reply: m.Message | NoReply) -> Next:
+        """Pass a replica's reply to the round, and return the next step."""
+        if isinstance(reply, _ACCEPTED):
+            return round_.on_accepted(index, Entry(reply.overlay))
+        if isinstance(reply, m.Promise):
+            return round_.on_promise(index, parse_promise(reply), self._batcher.now_ms())
+        if isinstance(reply, m.Nack):
+            return round_.on_nack(index, reply.promised)
+        if isinstance(reply, NoReply):
+            if reply is EXPIRED and round_.seen == round_.ballot:
+                # mark: round-times-out
+                queue.has_timed_out = True
+            return Next.RETRY if reply is EXPIRED else round_.on_lost(index)
+        if isinstance(reply, m.Refused):
+            queue.rejection_code = reply.code
+            queue.refusers |= 1 << index
+        return round_.on_refused(index)
+
+    def _finish(self, queue: KeyQueue, round_: Round, step: Next) -> None:
+        """Complete the round's operations (R16, R17), and schedule the commit notification if its record was chosen."""
+        # cap the effect of a process pause
+        took_s = min(self._batcher.now_s() - queue.since_s, self._round_timeout_s)
+        self.round_s += _SMOOTHING * (took_s - self.round_s)
+        identity = round_.operations[0].identity
+        is_below_floor = self._commit(queue, round_, step) is _FLOOR
+        held, unanswered = [], []
+        for at, operation in enumerate(round_.operations):
+            result = round_.results[at]
+            if result is LOCKED:
+                if step is _CHOSEN:  # an earlier proposal that included it can no longer be chosen
+                    operation.may_be_chosen = False
+                held.append(operation)
+                continue
+            if is_below_floor and operation.is_read:
+                # mark: read-repeated-above-floor
+                unanswered.append(operation)
+                continue
+            if operation.is_explained:
+                responders = [
+                    name for index, name in enumerate(self._peers.view.names) if round_.tally.yes >> index & 1
+                ]
+                result.explanation = {"path": "round", "answered": responders, "repaired": []}
+            if identity == ANCHOR and step is _CHOSEN:
+                result.anchor = round_.anchor()
+            elif identity == ANCHOR and round_.is_settled:  # it is never accepted again, so its purge goes on (R42)
+                result.anchor = round_.base_ballot
+            operation.complete(result)
+        if held:
+            # mark: round-finds-intent
+            queue.holder = decode_txn_state((round_.record if round_.sent else round_.base).dedup_table).intent
+            queue.requeue(held)
+        queue.forget_failures()
+        if is_below_floor:
+            # mark: own-commit-below-floor
+            self._accept_above_floor(queue, unanswered)
+
+    def _commit(self, queue: KeyQueue, round_: Round, step: Next) -> Verdict:
+        """Commit the round's chosen record locally, so that this replica is not behind the replies (R12)."""
+        key, placement, identity = queue.key, queue.placement, round_.operations[0].identity
+        if step is _CHOSEN:
+            verdict = self._registers.commit(key, round_.ballot, round_.record)[1]
+            self._commits.add(key, round_.ballot, placement)
+            # after a ring change, the promise is from the wrong replicas
+            if identity != ANCHOR and placement.epoch == self._peers.view.epoch and verdict is not _FLOOR:
+                self._promises.keep(key, round_.cached_promise())
+            return verdict
+        if not round_.base_ballot or round_.is_settled:
+            return Verdict.REPEAT
+        if identity:
+            self._commits.remind(key, round_.base_ballot, placement)
+        return self._registers.commit(key, round_.base_ballot, round_.base)[1]
+
+    def _accept_above_floor(self, queue: KeyQueue, reads: list[Operation]) -> None:
+        """Accept the key's record again, because its ballot is below the local purge floor, and then repeat `reads`.
+
+        The callers of a strong read rely on the local replica to hold its result (R12).
+        """
+        queue.seen = self._registers.get(queue.key).floor
+        if not any(read.identity == ACCEPT_AGAIN for read in reads):
+            reads.insert(0, self._identity_read(ACCEPT_AGAIN, 0, None))
+        queue.requeue(reads)
+
+    # -- failed rounds
+
+    def _retry(self, queue: KeyQueue, round_: Round) -> bool:
+        """Requeue the batch for a round at a higher ballot, after a randomized exponential backoff (R18).
+
+        If no retry can succeed, fail the batch instead.
+        """
+        queue.seen = max(queue.seen, round_.seen)
+        queue.attempts += 1
+        self._retried += 1
+        if round_.seen > round_.ballot:
+            self.contention.mark(queue.key)
+        code = self._why_hopeless(queue, round_)
+        if not code:
+            queue.rejection_code, queue.refusers = "", 0
+            queue.requeue(queue.batch)
+            queue.batch = []
+            return self._pause(queue, self._backoff_s(queue, round_), partial(self._end_failed, queue, round_, ""))
+        if code == codes.OVERLOADED and any(op.may_be_chosen and not op.is_read for op in queue.batch):
+            # mark: round-awaits-last-refusal
+            return self._pause(queue, _LAST_REFUSAL_S, partial(self._end_failed, queue, round_, code))
+        return self._end_failed(queue, round_, code)
+
+    def _backoff_s(self, queue: KeyQueue, round_: Round) -> float:
+        """Return a random pause before the next round (R18).
+
+        A round that was preempted leaves its competitor time for a whole round. With slow disks, coordinators would
+        otherwise preempt each other until their deadlines. One slow replica does not lengthen the pause, because it
+        does not raise the average duration of a round.
+        """
+        limits = self._limits
+        longest_s = min(limits.backoff_max_s, limits.backoff_min_s * 2.0 ** min(queue.attempts, 16))
+        if round_.seen > round_.ballot:
+            took_s = min(self._batcher.now_s() - queue.since_s, self._round_timeout_s, _SLACK * self.round_s)
+            longest_s = max(longest_s, _SLACK * took_s)
+        return longest_s * self._rng.random()
+
+    def _end_failed(self, queue: KeyQueue, round_: Round, code: str) -> bool:
+        """Stop collecting the late replies of a failed round, and fail its batch if there is a `code`."""
+        round_.clear_if_refused(queue.reached)  # if every acceptor has rejected the record, it had no effect (R21)
+        queue.end_batch()
+        return not code or self._give_up(queue, code)
+
+    def _why_hopeless(self, queue: KeyQueue, round_: Round) -> str:
+        """Return the error code with which to fail the batch if no retry can succeed now, and otherwise ""."""
+        voters = queue.placement.voters
+        if not (voters.can_complete_round(self._peers.up) or voters.lacks_only_joining(self._peers.up)):
+            # mark: round-loses-quorum
+            return codes.QUORUM_UNREACHABLE
+        if round_.operations[0].identity == ANCHOR and round_.seen == round_.ballot:
+            # mark: anchor-round-lacks-replica
+            # anchoring needs all N replicas; other operations must not wait for a silent one
+            return codes.QUORUM_UNREACHABLE
+        if queue.rejection_code == codes.OVERLOADED and not queue.uses_reserve and _add_no_data(queue.batch):
+            # mark: round-retried-in-reserve
+            # the disks may be full, and then still take reads and deletes (R68)
+            queue.uses_reserve = True
+            return ""
+        if voters.can_complete_round(~queue.refusers):
+            return ""
+        horizon_ms = self._clock.wall_ms() + self._limits.max_offset_ms
+        if queue.rejection_code == codes.CLOCK_SKEW and ballot_ms(round_.ballot) > horizon_ms:
+            # mark: round-returns-to-local-time
+            # the ballot had outbid one from a clock that is far ahead; return to local time (R5)
+            queue.seen = NO_BALLOT
+            return ""
+        return queue.rejection_code if queue.rejection_code in (codes.OVERLOADED, codes.CLOCK_SKEW) else ""
+
+    def _give_up(self, queue: KeyQueue, code: str, *, is_quorum_read: bool = False) -> bool:
+        """Fail the batch with `code`: as not applied, or as unknown if an Accept may still be chosen (R21)."""
+        result = None
+        if code == codes.QUORUM_UNREACHABLE and queue.batch:
+            quorums = queue.placement.quorums
+            needed = max(quorums.read if is_quorum_read else max(quorums.q1, quorums.q2), queue.batch[0].min_replies)
+            result = no_quorum_result(describe_no_quorum(self._peers, queue.placement, needed))
+        for operation in queue.batch:
+            fail(operation, code, result=result)
+        queue.forget_failures()
+        # yield to the event loop, because the next batches may fail just as fast
+        return not queue.waiting or self._pause(queue, 0.0)
+
+    def on_internal_error(self, queue: KeyQueue) -> None:
+        """Abort the key's running batch after an internal error.
+
+        If the batch has several operations, they are retried one by one, so that only the one that caused the error
+        fails.
+        """
+        self._reads.forget(queue)
+        queue.end_batch()
+        operations, queue.batch = [op for op in queue.batch if op.on_result is not None], []
+        if len(operations) > 1:
+            for operation in operations:
+                operation.min_replies = operation.min_replies or 1  # runs alone, but needs no more than a quorum
+            queue.requeue(operations)
+        else:
+            for operation in operations:
+                fail(operation, codes.INTERNAL)
+        queue.forget_failures()
+        if not queue.is_starting:
+            queue.is_starting = True
+            self._timers.call_soon(partial(self._start_alone, queue))
+
+    # -- periodic work
+
+    def tick(self, now_s: float) -> None:
+        """Fail the operations whose deadline has passed, and time out rounds that lack replies (R18)."""
+        self._batcher.hold()
+        try:
+            self._check_deadlines(now_s, self._clock.wall_ms())
+        finally:
+            self._batcher.release()
+
+    def _check_deadlines(self, now_s: float, now_ms: int) -> None:
+        for queue in list(self._queues.values()):
+            try:
+                queue.waiting = [
+                    op for op in queue.waiting if op.deadline_ms >= now_ms or not self._end_if_late(queue, op)
+                ]
+                if queue.prewrites or queue.is_blocked:
+                    queue.give_up(codes.DEADLINE_EXCEEDED, now_ms)
+                    if queue.is_blocked and queue.is_idle:
+                        del self._queues[queue.key]
+                        continue
+                for operation in queue.batch:
+                    # A retry may arrive long after its deadline, to learn the operation's outcome.
+                    needs_outcome = operation.attempt > 1 and queue.attempts < _LATE_ROUNDS
+                    if operation.deadline_ms < now_ms and not needs_outcome:
+                        _expire(operation)
+                is_abandoned_read = queue.until_s == inf and not any(op.on_result for op in queue.batch)
+                overdue_s = now_s - queue.until_s
+                is_overdue = overdue_s > 0 and not self._peers.is_delayed_by_transfer(queue.pending, overdue_s)
+                if is_overdue or (queue.batch and is_abandoned_read):
+                    queue.until_s = inf
+                    self.on_reply(queue, -1, EXPIRED)
+            except Exception as error:
+                self._rpcs.errors.take(error, queue)
+
+    def fail_all(self) -> None:
+        """Fail all queued and running operations. Called when draining the node has taken too long."""
+        for queue in list(self._queues.values()):
+            for operation in (*queue.waiting, *queue.prewrites.values(), *queue.endings, *queue.batch):
+                _expire(operation)
+
+
+def _are_reads(operations: list[Operation]) -> bool:
+    """Return whether all operations are ordinary reads, rather than internal ones that force a Paxos round."""
+    for operation in operations:  # noqa: SIM110 - a generator costs more than one read
+        if not operation.is_read or operation.identity >= ACCEPT_AGAIN:
+            return False
+    return True
+
+
+def _has_ended(operations: list[Operation], now_ms: int) -> bool:
+    """Return whether any of the operations is past its deadline or already has its result."""
+    for operation in operations:  # noqa: SIM110 - as above
+        if operation.deadline_ms < now_ms or operation.on_result is None:
+            return True
+    return False
+
+
+def _add_no_data(operations: list[Operation]) -> bool:
+    """Return whether all operations are reads or deletes that a client is waiting for."""
+    return all(is_read_or_delete(operation) for operation in operations)
+
+
+def _expire(operation: Operation) -> None:
+    """Fail an operation at its deadline. A round that includes it continues, but its result is discarded."""
+    if operation.is_read or not operation.may_be_chosen:
+        operation.deadline_ms = 0  # prevents the round from applying it
+    fail(operation, codes.DEADLINE_EXCEEDED)

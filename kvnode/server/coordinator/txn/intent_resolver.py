@@ -1,0 +1,266 @@
+"""Intent resolution: a request that is blocked by a transaction's intent ensures that the transaction ends (R54, R55).
+
+The blocked node queries the transaction's primary. If the node that it queries is still coordinating the transaction,
+it is told to wait. Any other reply determines the outcome, and the intent is then resolved.
+
+Deadlocks are prevented by wound-wait: an older transaction does not wait for a younger one, but fences it. Waits only
+go from younger to older, so there are no cycles and the oldest transaction always completes. The intents of a failed
+coordinator block keys only until the failure is noticed.
+
+This module also sends and handles the messages of two-phase commit. `core.txn.participant` implements their effect on a
+key, and `strong.key_queue` holds the blocked operations.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from kvclient.wire import codes
+from kvclient.wire import messages as m
+from kvclient.wire.messages import Message
+from kvnode.config import Limits
+from kvnode.core.model.dedup import latest_intent
+from kvnode.core.model.intents import Intent, TxnId
+from kvnode.core.model.operation import APPLIED, FENCED, NOT_APPLIED, Operation, Result, TxnStep
+from kvnode.core.txn.participant import CheckTxnStatus, Prewrite, ResolveIntent, restarts
+from kvnode.server.cluster.peers import Link
+from kvnode.server.cluster.rpc import EXPIRED, MOVED_S, NEXT_REPLY, Inbox, Rpc, RpcTable, Steps, Waiting, sleep
+from kvnode.server.cluster.timings import INTENT_DOUBLINGS_MAX, INTENT_GRACE_S, TXN_REPLY_S, TXN_STATUS_S
+from kvnode.server.cluster.write_fence import OpenWrites
+from kvnode.server.coordinator.request import describe_no_quorum, make_reply, no_quorum_result, parse_reply
+from kvnode.server.coordinator.strong.key_queue import NO_DEADLINE_MS
+from kvnode.server.coordinator.strong.rounds import Strong
+from kvnode.server.coordinator.validation import BadField, Edits
+from kvnode.server.replica.register_cache import Registers
+from kvnode.server.runtime import Runtime
+
+_POLL_S: Final = 0.005
+"""Interval at which a blocked node checks whether the intent is gone. Usually another node resolves it."""
+_AT_ONCE_MAX: Final = 256
+"""Maximum number of concurrent participant requests of one transaction."""
+
+MakeRequest = Callable[[int, int, bytes], m.TxnRequest]
+"""Builds a participant request from its request number, its epoch and the row key."""
+ParticipantCall = tuple[bytes, Callable[[Result], None], MakeRequest]
+"""A request to one key of a transaction: the row key, the result callback and the message."""
+
+
+class ParticipantCalls:
+    """A set of requests to the keys of one transaction, of which a limited number run concurrently."""
+
+    def __init__(self, left: list[ParticipantCall], is_near: bool = False) -> None:
+        self.left = left
+        self.is_near = is_near
+        self.rpcs: list[Rpc] = []
+
+    def end(self) -> None:
+        """Cancel the requests that are unsent or in flight. Their callbacks are not called."""
+        self.left.clear()
+        for rpc in self.rpcs:
+            rpc.end()
+
+
+class IntentResolver:
+    """Resolves the transaction intents that block keys on this node, and exchanges two-phase-commit messages."""
+
+    def __init__(self, rpcs: RpcTable, registers: Registers, strong: Strong, runtime: Runtime, limits: Limits) -> None:
+        self._rpcs = rpcs
+        self._peers = rpcs.peers
+        self._registers = registers
+        self._strong = strong
+        self._clock, self._timers = runtime.clock, runtime.timers
+        self._edits = Edits(limits)
+        self.coordinating: dict[TxnId, int] = {}
+        """The current run (try) number of each transaction that this node is coordinating."""
+        self._polling: dict[bytes, float] = {}
+        """Blocked keys that are being polled, each with the monotonic time at which polling began."""
+        self._resolving: set[bytes] = set()
+
+    # -- blocked keys
+
+    def resolve(self, key: bytes, intent: Intent, is_older: bool) -> None:
+        """Ensure that the intent on `key` gets resolved.
+
+        If `is_older` is true, an older transaction is waiting, and the primary is queried immediately instead of after
+        a grace period.
+        """
+        if key in self._resolving:
+            return
+        if is_older:
+            # mark: older-transaction-wounds
+            self._resolving.add(key)
+            self._timers.call_soon(partial(self._begin, key, intent, is_older=True))
+        elif key not in self._polling:
+            self._polling[key] = self._clock.monotonic_s()
+            self._timers.call_later(_POLL_S, partial(self._poll, key))
+
+    def _poll(self, key: bytes) -> None:
+        since_s = self._polling.get(key)
+        if since_s is None:
+            return
+        intent = latest_intent(self._registers.get(key).latest)
+        if intent is None:
+            del self._polling[key]
+            self._strong.on_ended(key)
+        elif self._clock.monotonic_s() - since_s < INTENT_GRACE_S * 2 ** min(
+            restarts(intent.run), INTENT_DOUBLINGS_MAX
+        ):
+            self._timers.call_later(_POLL_S, partial(self._poll, key))
+        else:
+            # mark: intent-outlasts-grace
+            self._begin(key, intent, is_older=False)
+
+    def _begin(self, key: bytes, intent: Intent, *, is_older: bool) -> None:
+        self._polling.pop(key, None)
+        self._resolving.add(key)
+        rpc = self._rpcs.begin()
+        rpc.run(self._resolve(rpc, key, intent, is_older=is_older))
+
+    def _resolve(self, rpc: Rpc, key: bytes, intent: Intent, *, is_older: bool) -> Steps:
+        """Query the transaction's status at its primary, and resolve its intent on `key` if the outcome is known."""
+        until_s = self._clock.monotonic_s() + TXN_STATUS_S
+        status = yield from self._call(rpc, intent.txn_primary, until_s, _status_request(intent, is_older))
+        code = ""
+        if status.kind in (APPLIED, FENCED):
+            part = ResolveIntent(status.kind is APPLIED, status.run)
+            results: Inbox[Result] = Inbox(rpc)
+            operation = Operation((), *intent.name, 1, 0, 0, NO_DEADLINE_MS, results.put, part)
+            self._strong.execute(key, self._peers.view.of_key(key), operation)
+            yield from results.get_before_deadline()
+        elif status.code != codes.TXN_IN_PROGRESS:
+            # mark: primary-unreachable
+            code = codes.QUORUM_UNREACHABLE
+        self._resolving.discard(key)
+        self._strong.on_ended(key, code)
+
+    # -- outgoing participant requests
+
+    def send_all(self, calls: list[ParticipantCall], until_s: float, is_near: bool = False) -> ParticipantCalls:
+        """Send each call to a replica of its key, with the monotonic deadline `until_s`.
+
+        With `is_near`, replicas in this node's zone are preferred (R126). Return a handle to cancel the calls.
+        """
+        group = ParticipantCalls(calls, is_near)
+        while calls and len(group.rpcs) < _AT_ONCE_MAX:
+            rpc = self._rpcs.begin()
+            group.rpcs.append(rpc)
+            rpc.run(self._run_calls(rpc, group, until_s))
+        return group
+
+    def _run_calls(self, rpc: Rpc, calls: ParticipantCalls, until_s: float) -> Steps:
+        while calls.left:
+            key, callback, make_request = calls.left.pop()
+            callback((yield from self._call(rpc, key, until_s, make_request, calls.is_near)))
+
+    def _call(
+        self, rpc: Rpc, key: bytes, until_s: float, make_request: MakeRequest, is_near: bool = False
+    ) -> Waiting[Result]:
+        """Send an idempotent transaction request to a replica of `key`, retrying until `until_s`.
+
+        Without a quorum or a timely reply, the result is NOT_APPLIED with an error code.
+        """
+        # the key comes from an intent or commit record that another node wrote
+        if not self._peers.view.is_row_key(key):
+            return Result(NOT_APPLIED, code=codes.QUORUM_UNREACHABLE)
+        refusals = 0
+        while (now_s := self._clock.monotonic_s()) < until_s:
+            placement = rpc.place(key)
+            if not placement.voters.can_complete_round(self._peers.up):
+                needed = max(placement.quorums.q1, placement.quorums.q2)
+                return no_quorum_result(describe_no_quorum(self._peers, placement, needed))
+            owners = tuple(index for index in placement.owners if placement.voters.members >> index & 1)
+            if is_near:
+                owners = self._strong.contention.own_zone_first(key, owners)
+            owners = self._peers.health_table.order(owners)
+            rpc.send((owners[refusals % len(owners)],), min(until_s, now_s + TXN_REPLY_S), make_request, key)
+            self._strong.start_ready()  # a request to this node arrives outside any frame
+            _, reply = yield NEXT_REPLY
+            if isinstance(reply, m.ForwardReply):
+                return parse_reply(reply.answer)
+            if reply is not EXPIRED:
+                # mark: participant-call-retried
+                refusals += not rpc.has_moved(reply)
+                yield from sleep(MOVED_S)
+        return Result(NOT_APPLIED, code=codes.DEADLINE_EXCEEDED)
+
+    # -- incoming participant requests
+
+    def handlers(self) -> dict[type[Message], Any]:
+        """Return the handlers for the transaction messages of other nodes, by message type."""
+        return {
+            m.Prewrite: self._on_prewrite,
+            m.CheckTxnStatus: self._on_check_status,
+            m.ResolveIntent: self._on_resolve,
+        }
+
+    def _on_prewrite(self, link: Link, prewrite: m.Prewrite) -> None:
+        part = Prewrite(prewrite.run, prewrite.since_ms, prewrite.digest, prewrite.txn_primary)
+        self._take(link, prewrite, part, prewrite.deadline_ms, prewrite.steps)
+
+    def _on_check_status(self, link: Link, check: m.CheckTxnStatus) -> None:
+        is_late = self._clock.wall_ms() > check.deadline_ms
+        if self.coordinating.get((check.series, check.sequence), 0) >= check.run and not (check.is_older or is_late):
+            # mark: status-check-finds-coordinator
+            _send_result(link, check.number, Result(NOT_APPLIED, code=codes.TXN_IN_PROGRESS))
+        else:
+            self._take(link, check, CheckTxnStatus(check.run, check.deadline_ms))
+
+    def _on_resolve(self, link: Link, resolve: m.ResolveIntent) -> None:
+        self._take(link, resolve, ResolveIntent(bool(resolve.is_applied), resolve.run))
+
+    def _take(
+        self, link: Link, message: m.TxnRequest, part: TxnStep, deadline_ms: int = NO_DEADLINE_MS, packed: bytes = b""
+    ) -> None:
+        """Validate a transaction message, and queue its step on the local key."""
+        view, key, number = self._peers.view, message.key, message.number
+        if not view.is_row_key(key):
+            raise m.MessageError("invalid row key in a transaction message")
+        placement = view.of_key(key)
+        if message.epoch != view.epoch or not placement.is_local:
+            # mark: transaction-step-from-other-epoch
+            link.send(
+                m.Refused(
+                    number,
+                    codes.STALE_EPOCH,
+                    f"wrong epoch or not a replica of the key; the epoch here is {view.epoch}",
+                )
+            )
+            return
+        name = key[len(placement.prefix) :]
+        if packed and view.fence.blocks(name):
+            # mark: prewrite-finds-store-fenced
+            _send_result(link, number, Result(NOT_APPLIED, code=codes.QUORUM_UNREACHABLE))
+            return
+        try:
+            steps = self._edits.parse_packed(placement, name, packed, message.issued_at_ms) if packed else ()
+        except BadField:  # this node's limits differ from the coordinator's
+            _send_result(link, number, Result(NOT_APPLIED, code=codes.LIMITS_DIFFER))
+            return
+        first_incomplete = message.first_incomplete if isinstance(message, m.Prewrite) else 0
+        callback: Callable[[Result], None] = partial(_send_result, link, number)
+        if packed:
+            callback = partial(_end_prewrite, view.fence.admit(name), callback)
+        if self._strong.contention.clients:
+            callback = self._strong.contention.advising(link, key, callback)
+        operation = Operation(
+            steps, message.series, message.sequence, 1, first_incomplete, message.issued_at_ms, deadline_ms,
+            callback, part,
+        )  # fmt: skip
+        self._strong.submit_part(key, placement, operation)
+
+
+def _status_request(intent: Intent, is_older: bool) -> MakeRequest:
+    return lambda number, epoch, key: m.CheckTxnStatus(
+        number, epoch, key, *intent.name, intent.run, intent.issued_ms, intent.deadline_ms, int(is_older)
+    )
+
+
+def _end_prewrite(open_writes: OpenWrites, reply: Callable[[Result], None], result: Result) -> None:
+    open_writes.count -= 1
+    reply(result)
+
+
+def _send_result(link: Link, number: int, result: Result) -> None:
+    link.send(m.ForwardReply(number, make_reply(number, result)))

@@ -1,0 +1,350 @@
+"""The coordinator of multi-key transactions: Percolator-style two-phase commit over per-key Paxos.
+
+One key is the transaction's *primary*, and the others are its *secondaries*:
+
+    client -- ATOMIC --> a replica of the primary, which coordinates
+                           Prewrite           to a replica of each secondary, in parallel
+                           CommitPrimary      locally; this is the commit point
+           <-- reply --
+                           ResolveIntent      to a replica of each secondary
+                           DropCommitRecords  locally, with the key's next round or after a delay
+
+This module sends the messages and handles timing. The state machine is in `core.txn.coordinator`, the effect on each
+key in `core.txn.participant`, and conflict handling in `intent_resolver`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container
+from functools import partial
+from typing import Final
+
+from msgspec import msgpack
+from xxhash import xxh3_64_digest
+
+from kvclient.wire import codes
+from kvclient.wire import messages as m
+from kvclient.wire.values import VERSION_BYTES, Version, body_version
+from kvnode.config import Limits
+from kvnode.core.model.intents import CommitRecord, TxnId
+from kvnode.core.model.operation import (
+    APPLIED,
+    CONFLICT,
+    NOT_APPLIED,
+    UNKNOWN,
+    VALUE,
+    Edit,
+    Operation,
+    Result,
+    TxnStep,
+)
+from kvnode.core.paxos.key_state import precondition_fails
+from kvnode.core.paxos.register import visible_body
+from kvnode.core.txn.coordinator import Next, TxnStateMachine
+from kvnode.core.txn.participant import ATTEMPT_MAX, CheckTxnStatus, CommitPrimary, DropCommitRecords, restarts
+from kvnode.server.cluster.rpc import Inbox, Rpc, RpcTable, Steps, Waiting, sleep
+from kvnode.server.cluster.timings import TXN_LAST_QUERY_MS
+from kvnode.server.coordinator.request import Request, make_reply
+from kvnode.server.coordinator.strong.key_queue import NO_DEADLINE_MS
+from kvnode.server.coordinator.strong.rounds import Strong
+from kvnode.server.coordinator.txn.intent_resolver import IntentResolver, ParticipantCall, ParticipantCalls
+from kvnode.server.coordinator.validation import STEPS_MAX, BadField, Edits, parse_transaction
+from kvnode.server.replica.register_cache import Registers
+from kvnode.server.runtime import Runtime
+
+_SETTING: Final = (m.PUT, m.DELETE)
+_PAUSE_S: Final = 0.004
+"""Maximum random pause before a transaction restarts, which gives the conflicting transaction time to finish."""
+_RESTARTS_AT_ONCE: Final = 4
+"""Number of restarts of a transaction after which the pause between restarts begins to double.
+
+The backoff is needed because if two callers use the same operation id, two nodes coordinate the same attempt, and would
+abort each other's tries for as long as a secondary is locked.
+"""
+_DOUBLINGS_MAX: Final = 5
+_CLEANUP_S: Final = 2.0
+"""How long the removal of a resolved commit record waits to be piggybacked on another round of its key."""
+_RESOLVE_S: Final = 5.0
+"""How long the coordinator tries to resolve the secondaries. After that, any request that meets an
+intent resolves it.
+"""
+
+_Event = Callable[[], Next]
+"""Feeds one result into a transaction's state machine, and returns the next step."""
+
+
+class _Work:
+    """A parsed multi-key transaction request."""
+
+    __slots__ = (
+        "deadline_s",
+        "digest",
+        "first_incompletes",
+        "is_near",
+        "keys",
+        "mutate",
+        "packed",
+        "since_ms",
+        "steps",
+    )
+
+    def __init__(self, mutate: m.Mutate, deadline_s: float, is_near: bool) -> None:
+        self.mutate = mutate
+        self.is_near = is_near
+        """Whether the client has a zone, so that the steps should stay in this node's zone (R126)."""
+        self.deadline_s = deadline_s
+        """The deadline on the monotonic clock."""
+        self.keys: list[bytes] = []
+        """The row keys, with the primary first."""
+        self.first_incompletes: list[int] = []
+        self.packed: list[bytes] = []
+        self.steps: tuple[Edit, ...] = ()
+        """The steps to apply to the primary."""
+        self.since_ms = 0
+        self.digest = b""
+
+    @property
+    def name(self) -> TxnId:
+        """The transaction id: the series and sequence number of the operation id."""
+        return self.mutate.series, self.mutate.sequence
+
+
+class Transactions:
+    """Coordinates two-phase commit for the transactions whose primary key this node replicates."""
+
+    def __init__(
+        self,
+        rpcs: RpcTable,
+        registers: Registers,
+        strong: Strong,
+        intent_resolver: IntentResolver,
+        runtime: Runtime,
+        limits: Limits,
+    ) -> None:
+        self._rpcs = rpcs
+        self._peers = rpcs.peers
+        self._registers = registers
+        self._strong = strong
+        self.intent_resolver = intent_resolver
+        self._clock, self._timers, self._rng = runtime.clock, runtime.timers, runtime.rng
+        self._edits = Edits(limits)
+        self._bytes_max = limits.value_bytes_max // 2
+
+    def begin(self, request: Request, mutate: m.Mutate) -> None:
+        """Validate and start a multi-key transaction (ATOMIC). Raises BadField or BadName."""
+        left_s = (mutate.deadline_ms - self._clock.wall_ms()) / 1000
+        work = _Work(mutate, self._clock.monotonic_s() + left_s, request.link in self._strong.contention.clients)
+        self._read(work)
+        rpc = self._rpcs.begin(request)
+        rpc.run(self._coordinate(rpc, request, work))
+
+    def _read(self, work: _Work) -> None:
+        """Parse and validate the request, and fill in `work`."""
+        mutate, view = work.mutate, self._peers.view
+        if mutate.attempt > ATTEMPT_MAX:  # its run numbers would not fit into a message
+            raise BadField(f"transaction attempt number must be at most {ATTEMPT_MAX}, got {mutate.attempt}")
+        if len(mutate.content) > self._bytes_max:
+            raise BadField(f"transaction is too large: {len(mutate.content)} bytes, limit {self._bytes_max}")
+        since_ms, parts = parse_transaction(mutate)
+        count = 0
+        for name, first_incomplete, packed in parts:
+            place = view.of(name)
+            if view.refuses_undeclared:
+                view.check_declared(name)
+            view.fence.check(name)
+            steps = self._edits.parse_packed(place, name, packed, mutate.issued_at_ms)
+            if any(step.amount is not None or (step.crdt_op and step.crdt_op.action not in _SETTING) for step in steps):
+                raise BadField("add is supported only in single-key transactions")
+            work.steps = work.steps or steps
+            work.keys.append(place.prefix + name)
+            work.first_incompletes.append(first_incomplete)
+            work.packed.append(packed)
+            count += len(steps)
+        if count > STEPS_MAX:
+            raise BadField(f"transaction has too many steps: {count}, limit {STEPS_MAX}")
+        if not all(0 <= first_incomplete <= mutate.sequence for first_incomplete in work.first_incompletes):
+            raise BadField("malformed transaction: a first incomplete sequence is negative or above its sequence")
+        work.since_ms = min(since_ms, mutate.issued_at_ms) if since_ms > 0 else mutate.issued_at_ms
+        work.digest = xxh3_64_digest(msgpack.encode([[name for name, _, _ in parts], work.packed]))
+
+    # -- coordination
+
+    def _coordinate(self, rpc: Rpc, request: Request, work: _Work) -> Steps:
+        """Run a transaction from the prewrites to the resolution of its intents, and reply to the client."""
+        if work.mutate.attempt == 1 and (body := (yield from self._sure_conflict(rpc, work))) is not None:
+            request.reply(m.ConflictAt(request.number, 0, body))
+            return
+        txn = TxnStateMachine(work.mutate.attempt, len(work.keys))
+        request.may_have_effect = True
+        try:
+            step = yield from self._run(rpc, work, txn)
+        finally:
+            if self.intent_resolver.coordinating.get(work.name) == txn.run:
+                del self.intent_resolver.coordinating[work.name]
+        self._strong.contention.advise(request.link, work.keys[0])
+        if sum([len(each) for each in txn.versions if len(each) > VERSION_BYTES]) > 2 * self._bytes_max:
+            txn.versions = [body_version(each) for each in txn.versions]  # the values would not fit into the reply
+        if step is Next.APPLIED and txn.lacks_versions:
+            # mark: commit-lacks-versions
+            yield from self._resolve(rpc, work.keys[0], work.name, work.keys[1:], txn.versions, work.is_near)
+            request.reply(_make_final_reply(request.number, txn, step))
+            return
+        request.reply(_make_final_reply(request.number, txn, step))
+        if step is Next.APPLIED:
+            yield from self._resolve(rpc, work.keys[0], work.name, work.keys[1:], [], work.is_near)
+        elif step is Next.REFUSED:
+            calls = _resolve_calls(work.keys[1:], work.name, txn.refused_up_to, lambda at, result: None)
+            self.intent_resolver.send_all(calls, self._now_s() + _RESOLVE_S, work.is_near)
+
+    def _run(self, rpc: Rpc, work: _Work, txn: TxnStateMachine) -> Waiting[Next]:
+        """Drive the state machine `txn` until the transaction ends, and return its final step."""
+        events: Inbox[_Event] = Inbox(rpc)
+        step, calls = Next.PREWRITE, ParticipantCalls([])
+        while step < Next.APPLIED:
+            if step is not Next.WAIT:
+                calls.end()
+            if step is Next.PREWRITE:
+                self.intent_resolver.coordinating[work.name] = txn.run
+                calls = self.intent_resolver.send_all(_prewrite_calls(events, work, txn), work.deadline_s, work.is_near)
+            elif step is Next.COMMIT_PRIMARY:
+                decide = CommitPrimary(txn.run, work.since_ms, work.keys[1:])
+                self._submit(events, work, work.steps, decide, txn.on_commit_result)
+            elif step is Next.CHECK_STATUS:
+                check = CheckTxnStatus(txn.run_to_fence, work.mutate.deadline_ms)
+                self._submit(events, work, (), check, txn.on_status_result)
+            step = (yield from events.get())()
+            if step is Next.PREWRITE:
+                doublings = min(max(0, restarts(txn.run) - _RESTARTS_AT_ONCE), _DOUBLINGS_MAX)
+                yield from sleep(_PAUSE_S * 2**doublings * self._rng.random())
+        calls.end()
+        return step
+
+    def _now_s(self) -> float:
+        return self._clock.monotonic_s()
+
+    def _sure_conflict(self, rpc: Rpc, work: _Work) -> Waiting[bytes | None]:
+        """Return the primary's current body if its precondition fails, and otherwise None.
+
+        This avoids prewriting the secondaries of a transaction that cannot commit. The strong read is made only if the
+        precondition already fails on the local replica.
+        """
+        key = work.keys[0]
+        if not precondition_fails(work.steps, visible_body(self._registers.get(key).durable)):
+            return None
+        timeout_ms = max(1, work.mutate.deadline_ms - self._clock.wall_ms())
+        result = yield from self._strong.read(rpc, key, self._peers.view.of_key(key), timeout_ms)
+        return result.body if result.kind is VALUE and precondition_fails(work.steps, result.body) else None
+
+    def _submit(
+        self,
+        events: Inbox[_Event],
+        work: _Work,
+        steps: tuple[Edit, ...],
+        part: TxnStep,
+        on_result: Callable[[Result], Next],
+    ) -> None:
+        """Submit a transaction step to the primary.
+
+        When the step completes, a callable that passes its result to `on_result` is put into `events`.
+        """
+        mutate, key = work.mutate, work.keys[0]
+        operation = Operation(
+            steps, *work.name, mutate.attempt, work.first_incompletes[0], mutate.issued_at_ms,
+            mutate.deadline_ms + (0 if steps else TXN_LAST_QUERY_MS),
+            lambda result: events.put(partial(on_result, result)), part,
+        )  # fmt: skip
+        self._strong.execute(key, self._peers.view.of_key(key), operation)
+
+    # -- resolving secondaries
+
+    @property
+    def resolved_primaries(self) -> Container[bytes]:
+        """The primary keys that are waiting to drop a commit record, because its secondaries are all resolved."""
+        return self._strong.piggybacked
+
+    def resolve_secondaries(self, key: bytes, commit_record: CommitRecord) -> None:
+        """Resolve the remaining intents of a transaction that any coordinator committed on the primary `key`."""
+        rpc = self._rpcs.begin()
+        rpc.run(self._resolve(rpc, key, (commit_record.series, commit_record.sequence), commit_record.keys, []))
+
+    def _resolve(
+        self,
+        rpc: Rpc,
+        key: bytes,
+        name: TxnId,
+        secondaries: list[bytes],
+        versions: list[Version],
+        is_near: bool = False,
+    ) -> Steps:
+        """Commit the intents on all secondaries, and then schedule the removal of the commit record.
+
+        If `versions` is not empty, the new version of each secondary is stored in it.
+        """
+        results: Inbox[tuple[int, Result]] = Inbox(rpc)
+        calls = _resolve_calls(secondaries, name, 0, lambda at, result: results.put((at, result)))
+        self.intent_resolver.send_all(calls, self._now_s() + _RESOLVE_S, is_near)
+        is_done = True
+        for _ in secondaries:
+            at, result = yield from results.get()
+            is_done = is_done and result.kind is APPLIED
+            if versions:
+                versions[at] = result.version or versions[at]
+        if is_done:
+            cleanup = self._strong.piggybacked.get(key)
+            if cleanup is None:
+                cleanup = Operation((), *name, 1, 0, 0, NO_DEADLINE_MS, lambda result: None, DropCommitRecords([]))
+                self._strong.piggybacked[key] = cleanup
+                self._timers.call_later(_CLEANUP_S, partial(self._drop_commit_records, key, cleanup))
+            assert isinstance(cleanup.part, DropCommitRecords)
+            cleanup.part.names.append(name)
+
+    def _drop_commit_records(self, key: bytes, cleanup: Operation) -> None:
+        """Drop the primary's resolved commit records, unless another round has already done so."""
+        if self._strong.piggybacked.get(key) is cleanup:
+            del self._strong.piggybacked[key]
+            self._strong.execute(key, self._peers.view.of_key(key), cleanup)
+
+
+def _prewrite_calls(events: Inbox[_Event], work: _Work, txn: TxnStateMachine) -> list[ParticipantCall]:
+    """Build the Prewrite request to each secondary for the transaction's current run (try)."""
+    mutate, run = work.mutate, txn.run
+
+    def on_prewrite(at: int, result: Result) -> None:
+        events.put(partial(txn.on_prewrite_result, at, run, result))
+
+    def make_request(at: int, number: int, epoch: int, key: bytes) -> m.TxnRequest:
+        return m.Prewrite(
+            number, epoch, key, *work.name, run, mutate.issued_at_ms, mutate.deadline_ms, work.first_incompletes[at],
+            work.since_ms, work.digest, work.keys[0], work.packed[at],
+        )  # fmt: skip
+
+    return [(key, partial(on_prewrite, at), partial(make_request, at)) for at, key in enumerate(work.keys) if at]
+
+
+def _resolve_calls(
+    secondaries: list[bytes], name: TxnId, refused_up_to: int, callback: Callable[[int, Result], None]
+) -> list[ParticipantCall]:
+    """Build the ResolveIntent request to each secondary.
+
+    With `refused_up_to` 0 the intents are committed; otherwise the intents of the transaction's runs (tries) up to that
+    number are discarded. `callback` receives the key's position in the transaction and the result.
+    """
+
+    def make_request(number: int, epoch: int, key: bytes) -> m.TxnRequest:
+        return m.ResolveIntent(number, epoch, key, *name, refused_up_to, 0, 0, int(not refused_up_to))
+
+    return [(key, partial(callback, at), make_request) for at, key in enumerate(secondaries, 1)]
+
+
+def _make_final_reply(number: int, txn: TxnStateMachine, step: Next) -> m.Message:
+    """Build the reply to the client for a transaction that ended with `step`."""
+    if step is Next.APPLIED:
+        return m.Committed(number, txn.versions)
+    position, result = txn.failure or (0, Result(UNKNOWN, code=codes.IN_DOUBT))
+    if result.kind is CONFLICT:
+        return m.ConflictAt(number, position, result.body)
+    # a prewrite's outcome is unknown, but no run can commit any more
+    if step is Next.REFUSED and result.kind is UNKNOWN:
+        # mark: aborted-with-unknown-prewrite
+        result = Result(NOT_APPLIED, code=codes.QUORUM_UNREACHABLE)
+    return make_reply(number, result)

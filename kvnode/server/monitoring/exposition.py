@@ -1,0 +1,258 @@
+"""Render a node's metrics in the Prometheus text format.
+
+Each component keeps its own counters as plain integers. STATUS and this module read the same counters, so they cannot
+disagree. No label contains a key or the name of an undeclared store, so clients cannot create time series (S14).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from functools import reduce
+from itertools import accumulate
+from operator import getitem
+from typing import Any, Final, cast
+
+from prometheus_client import generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from kvclient.wire.status import DEGRADED_CAUSES
+from kvnode.server.metrics import BOUNDS_S, Histogram
+from kvnode.server.node.node import Node
+
+_METRICS: Final = (
+    ("kvnode_ready", "is_ready", "1 if the node is serving, is not degraded and has all its quorums, else 0."),
+    (
+        "kvnode_partitions_without_quorum",
+        "without_quorum",
+        "Partitions on this node with too few reachable replicas for a quorum.",
+    ),
+    ("kvnode_requests_in_flight", "in_flight", "Client requests accepted and not yet completed."),
+    ("kvnode_refusals_total reason", "refusals", "Client requests that failed without being applied, by reason."),
+    ("kvnode_rounds_total", "rounds.begun", "Paxos rounds started by this node."),
+    ("kvnode_round_retries_total", "rounds.retried", "Paxos rounds retried after being preempted or timing out."),
+    (
+        "kvnode_prepares_avoided_total",
+        "rounds.prepares_avoided",
+        "Paxos rounds that skipped the prepare phase by using a cached promise.",
+    ),
+    (
+        "kvnode_round_duration_seconds",
+        "rounds.takes_ms",
+        "Moving average of the duration of a Paxos round, in seconds.",
+    ),
+    ("kvnode_connections", "connections", "Open inbound connections from clients and other nodes."),
+    ("kvnode_connections_max", "connections_max", "Maximum number of client connections."),
+    (
+        "kvnode_connections_turned_away_total",
+        "turned_away",
+        "Connections rejected or evicted because of a connection limit.",
+    ),
+    ("kvnode_watchers", "watchers", "Watch requests waiting for a key to change."),
+    ("kvnode_transactions_open", "transactions.open", "Keys on this node with an unfinished multi-key transaction."),
+    ("kvnode_hints", "hints", "Hints (missed writes, one per key and node) queued for other nodes."),
+    ("kvnode_hints_delivered_total", "hints_delivered", "Hints (missed writes) delivered to other nodes."),
+    (
+        "kvnode_hints_dropped_total reason",
+        "hints_dropped",
+        "Hints discarded and left for anti-entropy to repair, by reason.",
+    ),
+    ("kvnode_repairs_total", "repairs", "Key replicas repaired by read repair or anti-entropy."),
+    (
+        "kvnode_comparisons_total",
+        "anti_entropy.comparisons",
+        "Anti-entropy sessions initiated and completed by this node.",
+    ),
+    (
+        "kvnode_repair_budget_used_ratio",
+        "repair_budget.used",
+        "Fraction of the rate limit for background repair that is in use.",
+    ),
+    ("kvnode_tombstones", "tombstones.count", "Tombstones on this node. Absent after startup until they are counted."),
+    (
+        "kvnode_purge_scheduled",
+        "tombstones.waiting",
+        "Deleted or expiring keys that this node has scheduled in memory.",
+    ),
+    ("kvnode_tombstones_blocked", "tombstones.blocked", "Tombstones whose purge is waiting for another replica."),
+    ("kvnode_tombstones_purged_total", "tombstones.purged", "Tombstones that this node has purged from all replicas."),
+    ("kvnode_ring_epoch", "epoch", "Epoch of the ring in use, which increases with each membership change."),
+    ("kvnode_ring_changing", "change.is_joint", "1 while a membership change is in progress, else 0."),
+    (
+        "kvnode_ring_partitions_wanted",
+        "change.wanted",
+        "Partitions that this node must receive in the current membership change.",
+    ),
+    (
+        "kvnode_ring_partitions_received",
+        "change.have",
+        "Partitions that this node has fully received in the current membership change.",
+    ),
+    ("kvnode_keys", "keys", "Keys with a value on this node. Absent after startup until they are counted."),
+    ("kvnode_storage_bytes", "bytes", "Size of the node's data files, in bytes."),
+    ("kvnode_live_bytes", "live_bytes", "Size of the node's keys and values without compression, in bytes."),
+    ("kvnode_compaction_running", "compaction.running", "1 while the node compacts its files to free space, else 0."),
+    ("kvnode_compactions_total", "compaction.runs", "Completed compactions of all of the node's files."),
+    (
+        "kvnode_compaction_freed_bytes_total",
+        "compaction.freed_bytes",
+        "Disk space that compactions have freed, in bytes.",
+    ),
+    ("kvnode_disk_full", "disk.is_full", "1 while the node rejects writes for lack of disk space, else 0."),
+    ("kvnode_disk_free_bytes", "disk.free_bytes", "Free space on the data disk, in bytes."),
+    ("kvnode_disk_reserve_bytes", "disk.reserve_bytes", "Free disk space below which writes are rejected, in bytes."),
+    ("kvnode_syncs_total", "syncs", "Syncs of the write-ahead log to disk."),
+    (
+        "kvnode_sync_duration_seconds",
+        "load.commit_ms",
+        "Time that the latest periodic write took to reach the disk, in seconds.",
+    ),
+    (
+        "kvnode_clock_offset_seconds",
+        "clock_offset_ms",
+        "Offset of this machine's clock from the cluster median, in seconds; positive if ahead.",
+    ),
+    (
+        "kvnode_certificate_expiry_timestamp_seconds",
+        "certificate_ends_s",
+        "Unix time at which the node's certificate or its CA expires, whichever is first.",
+    ),
+    ("kvnode_defects_total", "defects", "Requests that failed with an internal error (an unexpected exception)."),
+    ("kvnode_uptime_seconds", "uptime_s", "Time since the node started, in seconds."),
+    ("process_cpu_seconds_total", "cpu_s", "User and system CPU time of the node process, in seconds."),
+    ("process_resident_memory_bytes", "rss_bytes", "Resident memory of the node process, in bytes."),
+)
+"""For each metric: its name (followed by a label name if the value is a mapping), its path in STATUS, and its help
+text.
+"""
+
+
+def render(node: Node) -> str:
+    """Return the node's current metrics in the Prometheus text format."""
+    return generate_latest(_NodeCollector(node)).decode()
+
+
+class _NodeCollector(Collector):
+    def __init__(self, node: Node) -> None:
+        self._node = node
+
+    def collect(self) -> Iterator[Metric]:
+        stats, statistics = self._node.stats(), self._node.statistics
+        identity = (self._node.config.cluster_name, stats["node"], stats["version"])
+        yield _family(
+            "kvnode_build_info cluster node version",
+            "Always 1; the labels give the cluster, node and version.",
+            {identity: 1},
+        )
+        for name, path, text in _METRICS:
+            value = reduce(getitem, path.split("."), cast(Any, stats))
+            values = {(label,): each for label, each in value.items()} if isinstance(value, dict) else {(): value}
+            yield _family(name, text, values, 1000 if path.endswith("_ms") else 1)
+        causes = {(cause,): stats["degraded"] == cause for cause in DEGRADED_CAUSES}
+        yield _family("kvnode_degraded cause", "1 if the node reports itself as degraded for this cause.", causes)
+        avoided = {(peer,): bool(link["degraded"] or link["is_slow"]) for peer, link in stats["links"].items()}
+        yield _family("kvnode_peer_degraded peer", "1 if the peer is degraded or responds slowly, else 0.", avoided)
+        up = {(peer,): state == "up" for peer, state in stats["peers"].items()}
+        yield _family("kvnode_peer_up peer", "1 if the peer is connected and replies to heartbeats, else 0.", up)
+        trips = {(peer,): link["rtt_ms"] for peer, link in stats["links"].items()}
+        yield _family(
+            "kvnode_peer_round_trip_seconds peer",
+            "Round-trip time of the latest heartbeat to the peer, in seconds.",
+            trips,
+            1000,
+        )
+        yield _family(
+            "kvnode_requests_total kind store_class outcome",
+            "Client requests completed, by kind, store class and outcome.",
+            statistics.requests(),
+        )
+        yield from _store_metrics(self._node, is_counted=stats["keys"] is not None)
+        took = {(kind,): histogram for kind, histogram in statistics.durations.items()}
+        yield _histograms(
+            "kvnode_request_duration_seconds kind",
+            "Time from a request's arrival to its reply, in seconds; sampled under load.",
+            took,
+        )
+        yield _histograms(
+            "kvnode_request_queue_seconds",
+            "Time from a request's arrival until processing starts, in seconds; sampled under load.",
+            {(): statistics.queued},
+        )
+        yield _histograms(
+            "kvnode_loop_lateness_seconds",
+            "Event-loop lag, measured as the delay of a periodic timer, in seconds.",
+            {(): statistics.lateness},
+        )
+
+
+def _store_metrics(node: Node, *, is_counted: bool) -> Iterator[Metric]:
+    """Yield the metrics of the declared stores (R134). Sizes are absent until the node has counted all its rows."""
+    usage, stores = node.usage, node.view.stores
+    counts = {(name,): usage.of(name) for name in stores if is_counted}
+    traffic = {(name,): each for name, each in node.view.traffic.items()}
+    yield _family(
+        "kvnode_store_keys store",
+        "Keys of the store with a value on this node.",
+        {label: each.keys for label, each in counts.items()},
+    )
+    yield _family(
+        "kvnode_store_live_bytes store",
+        "Size of the store's keys and values on this node, in bytes.",
+        {label: each.live_bytes for label, each in counts.items()},
+    )
+    yield _family(
+        "kvnode_store_tombstones store",
+        "Tombstones of the store on this node.",
+        {label: each.tombstones for label, each in counts.items()},
+    )
+    yield _family(
+        "kvnode_store_budget_bytes store",
+        "The store's `bytes_max`, for one copy in the whole cluster. 0 without a budget.",
+        {(name,): store.bytes_max for name, store in stores.items()},
+    )
+    yield _family(
+        "kvnode_store_budget_used_ratio store when_full",
+        "The store's size on this node, divided by this node's share of its budget. 0 without a budget.",
+        {
+            (name, store.when_full): usage.of(name).live_bytes / (share * store.bytes_max) if store.bytes_max else 0
+            for name, store in stores.items()
+            if is_counted and (share := usage.share(name))
+        },
+    )
+    yield _family(
+        "kvnode_store_evictions_total store",
+        "Keys that this node has evicted from the store, on all replicas.",
+        {(name,): usage.evictions.get(name, 0) for name in stores},
+    )
+    yield _family(
+        "kvnode_store_requests_total store",
+        "Requests for a key of the store that this node has coordinated, without scans and watches.",
+        {label: each.requests for label, each in traffic.items()},
+    )
+    yield _family(
+        "kvnode_store_hits_total store",
+        "Reads of the store that found a value.",
+        {label: each.hits for label, each in traffic.items()},
+    )
+    yield _family(
+        "kvnode_store_misses_total store",
+        "Reads of the store that found no value.",
+        {label: each.misses for label, each in traffic.items()},
+    )
+
+
+def _family(names: str, text: str, values: Mapping[Any, float | None], per_unit: int = 1) -> Metric:
+    name, *labels = names.split()
+    family = (CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily)(name, text, labels=labels)
+    for labelled, value in values.items():
+        if value is not None:
+            family.add_metric(labelled, value / per_unit)
+    return family
+
+
+def _histograms(names: str, text: str, histograms: Mapping[Any, Histogram]) -> Metric:
+    name, *labels = names.split()
+    family, bounds = HistogramMetricFamily(name, text, labels=labels), [*map(str, BOUNDS_S), "+Inf"]
+    for labelled, histogram in histograms.items():
+        family.add_metric(labelled, list(zip(bounds, accumulate(histogram.counts), strict=True)), histogram.sum_s)
+    return family

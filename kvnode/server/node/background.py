@@ -1,0 +1,162 @@
+"""Create and drive a node's background tasks: anti-entropy, purging, recovery and rebalancing.
+
+Repair mechanisms in which client requests take part are in the coordinator: hinted handoff in
+`kvnode.server.coordinator.hints`, and read repair in `kvnode.server.coordinator.strong.commits`.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvclient.wire import messages as m
+from kvclient.wire.status import NodeStatus
+from kvnode.config import Config
+from kvnode.core.acl import User
+from kvnode.server.cluster.epochs import Epochs
+from kvnode.server.cluster.identity import Identities
+from kvnode.server.cluster.repair_budget import RepairBudget
+from kvnode.server.cluster.rpc import RpcTable
+from kvnode.server.coordinator.hints.handoff import Hints
+from kvnode.server.coordinator.request import Request
+from kvnode.server.coordinator.strong.recovery import Recovery
+from kvnode.server.coordinator.strong.rounds import Strong
+from kvnode.server.coordinator.txn.two_phase_commit import Transactions
+from kvnode.server.coordinator.usage_report import report_usage
+from kvnode.server.rebalance.reconfiguration import Reconfiguration
+from kvnode.server.rebalance.store_changes import StoreChanges
+from kvnode.server.rebalance.streaming import Streaming
+from kvnode.server.repair.anti_entropy.initiator import AntiEntropy
+from kvnode.server.repair.anti_entropy.responder import Responder
+from kvnode.server.repair.anti_entropy.trees import Trees
+from kvnode.server.repair.compaction import Compaction
+from kvnode.server.repair.gap_finder import GapFinder
+from kvnode.server.repair.proposal_resolver import Resolver
+from kvnode.server.repair.purge import Purge
+from kvnode.server.repair.row_scanner import RowScanner
+from kvnode.server.repair.txn_recovery import TxnRecovery
+from kvnode.server.replica.acceptor import Acceptor
+from kvnode.server.replica.register_cache import Registers
+from kvnode.server.replica.tombstones import Tombstones
+from kvnode.server.replica.usage import StoreUsage
+from kvnode.server.runtime import Runtime
+from kvnode.server.storage.engine import Engine
+
+
+class BackgroundTasks:
+    """The background tasks of one node."""
+
+    def __init__(
+        self,
+        config: Config,
+        rpcs: RpcTable,
+        epochs: Epochs,
+        identities: Identities,
+        engine: Engine,
+        registers: Registers,
+        acceptor: Acceptor,
+        tombstones: Tombstones,
+        usage: StoreUsage,
+        hints: Hints,
+        strong: Strong,
+        recovery: Recovery,
+        transactions: Transactions,
+        budget: RepairBudget,
+        runtime: Runtime,
+    ) -> None:
+        limits, view, clock = config.limits, rpcs.peers.view, runtime.clock
+        self._view, self._usage = view, usage
+        self._budget = budget
+        self._engine = engine
+        self._registers = registers
+        self._acceptor = acceptor
+        self.trees = Trees(config, view, registers, engine, budget, usage)
+        self.responder = Responder(rpcs, self.trees, acceptor, registers, budget, runtime)
+        self.anti_entropy = AntiEntropy(rpcs, self.trees, self.responder, hints, recovery, clock, limits)
+        self.resolver = Resolver(view, registers, strong, recovery, budget, runtime, limits)
+        self.purge = Purge(rpcs, engine, registers, strong, budget, usage, runtime, limits)
+        self.streaming = Streaming(rpcs, engine, registers, acceptor, self.responder, strong, clock)
+        self.reconfiguration = Reconfiguration(rpcs, epochs, identities, self.streaming, strong, runtime)
+        self.store_changes = StoreChanges(rpcs, self.reconfiguration, identities, engine, registers, clock, limits)
+        self.txn_recovery = TxnRecovery(view, registers, transactions, identities.own.node_id)
+        registers.listeners.append(self.trees.on_change)
+        registers.special_listeners += [self.purge.on_change, self.txn_recovery.on_change]
+        self.compaction = Compaction(rpcs, engine, self.trees, clock)
+        self.gap_finder = GapFinder(registers)
+        registers.special_listeners.append(self.gap_finder.on_change)
+        listeners = (self.resolver, self.purge, tombstones, self.txn_recovery)
+        self.rows = RowScanner(registers, runtime.rng, limits.scan_pause_s, listeners, clock.monotonic_s())
+
+    def handlers(self) -> dict[type[m.Message], Any]:
+        """Return the handlers of all background tasks, by message type."""
+        return {
+            **self.responder.handlers(),
+            **self.streaming.handlers(),
+            **self.reconfiguration.handlers(),
+            **self.store_changes.handlers(),
+            m.BelowFloor: self.resolver.on_below_floor,
+        }
+
+    def on_epoch(self) -> None:
+        """Adapt anti-entropy and streaming to a new ring."""
+        self.anti_entropy.on_epoch()
+        self.streaming.on_epoch()
+
+    def repair(self, store: str) -> None:
+        """Start a manual repair of `store` ("" for all stores), unless one is running."""
+        self.anti_entropy.repair(store)
+
+    def repair_progress(self) -> dict[str, Any]:
+        """Return the progress of the current or latest manual repair."""
+        return self.anti_entropy.repair_progress()
+
+    def compact(self, begin: bool) -> dict[str, Any]:
+        """Return the progress of compaction and the node's use of its disk, after requesting one if `begin` is true."""
+        if begin:
+            self.compaction.request()
+        usage = self.trees.usage()
+        live_bytes = None if usage is None else usage.live_bytes
+        return {**self.compaction.stats(), "bytes": self._engine.stored_bytes(), "live_bytes": live_bytes}
+
+    def report_usage(self, request: m.UsageRequest, user: User | None) -> dict[str, Any]:
+        """Return the usage of the stores that `user` may read."""
+        return report_usage(self._view, self._usage, request, user)
+
+    def change(self, request: Request, change: m.ChangeMembership) -> None:
+        """Handle a request for a change of the membership or the store settings, and reply to it."""
+        if change.what in (m.SET_STORES, m.DECLARE_STORES):
+            self.store_changes.change(request, change)
+        else:
+            self.reconfiguration.change(request, change)
+
+    def tick(self, now_s: float, *, is_serving: bool) -> None:
+        """Advance each background task a little. Tasks that need votes run only while the node is serving."""
+        if self._registers.has_missed and not self._acceptor.disk.is_write_stalled:
+            self._registers.has_missed = False
+            self.anti_entropy.catch_up()
+        self._budget.tick(now_s)
+        self.trees.tick()
+        self.anti_entropy.tick(now_s)
+        self.compaction.tick(now_s)
+        if is_serving:
+            self.resolver.tick(now_s)
+            self.purge.tick(now_s)
+            self.txn_recovery.tick(now_s)
+            self.rows.tick(now_s)
+            self.gap_finder.tick(now_s)
+            self.reconfiguration.tick(now_s)
+            self.store_changes.tick(now_s)
+
+    def stats(self) -> NodeStatus:
+        """Return the background tasks' fields of STATUS."""
+        usage = self.trees.usage()
+        return {
+            "keys": None if usage is None else usage.keys,
+            "live_bytes": None if usage is None else usage.live_bytes,
+            "compaction": self.compaction.stats(),
+            "repair_budget": self._budget.stats(),
+            "anti_entropy": self.anti_entropy.stats(),
+            "proposals": self.resolver.stats(),
+            "tombstones": {**self.purge.stats(), "count": None if usage is None else usage.tombstones},
+            "transactions": self.txn_recovery.stats(),
+            "stale": self._acceptor.stale,
+        }

@@ -1,0 +1,115 @@
+"""Decides whether to accept an authenticated client or node, and applies what its handshake says about the cluster."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Any, Final
+
+from kvclient.wire import codes
+from kvnode.config import Config
+from kvnode.core.placement import without_hosts
+from kvnode.server.cluster.identity import Identities
+from kvnode.server.cluster.peers import Peers
+from kvnode.server.cluster.view import EPOCH
+from kvnode.server.coordinator.client_updates import ClientUpdates
+from kvnode.server.coordinator.contention import Contention
+from kvnode.server.net.connection import Refusal, SocketLink
+from kvnode.server.net.dialer import Dialer
+from kvnode.server.net.listener import Listener
+from kvnode.server.rebalance.store_file import StoreFile
+
+_log: Final = logging.getLogger("kvnode")
+
+
+class Handshakes:
+    """Checks each HELLO that the node receives, and each WELCOME with which a peer answers its own."""
+
+    def __init__(
+        self,
+        config: Config,
+        peers: Peers,
+        identities: Identities,
+        listener: Listener,
+        dialer: Dialer,
+        clients: ClientUpdates,
+        contention: Contention,
+        store_file: StoreFile,
+        addresses: Callable[[], dict[int, tuple[str, int]]],
+    ) -> None:
+        """`addresses` returns the address to dial for each peer, by node index."""
+        self._config = config
+        self._peers = peers
+        self._view = peers.view
+        self._identities = identities
+        self._listener = listener
+        self._dialer = dialer
+        self._clients = clients
+        self._contention = contention
+        self._store_file = store_file
+        self._addresses = addresses
+
+    def admit_client(
+        self, link: SocketLink, hello: dict[str, Any], callback: Callable[[dict[str, Any] | Refusal], None]
+    ) -> None:
+        """Answer a client's HELLO through `callback`, with the fields of WELCOME or with a refusal."""
+        if hello["cluster"] not in ("", self._config.cluster_name):
+            text = f"this is cluster {self._config.cluster_name!r}, not {hello['cluster']!r}; check the addresses"
+            callback(Refusal(codes.WRONG_CLUSTER, text))
+            return
+        callback(self._clients.welcome(link.user))
+        if link.is_admitted and link.is_open and (zone := hello.get("zone")) and type(zone) is str:
+            self._contention.clients[link] = zone
+
+    def admit_node(self, link: SocketLink, hello: dict[str, Any], callback: Callable[[Refusal | None], None]) -> None:
+        """Call `callback` with the refusal of a node's HELLO, or with None once its identity is durable (R1)."""
+        self._store_file.on_handshake(hello)
+        refusal = self._identities.check_handshake(hello)
+        if refusal is not None:
+            callback(Refusal(*refusal))
+            return
+        link.index = self._view.index_of(hello["name"])
+        self._peers.on_epoch()
+        self._update_address(hello["name"], (hello.get("host"), hello.get("port")))
+        self._dialer.on_certificate(link.index, link.certificate)
+        self._dialer.nudge(link.index)
+        self._identities.bind(hello, lambda: callback(None))
+
+    def check_welcome(self, index: int, welcome: dict[str, Any]) -> Refusal | None:
+        """Validate the WELCOME of node `index`, which must be the expected node and not a clone of it (R1)."""
+        refusal = self._identities.check_handshake(welcome, self._view.names[index])
+        if refusal is not None:
+            if refusal[0] != codes.CANDIDATE:
+                _log.error("node %s cannot be used: %s", self._view.names[index], refusal[1])
+            return Refusal(*refusal)
+        return None
+
+    def follow_older_placement(self, peer: dict[str, Any]) -> bool:
+        """Drop the host labels of a node that has never served, if `peer` has the same initial ring without them.
+
+        A new directory cannot tell from the cluster file that an earlier release has created the cluster (R124).
+        Return whether the placement has changed. Only a node that is still joining may call this.
+        """
+        view, labelled = self._view, self._view.membership
+        is_undecided = self._identities.is_new and labelled.ring.has_hosts
+        if not is_undecided or not labelled.number == peer["epoch"] == EPOCH or peer.get("placing") == view.digest:
+            return False
+        view.adopt(labelled._replace(ring=without_hosts(labelled.ring)))
+        if peer["cluster"] != self._config.cluster_name or peer.get("placing") != view.digest:
+            view.adopt(labelled)
+            return False
+        _log.info("the cluster places replicas without regard to hosts, as %s does; following it", peer["name"])
+        self._identities.reset()
+        for link in (*self._listener.links, *self._dialer.connections):  # their handshakes used the other placement
+            link.close(codes.PEER_LEFT, "the node's placement has changed")
+        return True
+
+    def _update_address(self, name: str, address: Any) -> None:
+        """Adopt the address that a peer reports for itself, both for dialling it and for routing clients (R44)."""
+        epoch = self._view.membership
+        match address:
+            case (str(), int()) if epoch.addresses.get(name, address) != address:
+                _log.info("node %s moved to %s:%d", name, *address)
+                self._view.membership = epoch._replace(addresses={**epoch.addresses, name: address})
+                self._dialer.follow(self._addresses())
+                self._clients.on_address()

@@ -1,0 +1,674 @@
+"""The composition root, which builds a node from its components, routes messages to them, and starts and stops them.
+
+To start, the node listens and dials its peers. With a new data directory it waits until enough peers have recorded its
+identity; with a known one, until no reachable peer rejects it (R1). Once all connected peers have also reported their
+time (R4), it votes and serves.
+
+To stop, the node rejects new requests, finishes those in flight, flushes pending commits and writes, closes its links,
+and syncs.
+
+`kvnode.server.node.handshakes` decides which links to accept. `kvnode.server.process.process` runs a node as an
+operating-system process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Final, get_args
+
+from kvclient.wire import codes
+from kvclient.wire import messages as m
+from kvclient.wire.messages import Message
+from kvclient.wire.status import DEGRADED_CAUSES, NodeStatus
+from kvnode.config import Config, store_tables
+from kvnode.core.load import Load
+from kvnode.core.membership import Epoch
+from kvnode.core.model.hlc import HybridClock, writer_id
+from kvnode.core.model.intents import Intent
+from kvnode.core.model.version import BallotIssuer
+from kvnode.server.cluster import peers
+from kvnode.server.cluster.cluster_time import ClusterClock
+from kvnode.server.cluster.epochs import Epochs, load_epoch
+from kvnode.server.cluster.file_watch import FileWatch
+from kvnode.server.cluster.generation import DirectoryGeneration
+from kvnode.server.cluster.health_monitor import HealthMonitor
+from kvnode.server.cluster.identity import Identities, ProcessIdentity
+from kvnode.server.cluster.peers import LoopbackLink, Peers
+from kvnode.server.cluster.promise_ceiling import Ceiling
+from kvnode.server.cluster.repair_budget import RepairBudget
+from kvnode.server.cluster.rpc import ReplyMessage, RpcTable
+from kvnode.server.cluster.timings import TICK_S
+from kvnode.server.cluster.unreachable_log import Unreachable, UnreachableLog
+from kvnode.server.cluster.view import View
+from kvnode.server.coordinator.admission import Admission
+from kvnode.server.coordinator.authorization import Authorizer
+from kvnode.server.coordinator.budget.gate import Budgets
+from kvnode.server.coordinator.client_updates import ClientUpdates
+from kvnode.server.coordinator.contention import Contention
+from kvnode.server.coordinator.eventual.crdt import CrdtWrites
+from kvnode.server.coordinator.eventual.lww import Eventual
+from kvnode.server.coordinator.eventual.replication import Replication
+from kvnode.server.coordinator.eventual.unsynced import UnsyncedWrites
+from kvnode.server.coordinator.explain import Explanations
+from kvnode.server.coordinator.hints.handoff import Hints
+from kvnode.server.coordinator.prefix_watches import PrefixWatches
+from kvnode.server.coordinator.scan import Scans
+from kvnode.server.coordinator.slow_requests import SlowRequestQueue
+from kvnode.server.coordinator.snapshots import Snapshots
+from kvnode.server.coordinator.strong.commits import Commits
+from kvnode.server.coordinator.strong.reads import StrongReads
+from kvnode.server.coordinator.strong.recovery import Recovery
+from kvnode.server.coordinator.strong.rounds import Strong
+from kvnode.server.coordinator.txn.intent_resolver import IntentResolver
+from kvnode.server.coordinator.txn.two_phase_commit import Transactions
+from kvnode.server.metrics import Statistics
+from kvnode.server.net.connection import Refusal, SocketLink
+from kvnode.server.net.dialer import Dialer
+from kvnode.server.net.listener import Listener
+from kvnode.server.node.background import BackgroundTasks
+from kvnode.server.node.handshakes import Handshakes
+from kvnode.server.node.status import StatusReport
+from kvnode.server.rebalance.store_file import StoreFile, load_saved
+from kvnode.server.repair.catch_up import CatchUp
+from kvnode.server.replica.acceptor import Acceptor
+from kvnode.server.replica.disk_space import DiskSpace
+from kvnode.server.replica.register_cache import Registers
+from kvnode.server.replica.tombstones import Tombstones
+from kvnode.server.replica.usage import StoreUsage
+from kvnode.server.runtime import Runtime
+from kvnode.server.security.audit import Audit
+from kvnode.server.security.authentication import Authenticator
+from kvnode.server.security.credentials import Credentials
+from kvnode.server.storage.engine import Engine
+
+_TIME: Final = "time"
+_VOTES: Final[m.Kinds] = (
+    m.Prepare, m.Accept, m.Read, m.ReadMany, m.Anchor, m.Settle, m.Remove, m.Prewrite, m.CheckTxnStatus,
+    m.ResolveIntent, m.PrepareBatch, m.AcceptBatch, m.ReadBatch, m.PrepareInReserve,
+)  # fmt: skip
+"""Message types that count as votes. A node must not handle them if its data directory may have lost state."""
+
+_log: Final = logging.getLogger("kvnode")
+
+
+@dataclass(frozen=True, kw_only=True)
+class ProcessHooks:
+    """The callbacks through which a node reports to the process that runs it."""
+
+    on_serving: Callable[[], None]
+    """Called when the node starts to serve."""
+    on_ring: Callable[[], None]
+    """Called when the node adopts a new ring or new store settings, before it uses them for any write."""
+    on_waiting: Callable[[str], None]
+    """Called with the peer's explanation when the node is rejected until an operator admits it."""
+    on_refusal: Callable[[str], None]
+    """Called with the peer's explanation when the node's identity is rejected. The process must stop (R1)."""
+    on_left: Callable[[str], None]
+    """Called with a log message once the node has left the cluster and transferred all its data."""
+    stats: Callable[[], NodeStatus]
+    """Returns the process's fields of STATUS."""
+    read_file: Callable[[], Config] | None = None
+    """Returns the current content of the cluster file; see `FileWatch`."""
+
+
+class Node:
+    """One node of the cluster. It owns all components, and implements the network's `Handler` and `PeerHandler`."""
+
+    def __init__(
+        self,
+        config: Config,
+        identity: ProcessIdentity,
+        engine: Engine,
+        runtime: Runtime,
+        credentials: Credentials,
+        hooks: ProcessHooks,
+        *,
+        is_new: bool,
+        since: int = 0,
+        dialled: Callable[[], Mapping[str, tuple[str, int]]] = dict,
+        first: Epoch | None = None,
+        file: Config | None = None,
+    ) -> None:
+        """Build the node's components. Nothing runs until `start` is called.
+
+        `is_new` is true if no peer has recorded this data directory yet. `since` is the first incarnation from which
+        the node has lost no state (R85); 0 means the current one. `dialled` returns addresses that override those of
+        some peers. `first` is the epoch to use until the node learns of a membership change; None means the ring of the
+        configuration. `file` is the cluster file as it was read, if the process has adjusted `config`.
+        """
+        saved = load_saved(engine)
+        self.view = View(
+            config, config.node_index(identity.name), load_epoch(engine) or first, saved.own if saved else None
+        )
+        self._file = FileWatch(file or config, hooks.read_file, self._observe_file)
+        self.config = config = replace(config, partitions=self.view.partitions)
+        limits = config.limits
+        confirmed_ms = int.from_bytes(engine.load_meta(_TIME) or b"", "big")
+        self.clock = clock = ClusterClock(runtime.clock, limits.max_offset_ms, confirmed_ms)
+        self.runtime = runtime = Runtime(clock, runtime.rng, runtime.timers)
+        self.engine = engine
+        self.generation = DirectoryGeneration(
+            engine, clock, on_put=self._persist_time, on_raised=self._broadcast_generation
+        )
+        self._hooks = hooks
+        self._credentials = credentials
+        self.audit = audit = Audit(config.security.audit, clock.monotonic_s)
+        self.authenticator, self._authorizer = Authenticator(config, audit, credentials.trusts), Authorizer(audit)
+        self.identities = Identities(config, self.view, identity, engine, self.generation, is_new=is_new)
+        self.statistics = Statistics(clock)
+        self._table: dict[type[Message], Callable[[Any, Any], None]] = {}
+        self._build_network(dialled)
+        self._build_components(identity, since)
+        self.store_file = StoreFile(self.rpcs, self.background.store_changes, engine, clock, saved, self._on_own_stores)
+        self.store_file.load(store_tables.to_tables(config.stores))
+        self._handshakes = Handshakes(
+            config, self.peers, self.identities, self.listener, self.dialer, self.clients, self.contention,
+            self.store_file, self._addresses,
+        )  # fmt: skip
+        self._status = StatusReport(
+            config, self.rpcs, engine, clock, self.statistics, self.listener, self.dialer, self.strong, self.crdts,
+            self.acceptor, self.background,
+        )  # fmt: skip
+        self._table.update(self._handlers())
+        self.state = "joining"
+        self._waiting_reason = ""
+        """The latest reason that a peer gave for not admitting this node."""
+        self._votes: dict[type[Message], Callable[[Any, Any], None]] = {}
+        """The handlers for `_VOTES`, withheld while peers may still reject this node (R1)."""
+
+    def _build_network(self, dialled: Callable[[], Mapping[str, tuple[str, int]]]) -> None:
+        """Create the listener, the dialer, the loopback link and the RPC layer."""
+        nodes, view, limits, runtime = self.config.nodes, self.view, self.config.limits, self.runtime
+        local, credentials = nodes[view.local], self._credentials
+        self.listener = Listener(
+            local.listens_on, local.port, self, limits, runtime, credentials.accepted, self._on_tls_failure
+        )
+        self._dialled = dialled
+        self.dialer = Dialer(
+            self._addresses(), self, limits, runtime, lambda link: credentials.dialled(link, view.names[link.index])
+        )
+        overridden = dialled()
+        self.dialer.alternate_addresses = {
+            at: (node.host, node.port) for at, node in enumerate(nodes) if node.id not in overridden
+        }
+        self.peers = Peers(view, limits, self.statistics, self.generation, self.dialer)
+        self.peers.on_up(view.local, LoopbackLink(view.local, self._table))
+        self.clients = ClientUpdates(self.config, self.peers, self.listener, runtime, self.welcome)
+        self.health = HealthMonitor(
+            self.peers, self.engine, self.statistics, runtime.clock, self.clients.announce_health
+        )
+        self.rpcs = RpcTable(self.peers, runtime)
+        self.epochs = Epochs(
+            self.peers,
+            self.engine,
+            self.identities.own,
+            on_nodes=self.on_nodes,
+            enter=self._enter_ring,
+            on_epoch=self.on_epoch,
+        )
+        self.unreachable_log = UnreachableLog(view, self._outage)
+
+    def _on_not_member(self) -> None:
+        """Handle a ring that does not contain this node.
+
+        A former member starts leaving, and exits once its data is transferred. Any other node asks to join again.
+        """
+        was_member = self.identities.own.node_id in self.view.membership.former
+        self.state = "leaving" if was_member else "joining"
+        if not was_member:
+            self.admission.is_serving = False
+            self.identities.reset()
+            self.dialer.follow({})  # reconnect, so that the peers decide again whether to admit this node
+
+    def _addresses(self) -> dict[int, tuple[str, int]]:
+        """Return the address to dial for each peer, by node index."""
+        view, dialled, found = self.view, self._dialled(), {}
+        for index in view.others:
+            name = view.names[index]
+            found[index] = dialled.get(name) or view.membership.addresses[name]
+        return found
+
+    def _build_components(self, identity: ProcessIdentity, since: int) -> None:
+        """Create the replica, the coordinator and the background tasks."""
+        config, view, engine, runtime, clock = self.config, self.view, self.engine, self.runtime, self.clock
+        limits, peers, rpcs, statistics = config.limits, self.peers, self.rpcs, self.statistics
+        issuer = BallotIssuer(identity.node_id, identity.incarnation)
+        self.ceiling = ceiling = Ceiling(engine, clock, issuer, limits.max_offset_ms, self.generation)
+        self.hlc = hlc = HybridClock(limits.max_offset_ms, writer_id(identity.node_id, identity.incarnation))
+        self.budget = budget = RepairBudget(limits, clock, statistics)
+        disk = DiskSpace(engine)
+        self.usage = StoreUsage(view)
+        self.registers = registers = Registers(
+            engine, view.is_row_key, view.owns, limits, max(ceiling.restart_promise, view.membership.base)
+        )
+        if identity.incarnation > 1:
+            registers.behind = sum(1 << index for index in view.others)
+
+        self.hints = hints = Hints(rpcs, registers, engine, disk, budget, runtime, limits)
+        self.commits = commits = Commits(peers, registers, hints, budget, runtime.timers, limits)
+        reads = StrongReads(rpcs, registers, commits, statistics, runtime, limits)
+        self.contention = Contention(peers, clock)
+        self.strong = strong = Strong(
+            rpcs, registers, ceiling, commits, hints, reads, runtime, limits, self._on_blocked, self.contention
+        )
+        self.intent_resolver = intent_resolver = IntentResolver(rpcs, registers, strong, runtime, limits)
+        self.transactions = Transactions(rpcs, registers, strong, intent_resolver, runtime, limits)
+        self.recovery = recovery = Recovery(rpcs, registers, strong, runtime)
+
+        self.acceptor = acceptor = Acceptor(
+            view, engine, disk, registers, ceiling, hlc, self.generation, budget, clock, recovery.learn
+        )
+        unsynced = UnsyncedWrites(rpcs, registers, clock)
+        self.replication = replication = Replication(rpcs, acceptor, hints, unsynced, runtime)
+        self.eventual = eventual = Eventual(
+            rpcs, registers, replication, unsynced, hlc, commits, strong, recovery, hints, statistics, runtime, limits
+        )
+        self.tombstones = Tombstones(acceptor, registers, view, self.generation, budget, clock)
+        self.background = BackgroundTasks(
+            config, rpcs, self.epochs, self.identities, engine, registers, acceptor, self.tombstones, self.usage, hints,
+            strong, recovery, self.transactions, budget, runtime,
+        )  # fmt: skip
+        registers.special_listeners.append(self.epochs.on_change)
+        self.catch_up = CatchUp(
+            peers, registers, hints, self.background.anti_entropy, clock, limits, self.health.on_catching_up
+        )
+
+        since = writer_id(identity.node_id, since or identity.incarnation)
+        self.crdts = crdts = CrdtWrites(rpcs, registers, disk, hlc, since, strong, recovery, replication, runtime)
+        errors = rpcs.errors
+        slow_requests = SlowRequestQueue(runtime, errors)
+        scans = Scans(rpcs, registers, recovery, slow_requests, runtime, limits, self.clients.send_ring, eventual)
+        self.snapshots = Snapshots(view, engine, slow_requests, runtime)
+        self.prefix_watches = PrefixWatches(rpcs, registers, runtime, limits, self.clients.send_ring)
+        self.budgets = Budgets(rpcs, registers, strong, self.usage, clock)
+        self.admission = Admission(
+            rpcs, strong, eventual, crdts, self.transactions, scans, self.snapshots, Explanations(rpcs, clock),
+            slow_requests, self.background, statistics, runtime, limits, self.stats, self._authorizer,
+            self.prefix_watches, self.budgets,
+        )  # fmt: skip
+
+    def _on_blocked(self, key: bytes, intent: Intent, is_older: bool) -> None:
+        self.intent_resolver.resolve(key, intent, is_older)
+
+    def _on_forward(self, link: peers.Link, forward: m.Forward) -> None:
+        self.catch_up.check_for_freeze()
+        self.admission.on_forward(link, forward)
+
+    def _handlers(self) -> dict[type[Message], Callable[[Any, Any], None]]:
+        return {
+            **self.acceptor.handlers(),
+            **self.tombstones.handlers(),
+            **self.admission.handlers(),
+            **self.intent_resolver.handlers(),
+            **self.contention.handlers(),
+            **self.background.handlers(),
+            **self.health.handlers(),
+            **self.catch_up.handlers(),
+            m.Forward: self._on_forward,
+            **dict.fromkeys((m.Chunk, m.ChunkAck), lambda link, message: self.peers.on_chunk(link.index)),
+            **dict.fromkeys(get_args(ReplyMessage), self.rpcs.on_reply),
+            m.Entries: self.replication.on_entries,
+            m.BatchReply: self.rpcs.batcher.on_batch_reply,
+            m.UnknownBallot: self.commits.on_unknown_ballot,
+            m.Refused: self.hints.on_refused,
+            m.PendingHints: lambda link, message: self.recovery.on_pending_hints(link.index, message.hints),
+            m.GenerationUpdate: lambda link, message: self.identities.on_generation(
+                self.view.names[link.index], message.process, message.generation
+            ),
+            m.Ring: self.epochs.on_ring,
+        }
+
+    # -- start and stop
+
+    async def start(self) -> None:
+        """Listen and dial, and start serving as soon as that is safe. Raises AddressError if the address is in use."""
+        self._hold_votes()
+        if self.view.membership.member(self.identities.own.name) is None:
+            self._on_not_member()
+            self.dialer.follow(self._addresses())
+        # Clear stale rows before streamed data and hints arrive.
+        self.background.streaming.enter(self.background.streaming.start)
+        await self.listener.start()
+        await self.dialer.start()
+        self.runtime.timers.call_later(self.config.limits.heartbeat_s, self._stop_waiting)
+        self._tick()
+        self.background.anti_entropy.start()
+        self._serve_if_allowed()
+
+    def on_nodes(self) -> None:
+        """Update the peers, hints, identities and outbound links for the nodes of a new ring."""
+        self.peers.on_epoch()
+        self.hints.on_epoch()
+        self.identities.on_epoch()
+        if self.view.membership.member(self.identities.own.name) is None:
+            self._on_not_member()
+        self.dialer.follow(self._addresses())
+
+    def _enter_ring(self, callback: Callable[[], None]) -> None:
+        self.background.streaming.enter(callback)
+
+    def on_epoch(self) -> None:
+        """Start participating in a new ring, effective from this loop iteration."""
+        self.registers.promise_all(self.view.membership.base)
+        self.strong.on_epoch()
+        self._waiting_reason = ""
+        self.clients.update()
+        if not self.view.membership.is_joint:
+            self.eventual.watches.leave(lambda key: self.view.of_key(key).is_local)
+        self.prefix_watches.on_epoch()
+        self.background.on_epoch()
+        self._hooks.on_ring()
+        self._file.check()
+        self._observe_file()
+        self._serve_if_allowed()  # peers may have recorded its identity before it learned that it is a member
+
+    def _on_own_stores(self) -> None:
+        self.usage.on_epoch()
+        self.clients.update()
+        self._hooks.on_ring()
+
+    def _observe_file(self) -> None:
+        self.store_file.observe(store_tables.to_tables(self._file.config.stores))
+
+    def reload(self, config: Config) -> None:
+        """Take the users of an edited cluster file, and propose its edits of the store settings (S7, R122)."""
+        self.authenticator.load_users(config)
+        self._file.on_reload(config)
+        self.store_file.load(store_tables.to_tables(config.stores))
+
+    def _serve_if_allowed(self) -> None:
+        if self.state == "joining" and self.identities.may_serve:
+            self.state = "serving"
+            self._table.update(self._votes)
+            self.admission.is_serving = True
+            self.store_file.when_decided(self._hooks.on_serving)
+
+    def _hold_votes(self) -> None:
+        """Reject vote requests until this node serves.
+
+        Its data directory may have been restored from a backup, which only its peers can detect.
+        """
+        self._votes = {kind: self._table[kind] for kind in _VOTES}
+
+        def refuse(link: Any, message: Any) -> None:
+            text = "this node has just started and is not voting yet"
+            link.send(m.Refused(message.number, codes.NOT_CONNECTED, text))
+
+        self._table.update(dict.fromkeys(_VOTES, refuse))
+
+    def _stop_waiting(self) -> None:
+        """Stop waiting for peers that have not confirmed this node's identity yet, because they may be down."""
+        self.identities.stop_waiting()
+        self._serve_if_allowed()
+
+    async def stop(self) -> None:
+        """Drain and stop the node: finish requests, flush pending commits and writes, and send GOODBYE
+        on every link.
+        """
+        self.state = "draining"
+        self.admission.is_serving = False
+        self.listener.stop_accepting()
+        await self._until_idle(self.config.limits.drain_timeout_s)
+        self.strong.fail_all()
+        self.rpcs.stop()
+        self.commits.flush()
+        self.registers.flush()
+        await self.listener.drain()
+        await self.listener.close()
+        await self.dialer.close()
+        self.identities.tick(math.inf)
+        self.state = "stopped"  # set first, so that no tick reads from the closing engine
+        await self.engine.close()
+
+    async def _until_idle(self, timeout_s: float) -> None:
+        idle: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+        def finish() -> None:
+            if not idle.done():
+                idle.set_result(None)
+
+        self.statistics.on_idle = finish
+        timer = self.runtime.timers.call_later(timeout_s if self.statistics.in_flight else 0.0, finish)
+        await idle
+        timer.cancel()
+
+    def _tick(self) -> None:
+        """Run the periodic work of all components. One shared timer checks all deadlines."""
+        if self.state == "stopped":
+            return
+        now_s = self.runtime.clock.monotonic_s()
+        self.peers.tick(now_s)
+        self.catch_up.tick(now_s)
+        self.health.tick(now_s, self.state == "serving")
+        self.replication.tick(self.peers.health.sync_overdue)
+        self.unreachable_log.tick(now_s, serves=self.admission.is_serving)
+        self.generation.tick(now_s)
+        self.identities.tick(now_s)
+        self.strong.tick(now_s)
+        self.rpcs.tick(now_s)
+        self.recovery.tick(now_s)
+        self.eventual.tick(now_s)
+        self.registers.tick(now_s)
+        self.snapshots.tick(now_s)
+        self.background.tick(now_s, is_serving=self.admission.is_serving)
+        self.hints.tick(now_s)
+        self.prefix_watches.tick(now_s)
+        self._file.tick(now_s)
+        if self.admission.is_serving:
+            self.store_file.tick(now_s)
+            self.budgets.tick(now_s)
+        if self.state == "leaving" and not (self.background.streaming.leaving or self.hints.has_pending):
+            self.state = "left"
+            number = self.view.membership.number
+            self._hooks.on_left(
+                f"this node has left with ring {number}; its data is transferred and its directory can be deleted"
+            )
+        self.clock.on_offsets(self.peers.offsets_ms(), 1 + len(self.view.others))
+        self.runtime.timers.call_later(TICK_S, self._tick)
+
+    def _persist_time(self) -> None:
+        """Persist the cluster time whenever the data directory's generation counter is incremented.
+
+        The stored time is then no older than the data written so far (R24).
+        """
+        self.engine.put_meta(_TIME, self.clock.majority_time_ms().to_bytes(8, "big"), sync=True, callback=None)
+
+    # -- called by the listener
+
+    def admit(
+        self, link: SocketLink, hello: dict[str, Any], callback: Callable[[dict[str, Any] | Refusal], None]
+    ) -> None:
+        """Answer a HELLO through `callback`, with the fields of WELCOME or with a refusal."""
+        if why_not := self.authenticator.authenticate(link, hello):
+            callback(Refusal(codes.DENIED, why_not))
+        elif hello["role"] == "client":
+            self._handshakes.admit_client(link, hello, callback)
+        else:
+            if self.state == "joining" and self._handshakes.follow_older_placement(hello):
+                self.on_epoch()
+            self._handshakes.admit_node(link, hello, lambda refusal: callback(refusal or self.welcome()))
+
+    def welcome(self) -> dict[str, Any]:
+        """Return the fields of the WELCOME that a node gets."""
+        return {
+            "protocol": m.PROTOCOL_VERSION,
+            "version": m.VERSION,
+            "time_ms": self.runtime.clock.wall_ms(),
+            "serving": self.admission.is_serving,
+            "degraded": self.peers.health.degraded,
+            **self.identities.handshake_fields(),
+        }
+
+    def _on_tls_failure(self, link: SocketLink) -> None:
+        self.audit.refuse("refused", link, link.reason)
+
+    def reauthenticate(self) -> None:
+        """Close all links that would no longer pass authentication (S7)."""
+        links = (*self.listener.links, *self.dialer.connections)
+        self.authenticator.reauthenticate(links, self.clock.machine_ms() / 1000)
+
+    def on_batch(self, link: peers.Link, batch: list[Any]) -> None:
+        """Dispatch the messages of one frame in order. Its operations on the same key share a Paxos round (R14)."""
+        table = self._table
+        self.rpcs.batcher.hold()
+        try:
+            for message in batch:
+                table[type(message)](link, message)
+        finally:
+            self._end_frame()
+
+    def on_requests(self, link: SocketLink, batch: list[Any]) -> int:
+        """Dispatch a client's requests until their replies fill its link, and return how many were handled."""
+        table, handled = self._table, 0
+        self.catch_up.check_for_freeze()
+        self.rpcs.batcher.hold()
+        try:
+            for message in batch:
+                table[type(message)](link, message)
+                handled += 1
+                if link.is_full:
+                    break
+        finally:
+            self._end_frame()
+        if self.admission.is_refusing:
+            link.flush()  # send rejections without waiting for the rest of this iteration
+        return handled
+
+    def _end_frame(self) -> None:
+        """Start the rounds for a frame's operations, and send their requests in batches (R97)."""
+        try:
+            if self.strong.ready:
+                self.strong.start_ready()
+            if self.replication.forming:
+                self.replication.flush()
+        finally:
+            self.rpcs.batcher.release()
+
+    def on_lost(self, link: SocketLink) -> None:
+        """Handle the end of an inbound link. Its requests run to completion, and their replies are dropped."""
+        self.eventual.watches.cancel_all(link)
+        self.contention.clients.pop(link, None)
+        self.clients.on_lost(link)
+        if link.kind == "node" and link.closed_by_peer and link.code == codes.IDENTITY_REJECTED:
+            self.on_refused(link.index, link.code, link.reason)
+
+    # -- called by the dialer
+
+    def hello(self) -> dict[str, Any]:
+        """Return the fields of this node's HELLO."""
+        return {
+            "protocol": m.PROTOCOL_VERSION,
+            "version": m.VERSION,
+            "role": "node",
+            **self.identities.handshake_fields(),
+        }
+
+    def accept_welcome(self, index: int, welcome: dict[str, Any]) -> Refusal | None:
+        """Return why the WELCOME of node `index` is unacceptable, or None."""
+        return self._handshakes.check_welcome(index, welcome)
+
+    def on_peer_up(self, index: int, link: SocketLink) -> None:
+        """Start using a peer, whose WELCOME confirms that it has recorded this node's identity.
+
+        The peer's clock is included in the cluster time before any request is sent to it (R4).
+        """
+        self.clock.on_offsets(self.peers.offsets_ms(), 1 + len(self.view.others))
+        name = self.view.names[index]
+        self.identities.bind(link.greeting, lambda: None)
+        self.identities.on_bound_by(name)
+        self.peers.on_up(index, link)
+        self.peers.nodes[index].version = link.greeting["version"]
+        self.health.on_peer_up(index, link)
+        self.background.anti_entropy.on_peer_up(index)
+        link.send(m.GenerationUpdate(self.identities.own.process, self.generation.durable))
+        _log.log(logging.WARNING if self.peers.nodes[index].losses else logging.INFO, "node %s is up", name)
+        self._serve_if_allowed()
+
+    def _broadcast_generation(self, generation: int) -> None:
+        for link in self.dialer.links:
+            if link is not None:
+                link.send(m.GenerationUpdate(self.identities.own.process, generation))
+
+    def _outage(self, index: int) -> Unreachable | None:
+        return self.dialer.outage(index) if self.peers.nodes[index].link is None else None
+
+    def on_unreachable(self, index: int) -> None:
+        """Stop waiting for an unreachable peer to accept or reject this node's identity."""
+        self.identities.on_unreachable(self.view.names[index])
+        self._serve_if_allowed()
+
+    def on_peer_lost(self, index: int, link: SocketLink) -> None:
+        """Mark a peer as down, and notify the RPCs that are waiting for it."""
+        _log.warning("node %s is down: %s", self.view.names[index], link.reason)
+        self.peers.on_lost(index)
+        self.rpcs.on_lost(index)
+
+    def on_peer_relinked(self, index: int) -> Callable[[], None]:
+        """Handle the replacement of a peer's link after a certificate change (S7).
+
+        As after a lost link, later heartbeats do not acknowledge messages sent on the old link (R32). RPCs, however,
+        keep waiting for replies on the old link until it ends.
+        """
+        _log.warning("replacing the link to node %s because certificates have changed", self.view.names[index])
+        self.peers.on_lost(index)
+        return partial(self.rpcs.on_lost, index, self.rpcs.last_number)
+
+    def on_heartbeat(self, index: int, reply: m.HeartbeatReply) -> None:
+        """Record a peer's heartbeat reply, which carries its epoch, its load and the cluster time."""
+        self.peers.detector.record_heartbeat(index, self.runtime.clock.monotonic_s())
+        self.hints.on_heartbeat(index, self.dialer.delivered_ns(index, reply.sent_ns) / 1e9)
+        self.peers.on_heartbeat_reply(index, reply.epoch, Load(reply.in_flight, reply.loop_us, reply.commit_us))
+        self.clock.learn(reply.majority_time_ms)
+        if reply.epoch != self.view.membership.number and (link := self.dialer.links[index]) is not None:
+            self.epochs.send_ring(link)
+        self._serve_if_allowed()
+
+    def heartbeat_fields(self) -> tuple[int, int, int, int, int]:
+        """Return the fields of a heartbeat reply: this node's epoch, its load and the majority-confirmed time."""
+        return (self.view.membership.number, *self.peers.load(), self.clock.majority_time_ms())
+
+    def on_refused(self, index: int, code: str, text: str) -> None:
+        """Handle a peer rejecting this node. A rejection of its identity is fatal (R1)."""
+        if code == codes.CANDIDATE:
+            self.identities.is_new = True  # whatever its own ring says, a majority must admit it before it serves
+            if text != self._waiting_reason:
+                self._waiting_reason = text
+                self._hooks.on_waiting(text)
+            return
+        _log.error("node %s rejected this node: %s", self.view.names[index], text)
+        if code == codes.IDENTITY_REJECTED:
+            self._hooks.on_refusal(text)
+
+    # -- status
+
+    @property
+    def _reported_state(self) -> str:
+        return "waiting" if self.state == "joining" and self._waiting_reason else self.state
+
+    def why_not_ready(self) -> str:
+        """Return why this node is degraded or cannot serve strong operations on all its keys, or "" if it is ready."""
+        if self.state != "serving":
+            return f"this node is {self._reported_state}"
+        if short := self.peers.without_quorum():
+            return f"{short} of this node's partitions have no quorum"
+        cause = self.peers.health.degraded
+        return f"this node is degraded: {DEGRADED_CAUSES[cause]}" if cause else ""
+
+    def stats(self) -> NodeStatus:
+        """Return the fields of the STATUS reply."""
+        self._file.check()
+        return {
+            **self._status.stats(self._reported_state),
+            **self.health.stats(),
+            **self.hints.stats(),
+            "settings": {**self.store_file.stats(), **self._file.stats()},
+            "watchers": self.eventual.watches.count + self.prefix_watches.count,
+            "incarnation": self.identities.own.incarnation,
+            "age": self.generation.durable,
+            **self._hooks.stats(),
+        }

@@ -1,0 +1,237 @@
+"""Open a node's data directory, and choose the ring that the node uses until it learns of a membership change (R39).
+
+Key placement depends on the nodes (names, zones and weights) and the partition count, and replication on each store's
+N, Q1 and Q2 (R26, R27). The cluster file defines these only until a node first serves. The node then saves a snapshot
+of the ring in its data directory, and that snapshot takes precedence. Editing the file therefore cannot hide data: a
+node that is added to it waits until it is admitted.
+
+A node with a new directory has no snapshot, and prefers those of other nodes in the same `data_dir` to the file.
+Otherwise renaming all nodes at once would start a second, empty cluster next to the acknowledged data.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from kvnode.config import MERGING_STORES, Config, StoreConfig
+from kvnode.core.membership import Epoch
+from kvnode.core.placement import without_hosts
+from kvnode.core.quorum import Quorums
+from kvnode.core.ring import RingNode, RingRecord
+from kvnode.core.store_record import NO_RECORD
+from kvnode.server.cluster.epochs import load_epoch
+from kvnode.server.cluster.view import EPOCH, initial_epoch, ring_record
+from kvnode.server.rebalance.store_changes import has_data
+from kvnode.server.rebalance.store_file import TYPES_META, load_saved
+from kvnode.server.storage import data_dir as directory
+from kvnode.server.storage.engine import Engine, RowReader
+from kvnode.server.storage.errors import StorageError
+from kvnode.server.storage.offline import read_stopped
+from kvnode.server.storage.start_check import Recovery, check_rows
+
+_UNKNOWN_ADDRESS = ("", 0)
+"""Placeholder address of a node that is in neither the snapshot nor the file. It is replaced when that
+node connects.
+"""
+
+Snapshot = dict[str, Any]
+
+_log = logging.getLogger("kvnode")
+
+
+def open_storage(
+    config: Config,
+    node_id: str,
+    open_engine: Callable[..., Engine],
+    fatal: Callable[[BaseException], None],
+    random_bits: Callable[[int], int],
+    *,
+    accept_data_loss: bool = False,
+) -> tuple[directory.DataDirectory, Engine]:
+    """Lock and check a node's data directory, and only then write to it and open its engine (R118).
+
+    `open_engine` takes the arguments of `RocksEngine.open`. Raises StorageError.
+    """
+    checked: list[Recovery] = []
+    opened = directory.DataDirectory.open(
+        config.data_dir / node_id,
+        cluster=config.cluster_name,
+        node=node_id,
+        random_bits=random_bits,
+        volatile=any(store.durability == "os" for store in config.stores.values()),
+        accept_data_loss=accept_data_loss,
+        check=lambda rows_path, last: checked.append(check_rows(rows_path, config.limits, last)),
+    )
+    try:
+        loop, recovery = asyncio.get_running_loop(), checked.pop()
+        if recovery.manifest is not None and not recovery.manifest.is_stored:
+            _log.warning("%s has a torn or damaged end, which is dropped; no row is missing", recovery.manifest.path)
+        engine = open_engine(
+            opened.rows_path, config.limits, fatal, loop, recovery=recovery, save_progress=opened.save_progress
+        )
+        opened.mark_rows()
+    except BaseException:
+        opened.close()
+        raise
+    if engine.free_bytes() < 0:
+        _log.warning(
+            "the file system of %s reports no size, so disk_reserve_bytes has no effect and a full disk stops this"
+            " node; watch its free space by other means",
+            opened.path,
+        )
+    return opened, engine
+
+
+def make_snapshot(epoch: Epoch) -> Snapshot:
+    """Return a JSON-compatible snapshot of the ring. During a membership change it lists the nodes of both rings."""
+    nodes = {node.id: node for ring in (epoch.ring, epoch.next or epoch.ring) for node in ring.nodes}
+    return {
+        "epoch": epoch.number,
+        "partitions": epoch.ring.partitions,
+        "nodes": [
+            {"name": node.id, "zone": node.zone, "weight": node.weight, "address": list(epoch.addresses[node.id])}
+            | ({"host": node.host} if node.host else {})
+            for node in nodes.values()
+        ],
+        "stores": {name: {"replicas": n, "q1": q1, "q2": q2} for name, (n, q1, q2) in epoch.ring.stores.items()},
+    } | ({} if epoch.stores == NO_RECORD else {"has_store_record": True})
+
+
+def latest_snapshot(data_dir: Path, cluster: str, started_with: Config | None = None) -> Snapshot | None:
+    """Return the newest ring snapshot that any node of `cluster` saved under `data_dir`, or None if none has served.
+
+    Older versions saved no snapshot. For their directories, the ring is taken from `started_with`, the configuration
+    that the cluster was last started with, if it is given.
+    """
+    paths = sorted(path.parent for path in data_dir.glob(f"*/{directory.IDENTITY_FILE}"))
+    snapshots = [snapshot for path in paths if (snapshot := _read_snapshot(path, cluster, started_with)) is not None]
+    return max(snapshots, key=lambda snapshot: int(snapshot["epoch"]), default=None)
+
+
+def first_epoch(config: Config, name: str) -> Epoch:
+    """Return the ring and node addresses (the epoch) that node `name` uses until it learns of a membership change.
+
+    They come from the node's saved ring snapshot, else from that of another node in `data_dir`, else from `config`.
+    """
+    snapshot = _read_snapshot(config.data_dir / name, config.cluster_name) or latest_snapshot(
+        config.data_dir, config.cluster_name
+    )
+    if snapshot is None:
+        return _unlabelled(config) if directory.served_without_hosts(config.data_dir / name) else initial_epoch(config)
+    configured = {node.id: (node.host, node.port) for node in config.nodes}
+    addresses = {
+        node["name"]: configured.get(node["name"]) or tuple(node.get("address", _UNKNOWN_ADDRESS))
+        for node in snapshot["nodes"]
+    }
+    return Epoch(EPOCH, parse_ring(snapshot), None, addresses)
+
+
+def _unlabelled(config: Config) -> Epoch:
+    """Return the initial epoch of a cluster whose data was placed without regard to hosts (R124)."""
+    epoch = initial_epoch(config)
+    return epoch._replace(ring=without_hosts(epoch.ring))
+
+
+def parse_ring(snapshot: Snapshot) -> RingRecord:
+    """Return the ring that a snapshot describes."""
+    nodes = tuple(
+        RingNode(node["name"], node["zone"], node["weight"], host=node.get("host", "")) for node in snapshot["nodes"]
+    )
+    stores = {name: Quorums(each["replicas"], each["q1"], each["q2"]) for name, each in snapshot["stores"].items()}
+    return RingRecord(snapshot["partitions"], nodes, stores)
+
+
+def difference(config: Config, ring: RingRecord) -> str:
+    """Describe how the cluster file differs from the active ring, and the remedy. Returns "" if they agree."""
+    found = ring.difference(ring_record(config))
+    if found is None:
+        return ""
+    remedy = (
+        "`kvnode ring --toml` prints its nodes" if found.field == "[[nodes]]" else "`kvnode apply` updates the ring"
+    )
+    return f"the cluster file has {found.field} = {found.now}, but the ring in use has {found.was}; {remedy}"
+
+
+def _read_snapshot(path: Path, cluster: str, started_with: Config | None = None) -> Snapshot | None:
+    """Return the ring snapshot in the data directory `path`, or None if that directory has not served `cluster`."""
+    try:
+        if directory.cluster_served(path) != cluster:
+            return None
+        if (snapshot := directory.read_ring(path)) or started_with is None:
+            return snapshot
+        return make_snapshot((_unlabelled if directory.served_without_hosts(path) else initial_epoch)(started_with))
+    except StorageError:  # that node reports the error when it starts; it must not block the others
+        return None
+
+
+def predefined_crdt_stores(config: Config) -> set[str]:
+    """Return the stores of `config` that have the name and the type of a CRDT store in the default configuration."""
+    return {name for name, type_ in MERGING_STORES if name in config.stores and config.stores[name].type == type_}
+
+
+def keep_value_stores(config: Config, engine: RowReader, partitions: int) -> Config:
+    """Return `config` with type "value" for each predefined CRDT store in which `engine` holds plain values.
+
+    In release 0.1, stores with these names held plain values. The user never chose the CRDT type, so the mismatch must
+    not stop the node.
+    """
+    if _has_record(engine):
+        return config
+    recorded = json.loads(engine.load_meta(TYPES_META) or b"{}")
+    stores = dict(config.stores)
+    for name in sorted(predefined_crdt_stores(config)):
+        if name not in recorded and has_data(engine, partitions, name):
+            _log.warning(
+                'store "%s" holds plain values, so it keeps type = "value" instead of "%s"; set that type in'
+                " [stores.%s] on every node, and use another name for the CRDT store",
+                *(name, stores[name].type, name),
+            )
+            stores[name] = replace(stores[name], type=StoreConfig.type)
+    return replace(config, stores=stores)
+
+
+def keep_value_stores_of(config: Config, node_id: str) -> Config:
+    """Return `config` with type "value" for each predefined CRDT store in which a stopped node holds plain values.
+
+    This reads the data directory of `node_id`, if it has served this cluster, and calls `keep_value_stores`.
+    """
+    path = config.data_dir / node_id
+    with suppress(StorageError, OSError):  # the node reports the error when it starts
+        if directory.cluster_served(path) == config.cluster_name:
+            with read_stopped(path) as rows:
+                return keep_value_stores(config, rows, config.partitions)
+    return config
+
+
+def check_store_types(config: Config, engine: Engine) -> None:
+    """Record the type of each store in the storage engine, if the node is going to take its types from `config`.
+
+    Raises StorageError if a store's type changed while it has rows, because they cannot be read as the new type (R89).
+    """
+    if _has_record(engine) or load_saved(engine) is not None:
+        return
+    was = json.loads(engine.load_meta(TYPES_META) or b"{}")
+    now = {name: store.type for name, store in config.stores.items() if store.type != StoreConfig.type}
+    for store in sorted({*was, *now}):
+        before, after = (types.get(store, StoreConfig.type) for types in (was, now))
+        if before != after and has_data(engine, config.partitions, store):
+            raise StorageError(
+                f'store "{store}" holds data of type = "{before}", but the configuration now has "{after}"; restore'
+                f' "{before}", or use a new store for the new type (`kvnode export` and `kvnode import` can copy the'
+                " values)"
+            )
+    if was != now:
+        engine.put_meta(TYPES_META, json.dumps(now).encode(), sync=True, callback=None)
+
+
+def _has_record(engine: RowReader) -> bool:
+    """Return whether the node knows of store settings that the cluster has decided (R120)."""
+    epoch = load_epoch(engine)
+    return epoch is not None and bool(epoch.stores.tables)

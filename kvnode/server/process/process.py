@@ -1,0 +1,386 @@
+"""Run a node as an operating-system process: open its data directory, handle signals, and shut down.
+
+The process locks the directory and increments the incarnation (R1), opens the storage engine, serves until SIGTERM or
+SIGINT, drains, and marks the directory as cleanly closed. A start that fails, as when its port is taken, closes the
+directory in the same way, so that it can be rolled back.
+
+A damaged row, a failed sync, a broken invariant or any other exception that reaches the event loop terminates the
+process immediately. The reason is logged and the directory is not marked clean, because a node whose state may be wrong
+must not continue (R45-R47).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+import os
+import resource
+import signal
+import sys
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, closing, contextmanager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any, NoReturn
+
+from kvclient.errors import ConfigError
+from kvclient.net.files import read_json
+from kvclient.wire.status import NodeStatus
+from kvnode import __version__, is_compiled
+from kvnode.config import METRICS_VARIABLE, Config, is_loopback
+from kvnode.server.cluster.identity import ProcessIdentity
+from kvnode.server.monitoring.routes import Routes
+from kvnode.server.monitoring.server import Server
+from kvnode.server.net.listener import AddressError
+from kvnode.server.node.node import Node, ProcessHooks
+from kvnode.server.process import bootstrap, systemd
+from kvnode.server.process.fd_limits import fit_limits
+from kvnode.server.runtime import RealClock, Runtime, real_runtime
+from kvnode.server.security.credentials import Credentials
+from kvnode.server.storage import row_delta
+from kvnode.server.storage.data_dir import DataDirectory
+from kvnode.server.storage.engine import Engine
+from kvnode.server.storage.errors import DamagedRow, StorageError
+from kvnode.server.storage.rocksdb import RocksEngine
+from kvnode.util import files, logs
+from kvnode.util.system import resident_bytes
+
+SWITCH_INTERVAL_S = 0.0005
+"""The GIL switch interval. The storage thread needs the GIL briefly after each sync; with the default of 5 ms, a busy
+event loop would delay every acknowledgement by that long.
+"""
+RELOADED = "reloaded from disk"
+RELOAD_S = 60.0
+"""Interval between checks for changed or expired certificates."""
+CLOCK_OFFSET_VARIABLE = "KVNODE_CLOCK_OFFSET_MS"
+"""Environment variable that shifts the node's wall clock by some milliseconds, for clock skew tests."""
+PEERS_VARIABLE = "KVNODE_PEERS"
+"""Environment variable that names a JSON file of peer address overrides: `{"n1": {"n2": [host, port], ...}, ...}`.
+
+The file is reread when the ring changes, so that it covers joining nodes. Clients still get the real addresses. `kvnode
+up --proxied` uses it to route links through its proxies.
+"""
+FAULTS_VARIABLE = "KVNODE_FAULTS"
+"""Environment variable that names a directory of fault files, for tests; see `fault_injection`."""
+TRACE_VARIABLE = "KVNODE_TAP"
+"""Environment variable that names a file in which the node records its messages for the lab; see `message_trace`."""
+
+_BESIDE_NODES = (
+    "certs",
+    "cluster.toml",
+    "logs",
+    "supervisor.json",
+    "supervisor.lock",
+    "control.sock",
+    "component",
+    "peers.json",
+)
+"""The entries that a cluster's `data_dir` may contain besides the directories of its nodes."""
+
+_log = logging.getLogger("kvnode")
+
+
+async def run(config: Config, node_id: str, reread: Callable[[], Config], *, accept_data_loss: bool = False) -> None:
+    """Run one node until SIGTERM or SIGINT, then drain and stop it.
+
+    On SIGHUP the node reloads its certificates, and takes its users and edits of store settings from `reread()`,
+    which it also calls once a second; see `CachedFile`. With `accept_data_loss` it starts even
+    if acknowledged writes may have been lost (R48). The errors below are raised before any request is served.
+
+    Raises:
+        ConfigError: The node is not in the configuration.
+        AddressError: The address is in use.
+        StorageError: The data directory is unusable.
+    """
+    loop = asyncio.get_running_loop()
+    _warn_of_faults()
+    runtime = real_runtime(int(os.environ.get(CLOCK_OFFSET_VARIABLE, "0")))
+    metrics_address = _metrics_address(config, node_id)
+    file, config = config, replace(config, limits=fit_limits(config.limits, len(config.nodes)))
+    credentials = _credentials(config, node_id)
+    open_engine = _engine_opener(node_id, runtime)
+    directory, engine = bootstrap.open_storage(
+        config,
+        node_id,
+        open_engine,
+        lambda error: die(f"a write to disk failed and cannot be retried safely: {error}"),
+        runtime.rng.getrandbits,
+        accept_data_loss=accept_data_loss,
+    )
+    node: Node | None = None
+    try:
+        files.narrow(config.data_dir, {*_BESIDE_NODES, *(each.id for each in config.nodes)})
+        logs.log_version(f"node {node_id} of cluster {config.cluster_name}, data in {directory.path}")
+        if directory.may_have_lost:
+            _log.warning("%s", _loss_text(directory))
+        loop.set_exception_handler(_die_of_exception)
+        first = bootstrap.first_epoch(config, node_id)
+        config = bootstrap.keep_value_stores(config, engine, first.ring.partitions)
+        bootstrap.check_store_types(replace(config, partitions=first.ring.partitions), engine)
+        kept = directory.identity
+        identity = ProcessIdentity(node_id, kept.node_id, kept.incarnation, runtime.rng.getrandbits(63))
+        peers = partial(_peers, os.environ.get(PEERS_VARIABLE, ""), node_id)
+        is_new = not kept.is_bound
+        stopped = asyncio.Event()
+        hooks = ProcessHooks(
+            on_serving=lambda: _announce(built, directory),
+            on_ring=lambda: _save_ring(built, directory),
+            on_waiting=lambda text: _report_state(logs.readiness_line(node_id, logs.WAITS, f"to join: {text}")),
+            on_refusal=die,
+            on_left=partial(_leave, stopped),
+            stats=lambda: process_stats() | _security_stats(config, credentials),
+            read_file=reread,
+        )
+        built: Node = Node(
+            config, identity, engine, runtime, credentials, hooks,
+            is_new=is_new, since=kept.since, dialled=peers, first=first, file=file,
+        )  # fmt: skip
+        node = built
+        directory.set_volatile(bool(node.view.unsynced))  # the cluster may have another durability than the file
+        if difference := bootstrap.difference(config, node.view.membership.ring):
+            _log.warning("%s", difference)
+        async with _monitored(node, credentials, *metrics_address):
+            await _serve(node, loop, stopped, partial(_reload, node, credentials), reread)
+        directory.mark_clean()
+    except (AddressError, ConfigError, StorageError) as error:
+        if not isinstance(error, DamagedRow) and (node is None or node.state != "stopped"):
+            await _close_unused(directory, engine, node)
+        raise
+    finally:
+        directory.close()
+
+
+async def _close_unused(directory: DataDirectory, engine: Engine, node: Node | None) -> None:
+    """Close the storage of a node that failed to start, and leave it in a format that older releases open (R93)."""
+    if node is not None:
+        await node.stop()
+    else:
+        # Only a node can merge the deltas that a crash has left, and older releases would ignore them (R95).
+        has_deltas = any(engine.scan_meta(row_delta.PREFIX))
+        await engine.close()
+        if has_deltas:
+            return
+    directory.mark_clean()
+
+
+def _metrics_address(config: Config, node_id: str) -> tuple[str, int]:
+    """Return the host and port of the metrics endpoint; port 0 means disabled. Raises ConfigError."""
+    host, port = config.metrics_address(node_id)
+    text = os.environ.get(METRICS_VARIABLE) or str(port)
+    if not text.isdecimal() or int(text) > 65535:
+        raise ConfigError(f"{METRICS_VARIABLE} is {text!r}; expected a port from 1 to 65535, or 0 to disable metrics")
+    return host, int(text)
+
+
+@asynccontextmanager
+async def _monitored(node: Node, credentials: Credentials, host: str, port: int) -> AsyncIterator[None]:
+    """Serve /metrics, /livez and /readyz during the `async with` block, unless `port` is 0.
+
+    The block includes the node's startup and shutdown.
+    """
+    if not port:
+        yield
+        return
+    server = Server(Routes(node).handle, lambda: credentials.accepting, node.config.limits.handshake_timeout_s)
+    with closing(await server.listen(host, port)):
+        _log.info("serving /metrics, /livez and /readyz on %s, port %d", host, port)
+        yield
+
+
+def _warn_of_faults() -> None:
+    """Warn if fault injection is enabled, because the variable may be left over from a test."""
+    for variable in (CLOCK_OFFSET_VARIABLE, FAULTS_VARIABLE):
+        if value := os.environ.get(variable):
+            _log.warning("%s=%s: fault injection is enabled on this node; unset it in production", variable, value)
+
+
+def _credentials(config: Config, node_id: str) -> Credentials:
+    """Return the node's TLS credentials, with message tracing if KVNODE_TAP is set."""
+    trace_path = os.environ.get(TRACE_VARIABLE)
+    if not trace_path:
+        return Credentials(config, node_id)
+    from kvnode.server.process.message_trace import TracingCredentials
+
+    _log.warning(
+        "%s=%s: this node records keys and values in that file; unset it in production", TRACE_VARIABLE, trace_path
+    )
+    return TracingCredentials(config, node_id, Path(trace_path))
+
+
+def _engine_opener(node_id: str, runtime: Runtime) -> Callable[..., Engine]:
+    """Return the function that opens the storage engine. With KVNODE_FAULTS set, it injects disk and clock faults."""
+    faults = os.environ.get(FAULTS_VARIABLE)
+    if not faults:
+        return RocksEngine.open
+    from kvnode.server.process.fault_injection import FaultInjector
+
+    assert isinstance(runtime.clock, RealClock)
+    return FaultInjector(Path(faults) / f"{node_id}.json", runtime.clock, asyncio.get_running_loop()).open_engine
+
+
+def _peers(file: str, name: str) -> dict[str, tuple[str, int]]:
+    """Read the peer address overrides for node `name` from `file` (see PEERS_VARIABLE). Raises ConfigError."""
+    if not file:
+        return {}
+    try:
+        overrides = read_json(file)[name]
+        return {other: (str(host), int(port)) for other, (host, port) in overrides.items()}
+    except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+        raise ConfigError(f"{PEERS_VARIABLE} is {file}, which has no valid peer addresses for {name}") from error
+
+
+def _loss_text(directory: DataDirectory) -> str:
+    return (
+        f"started with --accept-data-loss after the machine restarted while {directory.path} was in use: in stores with"
+        ' durability "os", the last writes and Paxos promises that this node acknowledged may be lost; if several nodes'
+        " were affected, the loss may be permanent"
+    )
+
+
+def _reload(node: Node, credentials: Credentials, reread: Callable[[], Config] | None = None) -> None:
+    """Reload the certificates and, if `reread` is given, the users and stores. On an error, keep the previous ones.
+
+    The two are reloaded independently, so that a broken certificate cannot prevent the removal of a user.
+    """
+    reloaded = []
+    with _keep_previous_on_error():
+        if credentials.renew():
+            node.dialer.renew()
+            reloaded.append("certificates")
+    if reread:
+        with _keep_previous_on_error():
+            config = reread()
+            node.config.check_reload(config)
+            node.reload(config)
+            reloaded.append("users")
+    node.reauthenticate()  # even if nothing changed, because certificates expire
+    if reloaded:
+        node.audit.note("reloaded", what=reloaded)
+        _log.info("%s: %s", RELOADED, " and ".join(reloaded))
+
+
+@contextmanager
+def _keep_previous_on_error() -> Iterator[None]:
+    try:
+        yield
+    except (ConfigError, OSError) as error:
+        _log.error("reload failed, keeping the previous settings: %s", error)
+
+
+def _leave(stopped: asyncio.Event, message: str) -> None:
+    _log.info("%s", message)
+    stopped.set()
+
+
+async def _serve(
+    node: Node,
+    loop: asyncio.AbstractEventLoop,
+    stopped: asyncio.Event,
+    reload: Callable[..., None],
+    reread: Callable[[], Config],
+) -> None:
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, stopped.set)
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
+    systemd.notify(STATUS="waiting for the other nodes")
+    await node.start()
+    loop.add_signal_handler(signal.SIGHUP, reload, reread)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])  # the CLI has blocked it until now
+    node.audit.note("started", clients=node.config.security.clients, listens_on=node.listener.addresses)
+    _warn_of_exposure(node)
+    systemd.notify(READY=1)
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(20_000, 20, 100)  # there are few cycles; the default collects 30 times as often
+    while not stopped.is_set():
+        try:
+            await asyncio.wait_for(stopped.wait(), RELOAD_S)
+        except TimeoutError:
+            reload()
+    _log.info("draining")
+    systemd.notify(STOPPING=1, STATUS="draining")
+    await node.stop()
+
+
+def _warn_of_exposure(node: Node) -> None:
+    """Warn if the node is exposed without authentication, or listens only on loopback in a multi-host cluster.
+
+    The latter is common because many systems resolve their own host name to 127.0.1.1.
+    """
+    own, listens_on = node.config.nodes[node.view.local], node.listener.addresses
+    exposed = [address for address in listens_on if not is_loopback(address)]
+    if exposed and node.config.security.clients != "users":
+        _log.warning(
+            'anyone who can reach %s port %d can read and change all data, because [security] clients = "%s"; restrict'
+            ' network access, or set clients = "users" (docs/how-to/secure.md)',
+            ", ".join(exposed),
+            own.port,
+            node.config.security.clients,
+        )
+    if not exposed and not all(is_loopback(other.host) for other in node.config.nodes):
+        _log.warning(
+            "other machines cannot reach this node: its host %s resolves to %s here, so it listens only on loopback;"
+            ' set listen = "0.0.0.0" in its [[nodes]] table',
+            own.host,
+            ", ".join(listens_on),
+        )
+
+
+def _save_ring(node: Node, directory: DataDirectory) -> None:
+    if node.view.unsynced:  # it stays set until a restart, because unsynced writes may outlive their setting
+        directory.set_volatile(True)
+    directory.save_ring(bootstrap.make_snapshot(node.view.membership))
+
+
+def _announce(node: Node, directory: DataDirectory) -> None:
+    _save_ring(node, directory)  # first, so that a directory that has served always has a ring snapshot
+    directory.mark_bound()
+    address = node.config.nodes[node.view.local]
+    _report_state(logs.readiness_line(address.id, logs.SERVES, f"on {address.address}"))
+
+
+def _report_state(state: str) -> None:
+    logs.announce(state)
+    systemd.notify(STATUS=state)
+
+
+def process_stats() -> NodeStatus:
+    """Return the version, build, pid, CPU seconds and resident bytes of this process."""
+    usage = resource.getrusage(resource.RUSAGE_SELF)
+    cpu_s = round(usage.ru_utime + usage.ru_stime, 3)
+    return {
+        "version": __version__,
+        "compiled": is_compiled(),
+        "pid": os.getpid(),
+        "cpu_s": cpu_s,
+        "rss_bytes": resident_bytes(),
+    }
+
+
+def _security_stats(config: Config, credentials: Credentials) -> NodeStatus:
+    """Return the STATUS fields that report the `[security] clients` setting and when the node's certificate expires.
+
+    The number of days left is included only if expiry is near.
+    """
+    days = round((credentials.ends_s - time.time()) / 86_400, 1)
+    stats: NodeStatus = {"clients": config.security.clients, "certificate_ends_s": credentials.ends_s}
+    if credentials.is_expiring:
+        stats["certificate_days"] = days
+    return stats
+
+
+def die(reason: str) -> NoReturn:
+    """Log `reason` and exit immediately, without flushing data or marking the directory clean (R45-R47)."""
+    _log.critical("fatal error, stopping this node: %s", reason)
+    logging.shutdown()
+    sys.stderr.flush()
+    os._exit(1)
+
+
+def _die_of_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    error = context.get("exception")
+    _log.critical("%s", context.get("message"), exc_info=error)
+    die(f"an exception reached the event loop: {error or context.get('message')}")

@@ -1,0 +1,464 @@
+"""Validate, propose, drive and complete membership changes (R39, R43).
+
+The ring that follows epoch e is decided once, by an ordinary strong create of a key that exists only in e. Concurrent
+proposers therefore agree on one ring, and later ones learn it.
+
+The driver of a change keeps no state: each step follows from the ring and the nodes' progress reports. The driver is
+the first live node in name order. Another node takes over as soon as it fails, and two concurrent drivers are harmless.
+
+See also `kvnode.core.membership`, which computes the new ring, `streaming`, which moves the data, and
+`kvnode.server.cluster.epochs`, which adopts rings.
+"""
+
+from __future__ import annotations
+
+from itertools import chain
+from math import inf
+from typing import Any, Final
+
+from kvclient.wire import messages as m
+from kvclient.wire.values import NO_VERSION, TAG_BYTES, Ballot, content_pack
+from kvnode.core import membership, placement
+from kvnode.core.failure_domains import Location, critical_domains, host_name
+from kvnode.core.membership import Candidate, ChangeRejected, Epoch, NothingToChange
+from kvnode.core.model.operation import APPLIED, CHECK_ABSENT, CONFLICT, Edit, Operation, Result
+from kvnode.core.model.version import is_ballot
+from kvnode.core.ring import RingNode, RingRecord, get_ring
+from kvnode.server.cluster.epochs import Epochs, parse_decision
+from kvnode.server.cluster.identity import Identities
+from kvnode.server.cluster.peers import Link
+from kvnode.server.cluster.rpc import NEXT_REPLY, Inbox, Rpc, RpcTable, Steps, Waiting
+from kvnode.server.cluster.timings import HURRIED_REPORT_S, REPORT_S
+from kvnode.server.cluster.view import ring_key
+from kvnode.server.coordinator.request import Request
+from kvnode.server.coordinator.strong.rounds import Strong
+from kvnode.server.rebalance.streaming import Streaming
+from kvnode.server.runtime import Runtime
+
+_STEP_S: Final = 0.5
+_PROPOSE_MS: Final = 5000
+_WITHOUT_QUORUM_S: Final = 30.0
+"""A change is aborted automatically after it has left some key without a quorum for this long."""
+
+Reports = dict[str, dict[str, Any]]
+
+
+class Reconfiguration:
+    """Handles requests for membership changes, and drives the change in progress if this node is its driver."""
+
+    def __init__(
+        self,
+        rpcs: RpcTable,
+        epochs: Epochs,
+        identities: Identities,
+        streaming: Streaming,
+        strong: Strong,
+        runtime: Runtime,
+    ) -> None:
+        self._rpcs = rpcs
+        self._peers = rpcs.peers
+        self._view = rpcs.peers.view
+        self._epochs = epochs
+        self._identities = identities
+        self._streaming = streaming
+        self._strong = strong
+        self._clock, self._rng = runtime.clock, runtime.rng
+        self._next_s = 0.0
+        self._is_driving = False
+        self._served_s = 0.0
+        """The last monotonic time at which the membership change was not depriving any key of its quorum."""
+
+    def handlers(self) -> dict[type[m.Message], Any]:
+        """Return the handlers of this component, by message type."""
+        return {m.Progress: self.on_progress}
+
+    # -- progress reports
+
+    def on_progress(self, link: Link, progress: m.Progress) -> None:
+        """Reply with this node's progress report."""
+        link.send(m.ProgressReply(progress.number, self.report()))
+
+    def report(self) -> dict[str, Any]:
+        """Return this node's epoch, its streaming and cleanup progress, and the nodes that have asked it to join."""
+        received, total = self._streaming.progress()
+        return {
+            "epoch": self._view.epoch,
+            "ids": self._identities.bound,
+            "have": received,
+            "wanted": total,
+            "leaving": len(self._streaming.leaving),
+            "bytes": self._streaming.stored_bytes,
+            "promised": bytes(self._streaming.promised),
+            "waiting": [
+                [candidate.node.to_list(), list(candidate.address), silent_s]
+                for candidate, silent_s in self._identities.candidates()
+            ],
+            "read_hosts": [each.node.node_id for each, _ in self._identities.candidates() if each.reads_hosts],
+        }
+
+    def _gather(self, rpc: Rpc, wait_s: float = REPORT_S) -> Waiting[Reports]:
+        """Collect the progress reports of this node and of all peers that reply, by node name."""
+        names = self._view.names
+        reports = {names[self._view.local]: self.report()}
+        others = tuple(self._view.others)
+        rpc.send(others, self._clock.monotonic_s() + wait_s, _progress)
+        for _ in others:
+            index, reply = yield NEXT_REPLY
+            if isinstance(reply, m.ProgressReply):
+                reports[names[index]] = _checked(reply.stats)
+        return reports
+
+    # -- operator requests
+
+    def change(self, request: Request, change: m.ChangeMembership) -> None:
+        """Handle a CHANGE request, and reply with the new ring, the current status, or the reason for rejecting it."""
+        rpc = self._rpcs.begin(request)
+        rpc.run(self._change(rpc, request, change))
+
+    def _change(self, rpc: Rpc, request: Request, change: m.ChangeMembership) -> Steps:
+        is_hurried = not change.what and self._peers.health_table.avoided != 0
+        reports = yield from self._gather(rpc, HURRIED_REPORT_S if is_hurried else REPORT_S)
+        before = self._view.membership
+        try:
+            after = self._next(before, reports, change) if change.what else before
+        except ChangeRejected as refusal:
+            stats = {"refused": str(refusal), "is_unchanged": isinstance(refusal, NothingToChange)}
+            request.reply(m.Result(request.number, stats))
+            return
+        if after is not before and not change.options & m.CHANGE_DRY_RUN:
+            request.may_have_effect = True
+            failure = yield from self.propose(rpc, after)
+            if failure:
+                request.reply(m.Result(request.number, {"refused": failure}))
+                return
+        request.reply(m.Result(request.number, self._describe(after, reports)))
+
+    def _next(self, epoch: Epoch, reports: Reports, change: m.ChangeMembership) -> Epoch:
+        """Return the epoch that results from `change`. Raises ChangeRejected if the change is not allowed."""
+        self.check_majority("a membership change")
+        if change.what == "abort":
+            return membership.abort_change(epoch)
+        membership.check_idle(epoch)
+        is_up = change.node in reports
+        is_gone = change.what in ("leave", "replace") and not is_up
+        epoch = self.bind(epoch, reports)
+        waiting = {name: candidate for name, (candidate, _) in self._waiting(reports).items()}
+        if change.what == "apply":
+            joint = self._begin_apply(epoch, _parse_ring(change.ring), waiting)
+            _check_cleaned_up(epoch, reports)  # after `NothingToChange`, because store settings alone need not wait
+        else:
+            if not is_gone:  # the others may be waiting for that very node
+                _check_cleaned_up(epoch, reports)
+            joint = self._change_nodes(epoch, change, waiting, is_up=is_up)
+            assert joint.next is not None
+            if epoch.ring.has_hosts or not self._unready_for_hosts(joint):
+                joint = joint._replace(
+                    next=placement.carry_hosts(epoch.ring, joint.next, epoch.addresses, joint.addresses)
+                )
+        _check_candidates(joint, waiting)
+        return joint
+
+    def check_majority(self, what: str) -> None:
+        """Raise ChangeRejected, for the change that `what` names, if too few nodes are up to choose the next epoch."""
+        voters, up = self._view.of_key(ring_key(self._view.membership.number)).voters, self._peers.up
+        if not voters.can_complete_round(up):
+            count, nodes = (up & voters.members).bit_count(), voters.members.bit_count()
+            raise ChangeRejected(
+                f"{count} of {nodes} nodes are reachable, but {what} needs a majority; start more nodes, or see"
+                ' "Replace a dead machine" in docs/how-to/change-membership.md'
+            )
+
+    def bind(self, epoch: Epoch, reports: Reports) -> Epoch:
+        """Return `epoch` with the nodes' current ids and addresses, for a successor. Raises ChangeRejected (R44)."""
+        return membership.bind_node_ids(epoch, self._ids(reports))._replace(addresses=self._addresses(epoch))
+
+    def _change_nodes(
+        self, epoch: Epoch, change: m.ChangeMembership, waiting: dict[str, Candidate], *, is_up: bool
+    ) -> Epoch:
+        """Return the joint epoch of a join, leave or replacement. `is_up` says whether `change.node` has reported."""
+        loses = bool(change.options & m.CHANGE_ACCEPT_LOSS)
+        if change.what == "join":
+            membership.check_new(epoch, change.node)
+            if change.node not in waiting:
+                raise _no_candidate_error(change.node)
+            return membership.begin_join(epoch, waiting[change.node])
+        if change.what == "leave":
+            is_dead = bool(change.options & m.CHANGE_DEAD)
+            if is_dead and is_up:
+                raise ChangeRejected(f"{change.node} is up and can transfer its data; remove it without --dead")
+            if not is_dead and not is_up and epoch.member(change.node):
+                raise ChangeRejected(
+                    f"{change.node} is not responding; start it so that it can transfer its data, or if it is"
+                    f" permanently lost, run `kvnode leave {change.node} --dead`"
+                )
+            return membership.begin_leave(epoch, change.node, is_dead=is_dead, accepts_loss=loses)
+        if change.what == "replace":
+            by = change.by or change.node
+            membership.check_replaceable(epoch, change.node, by)
+            if by == change.node and is_up:
+                raise ChangeRejected(
+                    f"{by} is up and has its data, so there is nothing to replace; to replace it with another node,"
+                    f" run `kvnode replace {by} NEW`"
+                )
+            if by not in waiting:
+                raise _no_candidate_error(by)
+            return membership.begin_replace(epoch, change.node, waiting[by], is_dead=not is_up, accepts_loss=loses)
+        raise ChangeRejected(f"unknown membership change {change.what!r}")
+
+    def _begin_apply(self, epoch: Epoch, target: RingRecord, waiting: dict[str, Candidate]) -> Epoch:
+        """Return the joint epoch of `apply`. The first host labels wait until every node can read them (R124)."""
+        unready = [] if epoch.ring.has_hosts else self._unready_for_hosts(epoch)
+        if unready and not epoch.ring.difference(target) and not placement.is_spread(epoch.ring, epoch.addresses):
+            raise NothingToChange(  # so that the file's store settings can still be applied
+                f"spreading the replicas over hosts needs release 0.4 or later on every node; start or upgrade"
+                f" {' and '.join(unready)} first"
+            )
+        return membership.begin_apply(epoch, target, waiting, may_spread=not unready)
+
+    def _unready_for_hosts(self, epoch: Epoch) -> list[str]:
+        """Return the present members that are alive in `epoch`, but are too old for host labels or not connected."""
+        alive = {node.id for node in epoch.ring.nodes if node.node_id not in epoch.dead}
+        peers = [self._peers.nodes[index] for index in self._view.others if self._view.names[index] in alive]
+        return [peer.name for peer in peers if peer.link is None or peer.version < m.MIN_VERSION_HOSTS]
+
+    def _addresses(self, epoch: Epoch) -> dict[str, tuple[str, int]]:
+        """Return the addresses of `epoch`. They follow the peers' handshakes, but lack a move of this node."""
+        return {**epoch.addresses, self._identities.own.name: self._identities.address}
+
+    def _ids(self, reports: Reports) -> dict[str, int]:
+        """Return the id of each node by name, or 0 if it is unknown.
+
+        A node's own report takes precedence. Otherwise a majority of the other nodes must agree, because a single node
+        may have seen only a wiped data directory (R44).
+        """
+        names = [node.id for node in self._view.membership.ring.nodes]
+        found = {}
+        for name in names:
+            votes = [report["ids"].get(name, 0) for report in reports.values()]
+            own = reports[name]["ids"].get(name, 0) if name in reports else 0
+            found[name] = own or next((one for one in set(votes) if one and 2 * votes.count(one) > len(names) - 1), 0)
+        return found
+
+    def _waiting(self, reports: Reports) -> dict[str, tuple[Candidate, float]]:
+        """Return the nodes that are waiting to join, by name, each with the seconds since its last attempt.
+
+        All reports are merged, because a candidate contacts only the nodes in its own cluster file, which may omit this
+        one.
+        """
+        epoch, found = self._view.membership, dict[str, tuple[Candidate, float]]()
+        known = {*epoch.dead, *epoch.former, *(node.node_id for node in epoch.live_nodes)}
+        modern = {node_id for report in reports.values() for node_id in report.get("read_hosts", ())}
+        for node, (host, port), silent_s in chain.from_iterable(report["waiting"] for report in reports.values()):
+            candidate = RingNode(*node)
+            if candidate.node_id not in known and (candidate.id not in found or silent_s < found[candidate.id][1]):
+                found[candidate.id] = Candidate(candidate, (host, port), candidate.node_id in modern), silent_s
+        return found
+
+    def _describe(self, epoch: Epoch, reports: Reports) -> dict[str, Any]:
+        """Return the description of a ring and its progress that the CLI displays."""
+        ring = epoch.next or epoch.ring
+        shares = membership.partition_counts(ring)
+        return {
+            "epoch": epoch.number,
+            "is_joint": epoch.is_joint,
+            "what": membership.describe(epoch),
+            "partitions": epoch.ring.partitions,
+            "stores": {name: list(sizes) for name, sizes in ring.stores.items()},
+            "nodes": [
+                {
+                    "name": node.id,
+                    "id": f"{node.node_id:016x}" if node.node_id else "",
+                    "zone": node.zone,
+                    "host": node.host,
+                    "weight": node.weight,
+                    "address": "{}:{}".format(*epoch.addresses[node.id]),
+                    "state": state if node.id in reports or state == "dead" else "down",
+                    "stays": stays,
+                    "owns": shares[node.id] if stays else [0, 0],
+                }
+                for node, state, stays in membership.roles(epoch)
+            ],
+            "critical": _critical_domains(epoch),
+            "is_spread": placement.is_spread(ring, epoch.addresses if epoch.is_joint else self._addresses(epoch)),
+            "gets": dict(membership.incoming_partitions(epoch)) if epoch.is_joint else {},
+            "progress": {
+                name: {field: report.get(field, 0) for field in ("epoch", "have", "wanted", "leaving", "bytes")}
+                for name, report in reports.items()
+            },
+            "waits_for": self._waits_for(epoch, reports),
+            "candidates": {
+                name: {
+                    "address": "{}:{}".format(*candidate.address),
+                    "id": f"{candidate.node.node_id:016x}",
+                    "zone": candidate.node.zone,
+                    "silent_s": round(silent_s, 1),
+                }
+                for name, (candidate, silent_s) in self._waiting(reports).items()
+            },
+        }
+
+    def _waits_for(self, epoch: Epoch, reports: Reports) -> list[str]:
+        """Return one message for each condition that keeps the change from completing."""
+        if epoch.number != self._view.membership.number:
+            return []
+        if not epoch.is_joint:
+            return [
+                f"{name} is dropping data that it no longer replicates"
+                for name, report in reports.items()
+                if report["leaving"]
+            ]
+        reasons = [f"{node.id} is not responding" for node in epoch.live_nodes if node.id not in reports]
+        for name, report in reports.items():
+            if report["epoch"] != epoch.number:
+                reasons.append(f"{name} has not adopted ring {epoch.number}")
+            elif report["have"] < report["wanted"]:
+                reasons.append(f"{name} has {report['have']} of {report['wanted']} partitions")
+        return reasons
+
+    # -- proposing the next ring
+
+    def propose(self, rpc: Rpc, epoch: Epoch) -> Waiting[str]:
+        """Propose `epoch` as the successor of the current ring. Returns "" if it was chosen, or else an
+        error message.
+        """
+        key, now_ms = ring_key(self._view.membership.number), self._clock.wall_ms()
+        edit = Edit(CHECK_ABSENT, NO_VERSION, content_pack(TAG_BYTES, epoch.pack()), 0)
+        series = self._rng.getrandbits(64).to_bytes(8, "big")
+        results: Inbox[Result] = Inbox(rpc)
+        operation = Operation((edit,), series, 1, 1, 1, now_ms, now_ms + _PROPOSE_MS, results.put)
+        rpc.renew(inf)
+        self._strong.execute(key, self._view.of_key(key), operation)
+        result = yield from results.get()
+        if result.kind == APPLIED:
+            self._epochs.take(epoch)
+            return ""
+        if result.kind == CONFLICT:
+            other = parse_decision(result.body)
+            self._epochs.take(other)
+            return (
+                "" if other == epoch else f"ring {other.number} was decided concurrently: {membership.describe(other)}"
+            )
+        return f"the outcome of the change is unknown ({result.code}); check it with `kvnode ring`"
+
+    # -- driving a change
+
+    def tick(self, now_s: float) -> None:
+        """Complete or abort the current membership change when that is due, if this node coordinates the change."""
+        if not self._view.membership.is_joint or not self._is_driver():
+            self._served_s = now_s
+            return
+        if now_s < self._next_s or self._is_driving:
+            return
+        self._next_s, self._is_driving = now_s + _STEP_S, True
+        rpc = self._rpcs.begin()
+        rpc.run(self._drive(rpc))
+
+    def _is_driver(self) -> bool:
+        """Return whether this node is the first member, in name order, that is up and has adopted the current ring.
+
+        Members that have not adopted it are skipped, because one with a failed disk may never do so.
+        """
+        names, epoch, peers = self._view.names, self._view.membership, self._peers
+        for name in sorted(node.id for node in epoch.ring.nodes if node.node_id not in epoch.dead):
+            index = names.index(name)
+            if index == self._view.local:
+                return True
+            if peers.up >> index & 1 and peers.nodes[index].epoch in (None, epoch.number):
+                return False
+        return False
+
+    def _drive(self, rpc: Rpc) -> Steps:
+        try:
+            reports = yield from self._gather(rpc)
+            epoch = self._view.membership
+            if not epoch.is_joint:
+                return
+            if self._may_follow(reports):
+                promised = max(Ballot(report["promised"]) for report in reports.values())
+                yield from self.propose(rpc, membership.finish_change(epoch, promised))
+            elif self._blocks_quorum(reports):
+                yield from self.propose(rpc, membership.abort_change(epoch))
+        finally:
+            self._is_driving = False
+
+    def _may_follow(self, reports: Reports) -> bool:
+        """Return whether the new replicas of every key have received enough data for the change to complete."""
+        number, names = self._view.membership.number, self._view.names
+        whole = sum(
+            1 << names.index(name)
+            for name, report in reports.items()
+            if report["epoch"] == number and report["have"] == report["wanted"]
+        )
+        return all(not voters.joining or voters.can_finish_change(whole) for voters in self._view.voters)
+
+    def _blocks_quorum(self, reports: Reports) -> bool:
+        """Return whether some key has lacked a quorum for too long although it would have one in the old ring.
+
+        A connected node that cannot adopt the ring, for example because its disk failed, does not count towards a
+        quorum.
+        """
+        view, now_s, up = self._view, self._clock.monotonic_s(), self._peers.up
+        number, names = view.membership.number, view.names
+        part = sum(1 << names.index(name) for name, report in reports.items() if report["epoch"] == number)
+        if all(
+            voters.can_complete_round(part) or not voters.old.can_complete_round(up) for voters in self._view.voters
+        ):
+            self._served_s = now_s
+        return now_s - self._served_s > _WITHOUT_QUORUM_S
+
+
+def _check_cleaned_up(epoch: Epoch, reports: Reports) -> None:
+    """Raise ChangeRejected if a node is still finishing the previous change."""
+    if busy := [name for name, report in reports.items() if report["leaving"] or report["epoch"] != epoch.number]:
+        names = " and ".join(sorted(busy))
+        raise ChangeRejected(f"cleanup after ring {epoch.number} is still running on {names}; try again shortly")
+
+
+def _check_candidates(joint: Epoch, waiting: dict[str, Candidate]) -> None:
+    """Raise ChangeRejected if `joint` has host labels, and admits a node that cannot read them."""
+    assert joint.next is not None
+    if joint.ring.has_hosts or joint.next.has_hosts:
+        admitted = {node.node_id for node in joint.next.nodes}
+        if old := [name for name, each in waiting.items() if each.node.node_id in admitted and not each.reads_hosts]:
+            raise ChangeRejected(
+                f"upgrade {' and '.join(old)} first: the ring spreads replicas over hosts, which needs release 0.4 or"
+                " later"
+            )
+
+
+def _critical_domains(epoch: Epoch) -> dict[str, list[str]]:
+    """Return the zones, hosts and nodes that the ring at the end of `epoch` cannot lose with all its nodes running."""
+    ring = epoch.next or epoch.ring
+    nodes = [Location(node.zone, host_name(epoch.addresses[node.id][0]), node.id) for node in ring.nodes]
+    dead = [node.id for node in ring.nodes if node.node_id in epoch.dead]
+    return critical_domains(nodes, get_ring(ring.nodes, ring.partitions).preference, list(ring.stores.values()), dead)
+
+
+def _no_candidate_error(name: str) -> ChangeRejected:
+    return ChangeRejected(
+        f"{name} has not asked to join; add it to the cluster file, issue its certificate with `kvnode certs`, and"
+        f" start it with `kvnode node {name}` on an empty data directory"
+    )
+
+
+def _parse_ring(packed: bytes) -> RingRecord:
+    try:
+        return membership.unpack_ring(packed)
+    except ValueError as error:
+        raise ChangeRejected(str(error)) from error
+
+
+def _progress(number: int, epoch: int) -> m.Progress:
+    return m.Progress(number)
+
+
+def _checked(stats: dict[str, Any]) -> dict[str, Any]:
+    """Validate and return a peer's progress report. Raises MessageError if it is malformed."""
+    numbers = [stats.get(field) for field in ("epoch", "have", "wanted", "leaving")]
+    if any(type(number) is not int for number in numbers) or type(stats.get("ids")) is not dict:
+        raise m.MessageError("progress report has missing or invalid counters or node ids")
+    if type(promised := stats.get("promised")) is not bytes or (promised and not is_ballot(promised)):
+        raise m.MessageError("progress report has no valid ballot")
+    if type(stats.get("waiting")) is not list or type(stats.get("read_hosts", [])) is not list:
+        raise m.MessageError("progress report has no list of waiting nodes")
+    return stats

@@ -1,0 +1,371 @@
+"""Change the store settings that the cluster has decided (R120, R121).
+
+The settings are part of the epoch, so a change is an epoch with the same ring. It is chosen, stored, passed on and
+announced to clients like any other (`reconfiguration`, `kvnode.server.cluster.epochs`).
+
+A change of a store's type takes three epochs, and needs every node, because one node may hold the only copy of a write:
+
+1. The store is fenced. Each node finishes the writes that it has admitted, and reports that it holds no data of it.
+2. The epoch advances, so that replicas reject the messages that those writes left in flight. Each node reports again.
+3. The new settings take effect. If a report was missing or showed data, the fence is lifted instead.
+
+The node that was asked runs these steps. If it fails, any node lifts the fence after `FENCE_ABANDONED_S`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import closing
+from math import inf
+from typing import Any, Final, NamedTuple
+
+import msgpack  # type: ignore[import-untyped]
+
+from kvclient.errors import ConfigError
+from kvclient.wire import messages as m
+from kvnode.config import Limits, store_tables
+from kvnode.core import membership, store_record
+from kvnode.core.membership import ChangeRejected, Epoch
+from kvnode.core.store_record import Change, StoreRecord, Tables
+from kvnode.server.cluster.identity import Identities
+from kvnode.server.cluster.peers import Link
+from kvnode.server.cluster.rpc import NEXT_REPLY, Inbox, Rpc, RpcTable, Steps, Waiting, sleep
+from kvnode.server.cluster.timings import FENCE_ABANDONED_S, FENCED_S, HURRIED_REPORT_S, REPORT_S
+from kvnode.server.coordinator.hints import store as hint_store
+from kvnode.server.coordinator.request import Request
+from kvnode.server.rebalance.reconfiguration import Reconfiguration
+from kvnode.server.replica.register_cache import Registers
+from kvnode.server.runtime import Clock
+from kvnode.server.storage.engine import Engine, RowReader
+
+_POLL_S: Final = 0.02
+
+
+class StoreHasData(ChangeRejected):
+    """The type of a store cannot change, because the store has data."""
+
+    def __init__(self, text: str, store: str) -> None:
+        super().__init__(text)
+        self.store = store
+
+
+class NoRecordYet(ChangeRejected):
+    """The cluster cannot create its record of the settings now, so each node keeps using its own."""
+
+
+class Report(NamedTuple):
+    """A node's reply to `StoreQuery`."""
+
+    epoch: int
+    ids: dict[str, int]
+    is_drained: bool
+    """Whether the writes that the node admitted before its fence had ended when it looked for data."""
+    holds: list[str]
+    """The queried stores of which the node has data."""
+    tables: Tables
+    """The settings that the node uses; empty if they are those of the record."""
+
+
+Reports = dict[str, Report]
+
+
+def has_data(engine: RowReader, partitions: int, store: str) -> bool:
+    """Return whether `engine` has a value, a tombstone, a proposal or a hinted write of `store`."""
+    for number in range(partitions):
+        prefix = number.to_bytes(2, "big") + store.encode()
+        with closing(engine.scan(prefix + b"\0", prefix + b"\1")) as rows:
+            if any(
+                key_state.accepted_ballot or key_state.committed_ballot or key_state.overlay for _, key_state in rows
+            ):
+                return True
+    return hint_store.keeps_entries(engine, store)
+
+
+class StoreChanges:
+    """Validates and carries out changes of the store settings, and reports this node's part in them."""
+
+    def __init__(
+        self,
+        rpcs: RpcTable,
+        reconfiguration: Reconfiguration,
+        identities: Identities,
+        engine: Engine,
+        registers: Registers,
+        clock: Clock,
+        limits: Limits,
+    ) -> None:
+        self._rpcs = rpcs
+        self._peers = rpcs.peers
+        self._view = rpcs.peers.view
+        self._reconfiguration = reconfiguration
+        self._identities = identities
+        self._engine = engine
+        self._registers = registers
+        self._clock = clock
+        self._limits = limits
+        self._fence = (0, inf)
+        """The latest epoch with a fence, and the monotonic time at which this node may lift it."""
+
+    def handlers(self) -> dict[type[m.Message], Any]:
+        """Return the handlers of this component, by message type."""
+        return {m.StoreQuery: self.on_query}
+
+    # -- reports
+
+    def on_query(self, link: Link, query: m.StoreQuery) -> None:
+        """Reply with this node's report."""
+        self._report(query.stores, lambda report: link.send(m.ProgressReply(query.number, report._asdict())))
+
+    def _report(self, stores: list[str], callback: Callable[[Report], object]) -> None:
+        view = self._view
+        epoch, is_drained = view.epoch, view.fence.is_drained
+
+        def on_written() -> None:
+            holds = [store for store in stores if has_data(self._engine, view.partitions, store)]
+            tables = {} if view.membership.stores.tables else view.store_tables
+            callback(Report(epoch, self._identities.bound, is_drained, holds, tables))
+
+        if stores:
+            self._registers.when_written(on_written)
+        else:
+            on_written()
+
+    def _gather(self, rpc: Rpc, stores: list[str]) -> Waiting[Reports]:
+        """Return the reports on `stores` of this node and of the peers that reply, by node name."""
+        view, nodes = self._view, self._peers.nodes
+        until_s = self._clock.monotonic_s() + (
+            HURRIED_REPORT_S if self._peers.health_table.avoided and not stores else REPORT_S
+        )
+        others = tuple(index for index in view.others if nodes[index].version >= m.MIN_VERSION_STORES)
+        reports: Reports = {}
+        rpc.send(others, until_s, _query, stores)
+        for _ in others:
+            index, reply = yield NEXT_REPLY
+            if isinstance(reply, m.ProgressReply):
+                try:
+                    reports[view.names[index]] = _parse_report(reply.stats)
+                except ValueError as error:
+                    rpc.protocol_error = m.MessageError(str(error))
+        own: Inbox[Report] = Inbox(rpc)
+        rpc.renew(self._clock.monotonic_s() + REPORT_S)
+        self._report(stores, own.put)
+        if (report := (yield from own.get_before_deadline())) is not None:
+            reports[view.names[view.local]] = report
+        return reports
+
+    # -- operator requests
+
+    def change(self, request: Request, change: m.ChangeMembership) -> None:
+        """Handle a request to replace the settings or to declare stores. Reply with the changes or the rejection."""
+        rpc = self._rpcs.begin(request)
+        rpc.run(self._change(rpc, request, change))
+
+    def _change(self, rpc: Rpc, request: Request, change: m.ChangeMembership) -> Steps:
+        is_dry, is_declaring = bool(change.options & m.CHANGE_DRY_RUN), change.what == m.DECLARE_STORES
+        request.may_have_effect = not is_dry
+        changes: list[Change] = []
+        stats: dict[str, Any] = {}
+        try:
+            wanted = self._parse(change.ring)
+            wanted = {**wanted, **self._view.store_tables} if is_declaring else wanted
+            changes = store_record.differences(self._view.store_tables, wanted) if "default" in wanted else []
+            changes = yield from self.decide(rpc, wanted, is_forced=not is_declaring, is_dry=is_dry)
+        except ChangeRejected as refusal:
+            stats = {"refused": str(refusal), "has_no_record": isinstance(refusal, NoRecordYet)}
+        stats |= {"epoch": self._view.membership.number, "store_changes": [each._asdict() for each in changes]}
+        request.reply(m.Result(request.number, stats))
+
+    def _parse(self, packed: bytes) -> Tables:
+        try:
+            tables = store_record.tables_from_plain(msgpack.unpackb(packed))
+            for store, table in tables.items():
+                store_tables.check_table(store, table, self._limits)
+        except (ConfigError, ValueError, msgpack.exceptions.UnpackException) as error:
+            raise ChangeRejected(str(error) or "malformed store settings") from error
+        return store_tables.with_defaults(tables)
+
+    # -- deciding
+
+    def decide(self, rpc: Rpc, wanted: Tables, *, is_forced: bool, is_dry: bool = False) -> Waiting[list[Change]]:
+        """Make `wanted` the cluster's settings, and return the changes. Raises ChangeRejected.
+
+        `wanted` must be derived from the settings that the view has at the time of the call. Before the cluster has a
+        record, `is_forced` also overrides settings that `wanted` does not change, but on which the nodes disagree.
+        """
+        try:
+            store_tables.check_stores(wanted)
+        except ConfigError as error:
+            raise ChangeRejected(str(error)) from error
+        epoch, current = self._view.membership, self._view.store_tables
+        retyped = store_record.retyped(current, wanted)
+        reports = yield from self._gather(rpc, retyped)
+        if any(report.epoch > epoch.number for report in reports.values()):
+            raise _concurrent_change()
+        changes = store_record.differences(current, wanted)
+        changes += _overridden(changes, wanted, reports, is_forced=is_forced)
+        if not changes:
+            return []
+        _check_no_data(reports, current, wanted)
+        if not (is_forced or retyped) and self._others_use(wanted, reports):
+            raise NoRecordYet("the other nodes already use these settings; choose them with `kvnode apply`")
+        epoch = self._check_ready(epoch, reports, retyped)
+        if is_dry:
+            return changes
+        if retyped:
+            epoch = yield from self._fence_and_drain(rpc, epoch, retyped, wanted)
+        record = store_record.next_record(epoch.stores, wanted, changes, epoch.number + 1)
+        epoch = yield from self._advance(rpc, epoch, record)
+        yield from self._await_adoption(rpc, epoch)
+        return changes
+
+    def _others_use(self, tables: Tables, reports: Reports) -> bool:
+        """Return whether there are other nodes, and all use `tables` without a record, which would block a rollback."""
+        names = [self._view.names[index] for index in self._view.others]
+        return bool(names) and all(name in reports and reports[name].tables == tables for name in names)
+
+    def _check_ready(self, epoch: Epoch, reports: Reports, retyped: list[str]) -> Epoch:
+        """Return `epoch` with its node ids (R44). Raises ChangeRejected if the settings cannot change now."""
+        if not epoch.stores.tables and (outdated := self._outdated()):
+            raise NoRecordYet(
+                "the cluster can decide store settings only when every node runs release 0.4 or later; upgrade and"
+                f" start {' and '.join(outdated)} first"
+            )
+        self._reconfiguration.check_majority("a change of store settings")
+        membership.check_idle(epoch)
+        if retyped and (missing := self._missing(reports)):
+            raise ChangeRejected(
+                f'the type of store "{retyped[0]}" can be set only while every node is up, because a node may hold the'
+                f" only copy of a write; start {' and '.join(missing)}, or remove a lost node with `kvnode leave NODE"
+                " --dead`"
+            )
+        return self._reconfiguration.bind(epoch, {name: {"ids": report.ids} for name, report in reports.items()})
+
+    def _outdated(self) -> list[str]:
+        """Return the nodes that could not read an epoch with settings, judging by their latest handshake."""
+        peers = [self._peers.nodes[index] for index in self._view.others]
+        return [
+            peer.name
+            for peer in peers
+            if (peer.version if peer.link is not None else self._identities.last_version(peer.name))
+            < m.MIN_VERSION_STORES
+        ]
+
+    def _missing(self, reports: Reports) -> list[str]:
+        return [node.id for node in self._view.membership.live_nodes if node.id not in reports]
+
+    def _fence_and_drain(self, rpc: Rpc, epoch: Epoch, stores: list[str], wanted: Tables) -> Waiting[Epoch]:
+        """Return a fenced epoch in which `stores` have no data and can get none. Raises ChangeRejected."""
+        until_s = self._clock.monotonic_s() + FENCED_S
+        for _ in range(2):
+            epoch = yield from self._advance(rpc, epoch, epoch.stores._replace(fenced=tuple(stores)))
+            try:
+                yield from self._await_empty(rpc, epoch, wanted, until_s)
+            except ChangeRejected:
+                yield from self._lift(rpc, epoch)
+                raise
+        return epoch
+
+    def _await_empty(self, rpc: Rpc, epoch: Epoch, wanted: Tables, until_s: float) -> Steps:
+        """Wait until every node has drained its writes in `epoch`, and has no data of the fenced stores."""
+        while self._view.membership.number <= epoch.number:
+            reports = yield from self._gather(rpc, list(epoch.stores.fenced))
+            _check_no_data(reports, self._view.store_tables, wanted)
+            ready = {name: each for name, each in reports.items() if each.epoch == epoch.number and each.is_drained}
+            if not (missing := self._missing(ready)):
+                return
+            if self._clock.monotonic_s() > until_s:
+                raise ChangeRejected(
+                    f'{" and ".join(missing)} did not confirm in time that store "{epoch.stores.fenced[0]}" has no data'
+                    " and no write in progress; nothing was changed, so try again"
+                )
+            yield from sleep(_POLL_S)
+        raise _concurrent_change()
+
+    def _await_adoption(self, rpc: Rpc, epoch: Epoch) -> Steps:
+        """Wait briefly until the responsive nodes use `epoch`, so that the caller's next request finds it in effect."""
+        until_s = self._clock.monotonic_s() + REPORT_S
+        while self._clock.monotonic_s() < until_s:
+            reports = yield from self._gather(rpc, [])
+            if all(report.epoch >= epoch.number for report in reports.values()):
+                return
+            yield from sleep(_POLL_S)
+
+    def _advance(self, rpc: Rpc, epoch: Epoch, record: StoreRecord) -> Waiting[Epoch]:
+        """Have the successor of `epoch` chosen, with `record`, and return it. Raises ChangeRejected."""
+        if self._view.membership.number != epoch.number:
+            raise _concurrent_change()
+        following = epoch._replace(number=epoch.number + 1, stores=record)
+        if failure := (yield from self._reconfiguration.propose(rpc, following)):
+            raise ChangeRejected(failure)
+        return following
+
+    def _lift(self, rpc: Rpc, epoch: Epoch) -> Steps:
+        """Try to end the fence of `epoch` without changing any setting. If that fails, `tick` tries again."""
+        try:
+            yield from self._advance(rpc, epoch, epoch.stores._replace(fenced=()))
+        except ChangeRejected:
+            return
+
+    def tick(self, now_s: float) -> None:
+        """Lift a fence whose change has stopped."""
+        epoch = self._view.membership
+        if not epoch.stores.fenced:
+            return
+        number, lift_s = self._fence
+        if number != epoch.number or now_s > lift_s:
+            self._fence = epoch.number, now_s + FENCE_ABANDONED_S
+            if number == epoch.number:
+                rpc = self._rpcs.begin()
+                rpc.run(self._lift(rpc, epoch))
+
+
+def _overridden(changes: list[Change], wanted: Tables, reports: Reports, *, is_forced: bool) -> list[Change]:
+    """Return what `wanted` changes on other nodes besides `changes`. Raises NoRecordYet unless that `is_forced`."""
+    known = {(change.store, change.key) for change in changes}
+    found = []
+    for name, report in sorted(reports.items()):
+        for change in store_record.differences(report.tables, wanted) if report.tables else ():
+            if (change.store, change.key) in known:
+                continue
+            if not is_forced:
+                raise NoRecordYet(
+                    f"the nodes' files disagree: {change.contrast('the file here', f'that of {name}')}; choose the"
+                    " settings with `kvnode apply`"
+                )
+            known.add((change.store, change.key))
+            found.append(change)
+    return found
+
+
+def _check_no_data(reports: Reports, current: Tables, wanted: Tables) -> None:
+    """Raise StoreHasData if a node has data of a store whose type `wanted` changes."""
+    for store, key, was, now in store_record.differences(current, wanted):
+        if key == "type" and (holders := sorted(name for name, report in reports.items() if store in report.holds)):
+            remedy = f'set type = "{was}" in [stores.{store}] of the cluster file'
+            if store in wanted:
+                remedy += ", and use another store for the new type (`kvnode export` and `import` can copy the values)"
+            raise StoreHasData(
+                f'the type of store "{store}" cannot change from "{was}" to "{now}", because the store has data on'
+                f" {', '.join(holders)}, which could not be read as the new type (deleted keys count until they are"
+                f" purged); {remedy}",
+                store,
+            )
+
+
+def _concurrent_change() -> ChangeRejected:
+    return ChangeRejected("the ring or the store settings were changed concurrently; try again")
+
+
+def _query(number: int, epoch: int, stores: list[str]) -> m.StoreQuery:
+    return m.StoreQuery(number, stores)
+
+
+def _parse_report(stats: dict[str, Any]) -> Report:
+    """Return a peer's report. Raises ValueError if it is malformed."""
+    kinds = {"epoch": int, "ids": dict, "is_drained": bool, "holds": list, "tables": dict}
+    if any(type(stats.get(field)) is not kind for field, kind in kinds.items()):
+        raise ValueError("report on the store settings has missing or invalid fields")
+    tables = store_tables.with_defaults(store_record.tables_from_plain(stats["tables"]))
+    if tables and "default" not in tables:
+        raise ValueError("report on the store settings lacks the default store")
+    return Report(stats["epoch"], stats["ids"], stats["is_drained"], stats["holds"], tables)

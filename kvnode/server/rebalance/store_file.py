@@ -1,0 +1,232 @@
+"""Propose the edits of this node's cluster file to the cluster's store settings (R122).
+
+At a start or reload, a three-way merge (`core.store_record`) finds the settings that the file has changed and the
+cluster has not. The node proposes them until they are decided or refused, and uses the cluster's settings meanwhile.
+Then it stores the file as the base of the next merge. A crash before that only repeats the merge.
+
+Until the cluster has a record, a node keeps the settings that it uses on its own disk. Release 0.3 ignores both.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Callable
+from math import inf
+from typing import Any, Final, NamedTuple
+
+import msgpack  # type: ignore[import-untyped]
+
+from kvclient.wire.status import SettingsStatus
+from kvnode.config import store_tables
+from kvnode.core import store_record
+from kvnode.core.membership import ChangeRejected
+from kvnode.core.store_record import FileMemory, Tables
+from kvnode.server.cluster.rpc import Rpc, RpcTable, Steps
+from kvnode.server.cluster.view import crdt_types, ring_key
+from kvnode.server.rebalance.store_changes import NoRecordYet, StoreChanges, StoreHasData, has_data
+from kvnode.server.runtime import Clock
+from kvnode.server.storage.engine import Engine
+
+TYPES_META: Final = "types"
+"""Meta key for the types of the CRDT stores in use, until the cluster has a record. Release 0.3 maintains it too."""
+_META: Final = "store-file"
+_RETRY_S_MIN: Final = 0.1
+_RETRY_S_MAX: Final = 2.0
+_ANNOUNCE_S: Final = 5.0
+"""How long a starting node waits for the decision on its edits before it announces that it is serving."""
+_LISTED_MAX: Final = 8
+
+_log: Final = logging.getLogger("kvnode")
+
+
+class Saved(NamedTuple):
+    """What a node stores about the store settings, besides the epoch."""
+
+    memory: FileMemory
+    own: Tables
+    """The settings in use while the cluster has no record; otherwise empty."""
+
+
+def load_saved(engine: Engine) -> Saved | None:
+    """Return what an earlier process has stored, or None if there is nothing or it is obsolete."""
+    if not (packed := engine.load_meta(_META)):
+        return None
+    tables, changed_in, agreed, own = msgpack.unpackb(packed, use_list=False)
+    if own and crdt_types(own) != json.loads(engine.load_meta(TYPES_META) or b"{}"):
+        return None  # release 0.3 has run here since, with other types
+    return Saved(FileMemory(store_tables.with_defaults(tables), changed_in, agreed), store_tables.with_defaults(own))
+
+
+class StoreFile:
+    """The store settings in this node's cluster file, and their way into the cluster's record."""
+
+    def __init__(
+        self,
+        rpcs: RpcTable,
+        changes: StoreChanges,
+        engine: Engine,
+        clock: Clock,
+        saved: Saved | None,
+        on_stores: Callable[[], None],
+    ) -> None:
+        """Call `load` next. `on_stores` is called when the view's settings have changed without a new epoch."""
+        self._rpcs = rpcs
+        self._peers = rpcs.peers
+        self._view = rpcs.peers.view
+        self._changes = changes
+        self._engine = engine
+        self._clock = clock
+        self._saved = saved
+        self._on_stores = on_stores
+        self._loaded: Tables | None = None
+        """The file at the latest start or reload, until its edits are decided or refused."""
+        self._on_disk: Tables = {}
+        self._refused: dict[str, str] = {}
+        """The reason for each store whose edit was refused."""
+        self._obstacle = ""
+        """Why the latest proposal failed, if it is to be repeated."""
+        self._is_proposing = False
+        self._next_s, self._retry_s = 0.0, _RETRY_S_MIN
+        self._announce: Callable[[], None] | None = None
+        self._announce_s = inf
+
+    def load(self, file: Tables) -> None:
+        """Take the file's settings at a start or reload."""
+        self._loaded = self._on_disk = file
+        self._refused, self._obstacle = {}, ""
+        self._next_s, self._retry_s = 0.0, _RETRY_S_MIN
+        self._fence(self._wanted())
+
+    def observe(self, file: Tables) -> None:
+        """Take the settings that the file has now, after it or the record has changed. This proposes nothing."""
+        self._on_disk = file
+        if self._saved is not None:
+            view = self._view
+            self._save(
+                store_record.observe(self._saved.memory, file, view.store_tables, view.membership.stores.changed_in)
+            )
+        self._fence(self._wanted())
+
+    def when_decided(self, announce: Callable[[], None]) -> None:
+        """Call `announce` once the file's edits are decided or refused, or after `_ANNOUNCE_S`."""
+        now_s = self._clock.monotonic_s()
+        self._announce, self._announce_s = announce, now_s + _ANNOUNCE_S
+        if self._wanted() == self._view.store_tables:
+            self._announce_s = now_s
+        self.tick(now_s)
+
+    def tick(self, now_s: float) -> None:
+        """Propose the file's edits, or finish with the file if there are none. The node must be serving."""
+        if self._announce is not None and now_s >= self._announce_s:
+            announce, self._announce = self._announce, None
+            announce()
+        if self._loaded is None or self._is_proposing or now_s < self._next_s:
+            return
+        wanted = self._wanted()
+        self._fence(wanted)
+        if wanted != self._view.store_tables:
+            self._is_proposing = True
+            rpc = self._rpcs.begin()
+            rpc.run(self._propose(rpc, wanted))
+            return
+        self._obstacle, self._announce_s = "", now_s
+        if self._is_up_to_date():
+            self._finish(self._loaded)
+
+    def _wanted(self) -> Tables:
+        """Return the settings in use, with the file's edits that are neither decided nor refused."""
+        current = self._view.store_tables
+        if self._loaded is None or self._saved is None:
+            return current
+        merged = store_record.merge(self._saved.memory, self._loaded, current, self._view.membership.stores.changed_in)
+        return store_record.except_stores(merged, current, self._refused)
+
+    def _fence(self, wanted: Tables) -> None:
+        self._view.fence.set_wanted(store_record.retyped(self._view.store_tables, wanted))
+
+    def _is_up_to_date(self) -> bool:
+        """Return whether a majority has accepted this node with its types, and none of them has a later epoch."""
+        view, peers = self._view, self._peers
+        number = view.membership.number
+        is_behind = any(peer.link is not None and (peer.epoch or 0) > number for peer in peers.nodes)
+        return not is_behind and view.of_key(ring_key(number)).voters.can_complete_round(peers.up)
+
+    def _propose(self, rpc: Rpc, wanted: Tables) -> Steps:
+        """Propose the edits that keep all types, or else the others, which may have to wait for a node."""
+        view = self._view
+        current = view.store_tables
+        same_types = store_record.except_stores(wanted, current, store_record.retyped(current, wanted))
+        try:
+            proposal = wanted if same_types == current else same_types
+            for change in (yield from self._changes.decide(rpc, proposal, is_forced=False)):
+                _log.info("applied an edit of the cluster file: %s", change.describe())
+            self._obstacle = ""
+        except StoreHasData as refusal:
+            _log.error("an edit of the cluster file is ignored: %s", refusal)
+            self._refused[refusal.store] = str(refusal)
+        except ChangeRejected as obstacle:
+            if isinstance(obstacle, NoRecordYet) and same_types != current and view.store_tables is current:
+                self._use(same_types)
+            elif str(obstacle) != self._obstacle:
+                self._obstacle = str(obstacle)
+                _log.info("an edit of the cluster file has to wait: %s", obstacle)
+            self._next_s = self._clock.monotonic_s() + self._retry_s
+            self._retry_s = min(2 * self._retry_s, _RETRY_S_MAX)
+        finally:
+            self._is_proposing = False
+
+    def _use(self, tables: Tables) -> None:
+        """Use `tables` on this node alone, as release 0.3 does after a restart."""
+        view = self._view
+        if self._saved is not None and view.is_active and view.membership.stores == store_record.NO_RECORD:
+            view.use_own_stores(tables)
+            self._save(self._saved.memory)
+            self._on_stores()
+
+    def on_handshake(self, fields: dict[str, Any]) -> None:
+        """Switch to the file's types if a peer without a record already uses them, and would reject the old ones.
+
+        That peer has taken them from its file at an upgrade or as release 0.3. This node could never propose them.
+        """
+        view = self._view
+        if self._loaded is None or fields["epoch"] != view.membership.number or fields.get("placing") == view.digest:
+            return
+        wanted = self._wanted()
+        stores = store_record.retyped(view.store_tables, wanted)
+        if (
+            fields.get("placing") == view.digest_with(wanted)
+            and view.fence.is_drained
+            and not any(has_data(self._engine, view.partitions, store) for store in stores)
+        ):
+            self._use(wanted)
+
+    def _finish(self, file: Tables) -> None:
+        self._loaded = None
+        self._save(FileMemory(file, self._view.membership.stores.changed_in))
+        if differences := self._differences(file):
+            _log.warning("using the cluster's store settings, not those of the file: %s", "; ".join(differences))
+        self.observe(self._on_disk)
+
+    def _save(self, memory: FileMemory) -> None:
+        saved = Saved(memory, {} if self._view.membership.stores.tables else self._view.store_tables)
+        if saved == self._saved:
+            return
+        self._saved = saved
+        self._engine.put_meta(_META, msgpack.packb([*memory, saved.own]), sync=False, callback=None)
+        if saved.own:
+            self._engine.put_meta(TYPES_META, json.dumps(crdt_types(saved.own)).encode(), sync=False, callback=None)
+
+    def _differences(self, file: Tables) -> list[str]:
+        changes = store_record.differences(self._view.store_tables, file)
+        return [change.contrast("the file", "the cluster") for change in changes[:_LISTED_MAX]]
+
+    def stats(self) -> SettingsStatus:
+        """Return the STATUS fields for the store settings."""
+        view = self._view
+        return {
+            "stores_differ": self._differences(self._on_disk),
+            "is_proposing": self._wanted() != view.store_tables,
+            "reason": self._obstacle or next(iter(self._refused.values()), ""),
+            "own_stores": {} if view.membership.stores.tables else store_tables.without_defaults(view.store_tables),
+        }

@@ -1,0 +1,436 @@
+"""The initiating side of Merkle-tree anti-entropy, in which two replicas exchange the records that differ (R32).
+
+Of each pair of nodes, the one whose name sorts first initiates: every `repair_interval_s`, soon after the peer
+reconnects, and on an operator's request. A node that had no disk space for writes that it coordinated itself gets no
+hints for them, so it initiates with all peers once it has space again. A node runs one session at a time:
+
+1. Send the roots of all shared ranges in one message. If none differ, the session is complete.
+2. Repeat a moment later, to rule out updates in flight (commit notifications trail their writes by about 20 ms).
+3. For each range that still differs, descend both trees, then list the keys under the differing tree nodes. The peer
+   sends its newer records and reports the keys that it lacks, which this node then sends.
+4. Repeat for the ranges that differed, until none differ or no progress is made.
+
+Hinted handoff is cheaper, so a session with a reconnected peer waits a limited time for its hints to be delivered. See
+`responder` for the other side. The receiver's rules decide which of two states is newer (R12, R29).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from kvclient.wire import messages as m
+from kvclient.wire.status import AntiEntropyStatus
+from kvnode.config import Limits
+from kvnode.core.merkle import BITS_MAX, LEVELS, children, comparison_levels, item_hash, shorten
+from kvnode.server.cluster.rpc import RpcTable, Steps, Waiting, sleep
+from kvnode.server.coordinator.hints.handoff import Hints
+from kvnode.server.coordinator.strong.recovery import Recovery
+from kvnode.server.repair.anti_entropy import codec
+from kvnode.server.repair.anti_entropy.responder import Delivery, Responder
+from kvnode.server.repair.anti_entropy.trees import Trees
+from kvnode.server.runtime import Clock
+
+HINTS_S = 60.0
+"""Maximum time for which a session is postponed while hints for the peer are pending."""
+_SETTLE_S = 0.5
+_ROUNDS_MAX = 6
+_KEYS_MAX = 16_384
+"""Target number of keys per list: about 450 KiB on the wire, and a few MiB of memory while it is built."""
+_SALT = 0x9E3779B97F4A7C15
+
+RECONNECT_DELAY_S = 1.0
+"""Delay between a peer's reconnection and the session, so that its links settle and hint delivery starts first."""
+RETRY_S = 2.0
+NEVER_S = float("inf")
+_RETRY_S_MAX = 60.0
+_TRIES_MAX = 30
+"""Maximum attempts per peer in a manual repair: about a minute, during which the peer may be busy with another node."""
+
+Range = tuple[int, int]
+"""The keys that one Merkle tree covers, identified by (replication factor, partition)."""
+
+
+class AntiEntropy:
+    """Schedules and runs the anti-entropy sessions that this node initiates."""
+
+    def __init__(
+        self,
+        rpcs: RpcTable,
+        trees: Trees,
+        responder: Responder,
+        hints: Hints,
+        recovery: Recovery,
+        clock: Clock,
+        limits: Limits,
+    ) -> None:
+        self._rpcs = rpcs
+        self._peers = rpcs.peers
+        self._view = view = rpcs.peers.view
+        self._names = view.names
+        self._trees = trees
+        self._responder = responder
+        self._hints = hints
+        self._recovery = recovery
+        self._clock = clock
+        self._rebuild_s = limits.tree_rebuild_s
+        self._every_s = limits.repair_interval_s
+        self._targets: list[int] = []
+        self._partners: dict[int, Partner] = {}
+        self._tree_task = rpcs.begin()
+        self._find_partners()
+        self._active = -1
+        self._salt = 1
+        self.manual = ManualRepair()
+        self.comparisons = 0
+        self.differing = 0
+        """Number of ranges found to differ."""
+
+    # -- scheduling
+
+    def start(self) -> None:
+        """Start building the hash trees. Sessions begin once they are ready."""
+        self._tree_task = self._rpcs.begin()
+        self._tree_task.run(self._maintain_trees())
+
+    def on_epoch(self) -> None:
+        """Adapt to a new ring: build the missing trees, and update the set of peers that share ranges."""
+        self._trees.on_epoch()
+        self._find_partners()
+        self._tree_task.end()
+        self.start()
+
+    def _find_partners(self) -> None:
+        names, before = self._names, self._partners
+        sharing = [index for index in self._view.others if self._shared(index)]
+        self._targets = [index for index in sharing if names[index] > names[self._view.local]]
+        for index in before.keys() - set(sharing):  # a session with this peer may still be finishing
+            before[index].due_s = NEVER_S
+        self._partners = before | {
+            index: Partner(self._every_s if index in self._targets else NEVER_S)
+            for index in sharing
+            if index not in before or before[index].due_s == NEVER_S
+        }
+
+    def _maintain_trees(self) -> Steps:
+        """Build all trees, then keep rebuilding them one partition at a time, with a full pass every
+        `tree_rebuild_s`.
+        """
+        yield from sleep(0.0)
+        yield from self._trees.build_all()
+        while partitions := self._trees.partitions:
+            for partition in partitions:
+                yield from sleep(self._rebuild_s / len(partitions))
+                yield from self._trees.build(partition)
+
+    def on_peer_up(self, index: int) -> None:
+        """Schedule an early session with a peer that has connected, if this node is the initiator of the pair."""
+        if index in self._targets:
+            self._partners[index].soon(self._clock.monotonic_s())
+
+    def catch_up(self) -> None:
+        """Schedule early sessions with all peers, because this node missed writes for which no hints exist."""
+        now_s = self._clock.monotonic_s()
+        for partner in self._partners.values():
+            if partner.due_s > now_s + RECONNECT_DELAY_S:  # a disk that fills repeatedly must not keep postponing it
+                partner.soon(now_s)
+
+    def has_compared(self, index: int, since_s: float) -> bool:
+        """Return whether a session with node `index` has ended since `since_s`, or the two share no range."""
+        partner = self._partners.get(index)
+        return partner is None or (partner.compared_s is not None and partner.compared_s >= since_s)
+
+    def tick(self, now_s: float) -> None:
+        """Start the next session that is due, unless one is running."""
+        if not self._trees.is_ready or self._active >= 0:
+            return
+        if self.manual.is_running:
+            self._continue_manual(self.manual)
+            return
+        for index, partner in self._partners.items():
+            if partner.due_s <= now_s and self._peers.up >> index & 1:
+                if now_s < partner.returned_s + HINTS_S and self._hints.has_pending_for(index):
+                    continue
+                self._compare(index, "")
+                return
+
+    def _compare(self, index: int, store: str) -> None:
+        self._active = index
+        rpc = self._rpcs.begin()
+        rpc.run(self._run_exclusively(Delivery(rpc, index), store))
+
+    def _run_exclusively(self, delivery: Delivery, store: str) -> Steps:
+        yield from sleep(0.0)
+        try:
+            yield from self._session(delivery, store)
+        finally:
+            self._active = -1
+
+    # -- manual repair
+
+    def repair(self, store: str) -> None:
+        """Start a manual repair of `store` ("" for all stores) with every partner, unless one is running."""
+        if not self.manual.is_running:
+            self.manual = ManualRepair(store, self._targets, is_running=True)
+            self.manual.ranges = sum(len(self._shared(index)) for index in self._targets)
+
+    def _continue_manual(self, manual: ManualRepair) -> None:
+        if manual.waiting:
+            self._compare(manual.waiting.pop(0), manual.store)
+        else:
+            manual.is_running = False
+
+    def repair_progress(self) -> dict[str, Any]:
+        """Return the progress of the current or latest manual repair."""
+        manual = self.manual
+        return {
+            "running": manual.is_running,
+            "trees": self.progress(),
+            "partners": [self._names[index] for index in self._targets],
+            "ranges": manual.ranges,
+            "compared": manual.compared + manual.current,
+            "differing": manual.differing,
+            "sent": manual.sent,
+            "repaired": manual.repaired,
+            "failed": manual.failed,
+        }
+
+    # -- one session
+
+    def _shared(self, index: int) -> list[Range]:
+        """Return the ranges that both this node and node `index` replicate."""
+        return [
+            (copies, partition)
+            for partition, ranges in enumerate(self._view.ranges)
+            for copies, placement in sorted(ranges.items())
+            if placement.is_local and placement.voters.members >> index & 1
+        ]
+
+    def _session(self, delivery: Delivery, store: str) -> Steps:
+        index, ranges = delivery.index, self._shared(delivery.index)
+        manual = self.manual if self.manual.is_running else ManualRepair()
+        try:
+            is_complete = yield from self._until_equal(delivery, ranges, store, manual)
+        except m.MessageError:
+            manual.failed.append(self._names[index])
+            raise
+        partner = self._partners[index]
+        now_s = self._clock.monotonic_s()
+        manual.sent += delivery.sent
+        manual.repaired += delivery.changed
+        if is_complete:
+            self.comparisons += 1
+            manual.compared += len(ranges)
+            if not store:
+                partner.on_compared(now_s)
+                self._hints.on_compared(index)
+                self._recovery.on_pending_hints(index, 0)
+        elif not manual.is_running:
+            partner.on_failure(now_s)
+        elif manual.may_retry(index) and self._peers.up >> index & 1:
+            yield from sleep(RETRY_S)
+            manual.waiting.append(index)
+        else:
+            manual.failed.append(self._names[index])
+        manual.current = 0
+
+    def _until_equal(self, delivery: Delivery, ranges: list[Range], store: str, manual: ManualRepair) -> Waiting[bool]:
+        """Repair `ranges` until they match or no progress is made. Returns False if the peer is silent or not ready."""
+        for attempt in range(_ROUNDS_MAX):
+            differing = yield from self._differing(delivery, ranges)
+            if differing is None:
+                return False
+            if not differing:
+                return True
+            if attempt == 0:
+                manual.current = len(ranges) - len(differing)
+                yield from sleep(_SETTLE_S)
+            else:
+                changed = delivery.changed
+                if attempt == 1:
+                    self.differing += len(differing)
+                    manual.differing += len(differing)
+                for range_id in differing:
+                    if not (yield from self._repair_range(delivery, range_id, store, sends_all=attempt > 2)):
+                        return False
+                    manual.current += attempt == 1
+                if changed == delivery.changed and attempt > 2:
+                    return True
+            ranges = differing
+        return True
+
+    def _differing(self, delivery: Delivery, ranges: list[Range]) -> Waiting[list[Range] | None]:
+        """Return those of `ranges` whose roots differ on the peer, or None if it does not reply or is not ready."""
+        roots = []
+        for copies, partition in ranges:
+            tree = self._trees.get(copies, partition)
+            if tree is None:
+                return None
+            roots.append((copies, partition, tree.root))
+        reply = yield from self._responder.request(delivery, m.TreeRoots, codec.pack_roots(roots))
+        if not isinstance(reply, m.TreeDiff) or not reply.bits:
+            return None
+        if not LEVELS[0] <= reply.bits <= BITS_MAX:
+            raise m.MessageError(f"unsupported hash tree size: 2 ** {reply.bits} leaves")
+        self._partners[delivery.index].bits = reply.bits
+        return [ranges[number] for number in codec.unpack_numbers(reply.numbers, len(ranges))]
+
+    def _repair_range(self, delivery: Delivery, range_id: Range, store: str, *, sends_all: bool) -> Waiting[bool]:
+        """Descend both trees of one range and exchange the differing keys. Returns False if that fails."""
+        tree = self._trees.get(*range_id)
+        if tree is None:
+            return False
+        self._salt = salt = (self._salt + _SALT) % (1 << 64) | 1
+        level, numbers, count = 0, [0], tree.count
+        for below in comparison_levels(min(tree.bits, self._partners[delivery.index].bits), count):
+            tree = self._trees.get(*range_id) or tree
+            nodes = [shorten(node, salt) for node in tree.nodes(below, children(level, below, numbers))]
+            reply = yield from self._responder.request(
+                delivery,
+                m.TreeNodes,
+                *range_id,
+                level,
+                below,
+                salt,
+                codec.pack_numbers(numbers),
+                codec.pack_nodes(nodes),
+            )
+            if not isinstance(reply, m.TreeDiff):
+                return False
+            level, numbers = below, codec.unpack_numbers(reply.numbers, 1 << below)
+        per_list = max(1, _KEYS_MAX * (1 << level) // max(1, count))
+        for at in range(0, len(numbers), per_list):
+            some = numbers[at : at + per_list]
+            if not (yield from self._exchange(delivery, range_id, level, some, store, salt, sends_all=sends_all)):
+                return False
+        return True
+
+    def _exchange(
+        self,
+        delivery: Delivery,
+        range_id: Range,
+        level: int,
+        numbers: list[int],
+        store: str,
+        salt: int,
+        *,
+        sends_all: bool,
+    ) -> Waiting[bool]:
+        """Exchange the records that differ under the given tree nodes.
+
+        This node lists its keys, the peer sends its newer records, and this node then sends those that the peer lacks.
+        """
+        keys: dict[int, bytes] = {}
+        summaries: list[bytes] = []
+        for rows in self._responder.read(*range_id, level, frozenset(numbers), store):
+            if isinstance(rows, float):
+                yield from sleep(rows)
+                continue
+            for key, position, key_state in rows:
+                item = item_hash(key, key_state)
+                if item:
+                    keys[position] = key
+                    summaries.append(codec.pack_key(position, shorten(item, salt), key_state))
+        reply = yield from self._responder.request(
+            delivery,
+            m.TreeKeys,
+            *range_id,
+            level,
+            salt,
+            int(sends_all),
+            store,
+            codec.pack_numbers(numbers),
+            b"".join(summaries),
+        )
+        if not isinstance(reply, m.TreeKeysReply):
+            return False
+        delivery.sent += reply.sent
+        delivery.changed += reply.changed
+        lacked = [keys[position] for position in codec.unpack_positions(reply.lacking) if position in keys]
+        records = self._responder.read_records(lacked)
+        return (yield from self._responder.send(delivery, records, self._clock.monotonic_s()))
+
+    # -- status
+
+    def progress(self) -> float:
+        """Return the fraction of this node's partitions whose trees are built."""
+        partitions = len(self._trees.partitions)
+        return round(self._trees.built / partitions, 3) if partitions else 1.0
+
+    def stats(self) -> AntiEntropyStatus:
+        """Return the anti-entropy fields of STATUS."""
+        now_s = self._clock.monotonic_s()
+        return {
+            "comparisons": self.comparisons,
+            "differing": self.differing,
+            "sent": self._responder.sent,
+            "marked": self._responder.commits_sent,
+            "repaired": self._responder.repaired,
+            "sent_bytes": self._responder.sent_bytes,
+            "sent_messages": self._responder.sent_messages,
+            "trees": self.progress(),
+            "drifted": self._trees.drifted,
+            "roots": self._trees.roots(),
+            "comparing": self._names[self._active] if self._active >= 0 else "",
+            "since_s": {self._names[index]: self._partners[index].since_s(now_s) for index in self._targets},
+        }
+
+
+class Partner:
+    """The anti-entropy schedule for one peer."""
+
+    __slots__ = ("_every_s", "_failures", "bits", "compared_s", "due_s", "returned_s")
+
+    def __init__(self, every_s: float) -> None:
+        """Create a schedule with a session every `every_s` seconds.
+
+        Pass NEVER_S if the peer is the regular initiator; this node then starts a session only after `soon` is called.
+        """
+        self._every_s = every_s
+        self._failures = 0
+        self.bits = 0
+        """The peer's trees have 2 ** bits leaves, according to its latest reply."""
+        self.due_s = 0.0 if every_s < NEVER_S else NEVER_S
+        self.returned_s = 0.0
+        """Monotonic time of the last call of `soon`, typically the peer's reconnection."""
+        self.compared_s: float | None = None
+
+    def soon(self, now_s: float) -> None:
+        """Schedule a session in RECONNECT_DELAY_S seconds and reset the backoff."""
+        self.returned_s = now_s
+        self.due_s = now_s + RECONNECT_DELAY_S
+        self._failures = 0
+
+    def on_compared(self, now_s: float) -> None:
+        """Record a completed session over all stores, and schedule the next."""
+        self.compared_s = now_s
+        self.due_s = now_s + self._every_s
+        self._failures = 0
+
+    def on_failure(self, now_s: float) -> None:
+        """Schedule a retry with linear backoff, because the peer did not reply or was not ready."""
+        self._failures += 1
+        self.due_s = now_s + min(_RETRY_S_MAX, RETRY_S * self._failures)
+
+    def since_s(self, now_s: float) -> float | None:
+        """Return the seconds since the last completed session, or None if there was none."""
+        return None if self.compared_s is None else round(now_s - self.compared_s, 1)
+
+
+class ManualRepair:
+    """The progress of a repair that an operator requested. Scheduled sessions use a throwaway instance."""
+
+    def __init__(self, store: str = "", partners: Iterable[int] = (), *, is_running: bool = False) -> None:
+        self.store = store
+        self.waiting = list(partners)
+        self.ranges = self.compared = self.differing = self.sent = self.repaired = 0
+        self.current = 0
+        """Number of ranges compared so far with the current partner."""
+        self.failed: list[str] = []
+        self.is_running = is_running
+        self._tries: dict[int, int] = {}
+
+    def may_retry(self, index: int) -> bool:
+        """Count a failed attempt with a silent or busy partner, and return whether to try again."""
+        self._tries[index] = tries = self._tries.get(index, 0) + 1
+        return tries < _TRIES_MAX

@@ -1,0 +1,371 @@
+"""The Merkle trees of this node's ranges: built from the rows at startup, updated on each change, rebuilt periodically.
+
+A range is one partition of all stores with the same replication factor, so a node replicates either all of it or none.
+A node keeps trees only for its own ranges. `kvnode.core.merkle` defines the tree itself. The builds and updates also
+maintain the counts of `kvnode.server.replica.usage`.
+
+Updates are lazy where that saves work (R98). When a write replaces one value with another, only the new version is
+noted, so a key that is written repeatedly is hashed once. A tree catches up before it is read or rebuilt, and while
+the node is idle. The counts of keys do not change in such a write, and the size is updated at once. Beyond
+`LAGGING_MAX` noted keys, changes of further keys are applied immediately.
+
+A build reads a partition in slices, one per loop iteration, with pauses between them. A slice uses the cached register
+of a key if there is one, and otherwise its row. A change to a key behind the cursor is applied to the new tree too. A
+change ahead of the cursor is recorded separately, because its row may not be on disk when its slice is read; recorded
+keys that no slice found are added at the end. A build first waits for all earlier writes to reach the disk, because no
+further change would report them.
+
+All trees together have at most `tree_leaves_max` leaves of 8 bytes. A build that records more than `_CHANGES_MAX`
+changes is abandoned and retried later. Trees are not persisted. Rebuilding them verifies every row's checksum, which
+detects bit rot (R46), and detects trees that have drifted from their rows.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Final
+
+from kvnode.config import Config
+from kvnode.core.merkle import (
+    BITS_MAX,
+    LEVELS,
+    MerkleTree,
+    item_hash,
+    item_versions,
+    key_position,
+    live_size,
+    value_bytes,
+    versions_hash,
+)
+from kvnode.core.model.record import KeyState
+from kvnode.server.cluster.repair_budget import RepairBudget
+from kvnode.server.cluster.rpc import Steps, Waiting, sleep
+from kvnode.server.cluster.view import View, store_of
+from kvnode.server.replica.register_cache import Registers
+from kvnode.server.replica.usage import PartitionUsage, StoreUsage, Usage
+from kvnode.server.storage.engine import Engine
+
+if TYPE_CHECKING:
+    from mypy_extensions import i64
+
+SLICE_ROWS: Final = 128
+"""Maximum rows read per loop iteration, which takes about half a millisecond."""
+SLICE_BYTES: Final = 1 << 20
+"""Maximum bytes of row data read per loop iteration. These rows stay in memory while they are sent."""
+PAUSE_S: Final = 0.002
+"""Pause between two slices (batches) of rows in a tree build. At this pace, a million rows take 20 seconds.
+
+The pause grows while client latency is raised or this node is receiving hints.
+"""
+LAGGING_MAX: Final = 16_384
+"""Maximum number of keys whose latest change is not in a tree yet. Each takes about 250 bytes."""
+_IDLE_CATCH_UP: Final = 512
+"""Lagging keys that a tick applies if no change was noted since the previous tick."""
+_BARRIER_S: Final = 0.005
+_CHANGES_MAX: Final = 65_536
+_BARRIER_META: Final = "trees/barrier"
+
+
+_log: Final = logging.getLogger("kvnode.repair.anti_entropy.trees")
+
+
+class _Lag:
+    """The item of a key that its tree contains, and what is needed to compute the current one."""
+
+    __slots__ = ("has_overlay", "in_tree", "versions")
+
+    def __init__(self, in_tree: i64) -> None:
+        self.in_tree = in_tree
+        self.versions = b""
+        self.has_overlay = False
+
+    def apply(self, key: bytes, tree: MerkleTree) -> None:
+        tree.replace(key_position(key), self.in_tree, versions_hash(key, self.versions, self.has_overlay, True))
+
+
+class _Building:
+    """The trees and counts of one partition while they are being built."""
+
+    __slots__ = ("changes", "cursor", "partition", "trees", "usage")
+
+    def __init__(self, partition: int, trees: dict[int, MerkleTree], usage: PartitionUsage) -> None:
+        self.partition = partition
+        self.usage = usage
+        self.trees = trees
+        self.cursor = b""
+        self.changes: dict[bytes, tuple[int, int, int, int]] = {}
+        """Maps each changed row key that the build has not read yet to (replication factor, position, hash, size)."""
+
+    def on_change(self, key: bytes, copies: int, position: int, old: int, new: int, size: int, grown: int) -> None:
+        if key <= self.cursor and key not in self.changes:
+            self.apply(key, copies, position, old, new, grown)
+        else:
+            self.changes[key] = (copies, position, new, size)
+
+    def apply(self, key: bytes, copies: int, position: int, old: int, new: int, grown: int) -> None:
+        if old != new:
+            self.trees[copies].replace(position, old, new)
+            self.usage.on_change(key, old, new, grown)
+
+    def finish(self) -> None:
+        for key, (copies, position, item, size) in self.changes.items():
+            self.apply(key, copies, position, 0, item, size)
+
+
+class Trees:
+    """The Merkle trees of this node, one for each range that it replicates."""
+
+    def __init__(
+        self,
+        config: Config,
+        view: View,
+        registers: Registers,
+        engine: Engine,
+        budget: RepairBudget,
+        usage: StoreUsage,
+    ) -> None:
+        self._view = view
+        self._registers = registers
+        self._engine = engine
+        self._budget = budget
+        self._usage = usage
+        per_partition = config.limits.tree_leaves_max // config.partitions
+        self.bits = max(LEVELS[0], min(BITS_MAX, per_partition.bit_length() - 1))
+        self._trees: list[dict[int, MerkleTree] | None] = [None] * config.partitions
+        self._building: _Building | None = None
+        self._lags: list[dict[bytes, _Lag]] = [{} for _ in self._trees]
+        """By partition, the keys whose latest change is not in its tree yet."""
+        self.lagging = 0
+        self._has_deferred = False
+        self._next_partition = 0
+        self.drifted = 0
+        """Number of trees that a rebuild found to differ from their rows, which indicates corruption or a bug."""
+        self._owned: list[list[int]] = [[] for _ in self._trees]
+        self.partitions: list[int] = []
+        self._copies: dict[bytes, int] = {}
+        self._copies_default = 0
+        self.on_epoch()
+
+    def on_epoch(self) -> None:
+        """Adapt to a new ring: discard the trees and counts of each partition whose locally replicated ranges changed.
+
+        All ranges change if a store gets another replication factor. A partition that counts some stores together is
+        also built again if stores are declared, because they need their own counts.
+        """
+        self._catch_up_all()  # while the replication factors are those under which the changes were noted
+        view, before, default_before = self._view, self._copies, self._copies_default
+        self._copies = {name.encode(): store.replicas for name, store in view.stores.items()}
+        self._copies_default = self._copies[b"default"]
+        self.all_copies = sorted(set(self._copies.values()))
+        self._is_mixed = len(self.all_copies) > 1
+        has_moved = any(
+            before.get(name, default_before) != self._copies.get(name, self._copies_default)
+            for name in (*before, *self._copies)
+        )
+        has_new_stores = bool(self._copies.keys() - before.keys())
+        self._building = None  # the caller starts the builds again
+        for partition, ranges in enumerate(view.ranges):
+            owned = [copies for copies in sorted(ranges) if ranges[copies].is_local]
+            usage = self._usage.partitions[partition]
+            if has_moved or owned != self._owned[partition] or (has_new_stores and usage and usage.has_others):
+                self._owned[partition], self._trees[partition] = owned, None
+                self._usage.replace(partition, None)
+        self._usage.on_epoch()
+        self.partitions = [number for number, copies in enumerate(self._owned) if copies]
+
+    @property
+    def built(self) -> int:
+        """Number of partitions whose trees are built."""
+        return len(self.partitions) - len(self.missing)
+
+    @property
+    def missing(self) -> list[int]:
+        """The partitions whose trees are not built yet."""
+        return [partition for partition in self.partitions if self._trees[partition] is None]
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the trees of all ranges are built."""
+        return not any(self._trees[partition] is None for partition in self.partitions)
+
+    def get(self, copies: int, partition: int) -> MerkleTree | None:
+        """Return the tree of a range, or None if this node does not replicate the range or has not built the tree."""
+        trees = self._trees[partition] if 0 <= partition < len(self._trees) else None
+        if trees is None:
+            return None
+        self._catch_up(partition)
+        return trees.get(copies)
+
+    def usage(self) -> Usage | None:
+        """Return what this node stores, or None until all trees are built."""
+        return self._usage.total() if self.is_ready else None
+
+    def roots(self) -> dict[str, str]:
+        """Return a combined root hash per replication factor. Nodes with the same ranges and data have equal hashes."""
+        self._catch_up_all()
+        roots = dict.fromkeys(self.all_copies, 0)
+        for trees in self._trees:
+            for copies, tree in (trees or {}).items():
+                roots[copies] ^= tree.root
+        return {str(copies): f"{root:016x}" for copies, root in roots.items()}
+
+    def replication_factor(self, key: bytes) -> int:
+        """Return the replication factor of the store that a row key belongs to."""
+        if not self._is_mixed:
+            return self._copies_default
+        return self._copies.get(store_of(key), self._copies_default)
+
+    # -- incremental updates
+
+    def on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
+        """Apply a key's change to its tree, now or lazily (R32). Does nothing until the build of that tree starts."""
+        partition = key[0] << 8 | key[1]
+        if partition >= len(self._trees):
+            return  # a key that decides the next ring, which belongs to no partition
+        trees, building = self._trees[partition], self._building
+        is_building = building is not None and building.partition == partition
+        if trees is None and not is_building:
+            return
+        copies = self.replication_factor(key)
+        has_tree = trees is not None and (not self._is_mixed or copies in trees)
+        if has_tree and not is_building and self._defer(partition, key, before, after):
+            return
+        tree = None if trees is None else trees.get(copies)
+        if tree is not None and self.lagging and key in self._lags[partition]:
+            self.lagging -= 1
+            self._lags[partition].pop(key).apply(key, tree)
+        old, new = item_hash(key, before), item_hash(key, after)
+        if old == new or (tree is None and copies not in self._owned[partition]):
+            return
+        position, size = key_position(key), live_size(key, after)
+        grown = size - live_size(key, before)
+        usage = self._usage.partitions[partition]
+        if tree is not None and usage is not None:
+            tree.replace(position, old, new)
+            usage.on_change(key, old, new, grown)
+        if building is not None and is_building:
+            building.on_change(key, copies, position, old, new, size, grown)
+
+    def _defer(self, partition: int, key: bytes, before: KeyState, after: KeyState) -> bool:
+        """Note a change for later if it only replaces a value, and return whether it was noted.
+
+        Otherwise the caller must first apply any earlier note for the key.
+        """
+        before_bytes, after_bytes = value_bytes(before), value_bytes(after)
+        if not before_bytes or not after_bytes:
+            return False
+        lag = self._lags[partition].get(key)
+        if lag is None:
+            if self.lagging >= LAGGING_MAX:
+                return False
+            lag = self._lags[partition][key] = _Lag(item_hash(key, before))
+            self.lagging += 1
+        lag.versions, lag.has_overlay = item_versions(after), bool(after.overlay)
+        grown = after_bytes - before_bytes
+        if grown and (usage := self._usage.partitions[partition]) is not None:
+            usage.counts(key).add(0, grown, 0)
+        self._has_deferred = True
+        return True
+
+    def tick(self) -> None:
+        """Apply some noted changes, so that the trees of an idle node are soon up to date."""
+        left = 0 if self._has_deferred else _IDLE_CATCH_UP
+        self._has_deferred = False
+        while self.lagging and left > 0:
+            self._next_partition = (self._next_partition + 1) % len(self._lags)
+            left -= self._catch_up(self._next_partition)
+
+    def _catch_up_all(self) -> None:
+        if self.lagging:
+            for partition in range(len(self._lags)):
+                self._catch_up(partition)
+
+    def _catch_up(self, partition: int) -> int:
+        """Apply the noted changes of a partition, and return their number."""
+        trees, lags = self._trees[partition], self._lags[partition]
+        if trees is None or not lags:
+            return 0
+        self._lags[partition] = {}
+        self.lagging -= len(lags)
+        for key, lag in lags.items():
+            lag.apply(key, trees[self.replication_factor(key)])
+        return len(lags)
+
+    # -- building from the rows
+
+    def build_all(self) -> Steps:
+        """Build all missing trees, pausing between steps. Raises DamagedRow."""
+        while missing := self.missing:
+            if not (yield from self.build(missing[0])):
+                yield from sleep(1.0)
+
+    def build(self, partition: int) -> Waiting[bool]:
+        """Build or rebuild a partition's trees. Returns False if the ring or too many keys changed meanwhile."""
+        owned = self._owned[partition]
+        building = self._building = _Building(
+            partition, {copies: MerkleTree(self.bits) for copies in owned}, PartitionUsage(self._view, owned)
+        )
+        yield from self._until_written()
+        if self._building is not building:
+            return False
+        prefix = partition.to_bytes(2, "big")
+        after = prefix
+        while True:
+            rows, is_last = self.slice(prefix, after, is_shown=False)
+            for key, key_state in rows:
+                copies = self.replication_factor(key)
+                building.changes.pop(key, None)
+                if copies in building.trees:
+                    building.apply(
+                        key, copies, key_position(key), 0, item_hash(key, key_state), live_size(key, key_state)
+                    )
+            if is_last:
+                break
+            building.cursor = after = rows[-1][0]
+            if len(building.changes) > _CHANGES_MAX:
+                self._building = None
+                return False
+            yield from sleep(self.pause_s())
+            if self._building is not building:
+                return False  # the ring has changed
+        building.finish()
+        self._building = None
+        self._replace(partition, building.trees)
+        self._usage.replace(partition, building.usage)
+        return True
+
+    def _until_written(self) -> Steps:
+        """Wait until all rows written so far are on disk."""
+        arrived: list[bool] = []
+        engine = self._engine
+        while engine.groups.backlog_bytes and not arrived:
+            if engine.writable:
+                engine.put_meta(_BARRIER_META, b"", sync=False, callback=lambda: arrived.append(True))
+                while not arrived:
+                    yield from sleep(_BARRIER_S)
+            else:
+                yield from sleep(1.0)
+
+    def _replace(self, partition: int, trees: dict[int, MerkleTree]) -> None:
+        self._catch_up(partition)
+        known = self._trees[partition]
+        if known is not None:
+            for copies, tree in trees.items():
+                if tree.root != known[copies].root or tree.count != known[copies].count:
+                    self.drifted += 1
+                    _log.error("the hash tree of partition %d did not match its rows and was rebuilt", partition)
+        self._trees[partition] = trees
+
+    # -- reading a partition
+
+    def slice(self, prefix: bytes, after: bytes, *, is_shown: bool) -> tuple[list[tuple[bytes, KeyState]], bool]:
+        """Return the next slice of a partition's rows after the key `after`, and whether it is the last slice.
+
+        With `is_shown`, only durable state is returned, as required for anything that is sent to a peer (R6).
+        """
+        start = after + b"\0" if after != prefix else prefix
+        return self._registers.scans.some_rows(start, prefix + b"\xff", SLICE_ROWS, SLICE_BYTES, durable_only=is_shown)
+
+    def pause_s(self) -> float:
+        """Return the pause between two batches of scanned rows, which grows when the repair budget is throttled."""
+        return PAUSE_S * self._budget.slowness

@@ -1,0 +1,160 @@
+"""Decide when to compact the node's files, and pace the compaction (R95).
+
+RocksDB compacts when a level has grown, so deletes, which add almost nothing, would never free the deleted values. This
+module compares the size of the files with the size of the live data, and rewrites the files once a third of them is
+garbage. A run therefore writes at most twice as much as it frees. On a full disk, any noticeable garbage starts a run.
+
+A run makes passes over all partitions, in steps of bounded size. It needs more than one only for blob files, of which
+RocksDB rewrites the oldest quarter in each pass. Of fewer than four it rewrites none, except in a requested run. After
+each step, an automatic run pauses as long as the step took.
+"""
+
+from __future__ import annotations
+
+import logging
+from math import inf
+from typing import Final
+
+from kvclient.wire.status import CompactionStatus
+from kvnode.core.garbage import GarbageEstimate
+from kvnode.server.cluster.rpc import Inbox, Rpc, RpcTable, Steps, sleep
+from kvnode.server.repair.anti_entropy.trees import Trees
+from kvnode.server.runtime import Clock
+from kvnode.server.storage.engine import Engine
+
+_CHECK_S: Final = 1.0
+_REST_S: Final = 10.0
+_REST_FACTOR: Final = 4.0
+"""After a run, the next one waits `_REST_S` or this multiple of the working time.
+
+The multiple does not apply if the next run has little to keep and is therefore cheap. On a full disk, the wait is at
+most the working time. The same holds if a store evicts, because a busy cache can replace all its values in seconds.
+"""
+_PASSES_MAX: Final = 8
+_DEAD_BLOB_PART: Final = 0.1
+_AFTER_ALL_KEYS: Final = b"\xff" * 4
+
+_log: Final = logging.getLogger("kvnode.repair.compaction")
+
+
+class Compaction:
+    """Runs the compactions that free disk space, automatically and on request."""
+
+    def __init__(self, rpcs: RpcTable, engine: Engine, trees: Trees, clock: Clock) -> None:
+        self._rpcs = rpcs
+        self._engine = engine
+        self._trees = trees
+        self._clock = clock
+        self._garbage = GarbageEstimate()
+        self._check_s = self._ended_s = -inf
+        self._worked_s = 0.0
+        self._is_running = False
+        self._is_requested = False
+        """Whether an operator waits for a run that has not started yet."""
+        self._is_hurried = False
+        self._done = 0.0
+        self._runs = self._freed_bytes = 0
+        self._error = ""
+
+    def request(self) -> None:
+        """Start a run without pauses. If one is in progress, it may have passed recent deletes, so another follows."""
+        self._is_requested = self._is_hurried = True
+        self._check_s, self._error = -inf, ""
+
+    def stats(self) -> CompactionStatus:
+        """Return the compaction fields of STATUS."""
+        return {
+            "running": self._is_running or self._is_requested,
+            "done": 0.0 if self._is_requested else round(self._done, 3),
+            "runs": self._runs,
+            "freed_bytes": self._freed_bytes,
+            "problem": self._error,
+        }
+
+    def tick(self, now_s: float) -> None:
+        """Start a run if one was requested or is worthwhile."""
+        if self._is_running or now_s < self._check_s:
+            return
+        self._check_s = now_s + _CHECK_S
+        if self._is_requested or self._is_worthwhile(now_s):
+            self._is_running, self._is_hurried, self._is_requested = True, self._is_requested, False
+            rpc = self._rpcs.begin()
+            rpc.run(self._run(rpc))
+
+    def _is_worthwhile(self, now_s: float) -> bool:
+        rows_bytes = self._engine.footprint().rows_bytes
+        if not rows_bytes or not self._observe():
+            return False
+        is_full = not self._engine.writable
+        if is_full or any(store.when_full == "evict" for store in self._rpcs.peers.view.stores.values()):
+            rest_s = min(_REST_S, self._worked_s)
+        elif self._garbage.is_mostly_garbage(rows_bytes):
+            rest_s = _REST_S
+        else:
+            rest_s = max(_REST_S, _REST_FACTOR * self._worked_s)
+        return now_s >= self._ended_s + rest_s and self._garbage.is_worth_compacting(rows_bytes, is_full=is_full)
+
+    def _observe(self) -> bool:
+        """Pass the size of the live data to the estimate. Return False if it is not known yet."""
+        usage = self._trees.usage()
+        if usage is not None:
+            self._garbage.observe(usage.live_bytes, usage.keys + usage.tombstones)
+        return usage is not None
+
+    def _run(self, rpc: Rpc) -> Steps:
+        engine = self._engine
+        finished: Inbox[None] = Inbox(rpc)
+        was_known = self._observe()
+        self._garbage.on_started()
+        self._done, self._worked_s, error = 0.0, 0.0, ""
+        try:
+            engine.checkpoint(lambda: finished.put(None))
+            yield from finished.get()
+            all_blobs = False
+            for _ in range(_PASSES_MAX):
+                if error := self._lacks_room():
+                    break
+                yield from self._pass(finished, all_blobs)
+                footprint = engine.footprint()
+                if footprint.dead_blob_bytes <= _DEAD_BLOB_PART * footprint.rows_bytes:
+                    break
+                all_blobs = not footprint.has_old_blobs
+                if all_blobs and not self._is_hurried:
+                    break
+            if not error:
+                self._runs += 1
+                if was_known and self._observe():
+                    self._garbage.on_compacted(engine.footprint().rows_bytes)
+            else:
+                self._garbage.on_abandoned()
+                if not self._error:
+                    _log.warning("%s", error)
+            self._error = error
+        finally:
+            self._is_running, self._ended_s = False, self._clock.monotonic_s()
+
+    def _lacks_room(self) -> str:
+        """Return why a compaction could run out of space, or "". Only other files on the disk can cause that."""
+        footprint = self._engine.footprint()
+        needs_bytes = min(footprint.compaction_bytes, self._garbage.kept_bytes_max)
+        if footprint.usable_bytes >= needs_bytes:
+            return ""
+        return (
+            f"compaction needs {needs_bytes:,} bytes of free disk space, and there are {footprint.usable_bytes:,};"
+            " remove other files from the disk, or enlarge it"
+        )
+
+    def _pass(self, finished: Inbox[None], all_blobs: bool) -> Steps:
+        engine, partitions = self._engine, self._rpcs.peers.view.partitions
+        steps = min(partitions, engine.footprint().steps)
+        bounds = [(partitions * step // steps).to_bytes(2, "big") for step in range(steps)] + [_AFTER_ALL_KEYS]
+        for step in range(steps):
+            began_s, before_bytes = self._clock.monotonic_s(), engine.footprint().rows_bytes
+            engine.compact(bounds[step], bounds[step + 1], lambda: finished.put(None), all_blobs=all_blobs)
+            yield from finished.get()
+            took_s = self._clock.monotonic_s() - began_s
+            self._worked_s += took_s
+            self._freed_bytes += max(0, before_bytes - engine.footprint().rows_bytes)
+            self._done = (step + 1) / steps
+            if not self._is_hurried and engine.writable:
+                yield from sleep(took_s)

@@ -1,0 +1,218 @@
+"""Decide Paxos proposals that their coordinator abandoned (R32, R65).
+
+A failed coordinator leaves accepted proposals behind. Some were chosen and acknowledged without any replica being
+notified, and others were not chosen. After `_QUERY_AFTER_S`, a replica queries the other replicas, which usually
+reveals the outcome. A proposal that remains undecided blocks eventual writes and purges, so after `resolve_after_s` a
+replica runs an identity round (a Paxos round that changes no value). The replicas wait for staggered times so that they
+do not preempt each other.
+
+At most `undecided_max` keys are tracked, and as many again are scheduled for a round. The row scanner finds keys that
+exceed these limits or were accepted before a restart.
+"""
+
+from __future__ import annotations
+
+import heapq
+from functools import partial
+from itertools import islice
+
+from kvclient.wire import messages as m
+from kvclient.wire.status import ProposalStatus
+from kvnode.config import Limits
+from kvnode.core.model.operation import ACCEPT_AGAIN, RESOLVE, Result
+from kvnode.core.model.record import KeyState
+from kvnode.server.cluster.peers import Link
+from kvnode.server.cluster.repair_budget import RepairBudget
+from kvnode.server.cluster.timings import undecided_query_s
+from kvnode.server.cluster.view import View
+from kvnode.server.coordinator.strong.recovery import Recovery
+from kvnode.server.coordinator.strong.rounds import Strong
+from kvnode.server.replica.register_cache import Registers
+from kvnode.server.runtime import Runtime
+
+_SLACK = 4.0
+"""Minimum age of a proposal, in Paxos round durations, before a node asks other replicas whether it was chosen.
+
+The wait scales with the round duration because commit notifications are also late under load.
+"""
+_STAGGER_S = 2.0
+"""Additional delay for each position in the key's preference list, so that its replicas do not act at once."""
+_RETRY_S, _RETRY_MAX_S = 2.0, 60.0
+_CHECKED_MAX = 128
+"""Maximum number of keys checked per tick."""
+_ROUNDS_MAX = 32
+"""Maximum number of concurrent rounds."""
+_ROUND_BYTES = 1024
+"""Estimated cost of a round, excluding its record, charged to the repair budget."""
+_BELOW_MAX = 1024
+"""Maximum number of keys queued to be proposed again because a replica rejected their commit.
+
+The replica does so if the ballot is below its purge floor, the promise that purged keys leave behind.
+"""
+_BELOW_TOGETHER = 32
+"""Maximum number of keys proposed again per loop iteration because a replica rejected their commit as too old."""
+_BELOW_S_MIN = 0.01
+
+
+class Resolver:
+    """Decides proposals that this node accepted but does not know to be chosen."""
+
+    def __init__(
+        self,
+        view: View,
+        registers: Registers,
+        strong: Strong,
+        recovery: Recovery,
+        budget: RepairBudget,
+        runtime: Runtime,
+        limits: Limits,
+    ) -> None:
+        self._view = view
+        self._registers = registers
+        self._strong = strong
+        self._recovery = recovery
+        self._budget = budget
+        self._clock, self._timers, self._rng = runtime.clock, runtime.timers, runtime.rng
+        self._after_s = limits.resolve_after_s
+        self._query_after_s = undecided_query_s(limits)
+        self._keys_max = limits.undecided_max
+        self._due: list[tuple[float, bytes]] = []
+        self._tries: dict[bytes, int] = {}
+        """Keys that are scheduled for a round or have one running, each with its number of attempts."""
+        self._querying: set[bytes] = set()
+        """Keys for which this node is asking the other replicas whether its accepted proposal was chosen."""
+        self._running = 0
+        self.resolved = 0
+        self._below: dict[bytes, None] = {}
+        """Keys to propose again once the repair budget allows, oldest first.
+
+        A replica rejected their commit because its ballot was below the promise that purged keys leave behind.
+        """
+        self._is_armed = False
+
+    def on_row(self, key: bytes, key_state: KeyState) -> None:
+        """If a scanned row holds an accepted proposal, ask the other replicas whether it was chosen."""
+        if key_state.accepted_ballot:
+            self.query(key)
+
+    @property
+    def has_room(self) -> bool:
+        """Whether more keys from the row scanner can be tracked."""
+        return len(self._tries) < self._keys_max and self._recovery.has_room
+
+    def tick(self, now_s: float) -> None:
+        """Ask the other replicas whether old proposals were chosen, and start the Paxos rounds that are due."""
+        undecided = self._registers.undecided
+        undecided.now_s = now_s
+        if self._recovery.has_room:
+            after_s = max(self._query_after_s, _SLACK * self._strong.round_s)
+            for key in undecided.oldest(now_s - after_s, _CHECKED_MAX):
+                self.query(key)
+        due = self._due
+        for _ in range(_CHECKED_MAX):
+            if not due or due[0][0] > now_s or self._running >= _ROUNDS_MAX:
+                return
+            key = due[0][1]
+            key_state = self._registers.get(key).latest
+            if key_state.accepted_ballot and not self._budget.take(_ROUND_BYTES + len(key_state.accepted.body)):
+                return
+            heapq.heappop(due)
+            if key_state.accepted_ballot:
+                self._decide(key, now_s)
+            else:
+                del self._tries[key]
+
+    def query(self, key: bytes) -> None:
+        """Ask the other replicas whether the proposal that this node accepted for `key` was chosen.
+
+        Does nothing if the proposal is recent or is already being resolved.
+        """
+        is_known = key in self._tries or key in self._registers.undecided
+        if not is_known and self._recovery.has_room and self._view.of_key(key).is_local:
+            self._querying.add(key)
+            self._recovery.check_status(key, partial(self._on_query_result, key))
+
+    def _on_query_result(self, key: bytes, is_known: bool) -> None:
+        self._querying.discard(key)
+        if not self._registers.get(key).latest.accepted_ballot:
+            self.resolved += is_known
+        elif not self._view.of_key(key).is_local:
+            return  # the ring changed during the query, so the key's new replicas decide it
+        elif key not in self._tries and key not in self._registers.undecided and len(self._tries) < self._keys_max:
+            self._add(key)
+
+    def _add(self, key: bytes) -> None:
+        owners = self._view.of_key(key).owners
+        stagger_s = _STAGGER_S * (owners.index(self._view.local) + 0.5 * self._rng.random())
+        self._tries[key] = 0
+        self._wait(key, self._clock.monotonic_s(), self._after_s - self._query_after_s + stagger_s)
+
+    def _wait(self, key: bytes, now_s: float, delay_s: float) -> None:
+        heapq.heappush(self._due, (now_s + delay_s, key))
+
+    def _decide(self, key: bytes, now_s: float) -> None:
+        """Run a Paxos round that changes no value, to decide a key's accepted proposal.
+
+        A quorum of other replicas may complete the round without seeing the proposal, which can then never be chosen
+        but stays accepted on this node. A retry therefore proposes the current value again, so that this node accepts
+        it in place of the proposal.
+        """
+        self._running += 1
+        kind = ACCEPT_AGAIN if self._tries[key] else RESOLVE
+        if not self._strong.resolve(key, self._view.of_key(key), kind, partial(self._on_result, key)):
+            self._running -= 1
+            self._wait(key, now_s, _RETRY_S)  # the key is busy, and the running operation will decide it
+
+    def _on_result(self, key: bytes, result: Result) -> None:
+        self._running -= 1
+        if not self._registers.get(key).latest.accepted_ballot:
+            self.resolved += 1
+            del self._tries[key]
+            return
+        self._tries[key] = tries = self._tries[key] + 1
+        longest_s = min(_RETRY_MAX_S, _RETRY_S * 2.0 ** min(tries, 16))
+        self._wait(key, self._clock.monotonic_s(), longest_s * (0.5 + 0.5 * self._rng.random()))
+
+    # -- records below a floor
+
+    def on_below_floor(self, link: Link, below: m.BelowFloor) -> None:
+        """Propose a key's record again at a higher ballot, because a replica rejected its commit (R12).
+
+        The ballot was below that replica's purge floor, the promise that purged keys leave behind.
+
+        Nothing is done if the key was purged meanwhile. If the repair budget is exhausted, the key is queued rather
+        than dropped: sending the rejected record often exhausts the budget, so the next attempt would fail in the same
+        way. Beyond `_BELOW_MAX` queued keys, the repair is left to the next read or anti-entropy session.
+        """
+        key = below.key
+        self._registers.get(key)  # raises MessageError for a malformed key
+        if len(self._below) < _BELOW_MAX:
+            self._below[key] = None
+        self._accept_below()
+
+    def _accept_below(self) -> None:
+        for key in list(islice(self._below, _BELOW_TOGETHER)):
+            key_state = self._registers.known(key)
+            is_live = bool(key_state.committed_ballot) and not key_state.settled
+            if is_live and not self._budget.take(_ROUND_BYTES + len(key_state.committed.body)):
+                break
+            del self._below[key]
+            if is_live:
+                self._strong.accept_again(key, self._view.of_key(key))
+        if self._below and not self._is_armed:
+            self._is_armed = True
+            self._timers.call_later(max(_BELOW_S_MIN, self._budget.wait_s()), self._on_budget)
+
+    def _on_budget(self) -> None:
+        self._is_armed = False
+        self._accept_below()
+
+    def stats(self) -> ProposalStatus:
+        """Return the proposal fields of STATUS."""
+        undecided = self._registers.undecided
+        return {
+            "undecided": len(undecided) + len(self._querying) + len(self._tries),
+            "resolved": self.resolved,
+            "settled": self.resolved,
+            "overflowed": undecided.overflowed,
+        }

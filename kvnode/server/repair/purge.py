@@ -1,0 +1,509 @@
+"""The coordinator side of tombstone garbage collection, which removes deleted and expired keys from all replicas (R35).
+
+The sequence for one key is:
+
+    round    All N replicas accept the tombstone at one ballot g, in an identity round.    (step 1)
+    ANCHOR   All N commit g, and each reports how long ago it did so.                      (step 1)
+    SETTLE   Once all have had it for gc_grace, all N mark the tombstone as settled.       (step 2)
+    REMOVE   The other replicas remove it, then this node, which must be able to retry.    (step 3)
+
+Only a key's primary starts a purge. This saves work but is not needed for safety: two coordinators would preempt each
+other, and the loser's steps would find a different ballot. The replicas hold all state between steps, so a restart of
+any node costs only messages. A tombstone whose deduplication table may still be needed by a retry (R23) waits until
+those entries expire.
+
+Before that, an ordinary round replaces an expired value with a tombstone (R63), or folds an eventual delete. It frees
+the value's space and needs only a quorum, so these keys have their own queue, which goes first. The other
+queue and the sweep pause during a bulk delete (`kvnode.server.repair.delete_bursts`), unless the disk is full. The
+other queue also pauses while many values expire at once.
+
+Expired values would keep a store that refuses writes full (R130). The next replica therefore runs those rounds while
+the primary is unavailable, and they continue during a membership change.
+
+At most `purge_keys_max` keys are tracked, and at most half of them are tombstones. The others are left to
+`kvnode.server.repair.purge_sweep`, and after a restart the row scanner finds them again. At most `_RUNNING_MAX` are
+processed at once. A new key starts whenever one finishes, so the rate is limited only by the repair budget and the
+replicas' disks and links. `kvnode.server.replica.tombstones` implements the replica side.
+"""
+
+from __future__ import annotations
+
+import heapq
+from functools import partial
+from typing import Final
+
+from kvclient.wire import messages as m
+from kvclient.wire.status import TombstoneStatus
+from kvclient.wire.values import Ballot, body_expires_ms, body_is_absent
+from kvnode.config import Limits, StoreConfig
+from kvnode.core.model.dedup import DedupTable
+from kvnode.core.model.operation import ANCHOR, RESOLVE, Result
+from kvnode.core.model.record import ENTRY_BODY_AT, KeyState
+from kvnode.core.paxos.register import visible_body
+from kvnode.server.cluster.repair_budget import RepairBudget
+from kvnode.server.cluster.rpc import NEXT_REPLY, Rpc, RpcTable, Steps, Waiting
+from kvnode.server.cluster.view import Placement
+from kvnode.server.coordinator.strong.rounds import Strong
+from kvnode.server.repair.delete_bursts import DeleteBursts
+from kvnode.server.repair.purge_sweep import INTERVAL_S, Sweep
+from kvnode.server.repair.row_scanner import ROWS
+from kvnode.server.replica.register_cache import Registers
+from kvnode.server.replica.row_traits import held_bytes, is_expiring
+from kvnode.server.replica.usage import StoreUsage
+from kvnode.server.runtime import Runtime
+from kvnode.server.storage.engine import Engine
+
+_QUIET_S: Final = 1.0
+"""Initial delay before a deleted key is checked, because some keys are rewritten immediately."""
+_RETRY_S: Final = 10.0
+"""Average delay before a blocked key is retried."""
+_REPLY_TIMEOUT_S: Final = 5.0
+"""Timeout for the replies to one purge step."""
+_RUNNING_MAX: Final = 64
+"""Maximum number of concurrent rounds and step sequences. It bounds the purge work in one loop iteration."""
+_RUNNING_BYTES_MAX: Final = 1 << 20
+"""No further round starts while the running ones remove this many bytes of values, which every promise carries."""
+_SOON_MS: Final = round(1500 * INTERVAL_S)
+"""A value that expires within this time is tracked, because the next sweep of its partition could come too late."""
+_NOTICED_MAX: Final = 512
+"""Maximum number of newly noticed keys scheduled per tick, which takes about a millisecond."""
+_CHECKED_MAX: Final = 256
+"""Maximum number of due keys checked at a time, including those that are blocked or need no work."""
+_SWEEPS_MAX: Final = 4
+"""Maximum number of batches that the sweep reads per tick, while they yield work."""
+_TOMBSTONE_BYTES: Final = 200
+"""Approximate disk space of one tombstone."""
+_INFINITE_MS: Final = 1 << 62
+_STEP_BYTES: Final = 600
+"""Estimated cost of one key's purge steps, charged to the repair budget."""
+
+
+def _holds_value(key_state: KeyState) -> bool:
+    """Return whether a deleted or expiring key still stores a value, which a round can remove."""
+    return not (body_is_absent(key_state.committed.body) and body_is_absent(key_state.overlay, ENTRY_BODY_AT))
+
+
+def _refuses(store: StoreConfig) -> bool:
+    """Return whether a store refuses writes at its budget."""
+    return store.bytes_max > 0 and store.when_full == "refuse"
+
+
+class Purge:
+    """Schedules and coordinates the purge of deleted and expired keys for which this node is the primary."""
+
+    def __init__(
+        self,
+        rpcs: RpcTable,
+        engine: Engine,
+        registers: Registers,
+        strong: Strong,
+        budget: RepairBudget,
+        usage: StoreUsage,
+        runtime: Runtime,
+        limits: Limits,
+    ) -> None:
+        self._rpcs = rpcs
+        self._peers = rpcs.peers
+        self._view = rpcs.peers.view
+        self._engine = engine
+        self._registers = registers
+        self._strong = strong
+        self._budget = budget
+        self._usage = usage
+        self._clock, self._timers, self._rng = runtime.clock, runtime.timers, runtime.rng
+        self._keys_max = limits.purge_keys_max
+        self._scan_pause_ms = limits.scan_pause_s * 1000
+        self._noticed: dict[bytes, bool] = {}
+        """Keys that are not scheduled yet, and whether each still holds a value."""
+        self._known: set[bytes] = set()
+        """Keys that are scheduled or being processed."""
+        self._due: list[tuple[float, bytes]] = []
+        """Heap of the tombstones, by the time of their next check."""
+        self._due_values: list[tuple[float, bytes]] = []
+        """Heap of the keys that hold an expiring or deleted value."""
+        self._sweep = Sweep(registers, self._offer)
+        self._bursts = DeleteBursts(self._clock.monotonic_s())
+        self._expiries = DeleteBursts(self._clock.monotonic_s())
+        self._running_bytes = 0
+        self._running = 0
+        """Number of keys for which a Paxos round or an exchange of purge messages is in progress."""
+        self._is_armed = False
+        self._diverged: set[bytes] = set()
+        """Keys for which some replica has a different record. The version may be equal, so hash trees miss this."""
+        self._settled: dict[bytes, Ballot] = {}
+        """The tombstones that a round has found settled, although a new replica has yet to anchor them (R42)."""
+        self._blocked: dict[bytes, int] = {}
+        """For each blocked key, the index of the replica that it is waiting for."""
+        self._followed = (0, 0)
+        """The epoch and the responsive nodes for which `_follow_peers` last ran."""
+        self._has_refusing_store = False
+        self.purged = 0
+        self.overflowed = 0
+
+    # -- finding keys
+
+    def on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
+        """Track a key that was deleted or has a TTL. Called for every change, so it must be cheap."""
+        committed, overlay = after.committed.body, after.overlay
+        if after.settled and not overlay:
+            return  # already being purged
+        if not ((committed and is_expiring(committed)) or (overlay and is_expiring(overlay, ENTRY_BODY_AT))):
+            return
+        if overlay and overlay != before.overlay and body_is_absent(overlay, ENTRY_BODY_AT):
+            self._bursts.deletes += 1
+        if self.has_room:
+            self._noticed[key] = _holds_value(after)
+        elif key not in self._known:
+            self.overflowed += 1
+            if self._is_responsible(key, holds_value=_holds_value(after)):
+                self._sweep.note(key, self._clock.monotonic_s() + max(_QUIET_S, self._idle_ms(key, after) / 1000))
+
+    @property
+    def has_room(self) -> bool:
+        """Whether more keys from the row scanner can be tracked."""
+        return len(self._known) + len(self._noticed) < self._keys_max
+
+    def on_row(self, key: bytes, key_state: KeyState) -> None:
+        """Track a scanned row if it is a tombstone or has a TTL."""
+        self._offer(key, key_state)
+
+    def _offer(self, key: bytes, key_state: KeyState) -> bool:
+        """Schedule a row that is a tombstone or has a TTL, and return whether it is tracked and due soon."""
+        body = visible_body(key_state)
+        if key in self._known or not body or not is_expiring(body):
+            return False
+        holds_value = _holds_value(key_state)
+        if not self._is_responsible(key, holds_value=holds_value):
+            return False
+        idle_ms = self._idle_ms(key, key_state)
+        self._known.add(key)
+        self._wait_ms(key, idle_ms, holds_value=holds_value)
+        return idle_ms <= _SOON_MS and key in self._known
+
+    def _is_responsible(self, key: bytes, *, holds_value: bool) -> bool:
+        placement = self._view.of_key(key)
+        return placement.owners[0] == self._view.local or (holds_value and self._replaces_primary(placement))
+
+    def _replaces_primary(self, placement: Placement) -> bool:
+        """Return whether this node removes the expired values of a partition, because its primary is unavailable."""
+        if not (placement.is_local and _refuses(placement.store)):
+            return False
+        before = placement.owners[: placement.owners.index(self._view.local)]
+        return bool(before) and not any(self._peers.responsive >> index & 1 for index in before)
+
+    def _follow_peers(self, now_s: float) -> None:
+        """Have the sweep read the partitions in which this node replaces the primary."""
+        view, current = self._view, (self._view.epoch, self._peers.responsive)
+        if current == self._followed:
+            return
+        self._followed = current
+        # stores with equally many replicas have the same ones
+        refusing = {store.replicas: name for name, store in view.stores.items() if _refuses(store)}
+        self._has_refusing_store = bool(refusing)
+        for name in refusing.values():
+            for at in range(view.partitions):
+                if self._replaces_primary(placement := view.of_partition(name, at)):
+                    self._sweep.note(placement.prefix, now_s)
+
+    def _idle_ms(self, key: bytes, key_state: KeyState) -> int:
+        """Return how long a key needs no work: until it expires, its outcomes may be dropped, or its grace ends."""
+        body = visible_body(key_state)
+        if not body_is_absent(body):
+            due_ms = body_expires_ms(body) or _INFINITE_MS
+        elif key_state.overlay or key_state.settled:
+            due_ms = 0
+        elif key_state.anchored_ms:
+            due_ms = key_state.anchored_ms + self._view.settle_after_ms(key)
+        else:
+            due_ms = DedupTable.decode(key_state.committed.dedup_table).ends_ms
+        return max(0, due_ms - self._clock.wall_ms())
+
+    def tick(self, now_s: float) -> None:
+        """Schedule newly noticed keys, and start the purges that are due."""
+        self._follow_peers(now_s)
+        for _ in range(min(len(self._noticed), _NOTICED_MAX)):
+            key, holds_value = self._noticed.popitem()
+            if key not in self._known and self._is_responsible(key, holds_value=holds_value):
+                self._known.add(key)
+                self._schedule(key, _QUIET_S, holds_value=holds_value)
+        for _ in range(_SWEEPS_MAX):
+            # a key of the batch that found no room would wait for the next reading of its partition
+            room = self._keys_max - len(self._known) - len(self._noticed)
+            if room >= min(ROWS, self._keys_max // 4) and not self._is_paused(now_s):
+                self._sweep.tick(now_s)
+        self._go_on(now_s)
+
+    def _is_paused(self, now_s: float) -> bool:
+        """Return whether a bulk delete goes first. On a full disk it does not, because the sweep frees its values."""
+        return self._bursts.should_pause(now_s) and self._engine.writable
+
+    def _on_free(self) -> None:
+        """Release a concurrency slot, and start the next keys in a later loop iteration.
+
+        Deferring lets several completions in this iteration share one pass.
+        """
+        self._running -= 1
+        if not self._is_armed and (self._due or self._due_values):
+            self._is_armed = True
+            self._timers.call_soon(self._begin_next)
+
+    def _begin_next(self) -> None:
+        self._is_armed = False
+        self._go_on(self._clock.monotonic_s())
+
+    def _go_on(self, now_s: float) -> None:
+        """Start the purges that are due, as far as the concurrency limit and the repair budget allow."""
+        # streamed data may predate the delete (R42), and a purge needs all N replicas (R35)
+        may_purge = not (self._view.membership.is_joint or self._view.membership.dead)
+        if not (may_purge or self._has_refusing_store):
+            return
+        self._rpcs.batcher.hold()  # the rounds share their messages (R97)
+        try:
+            self._begin_due(now_s, may_purge=may_purge)
+        finally:
+            self._rpcs.batcher.release()
+
+    def _begin_due(self, now_s: float, *, may_purge: bool) -> None:
+        values, is_expiring_many = self._due_values, self._expiries.should_pause(now_s)
+        is_paused = self._is_paused(now_s) or is_expiring_many
+        for _ in range(_CHECKED_MAX):
+            is_value = bool(values) and values[0][0] <= now_s and self._running_bytes < _RUNNING_BYTES_MAX
+            due = values if is_value else self._due
+            if not due or due[0][0] > now_s or self._running >= _RUNNING_MAX or (is_paused and not is_value):
+                break
+            key = due[0][1]
+            placement = self._view.of_key(key)
+            missing = self._missing(placement)
+            is_left_to_primary = _refuses(placement.store) and placement.owners[0] != self._view.local
+            is_purgeable = may_purge and missing < 0 and not is_left_to_primary
+            may_begin = is_purgeable or _holds_value(self._registers.known(key))  # it may have been overwritten
+            if may_begin and not self._is_urgent(placement) and not self._budget.take(_STEP_BYTES):
+                break
+            heapq.heappop(due)
+            if may_begin:
+                self._begin(key, placement)
+            elif is_left_to_primary:
+                self._forget(key)
+            else:
+                if missing >= 0:
+                    self._blocked[key] = missing
+                # mark: purge-postponed
+                self._retry(key)
+
+    def _is_urgent(self, placement: Placement) -> bool:
+        """Return whether the tombstones of a store that evicts take over half its budget (R132).
+
+        Their purge then competes with the clients for time, instead of yielding to them. Otherwise a steady stream of
+        new keys could fill the disk with tombstones.
+        """
+        store = placement.store
+        if store.when_full != "evict":
+            return False
+        size_bytes = _TOMBSTONE_BYTES * self._usage.of(store.name).tombstones
+        return size_bytes > store.bytes_max * self._usage.share(store.name) / 2
+
+    def _missing(self, placement: Placement) -> int:
+        """Return the index of a replica that is down or suspected, or -1 if there is none.
+
+        Every purge step needs all N replicas (R35). A round that waited for a silent one would only block writers of
+        the key.
+        """
+        missing = placement.members & ~self._peers.responsive
+        return (missing & -missing).bit_length() - 1
+
+    def _wait(self, key: bytes, due_s: float) -> None:
+        heapq.heappush(self._due, (due_s, key))
+
+    def _schedule(self, key: bytes, wait_s: float, *, holds_value: bool) -> None:
+        """Check a tracked key again after `wait_s`, or leave it to the sweep if its place is needed for others."""
+        due_s, wait_ms = self._clock.monotonic_s() + wait_s, wait_s * 1000
+        queued = len(self._due_values if holds_value else self._due)
+        if wait_ms > _SOON_MS:
+            is_kept = wait_ms <= self._scan_pause_ms and queued < self._keys_max // 4
+        else:
+            is_kept = len(self._known) <= self._keys_max and (holds_value or queued < self._keys_max // 2)
+        if not is_kept:
+            self._forget(key)
+            self._sweep.note(key, due_s)
+        elif holds_value:
+            heapq.heappush(self._due_values, (due_s, key))
+        else:
+            self._wait(key, due_s)
+
+    def _wait_ms(self, key: bytes, wait_ms: int, *, holds_value: bool = False) -> None:
+        """Check a key that is not blocked again after `wait_ms`."""
+        self._blocked.pop(key, None)
+        self._schedule(key, max(0.05, wait_ms / 1000) + 0.1 * self._rng.random(), holds_value=holds_value)
+
+    def _retry(self, key: bytes, *, holds_value: bool = False) -> None:
+        """Check a blocked key again later."""
+        self._schedule(key, _RETRY_S * (0.75 + 0.5 * self._rng.random()), holds_value=holds_value)
+
+    def _forget(self, key: bytes) -> None:
+        self._known.discard(key)
+        self._diverged.discard(key)
+        self._settled.pop(key, None)
+        self._blocked.pop(key, None)
+
+    # -- choosing the next action
+
+    def _begin(self, key: bytes, placement: Placement) -> None:
+        """Inspect a key that is due, and start its next action."""
+        key_state = self._registers.known(key)
+        body = visible_body(key_state)
+        now_ms = self._clock.wall_ms()
+        if not body:
+            self._forget(key)
+        elif key_state.accepted_ballot:
+            # mark: purge-finds-proposal
+            self._blocked.pop(key, None)
+            # the resolver or the proposer must decide the proposal first
+            self._retry(key, holds_value=_holds_value(key_state))
+        elif key_state.settled and not key_state.overlay and key not in self._diverged:
+            # mark: purge-resumes-after-settle
+            self._start(key, placement, key_state.committed_ballot, is_settled=True)
+        elif not body_is_absent(body):
+            self._await_expiry(key, placement, body_expires_ms(body), now_ms, held_bytes(key_state))
+        elif key_state.overlay:
+            # mark: purge-finds-entry
+            self._run_round(key, placement, RESOLVE, held_bytes(key_state))  # fold the eventual delete first
+        else:
+            self._await_grace(key, placement, key_state, now_ms)
+
+    def _await_expiry(self, key: bytes, placement: Placement, expires_ms: int, now_ms: int, size_bytes: int) -> None:
+        """Wait for a value to expire, then run a round that replaces it with a tombstone (R63)."""
+        if not expires_ms:
+            # mark: purge-finds-new-value
+            self._forget(key)
+        elif expires_ms <= now_ms:
+            self._expiries.deletes += 1
+            self._run_round(key, placement, RESOLVE, size_bytes)
+        else:
+            self._wait_ms(key, expires_ms - now_ms, holds_value=True)
+
+    def _await_grace(self, key: bytes, placement: Placement, key_state: KeyState, now_ms: int) -> None:
+        ends_ms = DedupTable.decode(key_state.committed.dedup_table).ends_ms
+        if ends_ms > now_ms:
+            self._wait_ms(key, ends_ms - now_ms)
+        elif not key_state.anchored_ms or key in self._diverged:
+            self._diverged.discard(key)
+            self._run_round(key, placement, ANCHOR, 0)
+        elif now_ms - key_state.anchored_ms < self._view.settle_after_ms(key):
+            self._wait_ms(key, key_state.anchored_ms + self._view.settle_after_ms(key) - now_ms)
+        else:
+            self._start(key, placement, key_state.committed_ballot, is_settled=False)
+
+    def _run_round(self, key: bytes, placement: Placement, identity: int, size_bytes: int) -> None:
+        self._running += 1
+        self._running_bytes += size_bytes
+        on_round = partial(self._on_round, key, placement, size_bytes, self._registers.known(key).committed_ballot)
+        if not self._strong.resolve(key, placement, identity, on_round):
+            # mark: purge-finds-key-busy
+            self._running -= 1
+            self._running_bytes -= size_bytes
+            self._retry(key, holds_value=size_bytes > 0)
+
+    def _on_round(self, key: bytes, placement: Placement, size_bytes: int, before: Ballot, result: Result) -> None:
+        self._running_bytes -= size_bytes
+        self._on_free()
+        if result.anchor:
+            if result.anchor == before:  # only a settled tombstone keeps its ballot
+                self._settled[key] = before
+            self._blocked.pop(key, None)
+            self._start(key, placement, result.anchor, is_settled=False)
+        elif result.code:
+            # mark: purge-round-fails
+            self._retry(key, holds_value=size_bytes > 0)
+        elif body_is_absent(result.body):
+            self._wait_ms(key, max(200, self._idle_ms(key, self._registers.known(key))))
+        else:
+            self._wait_ms(key, 200, holds_value=True)
+
+    # -- the purge steps
+
+    def _start(self, key: bytes, placement: Placement, ballot: Ballot, *, is_settled: bool) -> None:
+        self._running += 1
+        rpc = self._rpcs.begin()
+        rpc.epoch = placement.epoch
+        rpc.run(self._walk(rpc, key, placement, ballot, is_settled))
+
+    def _walk(self, rpc: Rpc, key: bytes, placement: Placement, ballot: Ballot, is_settled: bool) -> Steps:
+        yield from self._steps(rpc, key, placement, ballot, is_settled)
+        self._on_free()
+
+    def _steps(self, rpc: Rpc, key: bytes, placement: Placement, ballot: Ballot, is_settled: bool) -> Steps:
+        """Run the remaining purge steps for a tombstone that all replicas accepted at `ballot` (R35).
+
+        All replicas commit it, mark it as ready to purge once the grace period has passed, and then remove it. If a
+        step fails or is not due yet, the key is left for a later attempt.
+        """
+        if not is_settled:
+            age_ms = yield from self._run_step(rpc, placement.owners, m.Anchor, key, ballot)
+            missing_ms = self._view.settle_after_ms(key) - age_ms
+            if age_ms < 0 or missing_ms > 0:
+                if age_ms >= 0:
+                    self._wait_ms(key, missing_ms)
+                return
+        if (yield from self._run_step(rpc, placement.owners, m.Settle, key, ballot)) < 0:
+            # mark: purge-stops-at-settle
+            return
+        if placement.others and (yield from self._run_step(rpc, placement.others, m.Remove, key, ballot)) < 0:
+            # mark: purge-stops-at-remove
+            return
+        # this node removes its copy last, so that it can retry
+        is_here = self._registers.get(key).latest.committed_ballot == ballot
+        if is_here and (yield from self._run_step(rpc, (self._view.local,), m.Remove, key, ballot)) < 0:
+            # mark: purge-stops-at-own-remove
+            return
+        self.purged += 1
+        self._forget(key)
+
+    def _run_step(
+        self, rpc: Rpc, replicas: tuple[int, ...], kind: type[m.PurgeStep], key: bytes, ballot: Ballot
+    ) -> Waiting[int]:
+        """Send one purge step to the given replicas, all of which must perform it.
+
+        Returns the shortest time, in milliseconds, since any of them performed step 1 (anchor). If one fails or does
+        not reply, returns -1 and schedules a retry.
+        """
+        age_ms = _INFINITE_MS
+        rpc.send(replicas, self._clock.monotonic_s() + _REPLY_TIMEOUT_S, kind, key, ballot)
+        for _ in replicas:
+            index, reply = yield NEXT_REPLY
+            outcome = reply.outcome if isinstance(reply, m.PurgeReply) else m.PURGE_SOON
+            if isinstance(reply, m.PurgeReply) and outcome == m.PURGE_DONE:
+                age_ms = min(age_ms, reply.age_ms)
+            elif outcome != m.PURGE_GONE or not self._has_settled(key, ballot):
+                lacks_anchor = outcome == m.PURGE_SOON and not (isinstance(reply, m.PurgeReply) and reply.age_ms)
+                is_new = lacks_anchor and kind is m.Settle and self._has_settled(key, ballot)
+                if outcome in (m.PURGE_OTHER, m.PURGE_GONE) or is_new:  # start over with a round that all N accept
+                    # mark: purge-starts-over
+                    self._diverged.add(key)
+                self._blocked[key] = index
+                self._retry(key)
+                return -1
+        self._blocked.pop(key, None)
+        return age_ms
+
+    def _has_settled(self, key: bytes, ballot: Ballot) -> bool:
+        """Return whether this node, or one that a round has asked, has settled the tombstone at `ballot` (step 2).
+
+        If so, a replica that lacks the tombstone must have removed it in step 3 of an earlier attempt. Step 3 starts
+        only after all N replicas have completed step 2.
+        """
+        key_state = self._registers.get(key).latest
+        return (key_state.settled or self._settled.get(key) == ballot) and key_state.committed_ballot == ballot
+
+    def stats(self) -> TombstoneStatus:
+        """Return the tombstone fields of STATUS."""
+        waits_for: dict[str, int] = {}
+        for index in self._blocked.values():
+            name = self._view.names[index]
+            waits_for[name] = waits_for.get(name, 0) + 1
+        return {
+            "waiting": len(self._known) + len(self._noticed),
+            "purged": self.purged,
+            "blocked": len(self._blocked),
+            "waits_for": waits_for,
+            "overflowed": self.overflowed,
+        }

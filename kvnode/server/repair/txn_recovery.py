@@ -1,0 +1,102 @@
+"""Background recovery of multi-key transactions whose coordinator failed during two-phase commit (R55).
+
+Such a transaction leaves intents or commit records that no request is waiting for. This module detects them and
+staggers the replicas that act on them; `kvnode.server.coordinator.txn` resolves them.
+
+A key is tracked when a record with either is committed, and is checked a second later. The row scanner finds keys that
+exceed `_KEYS_MAX` or date from before a restart.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Final
+
+from kvclient.wire.status import TransactionStatus
+from kvnode.core.model.dedup import decode_txn_state, has_txn_state
+from kvnode.core.model.intents import TxnId, TxnState
+from kvnode.core.model.record import KeyState
+from kvnode.core.model.version import ballot_node_id
+from kvnode.server.cluster.view import Placement, View
+from kvnode.server.coordinator.txn.two_phase_commit import Transactions
+from kvnode.server.replica.register_cache import Registers
+
+_AFTER_S: Final = 1.0
+"""Grace period before a transaction is checked. Most finish within a few milliseconds."""
+_STAGGER_S: Final = 2.0
+"""Additional delay for each of a key's replicas in turn, so that its replicas do not act at once."""
+_KEYS_MAX: Final = 65_536
+_CHECKED_MAX: Final = 64
+"""Maximum number of keys checked per tick."""
+
+
+class TxnRecovery:
+    """Tracks this node's keys that have an intent or a commit record, and resolves abandoned ones."""
+
+    def __init__(self, view: View, registers: Registers, transactions: Transactions, node_id: int) -> None:
+        self._node_id = node_id
+        self._view = view
+        self._registers = registers
+        self._transactions = transactions
+        self._known: dict[bytes, tuple[float, float, frozenset[TxnId]]] = {}
+        """For each key: the time of its last check, the time when its current transactions were first seen, and the
+        ids of those transactions. The least recently checked key comes first.
+        """
+        self._now_s = 0.0
+        self.ended = 0
+
+    def on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
+        """Track a key whose record has transaction state. Called for every change, so it must be cheap."""
+        if has_txn_state(after.committed.dedup_table):
+            self.on_row(key, after)
+
+    @property
+    def has_room(self) -> bool:
+        """Whether more keys from the row scanner can be tracked."""
+        return len(self._known) < _KEYS_MAX
+
+    def on_row(self, key: bytes, key_state: KeyState) -> None:
+        """Track a scanned row if its record has transaction state."""
+        if has_txn_state(key_state.committed.dedup_table) and self.has_room:
+            self._known.setdefault(key, (self._now_s, self._now_s, frozenset()))
+
+    def tick(self, now_s: float) -> None:
+        """Check the tracked keys, and resolve the transactions whose grace period has passed."""
+        self._now_s = now_s
+        if not self._known:
+            return
+        for key, (checked_s, since_s, before) in list(islice(self._known.items(), _CHECKED_MAX)):
+            if now_s - checked_s < _AFTER_S:
+                return
+            del self._known[key]
+            placement, tail = self._view.of_key(key), decode_txn_state(self._registers.known(key).committed.dedup_table)
+            names = frozenset(tail.commit_records if tail.intent is None else [*tail.commit_records, tail.intent.name])
+            if not (names and placement.is_local):
+                continue
+            still = names & before if before else names
+            self._known[key] = now_s, since_s if still else now_s, still or names
+            if still and now_s - since_s >= _AFTER_S + _STAGGER_S * self._turn(key, placement):
+                self._end(key, tail, still)
+
+    def _turn(self, key: bytes, placement: Placement) -> int:
+        """Return 0 if this node wrote the key's record, and otherwise its position among the replicas, at least 1.
+
+        The writer need not be the primary (R126). It may be about to drop the commit record, and another node's round
+        would cost it its cached promise.
+        """
+        if ballot_node_id(self._registers.known(key).committed_ballot) == self._node_id:
+            return 0
+        return max(1, placement.owners.index(self._view.local))
+
+    def _end(self, key: bytes, tail: TxnState, names: frozenset[TxnId]) -> None:
+        self.ended += 1
+        if tail.intent is not None and tail.intent.name in names:
+            self._transactions.intent_resolver.resolve(key, tail.intent, is_older=False)
+        elif key not in self._transactions.resolved_primaries:
+            for name in sorted(names.intersection(tail.commit_records)):  # sorted, so that a simulator seed replays
+                self._transactions.resolve_secondaries(key, tail.commit_records[name])
+
+    def stats(self) -> TransactionStatus:
+        """Return the transaction recovery fields of STATUS."""
+        oldest_s = min((since_s for _, since_s, _ in self._known.values()), default=self._now_s)
+        return {"open": len(self._known), "oldest_s": round(self._now_s - oldest_s, 1), "ended": self.ended}

@@ -1,0 +1,591 @@
+"""The replica's message handlers: the Paxos acceptor and the eventual-write overlay for every key on this node.
+
+Each handler updates one register without blocking (see `core.paxos.register`), and replies on the link that the request
+came from: immediately if nothing had to be written, and otherwise once the row's group commit is durable (R6, R45).
+Requests for another epoch, and writes to a full disk, are rejected before they reach the register. The local
+coordinator uses a `LoopbackLink` and is served like any other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from itertools import compress
+from typing import Any, Final
+
+from msgspec.structs import astuple
+
+from kvclient.wire import codes
+from kvclient.wire import messages as m
+from kvclient.wire.messages import Message
+from kvclient.wire.values import (
+    BALLOT_BYTES,
+    NO_BALLOT,
+    Ballot,
+    Version,
+    body_is_absent,
+)
+from kvnode.core.eventual_write import is_stale
+from kvnode.core.model.crdt import is_crdt
+from kvnode.core.model.hlc import HybridClock, timestamp_from_ms, timestamp_to_ms
+from kvnode.core.model.record import ENTRY_BODY_AT, NO_ENTRY, NO_RECORD, Entry, KeyState, Record, entry_version
+from kvnode.core.model.version import (
+    ballot_ms,
+    entry_timestamp,
+    is_body,
+    version_timestamp,
+)
+from kvnode.core.paxos.register import Register, Verdict, make_digest, remaining_overlay
+from kvnode.server.cluster.generation import DirectoryGeneration
+from kvnode.server.cluster.peers import Link
+from kvnode.server.cluster.promise_ceiling import Ceiling
+from kvnode.server.cluster.repair_budget import RepairBudget
+from kvnode.server.cluster.timings import RECOVERY_S
+from kvnode.server.cluster.validation import (
+    KEY_BYTES_MIN,
+    check_ballot,
+    check_entry,
+    check_record,
+    check_records,
+    holds_only,
+    promise_message,
+)
+from kvnode.server.cluster.view import View, store_of
+from kvnode.server.replica.batch_acks import BatchAcks
+from kvnode.server.replica.cached_register import LARGE_ROW_BYTES, CachedRegister
+from kvnode.server.replica.disk_space import DiskSpace
+from kvnode.server.replica.register_cache import Registers
+from kvnode.server.runtime import Clock
+from kvnode.server.storage.engine import Engine
+
+Learn = Callable[[bytes, float, Callable[[], None]], None]
+"""A function that fetches a key's state from other replicas after a restart (R65).
+
+It takes the row key, a monotonic deadline and a callback, which it calls when it finishes or at the deadline.
+"""
+Reply = m.Promise | m.Accepted | m.Written | m.HintsReply | m.PurgeReply | m.CheckCommitsReply | m.RecordsReply
+"""The replies that are sent only after a write is durable."""
+
+_DONE: Final = Verdict.DONE
+_NACK: Final = Verdict.NACK
+_UNSEEN: Final = Verdict.UNSEEN
+_ACCEPTED: Final = m.Accepted
+_BATCH_REPLY: Final = m.BatchReply
+_WRITTEN: Final = m.Written
+_fields: Final = astuple
+_NO_REPLY: Final = m.Written(0, 0)
+
+
+class _DurableReply:
+    """A row write's callback: marks the state durable, then sends the reply unless its request number is 0."""
+
+    __slots__ = ("key_state", "link", "register", "reply")
+
+    def __init__(self, register: Register, key_state: KeyState, link: Link, reply: Reply) -> None:
+        self.register = register
+        self.key_state = key_state
+        self.link = link
+        self.reply = reply
+
+    def __call__(self) -> None:
+        self.register.on_durable(self.key_state)
+        if self.reply is not _NO_REPLY and self.reply.number:
+            self.link.send(self.reply)
+
+
+class Acceptor:
+    """Handles Paxos messages, reads, eventual writes and hints for all keys that this node replicates."""
+
+    def __init__(
+        self,
+        view: View,
+        engine: Engine,
+        disk: DiskSpace,
+        registers: Registers,
+        ceiling: Ceiling,
+        hlc: HybridClock,
+        generation: DirectoryGeneration,
+        budget: RepairBudget,
+        clock: Clock,
+        learn: Learn,
+    ) -> None:
+        self._view = view
+        self._groups = engine.groups
+        self.disk = disk
+        self._registers = registers
+        self._ceiling = ceiling
+        self._hlc = hlc
+        self._generation = generation
+        """A durable counter that lets other nodes detect a data directory that was restored from a backup.
+
+        Call its `note` method before each write that a reply depends on, so that the counter advances.
+        """
+        self._budget = budget
+        self._clock = clock
+        self._learn = learn
+        self._max_offset_ms = hlc.max_offset_ms
+        self._horizon = b""
+        """The current time plus `max_offset`, as an encoded HLC timestamp. Recomputed when an Accept exceeds it."""
+        self.superseded = 0
+        """Number of eventual writes that were already superseded when they arrived (decision 0002)."""
+        self.stale = 0
+        """Number of eventual writes that were rejected as older than gc_grace (R37)."""
+
+    def handlers(self) -> dict[type[Message], Any]:
+        """Return the replica's handlers, by message type."""
+        return {
+            m.Prepare: self.on_prepare,
+            m.PrepareInReserve: self.on_prepare_in_reserve,
+            m.PrepareBatch: self.on_prepare_batch,
+            m.Accept: self.on_accept,
+            m.AcceptBatch: self.on_accept_batch,
+            m.Commit: self.on_commit,
+            m.Commits: self.on_commits,
+            m.Read: self.on_read,
+            m.ReadBatch: self.on_read_batch,
+            m.ReadMany: self.on_read_many,
+            m.Entry: self.on_entry,
+            m.Repair: self.on_entry,
+            m.Hints: self.on_hints,
+        }
+
+    # -- Paxos
+
+    def on_prepare(self, link: Link, prepare: m.Prepare) -> None:
+        """Handle Prepare for one key, which only release 0.3 sends."""
+        self._prepare(link, prepare.number, prepare.epoch, prepare.key, prepare.ballot, self._clock.wall_ms())
+
+    def on_prepare_in_reserve(self, link: Link, prepare: m.PrepareInReserve) -> None:
+        """Handle Prepare for a round of reads and deletes, which a full disk does not reject (R68)."""
+        check_ballot(prepare.key, prepare.ballot)
+        self.disk.admit_round(prepare.ballot)
+        self._prepare(link, prepare.number, prepare.epoch, prepare.key, prepare.ballot, self._clock.wall_ms())
+
+    def on_prepare_batch(self, link: Link, batch: m.PrepareBatch) -> None:
+        """Handle Prepare for each key of a batch (R97)."""
+        acks, epoch, now_ms = BatchAcks(link, batch.number), batch.epoch, self._clock.wall_ms()
+        for key, ballot, known in batch.items:
+            self._prepare(link, acks.next_item(), epoch, key, ballot, now_ms, acks, known)
+        acks.close()
+
+    def _prepare(
+        self,
+        link: Link,
+        number: int,
+        epoch: int,
+        key: bytes,
+        ballot: Ballot,
+        now_ms: int,
+        acks: BatchAcks | None = None,
+        known: Ballot = NO_BALLOT,
+    ) -> None:
+        """Promise the ballot and reply with the durable state (R9).
+
+        A promise needs no sync if it is below the promise ceiling, an upper bound on promises that is on disk (R11).
+        In a batch, an acknowledgement replaces a reply that would report only the sender's committed ballot, `known`.
+        """
+        check_ballot(key, ballot)
+        if epoch != self._view.epoch or (
+            self.disk.is_write_stalled and not self.disk.may_prepare(self._registers.get(key).latest, ballot, now_ms)
+        ):
+            # mark: prepare-refused
+            self.refuse(link, number, epoch)
+            return
+        register = self._registers.get(key)
+        before = register.promise
+        verdict = register.prepare(ballot, now_ms, self._max_offset_ms)
+        if verdict is _NACK:
+            link.send(m.Nack(number, before))
+        elif verdict is Verdict.SKEW:
+            text = "the ballot is more than max_offset ahead of this node's clock"
+            link.send(m.Refused(number, codes.CLOCK_SKEW, text))
+        elif register.pins or not self._ceiling.covers(ballot):
+            self._ceiling.renew(ballot_ms(ballot))  # in the same group commit, so that later promises need no sync
+            register.store_promise()
+            key_state = register.latest
+            promise = promise_message(number, key_state, register.floor, before)
+            self._write(register, _DurableReply(register, key_state, link, promise), is_promise=True)
+        elif acks is not None and holds_only(register.latest, known):
+            acks.ack(b"")
+        else:
+            link.send(promise_message(number, register.latest, register.floor, before))
+
+    def on_accept(self, link: Link, accept: m.Accept) -> None:
+        """Handle Accept for one key."""
+        number, epoch, key, ballot, body, dedup_table, base, next_ballot, commit = _fields(accept)
+        self._accept(link, number, epoch, key, ballot, Record(body, dedup_table), base, next_ballot, commit, None)
+
+    def on_accept_batch(self, link: Link, batch: m.AcceptBatch) -> None:
+        """Handle Accept for each key of a batch (R97)."""
+        acks, epoch = BatchAcks(link, batch.number), batch.epoch
+        for key, ballot, body, dedup_table, base, next_ballot, commit in batch.items:
+            record = Record(body, dedup_table)
+            self._accept(link, acks.next_item(), epoch, key, ballot, record, base, next_ballot, commit, acks)
+        acks.close()
+
+    def _accept(
+        self,
+        link: Link,
+        number: int,
+        epoch: int,
+        key: bytes,
+        ballot: Ballot,
+        record: Record,
+        base: Version,
+        next_ballot: Ballot,
+        commit: Ballot,
+        acks: BatchAcks | None,
+    ) -> None:
+        """Accept the record and acknowledge it once it is durable (R10).
+
+        A piggybacked commit is applied first, even if the record is then rejected.
+        """
+        body, dedup_table = record.body, record.dedup_table
+        check_ballot(key, ballot)
+        if epoch != self._view.epoch or (
+            self.disk.is_write_stalled and not self.disk.may_accept(self._registers.get(key).latest, ballot, record)
+        ):
+            # mark: accept-refused
+            self.refuse(link, number, epoch)
+            return
+        if not is_body(body) or next_ballot <= ballot or len(next_ballot) != BALLOT_BYTES:
+            raise m.MessageError(f"Accept has an invalid body ({len(body)} bytes) or an invalid next ballot")
+        if dedup_table or is_crdt(body):
+            check_record(ballot, body, dedup_table)
+        if commit:
+            self._commit(link, key, commit, NO_RECORD)
+        register = self._registers.get(key)
+        if next_ballot > self._horizon:
+            self._horizon = timestamp_from_ms(self._clock.wall_ms() + self._max_offset_ms).to_bytes(8, "big")
+        verdict = register.accept(ballot, record, base, next_ballot, self._horizon)
+        key_state = register.latest
+        if verdict is _DONE:
+            self._registers.undecided.note(register.key)
+            overlay = key_state.overlay and remaining_overlay(body, key_state.overlay)
+            if acks is None or overlay:
+                self._put(register, link, _ACCEPTED(number, overlay))
+            else:
+                self.put_for_batch(register, acks, b"")
+        else:
+            self._reply_unchanged(link, number, register, verdict)
+
+    def _reply_unchanged(self, link: Link, number: int, register: CachedRegister, verdict: Verdict) -> None:
+        """Reply to an Accept that changed nothing: reject it, or acknowledge it again if it is a duplicate."""
+        if verdict is _NACK:
+            link.send(m.Nack(number, register.promise))
+        elif verdict is Verdict.SKEW:
+            text = "the next ballot is more than max_offset ahead of this node's clock"
+            link.send(m.Refused(number, codes.CLOCK_SKEW, text))
+        elif verdict is _UNSEEN:
+            link.send(
+                m.UnseenOverlay(number, NO_ENTRY)
+            )  # the conflicting entry may not be durable yet; the next Prepare returns it
+        else:
+            self.reply_when_durable(register, link, m.Accepted(number, NO_ENTRY))
+
+    def on_commit(self, link: Link, commit: m.Commit) -> None:
+        """Handle Commit: record that a ballot was chosen, without a sync, and reply only if that fails (R12).
+
+        A Commit that carries a record is a repair that no sender waits for. It is dropped while the disk is
+        write-stalled, unless it deletes a key, and the node catches up once the disk accepts writes again.
+        """
+        key, ballot, body, dedup_table = commit.key, commit.ballot, commit.body, commit.dedup_table
+        check_ballot(key, ballot)
+        if commit.epoch != self._view.epoch:
+            # mark: commit-from-other-epoch
+            return
+        if body and self.disk.is_write_stalled and not self._may_delete(key, body):
+            # mark: commit-dropped-by-stalled-disk
+            self._registers.has_missed = True
+            return
+        if body:
+            check_record(ballot, body, dedup_table)
+        record = Record(body, dedup_table) if body else NO_RECORD
+        self._commit(link, key, ballot, record)
+
+    def on_commits(self, link: Link, message: m.Commits) -> None:
+        """Handle a batch of commit notifications for records that this replica should have accepted (R12)."""
+        if message.epoch != self._view.epoch:
+            # mark: commits-from-other-epoch
+            return
+        commits = message.commits
+        if len(commits) % 2:
+            raise m.MessageError("Commits must contain pairs of key and ballot")
+        for at in range(0, len(commits), 2):
+            key, ballot = commits[at], Ballot(commits[at + 1])
+            check_ballot(key, ballot)
+            self._commit(link, key, ballot, NO_RECORD)
+
+    def _commit(self, link: Link, key: bytes, ballot: Ballot, record: Record) -> Verdict:
+        register, verdict = self._registers.commit(key, ballot, record)
+        if verdict is Verdict.UNKNOWN:
+            link.send(m.UnknownBallot(key, ballot))
+        elif verdict is Verdict.FLOOR:
+            link.send(m.BelowFloor(key, register.floor))
+        return verdict
+
+    # -- reads and the overlay
+
+    def on_read(self, link: Link, read: m.Read) -> None:
+        """Handle Read: reply with the last durable state, in full or as a digest, without a sync (R6, R20)."""
+        number, epoch, key, what = read.number, read.epoch, read.key, read.what
+        if epoch != self._view.epoch or len(key) < KEY_BYTES_MIN:
+            # mark: read-from-other-epoch
+            self.refuse(link, number, epoch)
+            return
+        register = self._registers.get(key)
+        if what == m.READ_DIGEST:
+            link.send(m.Digest(number, register.digest or self._registers.digest(register)))
+        elif what == m.READ_RECOVERED and register.needs_recovery:
+            # mark: read-waits-for-recovery
+            again = partial(self.on_read, link, m.Read(number, epoch, key, m.READ_STATE))
+            self._learn(key, self._clock.monotonic_s() + RECOVERY_S, again)
+        else:
+            link.send(promise_message(number, register.durable, register.floor, register.promise))
+
+    def on_read_batch(self, link: Link, batch: m.ReadBatch) -> None:
+        """Handle a digest Read for each key of a batch (R20, R97)."""
+        if batch.epoch != self._view.epoch:
+            # mark: read-batch-from-other-epoch
+            self.refuse(link, batch.number, batch.epoch)
+            return
+        registers = self._registers
+        link.send(_BATCH_REPLY(batch.number, [registers.digest_for_peer(key) for (key,) in batch.items]))
+
+    def on_read_many(self, link: Link, read: m.ReadMany) -> None:
+        """Handle ReadMany: reply with the digests of many keys, without loading them into the cache (R20, R65)."""
+        if read.epoch != self._view.epoch:
+            # mark: recovery-query-from-other-epoch
+            self.refuse(link, read.number, read.epoch)
+            return
+        registers, keys = self._registers, read.keys
+        if not all(map(registers.is_row_key, keys)):
+            raise m.MessageError("invalid row key in ReadMany")
+        digests = [make_digest(registers.durable(key), registers.floors.get(key[:2], NO_BALLOT)) for key in keys]
+        link.send(m.Digests(read.number, digests))
+
+    def on_entry(self, link: Link, message: m.Entry | m.Repair) -> None:
+        """Handle an eventual write: store it if it is newer, and acknowledge once the result is durable (R29, R30)."""
+        number, epoch, key, entry = message.number, message.epoch, message.key, Entry(message.entry)
+        if not self.takes_entries(link, number, epoch, [key], [entry]):
+            return
+        register = self._registers.get(key)
+        verdict = self._take_entry(register, entry, self._clock.wall_ms(), type(message) is m.Entry)
+        if verdict is Verdict.STALE:
+            # mark: entry-stale
+            text = "the write is older than gc_grace, and the key may have been purged"
+            link.send(m.Refused(number, "stale", text))
+        else:
+            reply = _WRITTEN(number, int(verdict is Verdict.SUPERSEDED))
+            self.reply_when_durable(register, link, reply, is_changed=verdict is _DONE)
+
+    def store_entries(self, link: Link, message: m.Entries, is_standing_in: bool) -> None:
+        """Handle a batch of eventual writes that `takes_entries` admits, and acknowledge them together (R99).
+
+        With `is_standing_in`, unchanged rows are written too, so that their sync covers the hints written before them.
+        """
+        keys, entries = message.keys, message.entries
+        if len(keys) != len(entries):
+            raise m.MessageError(f"Entries has {len(keys)} keys and {len(entries)} entries")
+        now_ms, outcomes, is_writing = self._clock.wall_ms(), bytearray(len(keys)), False
+        for at, key in enumerate(keys):
+            register = self._registers.get(key)
+            verdict = self._take_entry(register, Entry(entries[at]), now_ms, True)
+            if verdict is Verdict.STALE:
+                # mark: batched-entry-stale
+                outcomes[at] = m.ENTRY_STALE
+                continue
+            if verdict is Verdict.SUPERSEDED:
+                outcomes[at] = m.ENTRY_SUPERSEDED
+            if verdict is _DONE or register.pins or is_standing_in:
+                self._put(register, link, _NO_REPLY)
+                is_writing = True
+        if message.number:
+            reply = m.EntriesReply(message.number, bytes(outcomes), int(is_standing_in))
+            if is_writing:
+                self._registers.when_written(partial(_send, link, reply))
+            else:
+                link.send(reply)
+
+    def _take_entry(self, register: CachedRegister, entry: Entry, now_ms: int, has_age_limit: bool) -> Verdict:
+        """Validate an eventual write and apply it to the register, unless it is too old (R29, R37)."""
+        check_entry(entry)
+        timestamp = entry_timestamp(entry)
+        self._hlc.observe(timestamp, now_ms)
+        is_late = has_age_limit and now_ms - timestamp_to_ms(timestamp) > self._view.grace_ms_min
+        if is_late and self._is_stale(register.key, register, entry_version(entry), now_ms):
+            self.stale += 1
+            return Verdict.STALE
+        verdict = self._store(register.key, register, entry)
+        if verdict is Verdict.SUPERSEDED:
+            self.superseded += 1
+        return verdict
+
+    def on_hints(self, link: Link, hints: m.Hints) -> None:
+        """Handle a batch of hints: apply the records, and send one acknowledgement once all of them are durable."""
+        records = check_records(hints.fields)
+        is_full = self.disk.is_write_stalled  # then only deletes are taken, or a node that missed them would stay full
+        are_taken = [not is_full or self._is_delete(record) for record in records]
+        if not self.takes(link, hints.number, hints.epoch, frees_space=is_full and any(are_taken)):
+            return
+        wait_ms = round(self._budget.charge_incoming(sum(map(len, hints.fields)), len(records)) * 1000)
+        records = list(compress(records, are_taken))
+        results = iter(self.take(link, records, is_hint=True)[0])
+        outcomes = bytes([next(results) if is_taken else m.HINT_LATER for is_taken in are_taken])
+        reply = m.HintsReply(hints.number, wait_ms, outcomes)
+        in_flight = [register for key, *_ in records if (register := self._registers.get(key)).pins]
+        if in_flight:
+            self._put(in_flight[-1], link, reply)  # the last pending row; group commits complete in order
+        else:
+            link.send(reply)
+
+    def take(self, link: Link, records: list[list[bytes]], *, is_hint: bool) -> tuple[bytes, int]:
+        """Store another replica's committed records (R12) and eventual writes (R29); see `make_repair_record`.
+
+        Returns one HINT_* status byte for each record, and the number of records that changed the local state.
+
+        With `is_hint`, the sender discards each record once it is acknowledged. Records are then made durable, which a
+        commit otherwise need not be. An eventual write older than the store's gc_grace is rejected, because the delete
+        that superseded it may have been purged (R37).
+        """
+        outcomes, changed, now_ms = bytearray(), 0, self._clock.wall_ms()
+        for key, ballot, body, dedup_table, held in records:
+            verdict = self._commit(link, key, Ballot(ballot), Record(body, dedup_table)) if ballot else Verdict.REPEAT
+            register, entry = self._registers.get(key), Entry(held)
+            outcome, is_stored = m.HINT_TAKEN, False
+            if is_hint and verdict is Verdict.FLOOR:
+                # mark: hint-below-floor
+                outcome = m.HINT_LATER  # the sender must first get the record accepted above the floor
+            elif is_hint and entry and self._is_stale(key, register, entry_version(entry), now_ms):
+                # mark: hint-stale
+                outcome = m.HINT_STALE
+                self.stale += 1
+            elif entry:
+                self._hlc.observe(entry_timestamp(entry), now_ms)
+                is_stored = self._store(key, register, entry) is _DONE
+            if is_stored or (is_hint and register.pins):
+                self._put(register, link, _NO_REPLY)
+            outcomes.append(outcome)
+            changed += is_stored or verdict is _DONE
+        return bytes(outcomes), changed
+
+    def _store(self, key: bytes, register: Register, entry: Entry) -> Verdict:
+        before = register.latest
+        verdict = register.store(entry)
+        if verdict is _DONE:
+            self._registers.notify(key, before, register.latest)
+        return verdict
+
+    def is_old(self, key: bytes, entry: Entry) -> bool:
+        """Return whether an eventual write is older than gc_grace, so that it may predate a purged delete (R37)."""
+        return self._clock.wall_ms() - timestamp_to_ms(entry_timestamp(entry)) > self._view.grace_ms(key)
+
+    def _is_stale(self, key: bytes, register: Register, version: Version, now_ms: int) -> bool:
+        age_ms = now_ms - timestamp_to_ms(version_timestamp(version))
+        return is_stale(register.latest, version, age_ms, self._view.grace_ms(key))
+
+    # -- helpers
+
+    def takes(self, link: Link, number: int, epoch: int, *, frees_space: bool = False) -> bool:
+        """Return whether a write request can be served now. If it cannot, send the rejection.
+
+        A write is rejected if its epoch differs from this node's, or if the disk is full or too slow. With
+        `frees_space`, the write may use the disk space that is otherwise kept in reserve.
+        """
+        has_room = self.disk.may_free if frees_space else not self.disk.is_write_stalled
+        is_taken = has_room and epoch == self._view.epoch
+        if not is_taken:
+            # mark: write-refused
+            self.refuse(link, number, epoch)
+        return is_taken
+
+    def takes_entries(self, link: Link, number: int, epoch: int, keys: list[bytes], entries: list[bytes]) -> bool:
+        """Like `takes`, for eventual writes. A full disk takes them if all are deletes, and some key is stored."""
+        frees_space = (
+            self.disk.is_write_stalled
+            and all(body_is_absent(entry, ENTRY_BODY_AT) for entry in entries)
+            and any(self._may_delete(key, b"") for key in keys)
+        )
+        return self.takes(link, number, epoch, frees_space=frees_space)
+
+    def _may_delete(self, key: bytes, body: bytes) -> bool:
+        return self.disk.may_delete(self._registers.get(key).latest, body)
+
+    def _is_delete(self, record: list[bytes]) -> bool:
+        """Return whether a repair record holds only tombstones, for a key that this replica stores."""
+        key, _, body, _, entry = record
+        return body_is_absent(entry, ENTRY_BODY_AT) and self._may_delete(key, body)
+
+    def reply_when_durable(
+        self, register: CachedRegister, link: Link, reply: Reply, *, is_changed: bool = False
+    ) -> None:
+        """Send `reply` once the register's state is durable: immediately, or after the next group commit.
+
+        `is_changed` means that the caller has modified the register and has not written it yet.
+        """
+        if is_changed or register.pins:
+            self._put(register, link, reply)
+        elif reply.number:
+            link.send(reply)
+
+    def refuse(self, link: Link, number: int, epoch: int) -> None:
+        """Reject a request because of its epoch or a stalled disk.
+
+        The rejection guarantees to the sender that the request had no effect and will have none later.
+        """
+        if epoch != self._view.epoch:
+            reason = (codes.STALE_EPOCH, f"epoch mismatch: this node is at {self._view.epoch}, the request at {epoch}")
+        else:
+            reason = (codes.OVERLOADED, self.disk.reason())
+        link.send(m.Refused(number, *reason))
+
+    def _put(self, register: CachedRegister, link: Link, reply: Reply) -> None:
+        """Write the register's row, and send `reply` once it is durable."""
+        self._write(register, _DurableReply(register, register.latest, link, reply))
+
+    def put_for_batch(self, register: CachedRegister, acks: BatchAcks, ack: bytes) -> None:
+        """Write the register's row, and acknowledge the batch's current item with `ack` once it is durable."""
+        acks.ack(ack)
+        acks.await_row(register)
+        self._write(register, acks)
+
+    def _write(self, register: CachedRegister, callback: Callable[[], None], is_promise: bool = False) -> None:
+        """Write the register's state; a promise or a tombstone without the value that the row holds (R95)."""
+        key = register.key
+        if not self._generation.is_noted:
+            self._generation.note()
+        unsynced = self._view.unsynced
+        is_synced = len(unsynced) == 0 or store_of(key) not in unsynced
+        may_be_delta = register.size_bytes >= LARGE_ROW_BYTES and (is_promise or _is_being_deleted(register.latest))
+        if may_be_delta and self._registers.put_delta(register, is_synced, callback):
+            return
+        self._registers.on_put(register)
+        self._groups.put(key, register.latest, sync=is_synced, callback=callback)
+
+
+def _is_being_deleted(state: KeyState) -> bool:
+    """Return whether a tombstone is waiting for its commit, as a proposal or as an eventual write."""
+    if state.accepted_ballot and body_is_absent(state.accepted.body):
+        return True
+    return bool(state.overlay) and body_is_absent(state.overlay, ENTRY_BODY_AT)
+
+
+def _send(link: Link, reply: Message) -> None:
+    link.send(reply)
+
+
+def make_repair_record(key: bytes, key_state: KeyState) -> list[bytes]:
+    """Return the fields (`messages.RECORD_FIELDS`) that repair another replica's copy of a key.
+
+    They hold the committed record and the eventual write (overlay entry), but never a proposal (R13) or a settled
+    (ready to purge) tombstone (R38).
+    """
+    if key_state.settled or not key_state.committed_ballot:
+        return [key, NO_BALLOT, b"", b"", key_state.overlay]
+    return [
+        key,
+        key_state.committed_ballot,
+        key_state.committed.body,
+        key_state.committed.dedup_table,
+        key_state.overlay,
+    ]

@@ -1,0 +1,68 @@
+"""Disk backpressure: determine whether the replica accepts all writes, only those that need no space, or none (R68).
+
+`kvnode.core.full_disk` decides which writes need no space.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvclient.wire.values import Ballot
+from kvnode.core import full_disk
+from kvnode.core.model.record import KeyState, Record
+from kvnode.server.storage.engine import Engine
+
+_ROUNDS_MAX: Final = 4096
+"""Number of rounds in the reserve that are remembered. The Accept of a forgotten one is rejected."""
+
+
+class DiskSpace:
+    """Reports which writes the node's disk can accept, based on its free space and write backlog."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._groups = engine.groups
+        self.backlog_bytes_max = engine.footprint().backlog_bytes_max
+        self._rounds: dict[Ballot, None] = {}
+
+    @property
+    def is_write_stalled(self) -> bool:
+        """Whether normal writes must be rejected: free space is down to the reserve, or the disk is too slow."""
+        return self._is_too_slow or not (self._groups.has_space or self._engine.writable)
+
+    @property
+    def _is_too_slow(self) -> bool:
+        groups = self._groups
+        return groups.is_behind or groups.backlog_bytes > self.backlog_bytes_max
+
+    @property
+    def may_free(self) -> bool:
+        """Whether the disk accepts writes that free space."""
+        engine = self._engine
+        return not self._is_too_slow and (engine.writable or engine.has_reserve)
+
+    def admit_round(self, ballot: Ballot) -> None:
+        """Let the round with `ballot`, which only reads and deletes, use the reserve."""
+        if len(self._rounds) >= _ROUNDS_MAX:
+            self._rounds = dict.fromkeys(list(self._rounds)[_ROUNDS_MAX // 2 :])
+        self._rounds[ballot] = None
+
+    def may_prepare(self, key_state: KeyState, ballot: Ballot, now_ms: int) -> bool:
+        """Return whether a nearly full disk accepts a Prepare: of an admitted round, a purge or a transaction's end."""
+        return self.may_free and (ballot in self._rounds or full_disk.admits_prepare(key_state, now_ms))
+
+    def may_accept(self, key_state: KeyState, ballot: Ballot, record: Record) -> bool:
+        """Return whether a nearly full disk accepts a proposal."""
+        return self.may_free and (ballot in self._rounds or full_disk.admits_proposal(key_state, record))
+
+    def may_delete(self, key_state: KeyState, body: bytes) -> bool:
+        """Return whether `body` deletes a stored key, and the disk accepts writes that free space."""
+        return self.may_free and full_disk.deletes_stored_key(key_state, body)
+
+    def reason(self) -> str:
+        """Return the message that explains why writes are being rejected."""
+        if not self._engine.writable:
+            return "disk full: free space is down to the reserve; delete keys or add disk space"
+        if self._groups.is_behind:
+            return "disk too slow: the write-ahead log is full until RocksDB has stored its earlier rows"
+        return f"disk too slow: more than {self.backlog_bytes_max} bytes are waiting to be written"

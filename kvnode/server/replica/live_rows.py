@@ -1,0 +1,84 @@
+"""Scans of a replica's rows that skip known runs of tombstones, and find new ones (R96)."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from typing import Final
+
+from kvnode.core.model.record import KeyState
+from kvnode.core.range_set import RangeSet
+from kvnode.server.replica.gaps import is_deleted
+from kvnode.server.replica.register_cache import Registers
+
+RUN_MIN: Final = 8
+"""Number of consecutive tombstones from which one seek costs less than reading them."""
+_NO_GAPS: Final = RangeSet()
+
+
+class LiveRows:
+    """One reading of rows. Create it, read, close the generators and call `finish`, all in one event-loop iteration.
+
+    A write in between could put a value into a range that has already been found empty.
+    """
+
+    def __init__(self, registers: Registers) -> None:
+        self._registers = registers
+        self._found: list[tuple[bytes, bytes]] = []
+
+    def rows(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState], None, None]:
+        """Yield the rows of one partition like `RowScans.rows`, without most of those that lie in gaps.
+
+        The caller must still expect tombstones. One is yielded for each seek, so that it can limit the work.
+        """
+        gaps = self._registers.gaps.partitions.get(start[:2], _NO_GAPS)
+        run_start, run_end, run_rows = start, start, 0
+        at = gaps.end_of(start) or start
+        rows = None
+        try:
+            while at < end:
+                rows = self._registers.scans.rows(at, end)
+                at = end
+                for key, stored in rows:
+                    if not self._is_deleted(key, stored):
+                        self._end_run(gaps, run_start, key, run_rows)
+                        run_start, run_rows = key + b"\0", 0
+                        yield key, stored
+                        continue
+                    run_end, run_rows = key + b"\0", run_rows + 1
+                    yield key, stored
+                    if gap_end := gaps.end_of(key):
+                        at = gap_end
+                        break
+                rows.close()
+            self._end_run(gaps, run_start, end, run_rows)
+            run_rows = 0
+        finally:
+            if rows is not None:
+                rows.close()
+            if run_rows > 1:  # a page over many partitions reads only a few rows of each, and the next one continues
+                self._found.append((run_start, run_end))
+
+    def finish(self) -> None:
+        """Record the gaps that were found, without the keys whose first rows have not become readable yet."""
+        if not self._found:
+            return
+        registers = self._registers
+        unwritten = registers.scans.unwritten()
+        if unwritten is None:
+            return
+        for start, end in self._found:
+            registers.gaps.add(start, end)
+        for key in unwritten:
+            register = registers.peek(key)
+            if register is None or not (is_deleted(register.latest) and is_deleted(register.durable)):
+                registers.gaps.exclude(key)
+
+    def _end_run(self, gaps: RangeSet, start: bytes, end: bytes, rows: int) -> None:
+        if rows >= RUN_MIN or (rows and gaps.touches(start, end)):
+            self._found.append((start, end))
+
+    def _is_deleted(self, key: bytes, stored: KeyState) -> bool:
+        register = self._registers.peek(key)
+        if register is None:
+            return is_deleted(stored)
+        return is_deleted(register.latest) and (register.durable is register.latest or is_deleted(register.durable))

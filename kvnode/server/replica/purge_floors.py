@@ -1,0 +1,21 @@
+"""Stores each partition's purge floor: the ballot that acts as the promise of all its absent keys (R36)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvclient.wire.values import Ballot
+from kvnode.server.storage.engine import Engine
+
+_PREFIX: Final = "floor/"
+"""Name prefix of the metadata values; the partition number follows."""
+
+
+def load_floors(engine: Engine) -> dict[bytes, Ballot]:
+    """Return the stored floors, by the two bytes with which a partition's row keys begin."""
+    return {int(name[len(_PREFIX) :]).to_bytes(2, "big"): Ballot(floor) for name, floor in engine.scan_meta(_PREFIX)}
+
+
+def save_floor(engine: Engine, partition: bytes, floor: Ballot) -> None:
+    """Write a partition's floor. It is durable no later than the writes that follow it."""
+    engine.put_meta(f"{_PREFIX}{int.from_bytes(partition, 'big')}", floor, sync=True, callback=None)

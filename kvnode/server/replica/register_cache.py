@@ -1,0 +1,407 @@
+"""The register cache: a bounded in-memory cache of the per-key Paxos state that the storage engine holds.
+
+The cache holds at most `registers_max` rows and `register_bytes_max` bytes. Eviction uses the second-chance (CLOCK)
+algorithm, and skips registers with writes in flight. Eviction loses no state that matters:
+
+- A commit that is only in memory is written first, without a sync (R12). Such commits are also written after
+  `_UNWRITTEN_S`, or when there are more than `_UNWRITTEN_MAX`, oldest first and in batches, so that writers bear the
+  cost and not the next reader. If the key is written again before that, its next row includes the commit. A key whose
+  commit is lost in a crash needs recovery afterwards (R65). These rows repeat their values, so they wait while the
+  engine needs the remaining disk space (R68).
+- A promise that is not on disk is merged into the partition's `promise_base`, which applies to every row loaded later.
+  Promising more than was requested is safe, because it can only cause rejections (R11).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from itertools import islice
+from typing import Final
+
+from kvclient.wire.messages import MessageError
+from kvclient.wire.values import (
+    NO_BALLOT,
+    Ballot,
+)
+from kvnode.config import Limits
+from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, Record
+from kvnode.core.paxos.register import Register, Verdict, make_digest
+from kvnode.server.replica.cached_register import MISSED, CachedRegister, memory_bytes
+from kvnode.server.replica.deltas import Deltas
+from kvnode.server.replica.gaps import Gaps
+from kvnode.server.replica.purge_floors import load_floors, save_floor
+from kvnode.server.replica.row_scans import RowScans
+from kvnode.server.replica.row_traits import held_bytes, is_plain
+from kvnode.server.replica.undecided import Undecided
+from kvnode.server.storage.engine import Engine
+from kvnode.server.storage.row_delta import SHARED_BYTES_MIN
+
+_NOTHING: Final = "nothing"
+"""A metadata name that is never stored. Removing it is a no-op write that completes after all earlier writes."""
+_EVICT_STEPS_MAX: Final = 8
+"""Maximum number of eviction candidates examined per load. The cache may briefly exceed its limits, but no request
+incurs a full pass.
+"""
+_ADMIT_EVERY: Final = 8
+"""Once the cache holds `registers_max` keys, `digest_for_peer` caches the key of only every eighth miss.
+
+A key that is read often still enters the cache soon, and a key that is read once rarely evicts another.
+"""
+_UNWRITTEN_MAX: Final = 16_384
+"""Maximum number of commits that are only in memory. A shutdown has to write one row for each."""
+_UNWRITTEN_S: Final = 2.0
+"""How long a commit may stay only in memory."""
+_WRITES_PER_TICK: Final = 16
+"""Maximum number of in-memory commits that one tick writes to disk; fewer if they exceed `_BYTES_PER_TICK`.
+
+That is about 300 a second at 20 us of CPU time each, which a busy node hardly notices. Each commit that is lost in a
+crash costs one query to the other replicas.
+"""
+_BYTES_PER_TICK: Final = 256 * 1024
+_WRITTEN_TOGETHER: Final = 64
+"""Rows written at once when there are too many unwritten commits; about half a millisecond of work."""
+_BYTES_TOGETHER: Final = 1 << 20
+"""Size from which those rows are fewer, so that large values cannot overrun the disk's reserve."""
+OnChange = Callable[[bytes, KeyState, KeyState], None]
+"""A change listener. It receives the row key, the previous state and the new state."""
+
+
+class Registers:
+    """A bounded cache from row key to `Register`, which loads rows from the storage engine on demand."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        is_row_key: Callable[[bytes], bool],
+        owns: Callable[[bytes], bool],
+        limits: Limits,
+        restart_promise: Ballot,
+    ) -> None:
+        """Create an empty cache.
+
+        `is_row_key` validates each key before it is loaded, because keys come from other nodes. `owns` returns whether
+        this node is a current or future replica of a key.
+        """
+        self._engine = engine
+        self.is_row_key = is_row_key
+        self.owns = owns
+        self._registers_max = limits.registers_max
+        self._register_bytes_max = limits.register_bytes_max
+        self._cache: dict[bytes, CachedRegister] = {}
+        self._recent: CachedRegister | None = None
+        """The cached register that `get` has returned last. The steps of a request look up one key several times."""
+        self._clock_order: deque[bytes] = deque()
+        """The cached keys in the order in which eviction examines them. Dropped keys are removed lazily."""
+        self._dropped = 0
+        self._passed_over = 0
+        self._total_bytes = 0
+        self._dirty: dict[bytes, CachedRegister] = {}
+        """The registers that may have an unwritten commit, oldest first.
+
+        A register stays listed when a row carries its commit, because the next commit usually follows at once.
+        """
+        self._restart_promise = restart_promise
+        self.promise_base: dict[bytes, Ballot] = {}
+        self.listeners: list[OnChange] = []
+        """Callbacks for each change of a key's committed record, eventual write (overlay entry) or `settled` flag.
+
+        They are called synchronously, possibly before the row is on disk. The removal of a purged key is not a change
+        (R38).
+        """
+        self.special_listeners: list[OnChange] = []
+        """Like `listeners`, but not called if a change leaves a plain value; see `is_plain` (R98)."""
+        self.floors = load_floors(engine)
+        """The purge floor of each partition that has one (R36), including floors that are still being written."""
+        self.behind = 0
+        """Bitmask of the nodes that may still hold hints for writes that this node missed before it started."""
+        self.awaited = 0
+        """Like `behind`, for the writes that this node missed while it was cut off or frozen (R113).
+
+        The two are separate because they end differently: losing the quorum clears this one, but must not end the
+        recovery after a restart, and scans wait only for `behind`.
+        """
+        self.has_missed = False
+        """True if this node has rejected or dropped an update that the other nodes will not resend on their own."""
+        self.undecided = Undecided(limits.undecided_max)
+        self.deltas = Deltas(engine)
+        self.gaps = Gaps()
+        self.scans = RowScans(engine, self.deltas, self._cache)
+
+    @property
+    def is_disk_full(self) -> bool:
+        """Whether the free disk space is down to the reserve (R68)."""
+        return not self._engine.writable
+
+    def get(self, key: bytes) -> CachedRegister:
+        """Return the register of a row key, loading it if necessary.
+
+        Raises DamagedRow, or MessageError for an invalid key.
+        """
+        register = self._recent
+        if register is None or register.key != key:
+            register = self._recent = self._cache.get(key)
+            if register is None:
+                return self._load(key)
+        register.is_used = True
+        return register
+
+    def peek(self, key: bytes) -> CachedRegister | None:
+        """Return the key's register if it is cached, without marking it as used."""
+        return self._cache.get(key)
+
+    def known(self, key: bytes) -> KeyState:
+        """Return the key's latest state, which may not be durable yet, without caching it. Raises DamagedRow."""
+        register = self._cache.get(key)
+        return register.latest if register is not None else self._stored(key)
+
+    def durable(self, key: bytes) -> KeyState:
+        """Return the key's durable state, which this node may expose (R6), without caching it. Raises DamagedRow."""
+        register = self._cache.get(key)
+        return register.durable if register is not None else self._stored(key)
+
+    def _stored(self, key: bytes) -> KeyState:
+        row = self._engine.load(key) or EMPTY_KEY_STATE
+        return self.deltas.apply(key, row) if self.deltas.held else row
+
+    def _load(self, key: bytes) -> CachedRegister:
+        if not self.is_row_key(key):
+            raise MessageError(f"invalid row key ({len(key)} bytes)")
+        promised = self._restart_promise
+        if self.promise_base:
+            promised = max(promised, self.promise_base.get(key[:2], NO_BALLOT))
+        floor = self.floors.get(key[:2], NO_BALLOT) if self.floors else NO_BALLOT
+        register = CachedRegister(key, self._stored(key), promised, floor)
+        if self.behind or self.awaited:
+            register.needs_recovery = MISSED
+        self._total_bytes += register.size_bytes
+        self._evict()  # before inserting the new register, which the caller is about to use
+        self._cache[key] = self._recent = register
+        self._clock_order.append(key)
+        return register
+
+    def commit(self, key: bytes, ballot: Ballot, record: Record) -> tuple[Register, Verdict]:
+        """Record in memory that `ballot` was chosen for `key`. The commit can wait for the key's next row write (R12).
+
+        A record that this replica had not accepted is written immediately, without a sync, because scans read rows and
+        a repair should persist. Such a record is ignored if this node no longer replicates the key, because nothing
+        would remove it again (R43). A record below the purge floor is rejected. It may be the key's current one, so the
+        key then needs recovery (R65).
+        """
+        register = self.get(key)
+        key, before = register.key, register.latest  # dictionaries find the identical object faster
+        was_held = before.accepted_ballot == ballot
+        if not was_held and ballot > before.committed_ballot and not self.owns(key):
+            # mark: commit-at-former-replica
+            return register, Verdict.REPEAT
+        verdict = register.commit(ballot, record)
+        if verdict is Verdict.DONE:
+            self.notify(key, before, register.latest)
+            self.undecided.forget(key)
+            if register.needs_recovery and register.needs_recovery <= ballot:
+                register.needs_recovery = NO_BALLOT
+            register.is_dirty = True
+            if not register.is_listed:
+                register.is_listed = True
+                register.dirty_s = self.undecided.now_s
+                self._dirty[key] = register
+            if not was_held or (self.deltas.held and key in self.deltas.held):  # the old value still takes space
+                self._write(register)
+            elif len(self._dirty) > _UNWRITTEN_MAX:
+                self._write_oldest(_WRITTEN_TOGETHER, _BYTES_TOGETHER)
+            if not before.committed_ballot and register.pins:
+                # mark: commit-before-first-row
+                self.scans.rowless.setdefault(key[:2], set()).add(key)
+        elif verdict is Verdict.FLOOR:
+            register.needs_recovery = max(register.needs_recovery, ballot)
+        return register, verdict
+
+    def notify(self, key: bytes, before: KeyState, after: KeyState) -> None:
+        """Call the change listeners."""
+        for listener in self.listeners:
+            listener(key, before, after)
+        if not is_plain(key, after):
+            for listener in self.special_listeners:
+                listener(key, before, after)
+
+    def digest(self, register: Register) -> bytes:
+        """Return the digest of a register's durable state, and cache it in the register."""
+        if not register.digest:
+            register.digest = make_digest(register.durable, register.floor)
+        return register.digest
+
+    def digest_for_peer(self, key: bytes) -> bytes:
+        """Return the digest of a key's durable state, for a read that another node coordinates. Raises like `get`."""
+        if len(self._cache) >= self._registers_max and key not in self._cache and self.is_row_key(key):
+            self._passed_over = (self._passed_over + 1) % _ADMIT_EVERY
+            if self._passed_over:
+                return make_digest(self._stored(key), self.floors.get(key[:2], NO_BALLOT))
+        return self.digest(self.get(key))
+
+    def on_put(self, register: CachedRegister) -> None:
+        """Record the start of a row write: prevent the register's eviction, mark it clean and update the cache size."""
+        register.pins += 1
+        if self.deltas.held:
+            self.deltas.supersede(register.key)
+        if self.gaps.count:
+            self.gaps.on_put(register.key, register.latest)
+        register.is_dirty = False
+        size_bytes = memory_bytes(register.latest)
+        self._total_bytes += size_bytes - register.size_bytes
+        register.size_bytes = size_bytes
+
+    def put_delta(self, register: CachedRegister, sync: bool, callback: Callable[[], None]) -> bool:
+        """Write a register's state without the values that its row already holds (R95), in place of `on_put` and a put.
+
+        Return False, and write nothing, if the whole row must be written.
+        """
+        key, row_bytes = register.key, held_bytes(register.latest)
+        if row_bytes < SHARED_BYTES_MIN or (register.pins and key not in self.deltas.held):
+            return False
+        encoded = self.deltas.encode(key, register.latest, row_bytes)
+        if encoded:
+            self.on_put(register)
+            self.deltas.put(key, encoded, row_bytes, sync, callback)
+        return bool(encoded)
+
+    def _merge_delta(self, key: bytes) -> None:
+        if self.deltas.is_current(key):
+            self._write(self.get(key))
+        self.deltas.supersede(key)
+
+    def await_backlog(self, awaited: int) -> None:
+        """Set `awaited`. While it is not empty, every key needs recovery on its first use, also a cached one."""
+        before, self.awaited = self.awaited, awaited
+        if awaited and not before:
+            for register in self._cache.values():
+                register.needs_recovery = MISSED
+        elif before and not awaited and not self.behind:
+            for register in self._cache.values():
+                if register.needs_recovery == MISSED:
+                    register.needs_recovery = register.latest.accepted_ballot
+
+    def promise_all(self, base: Ballot) -> None:
+        """Treat every key as having promised at least the ballot `base` (R42)."""
+        self._restart_promise = max(self._restart_promise, base)
+        for register in self._cache.values():
+            register.promised = max(register.promised, base)
+
+    def promised(self) -> Ballot:
+        """Return an upper bound on all promises that exist only in memory."""
+        cached = max([register.promised for register in self._cache.values()], default=NO_BALLOT)
+        return max(self._restart_promise, cached, *self.promise_base.values())
+
+    def drop(self, key: bytes) -> None:
+        """Remove a key that this node no longer replicates from the cache and from disk."""
+        register, self._recent = self._cache.pop(key, None), None
+        if register is not None:
+            self._total_bytes -= register.size_bytes
+            self._unlist(register)
+            self._dropped += 1
+            if self._dropped > len(self._cache):
+                self._clock_order, self._dropped = deque(self._cache), 0
+        self.undecided.forget(key)
+        self.deltas.supersede(key)
+        self.gaps.exclude(key)  # the caller may write the row again without the cache
+        self._engine.remove(key, sync=False, callback=None)
+
+    def remove(self, register: CachedRegister, callback: Callable[[], None]) -> None:
+        """Remove the row of a purged key, and call `callback` once that is durable.
+
+        The partition's purge floor, which preserves the row's promise, is written first, so that no crash can lose both
+        (R36).
+        """
+        prefix = register.key[:2]
+        self.floors[prefix] = floor = max(register.floor, self.floors.get(prefix, NO_BALLOT))
+        save_floor(self._engine, prefix, floor)
+        self.on_put(register)
+
+        def on_durable() -> None:
+            register.on_removed()
+            callback()
+
+        self._engine.remove(register.key, sync=True, callback=on_durable)
+
+    def tick(self, now_s: float) -> None:
+        """Write some commits that have been unwritten for over `_UNWRITTEN_S`, so that they survive a crash."""
+        self.scans.tick()
+        for key in self.deltas.tick(now_s):
+            self._merge_delta(key)
+        before_s, left_bytes = now_s - _UNWRITTEN_S, _BYTES_PER_TICK
+        if not self._is_oldest_due(before_s) or not self._engine.has_reserve:
+            return
+        left = _WRITES_PER_TICK
+        for register in list(islice(self._dirty.values(), _WRITTEN_TOGETHER)):
+            if register.is_dirty:
+                if register.dirty_s > before_s or left_bytes < 0 or not left:
+                    return
+                left, left_bytes = left - 1, left_bytes - register.size_bytes
+                self._write(register)
+            self._unlist(register)
+
+    def _is_oldest_due(self, before_s: float) -> bool:
+        for register in self._dirty.values():
+            return not register.is_dirty or register.dirty_s <= before_s
+        return False
+
+    def when_written(self, callback: Callable[[], None]) -> None:
+        """Call `callback` once all rows submitted so far are on disk. Group commits complete in order."""
+        self._engine.remove_meta(_NOTHING, sync=False, callback=callback)
+
+    def flush(self) -> None:
+        """Write the commits that are only in memory, as far as the disk has room, and merge all deltas into rows."""
+        if self._engine.has_reserve:
+            disk = self._engine.footprint()
+            spare_bytes = max(0, disk.usable_bytes - disk.reserve_bytes)
+            self._write_oldest(len(self._dirty), spare_bytes + disk.backlog_bytes_max)
+        self.deltas.is_closed = True
+        for key in list(self.deltas.held):
+            self._merge_delta(key)
+        self.deltas.remove_superseded()
+
+    def _write_oldest(self, count: int, left_bytes: int) -> None:
+        for register in list(islice(self._dirty.values(), count)):
+            if register.is_dirty:
+                if left_bytes <= 0:
+                    return
+                left_bytes -= register.size_bytes
+                self._write(register)
+            self._unlist(register)
+
+    def _unlist(self, register: CachedRegister) -> None:
+        if register.is_listed:
+            register.is_listed = False
+            del self._dirty[register.key]
+
+    def _write(self, register: CachedRegister) -> None:
+        key_state = register.latest
+        self.on_put(register)
+        self._engine.put(register.key, key_state, sync=False, callback=lambda: register.on_durable(key_state))
+
+    def _evict(self) -> None:
+        cache = self._cache
+        for _ in range(_EVICT_STEPS_MAX):
+            if not cache or (len(cache) < self._registers_max and self._total_bytes <= self._register_bytes_max):
+                return
+            key = self._clock_order.popleft()
+            register = cache.get(key)
+            if register is None:
+                continue
+            if register.pins or register.is_used or register.is_dirty:
+                self._clock_order.append(key)  # second chance: move it to the back
+                register.is_used = False
+                if register.is_dirty and self._engine.has_reserve:
+                    self._write(register)
+                    self._write_oldest(_WRITTEN_TOGETHER, _BYTES_TOGETHER)
+            else:
+                self._forget(key, register)
+
+    def _forget(self, key: bytes, register: CachedRegister) -> None:
+        del self._cache[key]
+        self._recent = None
+        self._unlist(register)
+        self._total_bytes -= register.size_bytes
+        if register.promised > register.latest.promised:
+            partition = key[:2]
+            # mark: promise-outlives-cache-entry
+            self.promise_base[partition] = max(register.promised, self.promise_base.get(partition, NO_BALLOT))

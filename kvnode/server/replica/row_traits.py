@@ -1,0 +1,31 @@
+"""The traits of a row that decide which background work it needs and how much it costs to handle."""
+
+from __future__ import annotations
+
+from kvclient.wire.values import body_is_absent
+from kvnode.core.model.dedup import has_txn_state
+from kvnode.core.model.record import ENTRY_BODY_AT, KeyState, expiry_ms
+from kvnode.server.cluster.view import RING_PREFIX
+
+
+def is_plain(key: bytes, key_state: KeyState) -> bool:
+    """Return whether a key of a client holds only values without an expiry, and no transaction state."""
+    committed, overlay = key_state.committed, key_state.overlay
+    if overlay and is_expiring(overlay, ENTRY_BODY_AT):
+        return False
+    is_special = (
+        (is_expiring(committed.body) or has_txn_state(committed.dedup_table)) if committed.body else not overlay
+    )
+    return not is_special and not key.startswith(RING_PREFIX)
+
+
+def is_expiring(body: bytes, at: int = 0) -> bool:
+    """Return whether the body at offset `at` is a tombstone, an empty CRDT or a value with an expiry time."""
+    return body_is_absent(body, at) or expiry_ms(body, at) > 0
+
+
+def held_bytes(key_state: KeyState) -> int:
+    """Return the payload size of a key's state: both records with their deduplication tables, and the overlay entry."""
+    accepted, committed = key_state.accepted, key_state.committed
+    records_bytes = len(accepted.body) + len(accepted.dedup_table) + len(committed.body) + len(committed.dedup_table)
+    return records_bytes + len(key_state.overlay)

@@ -1,0 +1,177 @@
+"""Counts the live keys, live bytes and tombstones of each store on this node (R133).
+
+The Merkle trees already read every row at startup and see every change, so they feed these counts: a partition is
+counted when its trees are built, and dropped with them when the ring changes. Nothing is stored on disk. An expired
+value counts as live until its tombstone is committed (R63), and a tombstone counts until it is ready to be purged.
+
+Every declared store has its own counts. Each partition also has room for a limited number of undeclared stores, and
+counts any further ones together under `OTHERS`, until it is next built.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from kvnode.server.cluster.view import View, store_of
+
+if TYPE_CHECKING:
+    from mypy_extensions import i64
+
+OTHERS: Final = ""
+"""The name under which undeclared stores are counted together. No store can have it."""
+UNDECLARED_MAX: Final = 65_536
+"""Maximum number of counts of undeclared stores, divided equally among the partitions. Each takes about 250 bytes."""
+
+
+class Usage(NamedTuple):
+    """What some partitions hold."""
+
+    keys: int = 0
+    live_bytes: int = 0
+    """Total size of the live keys and their values. The size of a key includes the name of its store."""
+    tombstones: int = 0
+
+
+class Counts:
+    """A mutable `Usage`. Every change also applies to `total`, if there is one."""
+
+    __slots__ = ("keys", "live_bytes", "tombstones", "total")
+
+    def __init__(self) -> None:
+        self.keys = 0
+        self.live_bytes = 0
+        self.tombstones = 0
+        self.total: Counts | None = None
+
+    def add(self, keys: int, live_bytes: int, tombstones: int) -> None:
+        """Add to the counts. The numbers may be negative."""
+        self.keys += keys
+        self.live_bytes += live_bytes
+        self.tombstones += tombstones
+        if self.total is not None:
+            self.total.add(keys, live_bytes, tombstones)
+
+
+class PartitionUsage:
+    """The counts of one partition, by store name."""
+
+    def __init__(self, view: View, copies: list[int]) -> None:
+        self._view = view
+        self._room = UNDECLARED_MAX // view.partitions
+        self.copies = copies
+        """The replication factors of the stores that this node replicates in the partition."""
+        self.stores: dict[bytes, Counts] = {}
+        self.totals: dict[str, Counts] | None = None
+        """The node's totals, once they include this partition."""
+        self._recent: Counts | None = None
+        self._recent_store = b""
+
+    @property
+    def has_others(self) -> bool:
+        """Whether some undeclared stores are counted together."""
+        return b"" in self.stores
+
+    def on_change(self, key: bytes, old: i64, new: i64, grown_bytes: int) -> None:
+        """Count a change of a row key's `item_hash` from `old` to `new`, and of its `live_size` by `grown_bytes`."""
+        keys = (new & 1) - (old & 1)
+        self.counts(key).add(keys, grown_bytes, (1 if new else 0) - (1 if old else 0) - keys)
+
+    def counts(self, key: bytes) -> Counts:
+        """Return the counts that include the row key `key`."""
+        store = store_of(key)
+        if self._recent is not None and store == self._recent_store:
+            return self._recent
+        counts = self.stores.get(store)
+        if counts is not None:
+            self._recent, self._recent_store = counts, store
+            return counts
+        if store.decode() not in self._view.stores:
+            if self._room:
+                self._room -= 1
+            elif self.has_others:
+                return self.stores[b""]
+            else:
+                store = b""
+        counts = self.stores[store] = Counts()
+        if self.totals is not None:
+            counts.total = _total_of(self.totals, store)
+        return counts
+
+
+class StoreUsage:
+    """The usage of every store on this node, over the partitions that it replicates and has counted."""
+
+    def __init__(self, view: View) -> None:
+        self._view = view
+        self.partitions: list[PartitionUsage | None] = [None] * view.partitions
+        self._totals: dict[str, Counts] = {}
+        """The sums over `partitions` for each declared store, and under `OTHERS` for all undeclared stores."""
+        self._counted: dict[int, int] = {}
+        """Number of counted partitions, by replication factor."""
+        self.evictions: dict[str, int] = {}
+        """Keys that this node has evicted since it started, by declared store and under `OTHERS`."""
+        self.on_epoch()
+
+    def of(self, store: str) -> Usage:
+        """Return a store's usage in the counted partitions, in constant time if the store is declared."""
+        total = self._totals.get(store) if store else None
+        if total is not None:
+            return Usage(total.keys, total.live_bytes, total.tombstones)
+        name = store.encode()
+        return _sum([part.stores[name] for part in self.partitions if part is not None and name in part.stores])
+
+    def share(self, store: str) -> float:
+        """Return the fraction of the cluster's partitions that `of` covers.
+
+        It grows from 0 while a node counts its rows, after a start or a ring change. Keys are spread evenly, so a
+        store's size on this node may be compared with the same fraction of its budget at any time.
+        """
+        return self._counted.get(self._view.of_partition(store, 0).store.replicas, 0) / len(self.partitions)
+
+    def total(self) -> Usage:
+        """Return the usage of all stores together."""
+        return _sum(list(self._totals.values()))
+
+    def count_eviction(self, store: str) -> None:
+        """Count a key that this node has evicted from `store`."""
+        name = store if store in self._totals else OTHERS
+        self.evictions[name] = self.evictions.get(name, 0) + 1
+
+    def replace(self, partition: int, new: PartitionUsage | None) -> None:
+        """Replace the counts of a partition. With None, the partition is no longer counted."""
+        old, self.partitions[partition] = self.partitions[partition], new
+        if old is not None:
+            self._include(old, -1)
+        if new is not None:
+            self._include(new, 1)
+
+    def on_epoch(self) -> None:
+        """Keep a total for each store that the current ring declares."""
+        if self._totals.keys() == {OTHERS, *self._view.stores}:
+            return
+        self._totals = {name: Counts() for name in (OTHERS, *self._view.stores)}
+        self._counted = {}
+        self.evictions = {name: count for name, count in self.evictions.items() if name in self._totals}
+        for part in self.partitions:
+            if part is not None:
+                self._include(part, 1)
+
+    def _include(self, part: PartitionUsage, sign: int) -> None:
+        """Add a partition to the totals, or subtract it if `sign` is -1."""
+        part.totals = self._totals
+        for copies in part.copies:
+            self._counted[copies] = self._counted.get(copies, 0) + sign
+        for store, counts in part.stores.items():
+            counts.total = total = _total_of(self._totals, store)
+            total.add(sign * counts.keys, sign * counts.live_bytes, sign * counts.tombstones)
+
+
+def _total_of(totals: dict[str, Counts], store: bytes) -> Counts:
+    return totals.get(store.decode()) or totals[OTHERS]
+
+
+def _sum(parts: list[Counts]) -> Usage:
+    total = Counts()
+    for counts in parts:
+        total.add(counts.keys, counts.live_bytes, counts.tombstones)
+    return Usage(total.keys, total.live_bytes, total.tombstones)

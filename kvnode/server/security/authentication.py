@@ -1,0 +1,142 @@
+"""Authenticate nodes and users by their certificates and tokens (S1, S4, S5, S7).
+
+Tokens are 256 random bits, so plain SHA-256 is as safe as a slow password hash, and the timing of a lookup reveals
+nothing about other tokens.
+
+See also `kvnode.core.acl` for authorization, and `kvnode.server.cluster.identity`, which checks that a node still has
+the same data directory (R1).
+"""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Callable, Iterable, Mapping
+from hashlib import sha256
+from typing import Any
+
+from kvclient.net.tls import certificate_uri, make_uri
+from kvclient.wire.codes import DENIED
+from kvclient.wire.messages import check_fields
+from kvnode.config import Config
+from kvnode.core.acl import User, make_user
+from kvnode.server.net.connection import SocketLink
+from kvnode.server.security.audit import Anonymous, Audit
+
+_REMEDY = "pass ca=... with cert=... and key=..., or token=... (docs/how-to/secure.md)"
+
+
+class DeniedError(Exception):
+    """Authentication failed; the message gives the reason."""
+
+
+class Authenticator:
+    """Authenticates the first message (HELLO) of each connection before any other component handles it."""
+
+    def __init__(self, config: Config, audit: Audit, trusts: Callable[[Mapping[str, Any]], bool]) -> None:
+        """Create an authenticator that accepts the users listed in `config`.
+
+        `trusts` returns whether the CA that signed a certificate is still in the node's CA file. TLS checks this only
+        during the handshake, and the operator may remove a CA while a connection is open.
+        """
+        self._cluster, self._audit, self._trusts = config.cluster_name, audit, trusts
+        self._requires_user = config.security.clients == "users"
+        self._by_uri: dict[str, User] = {}
+        self._by_digest: dict[str, User] = {}
+        self.load_users(config)
+
+    def load_users(self, config: Config) -> None:
+        """Replace the set of accepted users with those of `config`."""
+        users = [
+            (settings, make_user(name, [(rule.do, rule.store, rule.prefix) for rule in settings.may]))
+            for name, settings in config.users.items()
+        ]
+        self._by_uri = {make_uri(self._cluster, "user", user.name): user for _, user in users}
+        self._by_digest = {digest: user for settings, user in users for digest in settings.token_sha256}
+
+    def authenticate(self, link: SocketLink, hello: dict[str, Any]) -> str:
+        """Authenticate a HELLO, and return the reason for rejecting it or "" on success.
+
+        On success, `link.user` is set for a client.
+        """
+        try:
+            self._check_issuer(link)
+            if hello["role"] == "node":
+                self._check_node(link, hello["name"])
+            else:
+                check_fields("HELLO", {"token": "", **hello}, {"token": str})
+                hello["token"] = hash_token(hello.get("token", ""))  # keep only the hash of the token from here on
+                self._identify(link)
+        except DeniedError as denied:
+            self._audit.refuse("refused", link, str(denied))
+            return str(denied)
+        if link.user:
+            self._audit.note("admitted", link)
+        return ""
+
+    def may_scrape(self, address: str, certificate: Mapping[str, Any], token: str, is_tls: bool) -> bool:
+        """Return whether a caller of the metrics port is a known user (S14). Failures are written to the audit log."""
+        try:
+            self._user(certificate_uri(certificate), hash_token(token), is_tls)
+        except DeniedError as denied:
+            self._audit.refuse("refused", Anonymous(address), f"/metrics: {denied}")
+            return False
+        return True
+
+    def reauthenticate(self, links: Iterable[SocketLink], now_s: float) -> None:
+        """Close the links that would no longer pass authentication. `now_s` is this machine's Unix time.
+
+        Links between nodes stay open when a certificate expires: all node certificates expire together, which would
+        stop the whole cluster at once.
+        """
+        for link in links:
+            try:
+                self._check_issuer(link)
+                if link.kind == "client":
+                    _check_time(link.certificate, now_s)
+                    self._identify(link)
+            except DeniedError as denied:
+                self._audit.refuse("refused", link, str(denied))
+                link.close(DENIED, str(denied))
+
+    def _check_issuer(self, link: SocketLink) -> None:
+        if not self._trusts(link.certificate):
+            raise DeniedError("the node does not trust the CA that signed this certificate; get a new certificate")
+
+    def _check_node(self, link: SocketLink, name: str) -> None:
+        uri = certificate_uri(link.certificate)
+        if uri != make_uri(self._cluster, "node", name):
+            raise DeniedError(f"node {name!r:.80} must present its own certificate, but presented {uri or 'none'}")
+
+    def _identify(self, link: SocketLink) -> None:
+        """Authenticate a client and set `link.user`, which is None (unrestricted) if authentication is disabled."""
+        uri, digest = certificate_uri(link.certificate), link.greeting["token"]
+        link.user = self._user(uri, digest, link.is_tls) if self._requires_user else None
+
+    def _user(self, uri: str, digest: str, is_tls: bool) -> User:
+        """Return the user that a certificate URI, a token hash or both identify. Pass "" for one that is absent.
+
+        Raises DeniedError without TLS, or unless they identify exactly one user.
+        """
+        if not is_tls:
+            raise DeniedError(f"this cluster requires TLS; {_REMEDY}")
+        if not (uri or digest):
+            raise DeniedError(f"this cluster requires authentication; {_REMEDY}")
+        users = {self._by_uri.get(uri)} if uri else set()
+        users |= {self._by_digest.get(digest)} if digest else set()
+        if len(users) > 1:
+            raise DeniedError("the certificate and the token do not belong to the same user; send only one of them")
+        if (user := users.pop()) is None:
+            raise DeniedError(
+                f"no user in the cluster file matches {f'the certificate {uri}' if uri else 'this token'}"
+            )
+        return user
+
+
+def _check_time(certificate: Mapping[str, Any], now_s: float) -> None:
+    if certificate and ssl.cert_time_to_seconds(certificate["notAfter"]) < now_s:
+        raise DeniedError(f"this certificate expired on {certificate['notAfter']}; renew it with `kvnode certs`")
+
+
+def hash_token(token: str) -> str:
+    """Return the SHA-256 of a token in hex, as stored in the cluster file, or "" for an empty token."""
+    return sha256(token.encode()).hexdigest() if token else ""

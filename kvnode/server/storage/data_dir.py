@@ -1,0 +1,427 @@
+"""A node's data directory: its lock, its identity, and the checks that it is safe to use (R1, R44, R48, R118).
+
+    lock            locked with flock while the process runs; contains its pid
+    identity.json   format, cluster, node, node_id, incarnation, since, boot_id, clean, volatile, has_rows,
+                    is_bound, crc32c
+    ring.json       the last ring that the node served (`process.bootstrap`), crc32c; absent until it serves
+    progress.json   node_id, and the cycle, salt and sequence of a checkpoint that is durable in rows/, crc32c
+    rows/           the storage engine's files
+
+Invariants:
+- All JSON files are replaced atomically (write, sync, rename, sync the directory), so a crash leaves the old or the
+  new file.
+- The incarnation on disk is at least that of every process that has served from the directory.
+- `progress.json` is never ahead of the database. Releases up to 0.3 ignore it, so after one of them it is behind.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import IO, Any
+
+from crc32c import crc32c
+
+from kvclient.net.files import read_json
+from kvnode.server.storage import sectors
+from kvnode.server.storage.errors import REPLACE_NODE_ADVICE, DamagedRow, StorageError
+from kvnode.server.storage.log_format import NO_CHECKPOINT, Checkpoint
+from kvnode.util import files, system
+
+IDENTITY_FILE = "identity.json"
+RING_FILE = "ring.json"
+PROGRESS_FILE = "progress.json"
+_PROGRESS_FIELDS = ("generation", "salt", "sequence")
+"""The names of a checkpoint's fields in that file."""
+FORMAT = 2
+"""Version of the directory layout. Increase it for any change that an older release would misread or fail to maintain.
+
+Format 1 had no `since` field in `identity.json`, and its releases would not update that field after a crash.
+"""
+CHANGED_FORMAT = 3
+"""Format of a directory whose node has seen a membership change. It locks out older releases, which would use the ring
+from the cluster file (R39).
+"""
+HOSTS_FORMAT = 6
+"""Format of a directory whose node has used a ring with host labels or store settings. It locks out releases up to 0.3,
+which would look for keys on other nodes (R124), or use the settings of the cluster file (R120).
+"""
+_LOGGED_FORMATS = {FORMAT: 4, CHANGED_FORMAT: 5, HOSTS_FORMAT: 7}
+"""What each format becomes while the write-ahead log may hold rows. Older releases would ignore those rows (R93)."""
+_CLOSED_FORMATS = {logged: closed for closed, logged in _LOGGED_FORMATS.items()}
+NODE_ID_BITS = 64
+
+
+@dataclass(frozen=True, slots=True)
+class DirectoryIdentity:
+    """The contents of a data directory's `identity.json`."""
+
+    format: int
+    cluster: str
+    node: str
+    node_id: int
+    """A random id that never changes for this directory (R1)."""
+    incarnation: int
+    """How many times a node process has started on this directory, including the latest start (R1)."""
+    since: int
+    """The first incarnation after the latest unclean shutdown. Earlier incarnations may have lost operations that they
+    had sent to other nodes (R85).
+    """
+    boot_id: str
+    """The kernel boot id under which the last process ran; empty if it is unavailable."""
+    clean: bool
+    """True if the last process synced everything and shut down cleanly."""
+    volatile: bool
+    """True if the last process acknowledged writes before syncing them, for any store (`durability = "os"`)."""
+    has_rows: bool
+    """True once the engine has created its files. From then on, an empty `rows` directory means data loss (R44)."""
+    is_bound: bool
+    """True once more than half of the other nodes have stored this node's name, id and incarnation. A new directory
+    must not serve before that (R1).
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class LastRun:
+    """What a data directory says about the previous process, outside the database."""
+
+    has_rows: bool = False
+    """True if the database must exist (R44)."""
+    is_clean: bool = False
+    may_have_lost: bool = False
+    """True if the operator has accepted the loss of unsynced writes (R48)."""
+    reached: Checkpoint = NO_CHECKPOINT
+    """A checkpoint that was durable in the database (R118)."""
+
+
+class DataDirectory:
+    """A locked data directory with its identity. Close it after the engine."""
+
+    def __init__(self, path: Path, identity: DirectoryIdentity, lock: IO[bytes], *, may_have_lost: bool) -> None:
+        self.path = path
+        self.may_have_lost = may_have_lost
+        """True if the node was started with `accept_data_loss` although acknowledged writes may be missing (R48)."""
+        self.identity = identity
+        self._lock = lock
+
+    @classmethod
+    def open(
+        cls,
+        path: Path,
+        *,
+        cluster: str,
+        node: str,
+        random_bits: Callable[[int], int],
+        volatile: bool,
+        accept_data_loss: bool = False,
+        boot_id: str | None = None,
+        check: Callable[[Path, LastRun], None] = lambda rows_path, last: None,
+    ) -> DataDirectory:
+        """Lock the directory, verify its identity, and durably increment its incarnation.
+
+        `path` is created if necessary. `volatile` says whether any store has durability "os". `boot_id` defaults to the
+        kernel's. `check` is called with the engine's directory before anything is written, and may refuse the start.
+
+        Raises StorageError, with the problem and the remedy, if the directory cannot be used. It is then unchanged.
+        """
+        _make(path)
+        with _locking(path) as lock:
+            boot_id = system.boot_id() if boot_id is None else boot_id
+            before = _read_identity(path) or _new_identity(path, cluster, node, random_bits)
+            _check_owner(path, before, cluster, node)
+            # Without a recorded boot id, as after release 0.2 on macOS, no reboot is assumed.
+            lost = before.volatile and not before.clean and before.boot_id not in ("", boot_id)
+            if lost and not accept_data_loss:
+                raise StorageError(_loss_text(path))
+            check(path / "rows", replace(_last_run(path, before), may_have_lost=lost))
+            incarnation = before.incarnation + 1
+            since = before.since if before.clean else incarnation
+            identity = replace(
+                before, incarnation=incarnation, since=since, boot_id=boot_id, clean=False, volatile=volatile
+            )
+            _write(path, IDENTITY_FILE, asdict(identity))
+        return cls(path, identity, lock, may_have_lost=lost)
+
+    @property
+    def rows_path(self) -> Path:
+        """The directory that holds the storage engine's files."""
+        return self.path / "rows"
+
+    def mark_rows(self) -> None:
+        """Durably record that the engine's files exist and that its log is in use.
+
+        Call this after opening the engine and before storing anything.
+        """
+        logged = _LOGGED_FORMATS.get(self.identity.format, self.identity.format)
+        if not self.identity.has_rows or self.identity.format != logged:
+            self._replace(has_rows=True, format=logged)
+
+    def mark_bound(self) -> None:
+        """Durably record that more than half of the other nodes have stored this node's name and id."""
+        if not self.identity.is_bound:
+            self._replace(is_bound=True)
+
+    def set_volatile(self, volatile: bool) -> None:
+        """Durably record whether this process may acknowledge writes before they are synced (R48)."""
+        if self.identity.volatile != volatile:
+            self._replace(volatile=volatile)
+
+    def save_ring(self, fields: dict[str, Any]) -> None:
+        """Durably save the ring that this node serves in `ring.json`, if it has changed."""
+        is_newer = "has_store_record" in fields or any("host" in node for node in fields.get("nodes", ()))
+        needed = HOSTS_FORMAT if is_newer else CHANGED_FORMAT if fields["epoch"] > 1 else FORMAT
+        if needed > _CLOSED_FORMATS.get(self.identity.format, self.identity.format):
+            self._replace(format=_LOGGED_FORMATS[needed] if self.identity.format in _CLOSED_FORMATS else needed)
+        if read_ring(self.path) != fields:
+            _write(self.path, RING_FILE, fields)
+
+    def save_progress(self, checkpoint: Checkpoint) -> None:
+        """Durably record that the database holds `checkpoint`. One other thread may call this."""
+        fields = dict(zip(_PROGRESS_FIELDS, checkpoint, strict=True))
+        _write(self.path, PROGRESS_FILE, {"node_id": self.identity.node_id, **fields})
+
+    def mark_clean(self) -> None:
+        """Durably record a clean shutdown. Call this after the engine has closed without an error."""
+        self._replace(clean=True, format=_CLOSED_FORMATS.get(self.identity.format, self.identity.format))
+
+    def close(self) -> None:
+        """Release the lock."""
+        self._lock.close()
+
+    def _replace(self, **changes: Any) -> None:
+        self.identity = replace(self.identity, **changes)
+        _write(self.path, IDENTITY_FILE, asdict(self.identity))
+
+
+def read_ring(path: Path) -> dict[str, Any] | None:
+    """Return the ring that `save_ring` stored in the data directory `path`, or None.
+
+    A corrupt file counts as missing, and is rewritten when the node serves. The file only serves to detect an edited
+    cluster file, so losing it is no reason to keep a node down. Raises StorageError if access is denied.
+    """
+    return _read_if_intact(path / RING_FILE)
+
+
+def last_run(path: Path) -> LastRun:
+    """Return what the intact files of the data directory `path` say. Raises StorageError like `cluster_name`."""
+    with suppress(DamagedRow):
+        if (identity := _read_identity(path)) is not None:
+            return _last_run(path, identity)
+    return LastRun()
+
+
+def _last_run(path: Path, identity: DirectoryIdentity) -> LastRun:
+    """Without an intact `progress.json` of this node, the directory is checked like one of an older release."""
+    progress = _read_if_intact(path / PROGRESS_FILE) or {}
+    is_own = progress.get("node_id") == identity.node_id
+    reached = Checkpoint(*(progress[name] for name in _PROGRESS_FIELDS)) if is_own else NO_CHECKPOINT
+    return LastRun(identity.has_rows, identity.clean, reached=reached)
+
+
+def cluster_served(path: Path) -> str | None:
+    """Return the cluster name in the data directory `path`, or None if its node was never admitted to a cluster.
+
+    Raises StorageError if the directory's identity cannot be read.
+    """
+    identity = _read_identity(path)
+    return identity.cluster if identity is not None and identity.is_bound else None
+
+
+def served_without_hosts(path: Path) -> bool:
+    """Return whether the node of the data directory `path` has served, and never in a ring with host labels.
+
+    Raises StorageError if the directory's identity cannot be read.
+    """
+    found = _read_identity(path)
+    return found is not None and found.is_bound and _CLOSED_FORMATS.get(found.format, found.format) < HOSTS_FORMAT
+
+
+def cluster_name(path: Path) -> str | None:
+    """Return the cluster of the data directory `path`, or None if its identity is missing or damaged.
+
+    Raises StorageError if the directory cannot be read, or has a format that this version does not support.
+    """
+    try:
+        identity = _read_identity(path)
+    except DamagedRow:
+        return None
+    return identity.cluster if identity is not None else None
+
+
+@contextmanager
+def kept_stopped(path: Path) -> Iterator[None]:
+    """Keep a node from starting on the data directory `path`, without writing to it.
+
+    Raises StorageError if a node is running there, and OSError if the lock file cannot be read.
+    """
+    if not (path / "lock").exists():
+        yield
+        return
+    with open(path / "lock", "rb") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError as error:
+            raise _in_use(path, lock) from error
+        yield
+
+
+def _in_use(path: Path, lock: IO[bytes]) -> StorageError:
+    pid = _content(lock).decode("ascii", "replace").strip() or "unknown"
+    return StorageError(f"the data directory {path} is in use by pid {pid}; stop that process first")
+
+
+def _make(path: Path) -> None:
+    try:
+        files.make_private(path)
+        (path / "rows").mkdir(exist_ok=True)
+        files.sync_folder(path.parent)
+        files.sync_folder(path)
+    except OSError as error:
+        raise StorageError(
+            f"cannot create or write the data directory {path}: {error.strerror}; fix its permissions, or change"
+            " data_dir in [cluster]"
+        ) from error
+
+
+@contextmanager
+def _locking(path: Path) -> Iterator[IO[bytes]]:
+    """Lock the directory's lock file and write the pid into it. If the block raises, undo both.
+
+    The kernel releases the lock when the process exits for any reason.
+    """
+    try:
+        lock = open(path / "lock", "a+b", buffering=0)  # noqa: SIM115
+    except OSError as error:
+        raise StorageError(
+            f"the data directory {path} is not writable: {error.strerror}; fix its permissions or choose another"
+        ) from error
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        with lock:
+            raise _in_use(path, lock) from error
+    before = _content(lock)
+    try:
+        lock.truncate(0)
+        lock.write(b"%d\n" % os.getpid())
+        yield lock
+    except BaseException:
+        with lock, suppress(OSError):
+            lock.truncate(0)
+            lock.write(before)
+        raise
+
+
+def _content(lock: IO[bytes]) -> bytes:
+    try:
+        return os.pread(lock.fileno(), 20, 0)
+    except OSError:
+        return b""
+
+
+def _new_identity(path: Path, cluster: str, node: str, random_bits: Callable[[int], int]) -> DirectoryIdentity:
+    if any((path / "rows").iterdir()):
+        raise StorageError(
+            f"the data directory {path} contains data but no identity.json, so its node is unknown; restore the"
+            f" whole directory exactly as the node left it, or {REPLACE_NODE_ADVICE}"
+        )
+    # On the wire, 0 means "no node".
+    node_id = random_bits(NODE_ID_BITS) or 1
+    return DirectoryIdentity(
+        FORMAT, cluster, node, node_id, 0, 1, "", clean=True, volatile=False, has_rows=False, is_bound=False
+    )
+
+
+def _check_owner(path: Path, found: DirectoryIdentity, cluster: str, node: str) -> None:
+    if found.cluster != cluster:
+        removable = "" if found.is_bound else ", or remove the directory (its node has never served)"
+        raise StorageError(
+            f'the data directory {path} belongs to the cluster "{found.cluster}", not to "{cluster}"; use another'
+            f" data_dir, or restore the cluster's name{removable}"
+        )
+    if found.node != node:
+        raise StorageError(
+            f'the data directory {path} belongs to the node "{found.node}", not to "{node}"; give each node a directory'
+            " of its own"
+        )
+    if found.has_rows and not any((path / "rows").iterdir()):
+        raise StorageError(
+            f'the data of node "{node}" is missing from {path}, and the node cannot rejoin empty under its old'
+            f" identity; {REPLACE_NODE_ADVICE}"
+        )
+
+
+def _loss_text(path: Path) -> str:
+    return (
+        f'the machine was restarted while {path} was in use, and some stores have durability "os", so the last'
+        " acknowledged writes and Paxos promises may be lost; start with --accept-data-loss"
+        " to continue without them"
+    )
+
+
+def _read_identity(path: Path) -> DirectoryIdentity | None:
+    file = path / IDENTITY_FILE
+    try:
+        fields = _read(file)
+        if fields is None:
+            return None
+        _verified(fields)
+        if fields.get("format") == 1:
+            return DirectoryIdentity(**{**fields, "format": FORMAT, "since": fields["incarnation"] + 1})
+        if fields.get("format") not in (*_LOGGED_FORMATS, *_CLOSED_FORMATS):
+            raise StorageError(
+                f"the data directory {path} has format {fields.get('format')}, but this version reads up to"
+                f" {max(_CLOSED_FORMATS)}; use the version of kvnode that wrote it"
+            )
+        return DirectoryIdentity(**fields)
+    except (ValueError, TypeError) as error:
+        raise DamagedRow(f"the file {file} is damaged ({error})") from error
+
+
+def _read_if_intact(file: Path) -> dict[str, Any] | None:
+    try:
+        fields = _read(file)
+        return None if fields is None else _verified(fields)
+    except ValueError:
+        return None
+
+
+def _read(file: Path) -> dict[str, Any] | None:
+    """Return a JSON file's object, including its checksum, or None if the file does not exist.
+
+    Raises ValueError if the file is malformed or damaged, and StorageError if it cannot be read for another reason.
+    """
+    try:
+        fields = read_json(file)
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        if sectors.is_damage(error):
+            raise ValueError(error.strerror) from error
+        raise StorageError(f"the file {file} cannot be read: {error.strerror}") from error
+    if not isinstance(fields, dict):
+        raise ValueError("it is not a JSON object")
+    return fields
+
+
+def _verified(fields: dict[str, Any]) -> dict[str, Any]:
+    """Remove the checksum from `fields` and return them. Raises ValueError if the checksum does not match."""
+    if fields.pop("crc32c", None) != _checksum(fields):
+        raise ValueError("checksum mismatch")
+    return fields
+
+
+def _write(path: Path, name: str, fields: dict[str, Any]) -> None:
+    try:
+        files.replace(path / name, json.dumps({**fields, "crc32c": _checksum(fields)}, indent=1).encode())
+    except OSError as error:
+        raise StorageError(f"the file {path / name} cannot be written: {error.strerror}") from error
+
+
+def _checksum(fields: dict[str, Any]) -> int:
+    return crc32c(json.dumps(fields, sort_keys=True).encode())

@@ -1,0 +1,124 @@
+"""RocksDB through `rocksdict`, as a store for rows without its own write-ahead log.
+
+rocksdict holds the GIL while it reads or writes, and releases it while it flushes, compacts or closes. A write that
+waited for RocksDB would therefore stop the node from any thread, so writes are rejected instead.
+
+Workarounds, each covered by a test:
+- An iterator stops silently at a corrupt block, so its status is checked at the end.
+- Releases 0.1 and 0.2 used RocksDB's log, whose recovery skips zeroed parts and rejects some torn tails. `wal_check`
+  inspects that log first.
+- The iterators of a rocksdict snapshot ignore the snapshot. One iterator is kept instead, whose view never changes.
+- RocksDB does not name every corrupt file, so the file is searched for.
+- rocksdict reopens a database with its original options and without filters, unless the column family is given options
+  explicitly.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import NoReturn
+
+from rocksdict import Rdict, RdictIter, ReadOptions, WriteBatch, WriteOptions
+
+from kvnode.config import Limits
+from kvnode.server.storage import row_codec
+from kvnode.server.storage.options import database_options
+from kvnode.server.storage.pending_rows import Item
+from kvnode.server.storage.rocksdb_errors import storage_error
+from kvnode.server.storage.views import views_of
+from kvnode.util import files
+
+_INCOMPLETE = "Result incomplete"
+"""RocksDB's name for the status of a write that would have to wait. rocksdict passes on a status only as text."""
+
+
+class Database:
+    """An open RocksDB database. Calls raise DamagedRow, naming the file, for corruption, and StorageError otherwise."""
+
+    def __init__(self, path: Path, limits: Limits) -> None:
+        """Open or create the database in the directory `path`."""
+        self._path = path
+        try:
+            options = database_options(limits, path)
+            self.rdict = Rdict(str(path), options, {"default": options})
+        except Exception as error:  # rocksdict raises the base class `Exception`.
+            self._raise(error, f"the database in {path} cannot be opened")
+        self._get = self.rdict.get
+        self._unlogged = WriteOptions()
+        self._unlogged.disable_wal = True  # type: ignore[assignment, method-assign]
+        self._unlogged.no_slowdown = True
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the row of `key`, or None."""
+        try:
+            return self._get(key)
+        except Exception as error:
+            self._raise(error, f"the row of {row_codec.describe(key)} cannot be read")
+
+    def scan(self, start: bytes, end: bytes) -> Generator[Item, None, None]:
+        """Yield the rows with start <= key < end in key order, as they are when the first one is requested."""
+        yield from self.freeze(end)(start)
+
+    def freeze(self, end: bytes) -> Callable[[bytes], Generator[Item, None, None]]:
+        """Return the rows with keys below `end` as they are now; see `snapshot.FrozenRows`."""
+        options = ReadOptions()
+        options.set_iterate_upper_bound(end)
+        # A scan must not evict the working set from the cache. The type stub omits this argument.
+        options.fill_cache(False)  # type: ignore[call-arg]
+        return partial(self._rows_from, self.rdict.iter(options))
+
+    def _rows_from(self, cursor: RdictIter, start: bytes) -> Generator[Item, None, None]:
+        try:
+            cursor.seek(start)
+            while cursor.valid():
+                start = cursor.key()
+                yield start, cursor.value()
+                cursor.next()
+            cursor.status()
+        except Exception as error:
+            self._raise(error, f"the rows after {row_codec.describe(start)} cannot be read")
+        finally:
+            del cursor
+
+    def write(self, items: Iterable[Item]) -> bool:
+        """Write rows to RocksDB's memory. Return False, having written none, if RocksDB is stalling writes."""
+        batch = WriteBatch(raw_mode=True)
+        put = batch.put
+        for key, row in items:
+            if row is None:
+                batch.delete(key)
+            else:
+                put(key, row)
+        try:
+            self.rdict.write(batch, self._unlogged)
+        except Exception as error:
+            if str(error).startswith(_INCOMPLETE):
+                return False
+            self._raise(error, f"the database in {self._path} cannot be written")
+        return True
+
+    def flush(self) -> None:
+        """Make all written rows durable. This blocks, but releases the GIL.
+
+        On macOS, RocksDB's `fsync` leaves its files in the drive's cache. Syncing the directory empties that cache.
+        """
+        try:
+            self.rdict.flush(True)
+        except Exception as error:  # This also reports corruption that a compaction has found.
+            self._raise(error, f"the database in {self._path} cannot be flushed")
+        files.sync_folder(self._path)
+
+    def close(self) -> None:
+        """Close the database. No other thread may be using it."""
+        self.rdict.close()
+
+    def _raise(self, error: Exception, problem: str) -> NoReturn:
+        raise storage_error(str(error), problem, self._path, self._find_damaged) from error
+
+    def _find_damaged(self) -> str | None:
+        with suppress(Exception), views_of(self._path, may_write=True) as views:  # The database may not be open.
+            return views.find_damaged(self.rdict)
+        return None

@@ -1,0 +1,136 @@
+"""The storage engine interface and its guarantees (R45-R48).
+
+An engine maps a row key (partition, store, key) to a `KeyState`, and a short name to a metadata value. Writes use group
+commit: pending puts and removals form a *group*, which is written as one atomic batch and synced once. After a crash,
+either all or none of a group is present.
+
+Invariants:
+- A write's `callback` runs once, on the event loop, after the row is durable (`sync=True`) or written (`sync=False`).
+  Groups complete in order, and a group's callbacks run in the order of its writes.
+- A failed write or sync calls `fatal`, and no callback runs afterwards. A retried fsync can falsely report success
+  (R45).
+- `load` and `scan` return the rows of completed groups. A row in a pending group may or may not be returned, and a
+  power failure may undo it. The caller must therefore keep a key's state in memory until its callback has run.
+- Every row has a CRC32C over its key and content, which is verified on every read. A mismatch raises `DamagedRow`
+  (R46).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from typing import Final, NamedTuple, Protocol
+
+from kvnode.core.model.record import KeyState
+from kvnode.server.storage.group_commit import GroupCommitter
+from kvnode.server.storage.snapshot import Snapshot
+
+BACKLOG_BYTES_MAX: Final = 64 << 20
+"""Maximum bytes queued for the disk before writes are rejected. At 100 MB/s this is more than half a second of work."""
+
+
+class Footprint(NamedTuple):
+    """An engine's use of the disk, as measured within the last second."""
+
+    rows_bytes: int = 0
+    """Size of the files that compaction rewrites: everything but the log."""
+    dead_blob_bytes: int = 0
+    """The part of them that consists of large values to which no row refers any more."""
+    has_old_blobs: bool = False
+    """Whether a compaction moves any large values. It takes the oldest quarter of their files, rounded down."""
+    usable_bytes: int = 0
+    """Free space, including the output of a running compaction."""
+    reserve_bytes: int = 0
+    """Free space below which writes are rejected (R68)."""
+    compaction_bytes: int = 0
+    """Free space that one compaction may need."""
+    steps: int = 1
+    """Number of key ranges into which a compaction of all rows should be divided."""
+    backlog_bytes_max: int = BACKLOG_BYTES_MAX
+    """The limit of `GroupCommitter.backlog_bytes` for which the reserve provides. It never changes."""
+
+
+class RowReader(Protocol):
+    """The reads of an `Engine` that the rows of a stopped node offer too."""
+
+    def load_meta(self, name: str) -> bytes | None:
+        """Return the metadata value `name`, or None."""
+
+    def scan(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState], None, None]:
+        """Yield the rows with start <= key < end, in key order."""
+
+    def scan_meta(self, prefix: str) -> Generator[tuple[str, bytes], None, None]:
+        """Yield the metadata names that start with `prefix` and their values, in byte order."""
+
+
+class Engine(Protocol):
+    """A node's storage engine. All methods must be called from the event loop's thread."""
+
+    groups: GroupCommitter
+    """The pending writes. The engine applies no backpressure, so callers must limit requests by `backlog_bytes`."""
+
+    @property
+    def writable(self) -> bool:
+        """False while free disk space is below the reserve.
+
+        Callers may then only read, or make writes whose purpose is to free space.
+        """
+
+    @property
+    def has_reserve(self) -> bool:
+        """False while the free space is down to what the engine needs for itself. Callers must not write."""
+
+    @property
+    def syncs(self) -> int:
+        """The number of syncs completed since the engine was opened."""
+
+    def load(self, key: bytes) -> KeyState | None:
+        """Return the state stored under `key`, or None. Raises DamagedRow if the row is corrupt."""
+
+    def put(self, key: bytes, state: KeyState, *, sync: bool, callback: Callable[[], None] | None) -> None:
+        """Queue a row for the next group commit. The group is synced if any of its writes sets `sync`."""
+
+    def remove(self, key: bytes, *, sync: bool, callback: Callable[[], None] | None) -> None:
+        """Queue the removal of the row `key`, if it exists, for the next group commit."""
+
+    def load_meta(self, name: str) -> bytes | None:
+        """Return the metadata value `name`, or None. Raises DamagedRow if it is corrupt."""
+
+    def put_meta(self, name: str, value: bytes, *, sync: bool, callback: Callable[[], None] | None) -> None:
+        """Queue a metadata value for the next group commit, like `put`."""
+
+    def remove_meta(self, name: str, *, sync: bool, callback: Callable[[], None] | None) -> None:
+        """Queue the removal of the metadata value `name`, if it exists, like `remove`."""
+
+    def scan_meta(self, prefix: str) -> Generator[tuple[str, bytes], None, None]:
+        """Yield the metadata names that start with `prefix` and their values, in byte order, like `scan`."""
+
+    def scan(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState], None, None]:
+        """Lazily yield the rows with start <= key < end, in key order, from one snapshot.
+
+        Close the generator if you do not exhaust it. Raises DamagedRow if a row is corrupt.
+        """
+
+    def snapshot(self) -> Snapshot:
+        """Return a snapshot of all rows. It keeps disk space in use until it, or the engine, is closed."""
+
+    def free_bytes(self) -> int:
+        """Return the free disk space in bytes, or -1 if it is unknown."""
+
+    def stored_bytes(self) -> int:
+        """Return the total size of the engine's files in bytes; 0 for the in-memory engine."""
+
+    def footprint(self) -> Footprint:
+        """Return the engine's use of the disk, without blocking."""
+
+    def checkpoint(self, callback: Callable[[], None]) -> None:
+        """Call `callback` once all rows submitted so far are in the files that `compact` rewrites."""
+
+    def compact(self, start: bytes, end: bytes, callback: Callable[[], None], *, all_blobs: bool = False) -> None:
+        """Free the space of replaced and removed rows from `start` to `end` in the background, then call `callback`.
+
+        Only one compaction may be requested at a time. `all_blobs` moves the large values of all files. It is allowed
+        only without `Footprint.has_old_blobs`, and pauses the event loop for a few file syncs.
+        """
+
+    async def close(self) -> None:
+        """Complete all pending writes, sync them, and release the engine's resources."""

@@ -1,0 +1,214 @@
+"""Group commit: rows that arrive while one batch is being written form the next batch (R45).
+
+This module forms the groups and runs their callbacks. The engines write and sync them.
+
+Invariants:
+- At most one group is being written, and groups are written in the order in which they were formed.
+- A group's callbacks run once, after the group is complete, in the order of its writes.
+- After a failure, `fatal` is called once and no callback runs again.
+- No callback runs between `pause` and `resume`.
+- Rows added after a failure or after `close` are dropped, because the node is stopping.
+
+A group holds at most `GROUP_ROWS_MAX` rows and about `GROUP_BYTES_MAX` bytes, so that a burst cannot make one sync take
+seconds. Further rows wait in later groups. No row is rejected here; callers apply backpressure based on
+`backlog_bytes` and `is_behind`.
+
+Sources: the measurements in the decision record `0001-rocksdb.md`; PostgreSQL's "fsyncgate" for crashing instead of
+retrying.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from kvnode.core.model.record import KeyState
+from kvnode.server.storage import row_codec
+
+GROUP_ROWS_MAX: Final = 4096
+GROUP_BYTES_MAX: Final = 8 << 20
+"""Size limit of one group commit. Larger groups gain nothing.
+
+It is half of the default write buffer, or about 10 ms of writing on a slow disk.
+"""
+
+Callback = Callable[[], None]
+
+
+class Group:
+    """Rows that are written or removed as one atomic batch. A later write to a key replaces an earlier one."""
+
+    __slots__ = ("bytes", "callbacks", "rows", "sync")
+
+    def __init__(self) -> None:
+        self.rows: dict[bytes, bytes | None] = {}
+        """Encoded rows by key, without their checksums. None removes the row."""
+        self.callbacks: list[Callback] = []
+        self.bytes = 0
+        self.sync = False
+
+    @property
+    def is_full(self) -> bool:
+        """True if the group has reached its size limit, so that further rows must go into a new group."""
+        return self.bytes >= GROUP_BYTES_MAX or len(self.rows) >= GROUP_ROWS_MAX
+
+
+class GroupCommitter:
+    """Batches rows into groups and passes them to the engine one at a time. Use it only on the event loop's thread."""
+
+    def __init__(
+        self,
+        call_soon: Callable[[Callback], object],
+        write: Callable[[Group], None],
+        fatal: Callable[[BaseException], None],
+    ) -> None:
+        """Create the committer. `write` starts writing a group, and must later call `completed` or `failed` on the
+        loop.
+        """
+        self._call_soon = call_soon
+        self._start_next: Callback = self._start
+        self._write = write
+        self._fatal = fatal
+        self._open = Group()
+        self._full: deque[Group] = deque()
+        self._written: Group | None = None
+        self._scheduled = False
+        self.failure: BaseException | None = None
+        self.backlog_bytes = 0
+        """Total size of the rows whose group has not completed."""
+        self.has_space = True
+        """False while free disk space is below the reserve. The engine updates it."""
+        self.is_behind = False
+        """True while the database cannot take rows as fast as they are logged (R94). The engine updates it."""
+        self.completed_count = 0
+        """The number of groups that have completed."""
+        self.is_paused = False
+        """True between `pause` and `resume`."""
+        self._is_withheld = False
+        """True if the current group was written during the pause, and completes after it."""
+        self._idle: asyncio.Future[None] | None = None
+        """Resolved when no write is pending; `close` waits for it."""
+        self._is_closed = False
+
+    @property
+    def is_idle(self) -> bool:
+        """True if no write is pending or in progress, or if a write has failed."""
+        return self.failure is not None or not (self._scheduled or self._written or self._full or self._open.rows)
+
+    def pending_keys(self) -> list[bytes]:
+        """Return the keys of all groups that have not completed. A scan may not see their rows yet."""
+        groups = [*self._full, self._open] if self._written is None else [self._written, *self._full, self._open]
+        return [key for group in groups for key in group.rows]
+
+    def put(self, key: bytes, state: KeyState, *, sync: bool, callback: Callback | None) -> None:
+        """Encode a key's state and add it to the open group."""
+        self.add(key, row_codec.content(state), sync, callback)
+
+    def remove(self, key: bytes, *, sync: bool, callback: Callback | None) -> None:
+        """Add the removal of a row to the open group."""
+        self.add(key, None, sync, callback)
+
+    def put_meta(self, name: str, value: bytes, *, sync: bool, callback: Callback | None) -> None:
+        """Add a metadata value to the open group."""
+        self.add(row_codec.meta_key(name), row_codec.meta_content(value), sync, callback)
+
+    def remove_meta(self, name: str, *, sync: bool, callback: Callback | None) -> None:
+        """Add the removal of a metadata value to the open group."""
+        self.add(row_codec.meta_key(name), None, sync, callback)
+
+    def add(self, key: bytes, row: bytes | None, sync: bool, callback: Callback | None) -> None:
+        """Add an encoded row, or None for a removal, to the open group. `callback` runs when the group is complete."""
+        if self._is_closed:
+            return
+        group = self._open
+        if group.is_full:
+            self._full.append(group)
+            group = self._open = Group()
+        group.rows[key] = row
+        size = len(key) + len(row) if row is not None else len(key)
+        group.bytes += size
+        self.backlog_bytes += size
+        if sync:
+            group.sync = True
+        if callback is not None:
+            group.callbacks.append(callback)
+        if not self._scheduled and self._written is None:
+            # Defer the write, so that all rows of this event-loop iteration join the group.
+            self._scheduled = True
+            self._call_soon(self._start_next)
+
+    def completed(self) -> None:
+        """Complete the current group: run its callbacks, and start the next group in the next event-loop iteration.
+
+        The delay lets rows from those callbacks and from newly arrived requests join the next group. With 64 writes in
+        flight, this saves a quarter of the syncs and a fifth of the CPU time per write.
+        """
+        group = self._written
+        if group is None or self.failure is not None:
+            return
+        if self.is_paused:
+            self._is_withheld = True
+            return
+        self._written = None
+        self.completed_count += 1
+        self.backlog_bytes -= group.bytes
+        if not self._scheduled and (self._full or self._open.rows):
+            self._scheduled = True
+            self._call_soon(self._start_next)
+        for callback in group.callbacks:
+            callback()
+        if self._idle is not None and self.is_idle:
+            self._end_wait(self._idle)
+
+    def pause(self) -> None:
+        """Complete no group until `resume`, as if the current sync took that long. Rows can still be added (R115)."""
+        self.is_paused = True
+
+    def resume(self) -> None:
+        """End a pause. The callbacks that it has delayed run in the next event-loop iteration."""
+        self.is_paused = False
+        if self._is_withheld:
+            self._is_withheld = False
+            self._call_soon(self.completed)
+
+    async def close(self) -> None:
+        """Wait until all pending rows are written, then drop any further ones.
+
+        A later row could otherwise be acknowledged after the last sync, or be written to a closed database.
+        """
+        while not self.is_idle:
+            self._idle = asyncio.get_running_loop().create_future()
+            await self._idle
+        self._is_closed = True
+
+    def failed(self, error: BaseException) -> None:
+        """Handle a failed write or sync: drop all pending rows without retries or callbacks, and call `fatal` once."""
+        if self.failure is not None:
+            return
+        self.failure = error
+        self._is_closed = True
+        self._full.clear()
+        self._open = Group()
+        self._written = None
+        self._fatal(error)
+        if self._idle is not None:
+            self._end_wait(self._idle)
+
+    def _end_wait(self, idle: asyncio.Future[None]) -> None:
+        self._idle = None
+        idle.set_result(None)
+
+    def _start(self) -> None:
+        self._scheduled = False
+        if self._written is not None or self.failure is not None:
+            return
+        if self._full:
+            group = self._full.popleft()
+        elif self._open.rows:
+            group, self._open = self._open, Group()
+        else:
+            return
+        self._written = group
+        self._write(group)

@@ -1,0 +1,150 @@
+"""The byte layout of the write-ahead log, and the search for its intact records (R93).
+
+Sizes are in bytes, and all integers are big-endian:
+
+    record      header | payload | zeros up to a multiple of 4096
+    header      "kvw" | format 1 | cycle 8 | salt 8 | sequence 8 | synced 8 | payload size 4 | payload crc 4
+                | header crc 4
+    payload     a MessagePack map from row keys to rows without their own checksums; nil removes a row
+    checkpoint  cycle 8 | salt 8 | sequence 8
+
+Every start of the node begins a new *cycle* of the log, whose records are numbered from 1.
+
+`synced` is the last sequence number that was durable before the record was written. The header has its own checksum,
+so that it proves this even if its payload is torn. The salt is random, so that a stored value cannot imitate a record.
+The only format so far is the letter "l". A release that changes the layout must choose another, and must also give the
+data directory a new format, because release 0.3 would take its log for an empty one.
+"""
+
+from __future__ import annotations
+
+import math
+import struct
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from crc32c import crc32c
+from librt.strings import BytesWriter
+from msgspec import msgpack
+
+from kvnode.core.model.unsigned import write_u32, write_u64
+from kvnode.server.storage import row_codec
+
+BLOCK_BYTES: Final = 4096
+"""The alignment of records. Drives write physical sectors of up to this size, so no two records share one."""
+CHECKPOINT_KEY: Final = row_codec.META_PREFIX + b"\xff"
+"""The RocksDB key of the checkpoint. It sorts after all metadata, so that no scan of any release returns it."""
+
+_FAMILY: Final = b"kvw"
+_MAGIC: Final = _FAMILY + b"l"
+_FIELDS: Final = struct.Struct(">4sQQQQII")
+_CRC: Final = struct.Struct(">I")
+_CHECKPOINT: Final = struct.Struct(">QQQ")
+HEADER_BYTES: Final[int] = _FIELDS.size + _CRC.size
+_crc32c: Final = crc32c
+_KEEP_GIL: Final = 0
+"""By default, `crc32c` releases the GIL for 32 KiB or more. Getting it back takes longer than the checksum."""
+
+Rows = dict[bytes, bytes | None]
+"""Encoded rows by key. None removes the row."""
+
+encode_payload: Final = msgpack.Encoder().encode
+decode_payload: Final = msgpack.Decoder(Rows).decode
+
+
+class Checkpoint(NamedTuple):
+    """The position in the log at which recovery starts. RocksDB holds the rows of all earlier records."""
+
+    cycle: int
+    """How many times the log has been opened."""
+    salt: int
+    sequence: int
+    """The first record to replay, or 0 if the log was closed and nothing is to be replayed."""
+
+    def precedes(self, other: Checkpoint) -> bool:
+        """Return whether a database stores this checkpoint earlier than `other`."""
+        return (self.cycle, self.sequence or math.inf) < (other.cycle, other.sequence or math.inf)
+
+    def __str__(self) -> str:
+        return f"{f'record {self.sequence}' if self.sequence else 'the end'} of cycle {self.cycle}"
+
+    def encode(self) -> bytes:
+        """Return the checkpoint as a row without its checksum."""
+        return row_codec.meta_content(_CHECKPOINT.pack(*self))
+
+    @classmethod
+    def decode(cls, row: bytes | None) -> Checkpoint:
+        """Decode the stored row. A database without one has never had a log. Raises DamagedRow."""
+        return cls(0, 0, 0) if row is None else cls(*_CHECKPOINT.unpack(row_codec.decode_meta(CHECKPOINT_KEY, row)))
+
+
+NO_CHECKPOINT: Final = Checkpoint(0, 0, 0)
+"""The checkpoint of a database that has never had a log."""
+
+
+class Record(NamedTuple):
+    """A record whose header is intact."""
+
+    at: int
+    cycle: int
+    salt: int
+    sequence: int
+    synced: int
+    payload: memoryview | None
+    """None if the payload is incomplete or corrupt."""
+
+    @property
+    def end(self) -> int:
+        """The offset of the first block after the record, or after its header if the payload is unusable."""
+        return self.at + aligned(HEADER_BYTES + len(self.payload or b""))
+
+
+def aligned(size: int, unit: int = BLOCK_BYTES) -> int:
+    """Round `size` up to a multiple of `unit`."""
+    return -(-size // unit) * unit
+
+
+def encode_header(cycle: int, salt: int, sequence: int, synced: int, payload: bytes) -> bytes:
+    """Return the header of a record."""
+    header = BytesWriter()
+    header.write(_MAGIC)
+    write_u64(header, cycle)
+    write_u64(header, salt)
+    write_u64(header, sequence)
+    write_u64(header, synced)
+    write_u32(header, len(payload))
+    write_u32(header, _crc32c(payload, 0, _KEEP_GIL))
+    write_u32(header, _crc32c(header.getvalue()))
+    return header.getvalue()
+
+
+def unknown_format(data: bytes) -> bytes | None:
+    """Return the format of the first record in a file's content, if its header is intact and the format unknown."""
+    fields, crc = data[: _FIELDS.size], data[_FIELDS.size : HEADER_BYTES]
+    is_other = data.startswith(_FAMILY) and not data.startswith(_MAGIC) and crc == _CRC.pack(crc32c(fields))
+    return data[: len(_MAGIC)] if is_other else None
+
+
+def record_at(data: bytes, at: int) -> Record | None:
+    """Return the record at offset `at` of a file's content, or None if no intact header is there."""
+    start = at + HEADER_BYTES
+    if not data.startswith(_MAGIC, at) or start > len(data):
+        return None
+    if _CRC.unpack_from(data, at + _FIELDS.size)[0] != crc32c(data[at : at + _FIELDS.size]):
+        return None
+    _, cycle, salt, sequence, synced, size, crc = _FIELDS.unpack_from(data, at)
+    payload = memoryview(data)[start : start + size]
+    is_intact = len(payload) == size and crc32c(payload) == crc
+    return Record(at, cycle, salt, sequence, synced, payload if is_intact else None)
+
+
+def find_records(data: bytes, cycle: int, salt: int) -> Iterator[Record]:
+    """Yield the records of one cycle in a file's content, in file order, continuing after any damage."""
+    at = 0
+    while at < len(data):
+        record = record_at(data, at)
+        if record is not None and (record.cycle, record.salt) == (cycle, salt):
+            yield record
+            at = record.end
+        else:
+            at += BLOCK_BYTES

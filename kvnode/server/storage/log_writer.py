@@ -1,0 +1,100 @@
+"""Append records to the write-ahead log, which alternates between two reused segment files (R45, R93).
+
+Invariants:
+- A record starts at a block boundary, so no write touches an earlier record.
+- A synced record makes all earlier records durable.
+- All records of a segment are durable before the first record of the next one is written.
+
+Overwriting a file is about three times cheaper than appending to it, because a sync then changes no file system
+metadata. A segment therefore grows in steps, and keeps its size when it is reused.
+"""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import Final
+
+from kvnode.server.storage.log_files import NAMES, LogFolder
+from kvnode.server.storage.log_format import HEADER_BYTES, Checkpoint, Rows, aligned, encode_header, encode_payload
+
+_GROWTH_BYTES: Final = 256 * 1024
+"""A write that extends a segment is padded to a multiple of this size, which is room for 64 small records."""
+
+
+class LogWriter:
+    """One cycle of the log. Its methods block and raise OSError, and only one thread may append at a time."""
+
+    def __init__(self, folder: LogFolder, start: Checkpoint, segment_bytes: int) -> None:
+        """Create or open the files, and sync them. Append nothing until `start` is durable in the database.
+
+        Records that a killed process left in the page cache must be durable before recovery stores their rows.
+        Otherwise a power failure could keep some of those rows and lose earlier ones.
+        """
+        self.segment_bytes = segment_bytes
+        self.used_bytes = 0
+        """The offset of the next record in the current segment."""
+        self._folder = folder
+        self._cycle, self._salt, self._sequence = start
+        self._synced = 0
+        with ExitStack() as stack:
+            opened = []
+            for name in NAMES:
+                opened.append(file := folder.open(name))
+                stack.callback(file.close)
+                if file.size:
+                    file.sync()
+            folder.sync()
+            self._files = stack.pop_all()
+        self._segment, self._spare, self._witness = opened
+
+    @property
+    def position(self) -> Checkpoint:
+        """The position of the next record."""
+        return Checkpoint(self._cycle, self._salt, self._sequence)
+
+    def append(self, rows: Rows, sync: bool) -> None:
+        """Write `rows` as the next record. It survives the process at once, and a power failure if `sync` is true."""
+        segment, sequence, at = self._segment, self._sequence, self.used_bytes
+        payload = encode_payload(rows)
+        header = encode_header(self._cycle, self._salt, sequence, self._synced, payload)
+        end = at + aligned(HEADER_BYTES + len(payload))
+        size = (end if end <= segment.size else aligned(end, _GROWTH_BYTES)) - at
+        self._sequence, self.used_bytes = sequence + 1, end
+        if sync and self._synced == sequence - 1:
+            segment.write_synced(header, payload, at, size)
+            self._synced = sequence
+        else:
+            segment.write(header, payload, at, size)
+            if sync:
+                self.sync()
+
+    def sync(self) -> None:
+        """Make all records durable."""
+        if self._synced < self._sequence - 1:
+            self._segment.sync()
+            self._synced = self._sequence - 1
+
+    def switch_segment(self) -> None:
+        """Continue at the start of the other segment. The rows of its records must be durable in the database."""
+        self.sync()
+        self._segment, self._spare = self._spare, self._segment
+        self.used_bytes = 0
+        if self._segment.size > (usual_bytes := aligned(self.segment_bytes, _GROWTH_BYTES) + _GROWTH_BYTES):
+            self._segment.truncate(usual_bytes)
+
+    def write_witness(self) -> None:
+        """Record how far the log is synced, so that damage to its last records is not taken for a torn tail.
+
+        The witness needs no sync, because an older one is still true. It may be written during an append.
+        """
+        self._witness.write(encode_header(self._cycle, self._salt, 0, self._synced, b""), b"", 0, HEADER_BYTES)
+
+    def remove(self) -> None:
+        """Remove the files. The database must hold a durable checkpoint that says that the log is closed."""
+        for name in NAMES:
+            self._folder.remove(name)
+        self._folder.sync()
+
+    def close(self) -> None:
+        """Close the files without syncing them."""
+        self._files.close()

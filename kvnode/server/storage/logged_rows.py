@@ -1,0 +1,306 @@
+"""Rows in a write-ahead log in front of a database: group commits, checkpoints and recovery (R45, R93, R94, R118).
+
+A group is one record of the log, and its rows stay in memory. When a segment is full, the log continues in the other
+one, and a *checkpoint* moves the full segment's rows to the database:
+
+1. The full segment is synced, so that the database never holds a row that a power failure could remove from the log.
+2. Its rows are written in key order, one short slice for each iteration of the event loop.
+3. The position of the new segment is written, and a thread flushes the database.
+4. That position is recorded outside the database. Now the full segment may be reused.
+
+If the current segment fills up before that, it grows by half. Then groups wait, which bounds memory and disk space.
+
+The files, the database, the threads and the timers come from outside, so that tests can run this module on a simulated
+disk and cut the power at every write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Generator, Iterator
+from contextlib import ExitStack, closing
+from typing import Final
+
+from kvnode.core.model.record import KeyState
+from kvnode.server.storage.database import Database
+from kvnode.server.storage.group_commit import Callback, Group, GroupCommitter
+from kvnode.server.storage.log_files import WITNESS, LogFolder
+from kvnode.server.storage.log_format import CHECKPOINT_KEY, Checkpoint, Rows, record_at
+from kvnode.server.storage.log_writer import LogWriter
+from kvnode.server.storage.pending_rows import Item, PendingRows, overlay
+from kvnode.server.storage.row_codec import decode, with_checksum
+from kvnode.server.storage.snapshot import FrozenRows
+from kvnode.server.storage.worker import Worker
+
+SEGMENT_ROWS_MAX: Final = 40_000
+"""A segment with this many distinct keys is full. Each takes about 150 bytes of memory besides its row, and a step
+of sorting them pauses the event loop for up to 8 ms.
+"""
+SLICE_ROWS: Final = 256
+_SLICE_BYTES: Final = 512 * 1024
+"""With `SLICE_ROWS`, this limits a slice of a checkpoint to about half a millisecond."""
+_OVERFLOW: Final = 1.5
+_RETRY_S: Final = 0.02
+_BEHIND_S: Final = 1.0
+"""How long a full segment may wait for the previous checkpoint before new writes are rejected as overloaded."""
+_WITNESS_S: Final = 0.05
+_INLINE_BYTES_MAX: Final = 16 * 1024
+"""A smaller group that needs no sync is written on the event loop, because that costs less than a hand-off."""
+_BARRIER: Final = "checkpoint"
+"""The name of a metadata value that never exists. Removing it forms a group."""
+
+SaveProgress = Callable[[Checkpoint], None]
+"""A function that durably records a checkpoint outside the database. It blocks, and may be called on any thread."""
+
+
+def open_log(
+    folder: LogFolder, database: Database, rows: Rows, start: Checkpoint, segment_bytes: int, save: SaveProgress
+) -> LogWriter:
+    """Move the recovered `rows` to the database, and begin the next cycle at `start`. This blocks."""
+    pending = PendingRows()
+    pending.update(rows)
+    # A corrupt witness would later suggest a sync, and an unreadable one cannot be overwritten in part.
+    if (witness := folder.read(WITNESS)) is not None and record_at(witness, 0) is None:
+        folder.remove(WITNESS)
+    log = LogWriter(folder, start, segment_bytes)
+    try:
+        _store(database, pending, start)
+        log.append({}, True)  # A log without this record has lost its content.
+        save(start)
+    except BaseException:
+        log.close()
+        raise
+    return log
+
+
+def _store(database: Database, pending: PendingRows, checkpoint: Checkpoint) -> None:
+    """Make the pending rows and then `checkpoint` durable in the database. This blocks."""
+
+    def write(items: list[Item]) -> None:
+        while not database.write(items):
+            time.sleep(_RETRY_S)
+
+    while items := pending.first(SLICE_ROWS, _SLICE_BYTES):
+        write(items)
+        pending.drop(len(items))
+    write([_item(checkpoint)])
+    database.flush()
+
+
+def _item(checkpoint: Checkpoint) -> Item:
+    return CHECKPOINT_KEY, with_checksum(CHECKPOINT_KEY, checkpoint.encode())
+
+
+class LoggedRows:
+    """Writes the groups of its `GroupCommitter` and reads rows. Use it only on the event loop's thread."""
+
+    def __init__(
+        self,
+        log: LogWriter,
+        database: Database,
+        loop: asyncio.AbstractEventLoop,
+        syncer: Worker,
+        flusher: Worker,
+        fatal: Callable[[BaseException], None],
+        save_progress: SaveProgress,
+    ) -> None:
+        """`syncer` writes the log and `flusher` flushes the database, so that a slow flush delays no commit."""
+        self.log = log
+        self.groups = GroupCommitter(loop.call_soon, self._write, fatal)
+        self.syncs = 0
+        self.before_append: Callback = lambda: None
+        """Called on the syncer's thread before it writes a group."""
+        self.append_to_log: Callable[[Rows, bool], None] = log.append
+        self.sync_log: Callback = log.sync
+        """Fault injection replaces these two calls, because a compiled `log` cannot be wrapped."""
+        self._database = database
+        self._save_progress = save_progress
+        self._loop = loop
+        self._syncer = syncer
+        self._flusher = flusher
+        self._append_job = self._append, self._on_appended, self.groups.failed
+        """The arguments of `Worker.submit` for a group. Compiled code creates bound methods slowly."""
+        self._current = PendingRows()
+        self._previous = PendingRows()
+        """The rows of the other segment, until the running checkpoint has written all of them."""
+        self._target: Checkpoint | None = None
+        """The position that the running checkpoint will store, or None if no checkpoint is running."""
+        self._group = Group()
+        """The group that is being written, or that waits for the running checkpoint."""
+        self._is_waiting = False
+        self._is_switching = False
+        self._requests: list[Callback] = []
+        """The callers of `checkpoint` that need the next checkpoint."""
+        self._covered: list[Callback] = []
+        """The callers of `checkpoint` that need the running checkpoint."""
+        self._behind_timer: asyncio.TimerHandle | None = None
+        self._is_witness_due = False
+        self._is_stopped = False
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the row of `key` with its checksum, or None."""
+        rows = self._current.rows
+        if key not in rows:
+            rows = self._previous.rows
+            if key not in rows:
+                return self._database.get(key)
+        row = rows[key]
+        return None if row is None else with_checksum(key, row)
+
+    def load(self, key: bytes) -> KeyState | None:
+        """Return the state stored under `key`, or None. Raises DamagedRow if the row is corrupt."""
+        row = self.get(key)
+        return None if row is None else decode(key, row)
+
+    def scan(self, start: bytes, end: bytes) -> Generator[tuple[bytes, bytes], None, None]:
+        """Yield the rows with start <= key < end in key order, as they are when the first one is requested."""
+        with ExitStack() as stack:
+            items: Iterator[Item] = stack.enter_context(closing(self._database.scan(start, end)))
+            for pending in (self._previous, self._current):
+                if (snapshot := pending.snapshot(start, end)) is not None:
+                    stack.callback(pending.release, snapshot)
+                    items = overlay(iter(snapshot), items)
+            for key, row in items:
+                if row is not None:
+                    yield key, row
+
+    def freeze(self, end: bytes) -> FrozenRows:
+        """Return the rows with keys below `end`, as they are now."""
+        stored, previous, current = self._database.freeze(end), self._previous.freeze(end), self._current.freeze(end)
+        return lambda start: overlay(current(start), overlay(previous(start), stored(start)))
+
+    def checkpoint(self, callback: Callback) -> None:
+        """Call `callback` once all rows that were submitted so far are in the database's files."""
+
+        def request() -> None:
+            self._requests.append(callback)
+            self._form_group()
+
+        self.groups.remove_meta(_BARRIER, sync=False, callback=request)
+
+    def stop(self) -> None:
+        """Start no more work. Call this when the groups are closed, and `finish` when both workers are idle."""
+        self._is_stopped = True
+
+    def finish(self) -> None:
+        """Move all rows to the database and remove the log, so that any release can open the directory. This blocks.
+
+        It works on copies, so it may run on another thread while the event loop still reads rows.
+        """
+        self.sync_log()
+        pending = PendingRows()
+        pending.update(self._previous.rows | self._current.rows)
+        closed = self.log.position._replace(sequence=0)
+        _store(self._database, pending, closed)
+        self._save_progress(closed)
+        self.log.remove()
+
+    # -- Group commits
+
+    def _write(self, group: Group) -> None:
+        self._group = group
+        log = self.log
+        fill = max(log.used_bytes / log.segment_bytes, len(self._current.rows) / SEGMENT_ROWS_MAX)
+        if self._target is None:
+            if fill >= 1 or self._requests:
+                self._begin_checkpoint()
+        elif fill >= 1:
+            if self._behind_timer is None:
+                self._behind_timer = self._loop.call_later(_BEHIND_S, self._on_behind)
+            if fill >= _OVERFLOW:
+                self._is_waiting = True
+                return
+        if group.sync or self._is_switching or group.bytes >= _INLINE_BYTES_MAX:
+            job, on_done, on_error = self._append_job
+            self._syncer.submit(job, on_done, on_error)
+        else:
+            try:
+                self.append_to_log(group.rows, False)
+            except OSError as error:
+                self.groups.failed(error)
+                return
+            self._loop.call_soon(self.groups.completed)
+        self._current.update(group.rows)
+
+    def _append(self) -> None:
+        self.before_append()
+        if self._is_switching:
+            self.log.switch_segment()
+        # Recovery requires the record at a recorded checkpoint.
+        self.append_to_log(self._group.rows, self._group.sync or self._is_switching)
+
+    def _on_appended(self) -> None:
+        if self._group.sync:
+            self.syncs += 1
+            if not self._is_witness_due:
+                self._is_witness_due = True
+                self._loop.call_later(_WITNESS_S, self._write_witness)
+        if self._is_switching:
+            self._is_switching = False
+            self._loop.call_soon(self._write_slice)
+        self.groups.completed()
+
+    def _write_witness(self) -> None:
+        self._is_witness_due = False
+        if self._is_running:
+            self._syncer.submit(self.log.write_witness, None, self.groups.failed)
+
+    def _form_group(self) -> None:
+        self.groups.remove_meta(_BARRIER, sync=False, callback=None)
+
+    @property
+    def _is_running(self) -> bool:
+        return not self._is_stopped and self.groups.failure is None
+
+    # -- Checkpoints
+
+    def _begin_checkpoint(self) -> None:
+        self._target = self.log.position
+        self._previous, self._current = self._current, PendingRows()
+        self._covered, self._requests = self._requests, []
+        self._is_switching = True
+
+    def _write_slice(self) -> None:
+        if not self._is_running:
+            return
+        assert self._target is not None
+        items = self._previous.first(SLICE_ROWS, _SLICE_BYTES)
+        try:
+            is_written = self._database.write(items or [_item(self._target)])
+        except Exception as error:  # rocksdict raises the base class `Exception`.
+            self.groups.failed(error)
+            return
+        if not is_written:
+            self._loop.call_later(_RETRY_S, self._write_slice)
+        elif items:
+            self._previous.drop(len(items))
+            self._loop.call_soon(self._write_slice)
+        else:
+            self._previous = PendingRows()
+            self._flusher.submit(self._flush, self._end_checkpoint, self.groups.failed)
+
+    def _flush(self) -> None:
+        assert self._target is not None
+        self._database.flush()
+        self._save_progress(self._target)
+
+    def _end_checkpoint(self) -> None:
+        if not self._is_running:
+            return
+        self._target = None
+        self.groups.is_behind = False
+        if self._behind_timer is not None:
+            self._behind_timer.cancel()
+            self._behind_timer = None
+        covered, self._covered = self._covered, []
+        if self._is_waiting:
+            self._is_waiting = False
+            self._write(self._group)
+        elif self._requests:
+            self._form_group()
+        for callback in covered:
+            callback()
+
+    def _on_behind(self) -> None:
+        self.groups.is_behind = True

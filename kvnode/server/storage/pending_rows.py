@@ -1,0 +1,127 @@
+"""The rows of one log segment that are not yet in RocksDB, with snapshots for scans.
+
+A write costs one dictionary update. Keys are sorted in steps, because sorting a whole segment would pause the event
+loop for tens of milliseconds. Rows get their checksums as they leave, so an overwritten row never needs one.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final
+
+from kvnode.server.storage.log_format import Rows
+from kvnode.server.storage.row_codec import with_checksum
+from kvnode.server.storage.snapshot import FrozenRows
+
+_UNSORTED_MAX: Final = 4096
+_INSERTED_MAX: Final = 128
+"""Up to this many new keys are inserted one by one, which is cheaper than a sort that compares all keys."""
+
+Item = tuple[bytes, bytes | None]
+"""A key and its row with the checksum, or None if the row is removed."""
+
+
+class Snapshot:
+    """An iterator over a range of pending rows. It copies its remaining rows only if they are about to change."""
+
+    def __init__(self, keys: list[bytes], rows: Rows, at: int, end: int) -> None:
+        self._keys, self._rows, self._at, self._end = keys, rows, at, end
+
+    def __iter__(self) -> Iterator[Item]:
+        while self._at < self._end:
+            key = self._keys[self._at]
+            self._at += 1
+            row = self._rows[key]
+            yield key, None if row is None else with_checksum(key, row)
+
+    def detach(self) -> None:
+        """Stop sharing the keys and rows."""
+        keys, rows = self._keys[self._at : self._end], self._rows
+        self._keys, self._rows, self._at, self._end = keys, {key: rows[key] for key in keys}, 0, len(keys)
+
+
+class PendingRows:
+    """Rows by key. They are first added with `update` and then skipped with `drop`; the two phases do not overlap."""
+
+    def __init__(self) -> None:
+        self.rows: Rows = {}
+        """The rows without their checksums. Callers must not modify it."""
+        self._keys: list[bytes] = []
+        """The sorted keys, except for the latest additions to `rows`. The first `_dropped` are in the database."""
+        self._dropped = 0
+        self._snapshots: set[Snapshot] = set()
+
+    def update(self, rows: Rows) -> None:
+        """Add or replace rows."""
+        if self._snapshots:
+            self._detach()
+        self.rows.update(rows)
+        if len(self.rows) - len(self._keys) >= _UNSORTED_MAX:
+            self._sort()
+
+    def first(self, rows_max: int, bytes_max: int) -> list[Item]:
+        """Return the rows with the lowest keys, up to `rows_max` rows or the row that reaches `bytes_max` bytes."""
+        self._sort()
+        items: list[Item] = []
+        rows = self.rows
+        for key in self._keys[self._dropped : self._dropped + rows_max]:
+            if (row := rows[key]) is None:
+                items.append((key, None))
+                continue
+            items.append((key, with_checksum(key, row)))
+            if (bytes_max := bytes_max - len(row)) <= 0:
+                break
+        return items
+
+    def drop(self, count: int) -> None:
+        """Skip the `count` rows that `first` has just returned. They stay in `rows`, which is freed as a whole."""
+        self._dropped += count
+
+    def snapshot(self, start: bytes, end: bytes) -> Snapshot | None:
+        """Return the rows with start <= key < end, or None if there are none. Pass the result to `release` later."""
+        self._sort()
+        at = bisect_left(self._keys, start, self._dropped)
+        if (stop := bisect_left(self._keys, end, at)) == at:
+            return None
+        self._snapshots.add(snapshot := Snapshot(self._keys, self.rows, at, stop))
+        return snapshot
+
+    def freeze(self, end: bytes) -> FrozenRows:
+        """Return the rows with keys below `end`, as they are now. The keys are copied, and the rows are shared."""
+        self._sort()
+        keys, rows = self._keys[self._dropped : bisect_left(self._keys, end, self._dropped)], self.rows.copy()
+        return lambda start: iter(Snapshot(keys, rows, bisect_left(keys, start), len(keys)))
+
+    def release(self, snapshot: Snapshot) -> None:
+        """Forget a snapshot that is no longer used."""
+        self._snapshots.discard(snapshot)
+
+    def _detach(self) -> None:
+        while self._snapshots:
+            self._snapshots.pop().detach()
+
+    def _sort(self) -> None:
+        if count := len(self.rows) - len(self._keys):
+            added = islice(reversed(self.rows), count)  # A dictionary keeps the order in which keys were first added.
+            if count <= _INSERTED_MAX:
+                for key in added:
+                    insort(self._keys, key)
+            else:
+                self._keys.extend(added)
+                self._keys.sort()
+
+
+def overlay(newer: Iterator[Item], older: Iterator[Item]) -> Iterator[Item]:
+    """Merge two iterators in key order. Of two items with the same key, yield the one from `newer`."""
+    ahead = next(newer, None)
+    for item in older:
+        while ahead is not None and ahead[0] < item[0]:
+            yield ahead
+            ahead = next(newer, None)
+        if ahead is None or ahead[0] != item[0]:
+            yield item
+    if ahead is not None:
+        yield ahead
+        yield from newer

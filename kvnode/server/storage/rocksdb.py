@@ -1,0 +1,219 @@
+"""The on-disk storage engine: the node's own write-ahead log in front of RocksDB (R45-R48, R93, R94).
+
+Invariants:
+- Reads run on the event loop's thread, because they normally touch only memory and the page cache. Syncs of the log and
+  flushes of RocksDB run on two other threads.
+- Results return to the loop through `call_soon_threadsafe`, so all callbacks and `fatal` run there.
+- A failed write or sync is never retried, because a second fsync may report success for data that is lost.
+- After `close`, RocksDB holds all rows and the log's files are gone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import Callable, Generator
+from pathlib import Path
+from typing import Any, Self, TypeVar
+from weakref import WeakSet
+
+from kvnode.config import Limits
+from kvnode.core.model.record import KeyState
+from kvnode.server.storage import row_codec, row_delta
+from kvnode.server.storage.data_dir import LastRun
+from kvnode.server.storage.database import Database
+from kvnode.server.storage.engine import Footprint
+from kvnode.server.storage.errors import StorageError
+from kvnode.server.storage.group_commit import Callback
+from kvnode.server.storage.log_format import Checkpoint
+from kvnode.server.storage.log_writer import LogWriter
+from kvnode.server.storage.logged_rows import LoggedRows, SaveProgress, open_log
+from kvnode.server.storage.sizes import fit_to_disk
+from kvnode.server.storage.snapshot import Snapshot
+from kvnode.server.storage.space import SpaceMonitor
+from kvnode.server.storage.start_check import Recovery, check_rows
+from kvnode.server.storage.worker import Worker
+
+_SEGMENT_BYTES_MAX = 64 << 20
+"""Limits the time and memory that recovery needs, however large the write buffer is."""
+
+T = TypeVar("T")
+Scan = Generator[tuple[bytes, KeyState], None, None]
+Decode = Callable[[bytes, bytes], T]
+"""A function that converts a key and its encoded row into the item that a scan yields."""
+
+
+def segment_bytes(limits: Limits) -> int:
+    """Return the size of a log segment: half a write buffer, so that one buffer holds even an overgrown segment."""
+    return min(limits.write_buffer_bytes // 2, _SEGMENT_BYTES_MAX)
+
+
+class RocksEngine:
+    """A storage engine on a RocksDB database. See `kvnode.server.storage.engine.Engine` for the interface."""
+
+    def __init__(
+        self,
+        log: LogWriter,
+        database: Database,
+        path: Path,
+        limits: Limits,
+        fatal: Callable[[BaseException], None],
+        loop: asyncio.AbstractEventLoop,
+        save_progress: SaveProgress,
+    ) -> None:
+        self.path = path
+        self._database = database
+        self._fatal = fatal
+        self._loop = loop
+        self._syncer, self._flusher = Worker("kvnode-sync", loop), Worker("kvnode-flush", loop)
+        self._rows = LoggedRows(log, database, loop, self._syncer, self._flusher, self._on_failure, save_progress)
+        self.groups = groups = self._rows.groups
+        self.space = SpaceMonitor(path, limits, groups, database.rdict)
+        self._rows.before_append = self.space.check
+        self.load, self.put, self.remove = self._rows.load, groups.put, groups.remove
+        self.put_meta, self.remove_meta = groups.put_meta, groups.remove_meta
+        self._scans: WeakSet[Generator[Any, None, None] | Snapshot] = WeakSet()
+        self._closed = False
+
+    @classmethod
+    def open(
+        cls,
+        path: Path,
+        limits: Limits,
+        fatal: Callable[[BaseException], None],
+        loop: asyncio.AbstractEventLoop,
+        *,
+        recovery: Recovery | None = None,
+        save_progress: SaveProgress = lambda checkpoint: None,
+    ) -> Self:
+        """Open or create the database in the directory `path`, blocking while its write-ahead log is replayed.
+
+        `fatal` is called at most once, on the loop, when a write or sync fails; the process must then exit. `recovery`
+        is the result of `check_rows`. Without it, the check runs here and knows nothing about the previous process.
+
+        Raises DamagedRow, naming the file, if the data is corrupt, and StorageError for other failures.
+        """
+        recovery = recovery or check_rows(path, limits, LastRun())
+        try:
+            limits = fit_to_disk(limits, path)
+            recovery.prepare_database()
+        except OSError as error:
+            raise StorageError(f"the database in {path} cannot be opened: {error}") from error
+        database = Database(path, limits)
+        start = Checkpoint(recovery.checkpoint.cycle + 1, secrets.randbits(64), 1)
+        try:
+            log = open_log(recovery.log, database, recovery.rows, start, segment_bytes(limits), save_progress)
+        except Exception as error:  # rocksdict raises the base class `Exception`.
+            with contextlib.suppress(Exception):
+                database.close()
+            if isinstance(error, StorageError):
+                raise
+            raise StorageError(f"the write-ahead log in {path} cannot be opened: {error}") from error
+        return cls(log, database, path, limits, fatal, loop, save_progress)
+
+    @property
+    def syncs(self) -> int:
+        """The number of synced groups since the engine was opened."""
+        return self._rows.syncs
+
+    @property
+    def writable(self) -> bool:
+        """False while free disk space is below the reserve."""
+        return self.space.writable
+
+    @property
+    def has_reserve(self) -> bool:
+        """False while the free space is down to what the engine needs for itself."""
+        return self.space.has_reserve
+
+    def free_bytes(self) -> int:
+        """Return the free disk space in bytes, or -1 if it is unknown."""
+        return self.space.free_bytes()
+
+    def stored_bytes(self) -> int:
+        """Return the total size of the engine's files in bytes."""
+        return self.space.stored_bytes()
+
+    def load_meta(self, name: str) -> bytes | None:
+        """Return the metadata value `name`, or None. Raises DamagedRow if it is corrupt."""
+        key = row_codec.meta_key(name)
+        row = self._rows.get(key)
+        return None if row is None else row_codec.decode_meta(key, row)
+
+    def scan(self, start: bytes, end: bytes) -> Scan:
+        """Lazily yield the rows with start <= key < end, in key order, from one snapshot.
+
+        Close the generator if you do not exhaust it, because the snapshot keeps old rows on disk. Raises DamagedRow if
+        a row is corrupt.
+        """
+        return self._begin_scan(start, min(end, row_codec.META_PREFIX), _row)
+
+    def scan_meta(self, prefix: str) -> Generator[tuple[str, bytes], None, None]:
+        """Yield the metadata names that start with `prefix` and their values, like `scan`."""
+        start = row_codec.meta_key(prefix)
+        return self._begin_scan(start, start + b"\xff", self._meta)  # Names are UTF-8, which never contains this byte.
+
+    def snapshot(self) -> Snapshot:
+        """Return a snapshot of all rows. It keeps disk space in use until it, or the engine, is closed."""
+        snapshot = Snapshot(self._rows.freeze(row_codec.META_PREFIX), self.scan_meta(row_delta.PREFIX))
+        self._scans.add(snapshot)
+        return snapshot
+
+    def checkpoint(self, callback: Callback) -> None:
+        """Call `callback` once all rows that were submitted so far are in RocksDB's table files."""
+        self._rows.checkpoint(callback)
+
+    def footprint(self) -> Footprint:
+        """Return the engine's use of the disk, as measured within the last second."""
+        return self.space.footprint()
+
+    def compact(self, start: bytes, end: bytes, callback: Callback, *, all_blobs: bool = False) -> None:
+        """Rewrite the table files that hold the keys from `start` to `end` on a thread, then call `callback`."""
+
+        def report() -> None:
+            with contextlib.suppress(RuntimeError):  # The loop is already closed.
+                self._loop.call_soon_threadsafe(callback)
+
+        self.space.compact(start, end, all_blobs, report)
+
+    def _begin_scan(self, start: bytes, end: bytes, decode: Decode[T]) -> Generator[T, None, None]:
+        scan = self._decoded(start, end, decode)
+        self._scans.add(scan)
+        return scan
+
+    def _decoded(self, start: bytes, end: bytes, decode: Decode[T]) -> Generator[T, None, None]:
+        with contextlib.closing(self._rows.scan(start, end)) as rows:
+            for key, row in rows:
+                yield decode(key, row)
+
+    def _meta(self, key: bytes, row: bytes) -> tuple[str, bytes]:
+        return row_codec.meta_name(key), row_codec.decode_meta(key, row)
+
+    async def close(self) -> None:
+        """Complete pending writes, move all rows to RocksDB, and close it. After a failure, only close it."""
+        if self._closed:
+            return
+        self._closed = True
+        await self.groups.close()
+        self._rows.stop()
+        await self._flusher.stop()
+        for scan in list(self._scans):
+            scan.close()
+        self._syncer.submit(self._finish, None, self.groups.failed)
+        await self._syncer.stop()
+
+    def _finish(self) -> None:
+        with contextlib.closing(self._database), contextlib.closing(self._rows.log):
+            self.space.close()
+            if self.groups.failure is None:
+                self._rows.finish()
+
+    def _on_failure(self, error: BaseException) -> None:
+        failure = StorageError(f"writing to {self.path} failed, so this node stops: {error}")
+        failure.__cause__ = error
+        self._fatal(failure)
+
+
+def _row(key: bytes, row: bytes) -> tuple[bytes, KeyState]:
+    return key, row_codec.decode(key, row)

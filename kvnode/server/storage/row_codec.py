@@ -1,0 +1,185 @@
+"""The on-disk encoding of key states and metadata values, each with its own checksum (R46).
+
+Sizes are in bytes, `?` marks optional fields, and all integers are big-endian:
+
+    row      format 1 | flags 1 | lengths 5 * 4 | parts | crc 4
+    parts    promised? 28 | accepted ballot? 28 | committed ballot? 28 | anchored time? 8
+             | accepted body | accepted dedup table | committed body | committed dedup table | overlay entry
+    flags    bits 0-2: the promised, accepted and committed ballots are present; bit 3: the tombstone is settled;
+             bit 4: the anchored time is present
+    lengths  the sizes of the five variable-length parts, in order
+    meta     format 1 | value | crc 4
+
+The CRC32C covers the row key and everything before the crc, so a row stored under the wrong key is detected like a
+flipped bit. Nothing may follow the crc. The write-ahead log has one checksum for each record, so its
+rows omit the crc.
+
+Encoding or decoding a 100-byte row takes under 1 us, so encoded rows are not cached.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Final, NoReturn
+
+from crc32c import crc32c
+from librt.strings import BytesWriter
+
+from kvclient.wire.values import BALLOT_BYTES, Ballot
+from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Entry, KeyState, Record
+from kvnode.core.model.unsigned import read_u32, write_u32
+from kvnode.server.storage.errors import DamagedRow
+
+ROW_FORMAT: Final = 1
+META_FORMAT: Final = 2
+META_PREFIX: Final[bytes] = b"\xff\xff"
+"""Key prefix of metadata values, which share the key space with rows. A row key starts with its partition number, which
+is always smaller.
+"""
+
+_crc32c: Final = crc32c
+_JOINED_BYTES_MAX: Final = 4096
+"""Up to this size, joining a key and its row costs less than a second call of `crc32c`."""
+_HEAD_BYTES: Final = 22
+_CRC_BYTES: Final = 4
+_ROW_BYTES_MIN: Final[int] = _HEAD_BYTES + _CRC_BYTES
+_ANCHOR: Final = struct.Struct(">Q")
+_ANCHOR_BYTES: Final[int] = _ANCHOR.size
+_PROMISED: Final = 1
+_ACCEPTED: Final = 2
+_COMMITTED: Final = 4
+_SETTLED: Final = 8
+_ANCHORED: Final = 16
+_FLAGS: Final = _PROMISED | _ACCEPTED | _COMMITTED | _SETTLED | _ANCHORED
+
+
+def encode(key: bytes, state: KeyState) -> bytes:
+    """Encode a key's state as a row, with a checksum that also covers the row key `key`."""
+    return with_checksum(key, content(state))
+
+
+def with_checksum(key: bytes, unchecked: bytes) -> bytes:
+    """Complete the result of `content` or `meta_content` with its checksum."""
+    crc = BytesWriter()
+    write_u32(crc, _checksum(key, unchecked))
+    return unchecked + crc.getvalue()
+
+
+def _checksum(key: bytes, unchecked: bytes) -> int:
+    return _crc32c(key + unchecked) if len(unchecked) <= _JOINED_BYTES_MAX else _crc32c(unchecked, _crc32c(key))
+
+
+def has_checksum(key: bytes, row: bytes) -> bool:
+    """Return whether a row ends in the correct checksum."""
+    return row == with_checksum(key, row[:-_CRC_BYTES])
+
+
+def content(state: KeyState) -> bytes:
+    """Encode a key's state as a row without its checksum."""
+    promised, accepted_ballot, committed_ballot = state.promised, state.accepted_ballot, state.committed_ballot
+    accepted, committed, overlay, anchored_ms = state.accepted, state.committed, state.overlay, state.anchored_ms
+    accepted_body, accepted_dedup = accepted.body, accepted.dedup_table
+    committed_body, committed_dedup = committed.body, committed.dedup_table
+    flags = (
+        (_PROMISED if promised else 0)
+        | (_ACCEPTED if accepted_ballot else 0)
+        | (_COMMITTED if committed_ballot else 0)
+        | (_SETTLED if state.settled else 0)
+        | (_ANCHORED if anchored_ms else 0)
+    )
+    head = BytesWriter()
+    head.append(ROW_FORMAT)
+    head.append(flags)
+    write_u32(head, len(accepted_body))
+    write_u32(head, len(accepted_dedup))
+    write_u32(head, len(committed_body))
+    write_u32(head, len(committed_dedup))
+    write_u32(head, len(overlay))
+    head.write(promised)
+    head.write(accepted_ballot)
+    head.write(committed_ballot)
+    if anchored_ms:
+        head.write(_ANCHOR.pack(anchored_ms))
+    # Compiled, this takes a third of the instructions of `join`.
+    return b"%b%b%b%b%b%b" % (head.getvalue(), accepted_body, accepted_dedup, committed_body, committed_dedup, overlay)
+
+
+def decode(key: bytes, row: bytes) -> KeyState:
+    """Decode a row into a key's state. Raises DamagedRow unless `encode` produced the row for this key."""
+    _check_crc(key, row, _ROW_BYTES_MIN)
+    form, flags = row[0], row[1]
+    accepted_bytes, accepted_dedup = read_u32(row, 2), read_u32(row, 6)
+    committed_bytes, committed_dedup, overlay_bytes = read_u32(row, 10), read_u32(row, 14), read_u32(row, 18)
+    if form != ROW_FORMAT or flags & ~_FLAGS:
+        raise_damaged(key, f"has format {form} and flags {flags}, which this version does not support")
+    promised_end = _HEAD_BYTES + (BALLOT_BYTES if flags & _PROMISED else 0)
+    accepted_end = promised_end + (BALLOT_BYTES if flags & _ACCEPTED else 0)
+    anchor_at = accepted_end + (BALLOT_BYTES if flags & _COMMITTED else 0)
+    accepted_at = anchor_at + (_ANCHOR_BYTES if flags & _ANCHORED else 0)
+    committed_at = accepted_at + accepted_bytes + accepted_dedup
+    overlay_at = committed_at + committed_bytes + committed_dedup
+    if overlay_at + overlay_bytes + _CRC_BYTES != len(row):
+        raise_damaged(key, f"has {len(row)} bytes, which does not match its header")
+    promised = Ballot(row[_HEAD_BYTES:promised_end])
+    accepted_ballot = Ballot(row[promised_end:accepted_end])
+    committed_ballot = Ballot(row[accepted_end:anchor_at])
+    accepted = _record(row, accepted_at, accepted_bytes, committed_at) if committed_at > accepted_at else NO_RECORD
+    committed = _record(row, committed_at, committed_bytes, overlay_at) if overlay_at > committed_at else NO_RECORD
+    overlay = Entry(row[overlay_at:-_CRC_BYTES]) if overlay_bytes else NO_ENTRY
+    anchored_ms = _ANCHOR.unpack_from(row, anchor_at)[0] if flags & _ANCHORED else 0
+    is_settled = flags & _SETTLED != 0
+    return KeyState(promised, accepted_ballot, accepted, committed_ballot, committed, overlay, is_settled, anchored_ms)
+
+
+def _record(row: bytes, at: int, body_bytes: int, end: int) -> Record:
+    middle = at + body_bytes
+    return Record(row[at:middle], row[middle:end])
+
+
+def meta_key(name: str) -> bytes:
+    """Return the storage key of the metadata value `name`."""
+    return META_PREFIX + name.encode()
+
+
+def meta_name(key: bytes) -> str:
+    """Return the name of the metadata value with the storage key `key`."""
+    return key[len(META_PREFIX) :].decode()
+
+
+def encode_meta(key: bytes, value: bytes) -> bytes:
+    """Encode a metadata value with its checksum. `key` is the result of `meta_key`."""
+    return with_checksum(key, meta_content(value))
+
+
+def meta_content(value: bytes) -> bytes:
+    """Encode a metadata value without its checksum."""
+    return META_FORMAT.to_bytes(1, "big") + value
+
+
+def decode_meta(key: bytes, row: bytes) -> bytes:
+    """Decode a metadata value. Raises DamagedRow unless `encode_meta` produced the row for this key."""
+    _check_crc(key, row, 1 + _CRC_BYTES)
+    if row[0] != META_FORMAT:
+        raise_damaged(key, f"has format {row[0]}, which this version does not support")
+    return row[1:-_CRC_BYTES]
+
+
+def _check_crc(key: bytes, row: bytes, bytes_min: int) -> None:
+    if len(row) < bytes_min:
+        raise_damaged(key, f"has {len(row)} bytes and needs at least {bytes_min}")
+    if _checksum(key, row[:-_CRC_BYTES]) != read_u32(row, len(row) - _CRC_BYTES):
+        raise_damaged(key, "fails its CRC32C check")
+
+
+def raise_damaged(key: bytes, problem: str) -> NoReturn:
+    """Raise DamagedRow with a message that names the row `key` and the problem."""
+    raise DamagedRow(f"the row of {describe(key)} {problem}")
+
+
+def describe(key: bytes) -> str:
+    """Format a storage key for error messages: its key, store and partition, or the name of a metadata value."""
+    if key.startswith(META_PREFIX):
+        return f"meta value {key[2:].decode('utf-8', 'replace')!r}"
+    store, _, name = key[2:].partition(b"\0")
+    text = f"key {name.decode('utf-8', 'replace')!r} of store {store.decode('utf-8', 'replace')!r}"
+    return f"{text} (partition {int.from_bytes(key[:2], 'big')})"

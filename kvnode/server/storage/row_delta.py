@@ -1,0 +1,104 @@
+"""Row deltas: a key's new state, encoded without the values that its stored row already holds (R95).
+
+A replica that accepts a tombstone must keep the old value until the tombstone is committed. A delta records that step
+without writing the value again. It is a metadata value, and names its base row by a fingerprint, so a delta whose row
+has been replaced has no effect, whichever of the two a crash leaves behind.
+
+A state has three bodies: the accepted one, the committed one and the overlay entry. For each, the delta holds either
+the whole body, or its header and the position of the base row's body that has the same content.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from kvclient.wire.values import BODY_HEADER_BYTES, Ballot
+from kvnode.core.model.record import ENTRY_BODY_AT, NO_RECORD, Entry, KeyState, Record, entry_version
+from kvnode.server.storage.row_codec import raise_damaged
+
+PREFIX: Final = "delta/"
+"""Name prefix of the metadata values that hold deltas. The row key follows in hexadecimal."""
+SHARED_BYTES_MIN: Final = 512
+"""Smallest content that a delta refers to. A smaller one costs less to write again than a delta and its removal."""
+
+_CONTENT_AT: Final = (BODY_HEADER_BYTES, BODY_HEADER_BYTES, ENTRY_BODY_AT + BODY_HEADER_BYTES)
+_INLINE: Final = -1
+
+
+class _Delta(msgspec.Struct, array_like=True):
+    base: list[bytes]
+    ballots: tuple[bytes, bytes, bytes]
+    bodies: list[tuple[bytes, int]]
+    dedup_tables: tuple[bytes, bytes]
+    is_settled: bool
+    anchored_ms: int
+
+
+def name_of(key: bytes) -> str:
+    """Return the name of the metadata value that holds the delta of the row `key`."""
+    return PREFIX + key.hex()
+
+
+def key_of(name: str) -> bytes:
+    """Return the row key that the metadata name `name` belongs to."""
+    return bytes.fromhex(name[len(PREFIX) :])
+
+
+def encode(base: KeyState, state: KeyState) -> bytes:
+    """Return the delta from `base` to `state`, or empty bytes if `state` has a new large value or none at all."""
+    held = _contents(base)
+    bodies: list[tuple[bytes, int]] = []
+    for body, content, at in zip(_bodies(state), _contents(state), _CONTENT_AT, strict=True):
+        if len(content) < SHARED_BYTES_MIN:
+            bodies.append((body, _INLINE))
+        elif content in held:
+            bodies.append((body[:at], held.index(content)))
+        else:
+            return b""
+    if all(source == _INLINE for _, source in bodies):
+        return b""
+    ballots = (state.promised, state.accepted_ballot, state.committed_ballot)
+    dedup_tables = (state.accepted.dedup_table, state.committed.dedup_table)
+    delta = _Delta(_fingerprint(base), ballots, bodies, dedup_tables, state.settled, state.anchored_ms)
+    return msgspec.msgpack.encode(delta)
+
+
+def apply(key: bytes, base: KeyState, encoded: bytes) -> KeyState:
+    """Return the state that a delta describes, or `base` itself if the delta was made for another row.
+
+    Raises DamagedRow if the delta is malformed.
+    """
+    try:
+        delta = msgspec.msgpack.decode(encoded, type=_Delta)
+        if delta.base != _fingerprint(base):
+            return base
+        held = _contents(base)
+        accepted, committed, overlay = (head if at == _INLINE else head + held[at] for head, at in delta.bodies)
+    except (msgspec.DecodeError, ValueError, IndexError):
+        raise_damaged(key, "has a delta that this version cannot read")
+    promised, accepted_ballot, committed_ballot = map(Ballot, delta.ballots)
+    return KeyState(
+        promised,
+        accepted_ballot,
+        Record(accepted, delta.dedup_tables[0]) if accepted else NO_RECORD,
+        committed_ballot,
+        Record(committed, delta.dedup_tables[1]) if committed else NO_RECORD,
+        Entry(overlay),
+        delta.is_settled,
+        delta.anchored_ms,
+    )
+
+
+def _bodies(state: KeyState) -> tuple[bytes, bytes, bytes]:
+    return state.accepted.body, state.committed.body, state.overlay
+
+
+def _contents(state: KeyState) -> list[bytes]:
+    return [body[at:] for body, at in zip(_bodies(state), _CONTENT_AT, strict=True)]
+
+
+def _fingerprint(state: KeyState) -> list[bytes]:
+    """Return the fields that identify a row with a value. A ballot has one record, and a version has one entry."""
+    return [state.promised, state.accepted_ballot, state.committed_ballot, entry_version(state.overlay)]

@@ -1,0 +1,83 @@
+"""The sizes of RocksDB's buffers and files for a disk, and the free space that they require (R68).
+
+A flush and a compaction write their output before they free their input. On a small disk, the sizes are therefore
+reduced in proportion, so that the reserve leaves most of the disk to data.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from kvnode.config import Limits
+from kvnode.server.storage.engine import BACKLOG_BYTES_MAX
+from kvnode.server.storage.group_commit import GROUP_BYTES_MAX
+
+MIB: Final = 1 << 20
+_TABLE_BYTES_MAX: Final = 64 * MIB
+_TABLES_PER_COMPACTION: Final = 16
+"""A level is ten times as large as the one above, so a compaction normally reads one file and about eleven below it."""
+_OTHER_FILES_BYTES: Final = 4 * MIB
+"""Room for a new manifest, the options and RocksDB's own log messages."""
+
+
+def fit_to_disk(limits: Limits, path: Path) -> Limits:
+    """Return `limits` with a write buffer of at most 1/32 of the file system on which `path` is or will be."""
+    return replace(limits, write_buffer_bytes=Sizes.of(limits, path).buffer_bytes)
+
+
+@dataclass(frozen=True)
+class Sizes:
+    """The sizes for a file system of `capacity_bytes`."""
+
+    capacity_bytes: int
+    buffer_bytes: int
+    """Size of a memtable, and of the two log segments together."""
+
+    @classmethod
+    def of(cls, limits: Limits, path: Path) -> Sizes:
+        """Return the sizes for the file system on which `path` is or will be. Raises OSError."""
+        stats = os.statvfs(next(place for place in (path, *path.absolute().parents) if place.exists()))
+        capacity_bytes = stats.f_blocks * stats.f_frsize or 1 << 40  # some network file systems report no size
+        return cls(capacity_bytes, min(limits.write_buffer_bytes, max(1, capacity_bytes // 32 // MIB) * MIB))
+
+    @property
+    def table_bytes(self) -> int:
+        """Size of a table file or a blob file."""
+        return max(MIB, min(_TABLE_BYTES_MAX, self.capacity_bytes // 128))
+
+    @property
+    def compaction_bytes(self) -> int:
+        """Largest input of a compaction, except for one from level 0, which RocksDB cannot divide."""
+        return _TABLES_PER_COMPACTION * self.table_bytes
+
+    @property
+    def backlog_bytes(self) -> int:
+        """Maximum bytes of admitted writes that wait for the log."""
+        return max(2 * MIB, min(BACKLOG_BYTES_MAX, self.capacity_bytes // 32))
+
+    def flush_needs(self, log_bytes: int) -> int:
+        """Return the space for the log to reach its largest size, and for all of its rows to be flushed.
+
+        While RocksDB is behind, the log grows to one and a half times its normal size, plus the last group commit.
+        """
+        largest_bytes = 3 * self.buffer_bytes // 2 + min(GROUP_BYTES_MAX, self.backlog_bytes)
+        return max(0, largest_bytes - log_bytes) + largest_bytes + _OTHER_FILES_BYTES
+
+    def compaction_needs(self, all_bytes: int, top_bytes: int, old_blob_bytes: int) -> int:
+        """Return the space for the output of the largest possible compaction. Only one runs at a time.
+
+        Args:
+            all_bytes: The size of all table files.
+            top_bytes: The size of level 0 and of the level into which it is merged.
+            old_blob_bytes: The size of the blob files whose values a compaction moves.
+        """
+        input_bytes = min(all_bytes, max(top_bytes, self.compaction_bytes))
+        return input_bytes + min(all_bytes, self.table_bytes) + old_blob_bytes  # an output file is preallocated
+
+    @property
+    def margin_bytes(self) -> int:
+        """The part of the reserve for deletes, and for the writes that were admitted before the disk became full."""
+        return self.backlog_bytes + self.buffer_bytes

@@ -1,0 +1,53 @@
+"""A snapshot of an engine's rows, which can be read in pages and in any order while writes continue (R115).
+
+It holds the rows of all completed groups, and perhaps those of the group that is being written. Until it is closed, it
+keeps the files and the memory of those rows, also after they have been replaced.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+
+from kvnode.core.model.record import KeyState
+from kvnode.server.storage import row_codec, row_delta
+
+FrozenRows = Callable[[bytes], Iterator[tuple[bytes, bytes | None]]]
+"""Yields a fixed set of encoded rows in key order, from a given key on. None stands for a removed row.
+
+A call invalidates the iterator of the previous one. The rows are released with the last reference to the function.
+"""
+
+
+class Snapshot:
+    """The key states that an engine held at one moment."""
+
+    def __init__(self, rows: FrozenRows, deltas: Iterable[tuple[str, bytes]]) -> None:
+        """`deltas` are the metadata values under `row_delta.PREFIX` at the same moment."""
+        self._rows: FrozenRows | None = rows
+        self._deltas = {row_delta.key_of(name): encoded for name, encoded in deltas}
+
+    def page(
+        self, start: bytes, end: bytes, rows_max: int, bytes_max: int
+    ) -> tuple[list[tuple[bytes, KeyState]], bool]:
+        """Return the first states with start <= key < end, and whether the range has more. Raises DamagedRow.
+
+        The page ends after `rows_max` rows, or with the row that reaches `bytes_max` bytes.
+        """
+        assert self._rows is not None, "the snapshot is closed"
+        states: list[tuple[bytes, KeyState]] = []
+        deltas, decode = self._deltas, row_codec.decode
+        for key, row in self._rows(start):
+            if key >= end:
+                break
+            if row is None:
+                continue
+            if len(states) >= rows_max or bytes_max <= 0:
+                return states, True
+            state = decode(key, row)
+            states.append((key, row_delta.apply(key, state, deltas[key]) if key in deltas else state))
+            bytes_max -= len(key) + len(row)
+        return states, False
+
+    def close(self) -> None:
+        """Release the files and the memory. Closing again has no effect."""
+        self._rows, self._deltas = None, {}

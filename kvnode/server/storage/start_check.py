@@ -1,0 +1,116 @@
+"""Check that a database and its logs are complete, before anything opens them for writing (R46, R47, R118).
+
+RocksDB takes a damaged end of its manifest for a torn write, opens an earlier state, and deletes the table files that
+this state does not list. Conversely, it refuses a manifest of which a power failure left a sector unwritten. The bytes
+alone cannot tell the two apart. The check therefore takes the manifest up to its first record that is not intact, opens
+that state in a read-only view, and accepts it if nothing is missing from it:
+
+- Its table files exist.
+- Its checkpoint is at least the one that the node recorded outside the database.
+- The write-ahead log holds every synced record from that checkpoint on.
+- Without such a log, as after a clean stop or a run of release 0.1 or 0.2, either RocksDB's own log continues where the
+  manifest ends, or no unlisted table file holds newer writes. This covers the releases that record no checkpoint.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from rocksdict import Rdict
+
+from kvnode.config import Limits
+from kvnode.server.storage import log_recovery, sectors
+from kvnode.server.storage.data_dir import LastRun
+from kvnode.server.storage.errors import REPLACE_NODE_ADVICE, DamagedRow, StorageError
+from kvnode.server.storage.log_files import SEGMENTS, LogFolder
+from kvnode.server.storage.log_format import CHECKPOINT_KEY, NO_CHECKPOINT, Checkpoint, Rows
+from kvnode.server.storage.manifest import Manifest
+from kvnode.server.storage.options import database_options
+from kvnode.server.storage.rocksdb_errors import storage_error
+from kvnode.server.storage.views import Views, views_of
+from kvnode.server.storage.wal_check import check_logs, numbered_files
+from kvnode.server.storage.wal_salvage import torn_tail
+from kvnode.util import files
+
+
+@dataclass(frozen=True, slots=True)
+class Recovery:
+    """The result of the check: what a start must do to bring the database up to date."""
+
+    log: LogFolder
+    checkpoint: Checkpoint = NO_CHECKPOINT
+    rows: Rows = field(default_factory=dict)
+    """The latest rows of the log's records from `checkpoint` on."""
+    manifest: Manifest | None = None
+    torn_logs: dict[Path, int] = field(default_factory=dict)
+    """The size to which RocksDB's newest log must be cut, if its tail is torn."""
+
+    def prepare_database(self) -> None:
+        """Remove what RocksDB would reject although it does not need it. Raises OSError."""
+        identity = self.log.path / "IDENTITY"  # RocksDB restores it from the manifest.
+        if identity.exists() and not sectors.read(identity)[1]:
+            identity.unlink()
+        if self.manifest is not None and not self.manifest.is_stored:
+            files.replace(self.manifest.path, self.manifest.content)  # Truncation would read a bad last sector.
+        for path, size in self.torn_logs.items():
+            with path.open("r+b") as file:
+                os.ftruncate(file.fileno(), size)
+                files.sync(file.fileno())
+
+
+def check_rows(path: Path, limits: Limits, last: LastRun) -> Recovery:
+    """Check the database in the directory `path` without changing it. It need not exist unless `last.has_rows`.
+
+    Raises DamagedRow, naming the file, if rows may be missing, and StorageError for other failures.
+    """
+    try:
+        if not (path / "CURRENT").exists() and not numbered_files(path, ".sst"):
+            if last.has_rows:
+                raise StorageError(
+                    f"the database in {path} is missing (it has no file CURRENT), and the node cannot rejoin empty"
+                    f" under its old identity; {REPLACE_NODE_ADVICE}"
+                )
+            return Recovery(LogFolder(path))
+        with views_of(path, may_write=True) as views:
+            return check_view(views, Manifest.current(path), limits, last)
+    except OSError as error:
+        raise StorageError(f"the database in {path} cannot be opened: {error}") from error
+
+
+def check_view(views: Views, manifest: Manifest, limits: Limits, last: LastRun) -> Recovery:
+    """Check the state that `manifest` describes. Raises like `check_rows`, and OSError."""
+    try:
+        with views.open(manifest, database_options(limits, views.rows)) as database:
+            return _check(views, manifest, database, last)
+    except DamagedRow as error:
+        if manifest.is_stored:
+            raise
+        raise DamagedRow(
+            f"the file {manifest.path} is damaged at byte {len(manifest.content)}, and its earlier part is not enough"
+            f" ({error.damage})"
+        ) from error
+
+
+def _check(views: Views, manifest: Manifest, database: Rdict, last: LastRun) -> Recovery:
+    path, log = views.rows, LogFolder(views.rows)
+    has_own_log = any((path / name).exists() for name in SEGMENTS)
+    if last.has_rows and not (last.is_clean or has_own_log or numbered_files(path, ".log")):
+        raise DamagedRow(f"the write-ahead log (*.log) is missing from {path}")
+    torn_logs = torn_tail(path, may_have_lost=last.may_have_lost)
+    first_logged = check_logs(path, torn_logs)
+    if first_logged > database.latest_sequence_number() + 1:
+        raise DamagedRow(f"the file {manifest.path} is truncated, or the oldest write-ahead log (*.log) is missing")
+    if not (has_own_log or first_logged or last.may_have_lost) and views.hides_rows(database):
+        raise DamagedRow(f"the file {manifest.path} is truncated: it does not list the newest table files")
+    try:
+        row = database.get(CHECKPOINT_KEY)
+    except Exception as error:  # rocksdict raises the base class `Exception`.
+        reason = str(error).replace(database.path(), str(path))
+        raise storage_error(
+            reason, f"the checkpoint in {path} cannot be read", path, lambda: views.find_damaged(database)
+        ) from error
+    checkpoint = Checkpoint.decode(row)
+    rows = log_recovery.recover(log, checkpoint, last.reached, str(manifest.path))
+    return Recovery(log, checkpoint, rows, manifest, torn_logs)

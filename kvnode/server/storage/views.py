@@ -1,0 +1,185 @@
+"""Open a database for reading, without changing a byte of its directory.
+
+Even a read-only open through rocksdict rewrites a file. A *view* is therefore a temporary directory with links to the
+table and blob files and a manifest, which need not be the stored one.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Generator, Iterable, Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
+from itertools import zip_longest
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final, NamedTuple
+
+from rocksdict import Options, Rdict, ReadOptions
+
+from kvnode.server.storage import blob_files, sectors, unverified
+from kvnode.server.storage.errors import DamagedRow
+from kvnode.server.storage.log_format import CHECKPOINT_KEY
+from kvnode.server.storage.manifest import SEQUENCE_MAX, Manifest
+from kvnode.server.storage.rocksdb_errors import storage_error
+from kvnode.server.storage.wal_check import numbered_files
+
+AFTER_ALL_KEYS: Final = CHECKPOINT_KEY + b"\0"
+_PREFIX: Final = "kvnode-view-"
+_SEARCH_S: Final = 10.0
+"""How long a node that must stop may search for the damaged file."""
+
+
+class Stuck(NamedTuple):
+    """Where and why an iterator ended early."""
+
+    key: bytes
+    """The lowest key that it has not passed."""
+    reason: str
+
+
+class Views:
+    """The views of one database."""
+
+    def __init__(self, rows: Path, scratch: Path) -> None:
+        self.rows = rows
+        self.scratch = scratch
+        self.files = {file.name: file for suffix in (".sst", ".blob") for file in numbered_files(rows, suffix)}
+        """What each name links to. A caller may add files, or put a copy in `scratch` in the place of one."""
+
+    def names(self, suffix: str) -> list[str]:
+        """Return the names of the files that end in `suffix`."""
+        return [name for name in self.files if name.endswith(suffix)]
+
+    @contextmanager
+    def open(
+        self, manifest: Manifest, options: Options | None = None, names: Iterable[str] | None = None
+    ) -> Iterator[Rdict]:
+        """Open a view with `manifest`, and with the files `names` or else all.
+
+        Without `options`, it opens even if table files are damaged. Raises StorageError and OSError.
+        """
+        with TemporaryDirectory(dir=self.scratch) as folder:
+            for name in self.files if names is None else names:
+                Path(folder, name).symlink_to(self.files[name].absolute())
+            Path(folder, "CURRENT").write_text(f"{manifest.path.name}\n")
+            if manifest.is_stored:
+                Path(folder, manifest.path.name).symlink_to(manifest.path.absolute())
+            else:
+                Path(folder, manifest.path.name).write_bytes(manifest.content)
+            try:
+                database = unverified.open_read_only(folder, options)
+            except Exception as error:  # rocksdict raises the base class `Exception`.
+                reason = str(error).replace(folder, str(self.rows))
+                problem = f"the database in {self.rows} cannot be opened"
+                find = partial(self._find_listed, manifest) if options is not None else lambda: None
+                raise storage_error(reason, problem, self.rows, find) from error
+            with closing(database):
+                yield database
+
+    def manifest_of(self, tables: Iterable[str], sequence: int = SEQUENCE_MAX) -> Manifest:
+        """Return a manifest of `tables` and of all blob files; see `Manifest.of_files`."""
+        sizes = {name: self.files[name].stat().st_size for name in tables}
+        return Manifest.of_files(self.rows, sizes, self.names(".blob"), sequence)
+
+    def is_usable(self, table: str) -> bool:
+        """Return whether a table file's footer and index are intact."""
+        if not self.files[table].stat().st_size:  # RocksDB crashes if a manifest gives this size.
+            return False
+        try:
+            with self.open(self.manifest_of([table]), names=[table]) as database:
+                return seek_error(database, AFTER_ALL_KEYS, AFTER_ALL_KEYS + b"\0") is None
+        except DamagedRow:
+            return False
+
+    def find_damaged(self, database: Rdict) -> str | None:
+        """Return the name of an unusable table of `database` or of a corrupt blob file, if one is found in time."""
+        until_s = time.monotonic() + _SEARCH_S
+        for name in (*table_levels(database), *self.names(".blob")):
+            with suppress(OSError, KeyError):  # A compaction may have replaced the file.
+                if name.endswith(".sst") and not self.is_usable(name) and self.files[name].exists():
+                    return name
+                if name.endswith(".blob") and not blob_files.is_intact(sectors.read(self.files[name])[0]):
+                    return name
+            if time.monotonic() > until_s:
+                break
+        return None
+
+    def _find_listed(self, manifest: Manifest) -> str | None:
+        with suppress(DamagedRow), self.open(manifest) as database:
+            return self.find_damaged(database)
+        return None
+
+    def unlisted(self, database: Rdict) -> list[str]:
+        """Return the usable table files that the manifest of `database` does not list."""
+        listed = table_levels(database)
+        return [name for name in self.names(".sst") if name not in listed and self.is_usable(name)]
+
+    def hides_rows(self, database: Rdict) -> bool:
+        """Return whether table files that the manifest of `database` does not list hold writes that it lacks.
+
+        The leftovers of a compaction do not, because they hold no sequence number above the manifest's last one.
+        """
+        if not (tables := self.unlisted(database)):
+            return False
+        if not (sequence := database.latest_sequence_number()):  # A compaction may reset sequence numbers to 0.
+            return True
+        with ExitStack() as stack:
+            scans = []
+            for last in (sequence, SEQUENCE_MAX):
+                view = stack.enter_context(self.open(self.manifest_of(tables, last), names=self._with_blobs(tables)))
+                scans.append(stack.enter_context(closing(read_range(view, b"", AFTER_ALL_KEYS))))
+            return any(older != newer for older, newer in zip_longest(*scans))
+
+    def _with_blobs(self, tables: list[str]) -> list[str]:
+        return tables + self.names(".blob")
+
+
+@contextmanager
+def views_of(rows: Path, *, may_write: bool = False) -> Iterator[Views]:
+    """Provide views of the database in `rows`. With `may_write`, `rows` serves if there is no temporary directory."""
+    try:
+        scratch = TemporaryDirectory(prefix=_PREFIX)
+    except OSError:
+        if not may_write:
+            raise
+        scratch = TemporaryDirectory(prefix=_PREFIX, dir=rows)
+    with scratch:
+        yield Views(rows, Path(scratch.name))
+
+
+def table_levels(database: Rdict) -> Mapping[str, int]:
+    """Return the level of each table file in the manifest of `database`, by name."""
+    return {table["name"].lstrip("/"): table["level"] for table in database.live_files()}
+
+
+def read_range(
+    database: Rdict, start: bytes, end: bytes, *, verify: bool = True
+) -> Generator[tuple[bytes, bytes], None, Stuck | None]:
+    """Yield the rows with start <= key < end. If an error ends that early, return it."""
+    options = ReadOptions()
+    options.set_iterate_upper_bound(end)
+    options.set_verify_checksums(verify)
+    cursor = database.iter(options)
+    cursor.seek(start)
+    while cursor.valid():
+        key = cursor.key()
+        yield key, cursor.value()
+        start = key + b"\0"
+        cursor.next()
+    try:
+        cursor.status()
+    except Exception as error:  # rocksdict raises the base class `Exception`.
+        return Stuck(start, str(error))
+    return None
+
+
+def seek_error(database: Rdict, key: bytes, end: bytes) -> Stuck | None:
+    """Return the error of reading the first row with `key` <= its key < `end`, if there is one."""
+    with closing(read_range(database, key, end)) as rows:
+        try:
+            next(rows)
+        except StopIteration as stop:
+            stuck: Stuck | None = stop.value
+            return stuck
+    return None

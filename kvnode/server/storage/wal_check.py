@@ -1,0 +1,134 @@
+"""Detect corruption in RocksDB's write-ahead logs that RocksDB's own recovery would ignore (R46).
+
+Releases 0.1 and 0.2 wrote these logs, and they hold rows if such a node was killed before the upgrade.
+
+RocksDB verifies each record's CRC only once it is changing the directory, and it silently drops acknowledged rows in
+three cases:
+
+- A header reads as zeros, because a page was lost or wiped. RocksDB treats the rest of the block as padding.
+- An older log is truncated. RocksDB still replays the newer one.
+- A corrupt length in the last block points past the end of the file. RocksDB treats the rest as a torn tail.
+
+This module detects the first two as gaps in the sequence numbers, and the third by checking the record's CRC. A real
+torn tail is allowed.
+
+A log consists of 32 KiB blocks. A record is crc 4 | length 2 | type 1 | payload, little-endian, and never starts in the
+last 6 bytes of a block. A batch is one FULL record, or a FIRST, any number of MIDDLE and a LAST. It starts with
+sequence number 8 | count 4, which may be split across records. A batch without its LAST does not count, and the next
+log reuses its sequence number.
+
+Source: "Write Ahead Log File Format" in the RocksDB wiki.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from crc32c import crc32c
+
+from kvnode.server.storage import sectors
+from kvnode.server.storage.errors import DamagedRow
+
+BLOCK_BYTES = 32 * 1024
+HEADER = struct.Struct("<IHB")
+BATCH = struct.Struct("<QI")
+_CRC_MASK_DELTA = 0xA282EAD8
+"""RocksDB stores a CRC rotated by 15 bits plus this constant, because the checksummed data may itself contain CRCs."""
+FULL, FIRST, MIDDLE, LAST = 1, 2, 3, 4
+
+
+def numbered_files(folder: Path, suffix: str) -> list[Path]:
+    """Return RocksDB's files in `folder` that end in `suffix`, oldest first."""
+    found = (file for file in folder.glob(f"*{suffix}") if file.stem.isascii() and file.stem.isdecimal())
+    return sorted(found, key=lambda file: int(file.stem))
+
+
+def check_logs(folder: Path, sizes: Mapping[Path, int] | None = None) -> int:
+    """Check the write-ahead logs in `folder`, and return their first sequence number, or 0 if they are empty.
+
+    Logs in `sizes` are read only up to that size. Raises DamagedRow for any damage but a torn tail in the newest log.
+    """
+    first = following = 0
+    for log in numbered_files(folder, ".log"):
+        data, is_whole = sectors.read(log)
+        if not is_whole:
+            raise DamagedRow(f"the write-ahead log {log} has unreadable sectors, which may hold rows")
+        for sequence, count, at in _batch_headers(log, data[: (sizes or {}).get(log)]):
+            if following and sequence != following:
+                _raise_damaged(log, at, f"expected sequence number {following}, found {sequence}")
+            first, following = first or sequence, sequence + count
+    return first
+
+
+def _batch_headers(log: Path, data: bytes) -> Iterator[tuple[int, int, int]]:
+    """Yield the sequence number, count and offset of each complete batch of one log. Raises DamagedRow."""
+    at, head = 0, b""
+    while at + HEADER.size <= len(data):
+        left = BLOCK_BYTES - at % BLOCK_BYTES
+        if left < HEADER.size:
+            at += left
+            continue
+        _, length, kind = HEADER.unpack_from(data, at)
+        if kind == 0 and length == 0:
+            if data[at:].strip(b"\0"):
+                _raise_damaged(log, at, "a record header is zeroed, but more data follows")
+            return
+        if kind > LAST:  # RocksDB would treat this as stale data of a recycled log, or hang.
+            _raise_damaged(log, at, f"unexpected record type {kind}")
+        end = at + HEADER.size + length
+        if end > len(data):  # A torn tail. If a newer log follows, its first batch reveals any gap.
+            if _is_complete(data, at):
+                _raise_damaged(log, at, "invalid record length")
+            return
+        if not is_record(data, at):
+            _raise_damaged(log, at, "checksum mismatch")
+        start = at + HEADER.size
+        if kind in (FULL, FIRST):
+            head = b""
+        head += data[start : min(end, start + BATCH.size)]  # A batch's header may be split across its fragments.
+        if kind in (FULL, LAST) and len(head) >= BATCH.size:
+            sequence, count = BATCH.unpack_from(head)
+            yield sequence, count, at
+        at = end
+
+
+def is_record(log: bytes, at: int) -> bool:
+    """Return whether an intact record starts at offset `at`, where a whole header must fit."""
+    stored, length, kind = HEADER.unpack_from(log, at)
+    if not FULL <= kind <= LAST or at % BLOCK_BYTES + HEADER.size + length > BLOCK_BYTES:
+        return False
+    start = at + HEADER.size
+    return bool(stored == checksum(kind, log[start : start + length]))
+
+
+def checksum(kind: int, payload: bytes) -> int:
+    """Return the CRC that the header of a record stores."""
+    return masked(crc32c(payload, crc32c(bytes((kind,)))))
+
+
+def _is_complete(data: bytes, at: int) -> bool:
+    """Return whether the record at offset `at` is complete, regardless of its length field.
+
+    The CRC covers the type and payload, so the CRC of a torn record matches no prefix of the remaining data. A chance
+    match (about 1 in 100,000) only makes the node refuse to start.
+    """
+    stored, _, kind = HEADER.unpack_from(data, at)
+    crc = crc32c(bytes((kind,)))
+    for byte in range(at + HEADER.size, len(data)):
+        crc = crc32c(data[byte : byte + 1], crc)
+        if masked(crc) == stored:
+            return True
+    return False
+
+
+def masked(crc: int) -> int:
+    """Return a CRC in the form that a record's header stores."""
+    return (((crc >> 15) | ((crc << 17) & 0xFFFFFFFF)) + _CRC_MASK_DELTA) & 0xFFFFFFFF
+
+
+def _raise_damaged(log: Path, at: int, problem: str) -> None:
+    raise DamagedRow(
+        f"the write-ahead log {log} is damaged at byte {at} ({problem}), so acknowledged rows may be missing"
+    )

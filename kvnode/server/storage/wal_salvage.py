@@ -1,0 +1,134 @@
+"""Copy the intact batches of RocksDB's log, which releases 0.1 and 0.2 used, and find its torn tail.
+
+RocksDB's own recovery drops the rest of a 32 KiB block after a corrupt record, and does not report how much it dropped.
+This module resumes at the next record with a valid CRC, and counts lost writes by the gaps in the sequence numbers.
+`kvnode.server.storage.wal_check` describes the format, which the manifest shares.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import IO
+
+from kvnode.server.storage import sectors
+from kvnode.server.storage.wal_check import (
+    BATCH,
+    BLOCK_BYTES,
+    FIRST,
+    FULL,
+    HEADER,
+    LAST,
+    MIDDLE,
+    checksum,
+    is_record,
+    numbered_files,
+)
+
+_SECTOR_BYTES = 512
+
+
+class LogCopier:
+    """Copies the logs of one database. Pass them to `copy` oldest first."""
+
+    def __init__(self, flushed: int) -> None:
+        """`flushed` is the last sequence number in the manifest. The logs must hold every later write."""
+        self._flushed = flushed
+        self._lost = 0
+        self._following = 0
+        """The sequence number of the next batch, or 0 if it is unknown."""
+        self._is_damaged = False
+        """True if damage follows the last intact batch. The next intact batch will show how many writes were lost."""
+
+    @property
+    def lost(self) -> int:
+        """A lower bound on the number of writes that were left out. A torn tail is not a loss."""
+        return self._lost + self._is_damaged
+
+    def copy(self, log: bytes, copy: IO[bytes]) -> None:
+        """Write the intact batches of `log` to the empty file `copy`, as a valid log."""
+        for batch in batches(log):
+            if batch is None or len(batch) < BATCH.size:
+                self._is_damaged = True
+                continue
+            sequence, count = BATCH.unpack_from(batch)
+            if sequence >= self._following:
+                if self._following:
+                    self._lost += sequence - self._following
+                else:
+                    self._lost += max(sequence - self._flushed - 1, self._is_damaged)
+                self._following, self._is_damaged = sequence + count, False
+                append_batch(copy, batch)
+
+
+def torn_tail(folder: Path, *, may_have_lost: bool) -> dict[Path, int]:
+    """Return the newest log in `folder` with its intact size, if a power failure left a sector of it unwritten (R46).
+
+    Such a sector reads as zeros, and RocksDB rejects it. These logs do not say what was synced, so the record counts as
+    torn only if no complete batch follows it, or if the operator has accepted the loss of unsynced writes (R48).
+    """
+    logs = [log for log in numbered_files(folder, ".log") if log.stat().st_size]
+    if not logs:
+        return {}
+    log = sectors.read(logs[-1])[0]
+    at = intact_bytes(log)
+    if at + HEADER.size > len(log):
+        return {}
+    end = min(at + HEADER.size + HEADER.unpack_from(log, at)[1], len(log))
+    starts = range(at - at % _SECTOR_BYTES, end, _SECTOR_BYTES)
+    has_hole = not all(log[max(at, start) : start + _SECTOR_BYTES].strip(b"\0") for start in starts)
+    return {logs[-1]: at} if has_hole and (may_have_lost or not any(batches(log, at))) else {}
+
+
+def intact_bytes(log: bytes) -> int:
+    """Return the offset of the first record that is not intact, or of the log's end."""
+    at = 0
+    while at + HEADER.size <= len(log):
+        if (left := BLOCK_BYTES - at % BLOCK_BYTES) < HEADER.size:
+            at += left
+        elif is_record(log, at):
+            at += HEADER.size + HEADER.unpack_from(log, at)[1]
+        else:
+            break
+    return at
+
+
+def batches(log: bytes, at: int = 0) -> Iterator[bytes | None]:
+    """Yield each complete batch from offset `at` on, and None for each damaged region."""
+    fragments: list[bytes] = []
+    while at + HEADER.size <= len(log):
+        if (left := BLOCK_BYTES - at % BLOCK_BYTES) < HEADER.size:
+            at += left
+            continue
+        _, length, kind = HEADER.unpack_from(log, at)
+        end = at + HEADER.size + length
+        if not is_record(log, at):
+            following = next((each for each in range(at, len(log) - HEADER.size) if is_record(log, each)), None)
+            if following is None and (end > len(log) or not log[at:].strip(b"\0")):
+                return  # a torn tail
+            yield None
+            at, fragments = following or len(log), []
+            continue
+        if kind in (FULL, FIRST):
+            fragments = [log[at + HEADER.size : end]]
+        elif fragments:
+            fragments.append(log[at + HEADER.size : end])
+        if kind in (FULL, LAST) and fragments:
+            yield b"".join(fragments)
+            fragments = []
+        at = end
+
+
+def append_batch(log: IO[bytes], batch: bytes) -> None:
+    """Write `batch` at the end of `log`, as one or more records."""
+    at, is_first = 0, True
+    while at < len(batch):
+        left = BLOCK_BYTES - log.tell() % BLOCK_BYTES
+        if left < HEADER.size:
+            log.write(bytes(left))
+            continue
+        payload = batch[at : at + left - HEADER.size]
+        is_last = at + len(payload) == len(batch)
+        kind = (FULL if is_last else FIRST) if is_first else (LAST if is_last else MIDDLE)
+        log.write(HEADER.pack(checksum(kind, payload), len(payload), kind) + payload)
+        at, is_first = at + len(payload), False

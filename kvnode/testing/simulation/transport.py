@@ -1,0 +1,412 @@
+"""A simulated TCP connection: two asyncio transports with one byte stream (`Flow`) in each direction.
+
+- A flow preserves order. Bytes on a blocked wire wait, as TCP would retransmit them, and never reach a later
+  connection.
+- The first `socket_bytes` undelivered bytes count as the kernel's buffer. The rest is the transport's write buffer,
+  with asyncio's high and low water marks.
+- An endpoint that closes with unread bytes, or receives bytes after closing, resets its peer. A reset may overtake
+  data.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections import deque
+from collections.abc import Callable
+from math import inf, log
+from random import Random
+from typing import Any, cast
+
+from xxhash import xxh3_64_intdigest
+
+from kvclient.net.tls import make_uri
+from kvnode.testing.simulation.loop import SimLoop
+from kvnode.testing.simulation.processes import SimProcess
+
+RETRANSMIT_S, RETRANSMIT_S_MAX = 0.2, 5.0
+PIECES_MAX = 64
+"""Approximate limit on the pieces that one write is split into, so that a large value cannot make a run very slow."""
+
+OnBytes = Callable[[str, str, int, bytes], None]
+
+
+class Wire:
+    """The one-way link between two hosts, with its latency and faults. Attributes may be changed at any time."""
+
+    __slots__ = (
+        "_bytes_per_s",
+        "_is_blocked",
+        "flows",
+        "is_refused",
+        "jitter_s",
+        "latency_s",
+        "loss",
+        "piece_bytes_max",
+        "source",
+        "target",
+    )
+
+    def __init__(self, source: str, target: str, latency_s: float, jitter_s: float) -> None:
+        self.source, self.target = source, target
+        self.latency_s = latency_s
+        """Minimum delivery time in seconds."""
+        self.jitter_s = jitter_s
+        """Mean of the exponentially distributed delay that is added to the latency, in seconds."""
+        self.loss = 0.0
+        """Probability that a piece is lost and retransmitted. The delay starts at `RETRANSMIT_S` and doubles with each
+        loss.
+        """
+        self.piece_bytes_max = 0
+        """Split each write into separately delivered pieces of 1 to this many bytes; 0 disables splitting."""
+        self._bytes_per_s = inf
+        self._is_blocked = False
+        self.is_refused = False
+        """If true, connection attempts are refused, as if no process were listening."""
+        self.flows: dict[Flow, None] = {}
+
+    @property
+    def bytes_per_s(self) -> float:
+        """The bandwidth. A change also applies to bytes that are already queued."""
+        return self._bytes_per_s
+
+    @bytes_per_s.setter
+    def bytes_per_s(self, bytes_per_s: float) -> None:
+        if bytes_per_s != self._bytes_per_s:
+            self._bytes_per_s = bytes_per_s
+            for flow in tuple(self.flows):
+                flow.reschedule()
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether the link silently delivers nothing. Queued bytes are delivered once it is unblocked."""
+        return self._is_blocked
+
+    @is_blocked.setter
+    def is_blocked(self, is_blocked: bool) -> None:
+        self._is_blocked = is_blocked
+        for flow in tuple(self.flows):
+            flow.arm()
+            flow.on_reset()
+
+    def delay_s(self, rng: Random) -> float:
+        """Draw the delivery time of one piece, in seconds, including retransmissions."""
+        delay_s = self.latency_s - self.jitter_s * log(1.0 - rng.random())
+        if self.loss:
+            retransmit_s = RETRANSMIT_S
+            while retransmit_s < RETRANSMIT_S_MAX and rng.random() < self.loss:
+                delay_s += retransmit_s
+                retransmit_s *= 2
+        return delay_s
+
+
+class Flow:
+    """The byte stream in one direction of a simulated connection."""
+
+    __slots__ = (
+        "armed_s",
+        "due_s",
+        "is_cut",
+        "is_lost",
+        "number",
+        "on_bytes",
+        "queue",
+        "queued_bytes",
+        "receiver",
+        "reset_s",
+        "rng",
+        "sender",
+        "wire",
+    )
+
+    def __init__(self, wire: Wire, rng: Random, number: int, on_bytes: OnBytes | None) -> None:
+        self.wire, self.rng, self.number, self.on_bytes = wire, rng, number, on_bytes
+        self.sender: SimTransport
+        self.receiver: SimTransport
+        self.queue: deque[tuple[float, float, bytes]] = deque()
+        """Pieces in flight, as (arrival time, arrival time at unlimited bandwidth, data). Empty data marks the end of
+        the stream.
+        """
+        self.queued_bytes = 0
+        self.due_s = 0.0
+        self.reset_s = self.armed_s = inf
+        """When a reset arrives (`reset_s`) and when the next delivery is scheduled (`armed_s`); infinity if there is
+        none.
+        """
+        self.is_cut = self.is_lost = False
+
+    def push(self, data: bytes) -> None:
+        """Send `data`, or the end of the stream if it is empty."""
+        wire = self.wire
+        if self.is_cut:
+            return
+        if wire.piece_bytes_max and data:
+            self._push_pieces(data)
+        else:
+            self._push(data)
+        self.arm()
+
+    def end(self) -> None:
+        """Send the end of the stream, even if the flow was cut."""
+        self._push(b"")
+        self.arm()
+
+    def _push_pieces(self, data: bytes) -> None:
+        longest = max(self.wire.piece_bytes_max, 2 * len(data) // PIECES_MAX)
+        at = 0
+        while at < len(data):
+            end = at + 1 + int(self.rng.random() * longest)
+            self._push(data[at:end])
+            at = end
+
+    def _push(self, data: bytes) -> None:
+        wire, size = self.wire, len(data)
+        reach_s = self.sender.loop.now_s + wire.delay_s(self.rng)
+        self.due_s = due_s = max(reach_s, self.due_s) + size / wire._bytes_per_s
+        self.queue.append((due_s, reach_s, data))
+        self.queued_bytes += size
+
+    def reschedule(self) -> None:
+        """Recompute arrival times after a bandwidth change. The piece in transit starts over."""
+        due_s, bytes_per_s = self.sender.loop.now_s, self.wire._bytes_per_s
+        pieces, self.queue = self.queue, deque()
+        for _, reach_s, data in pieces:
+            due_s = max(reach_s, due_s) + len(data) / bytes_per_s
+            self.queue.append((due_s, reach_s, data))
+        self.due_s = due_s
+        self.arm()
+
+    def arm(self) -> None:
+        """Schedule delivery of the first queued piece, unless the wire or the receiver cannot take it."""
+        if not self.queue or self.queue[0][0] >= self.armed_s or self.wire._is_blocked or self.is_lost:
+            return
+        receiver = self.receiver
+        if not receiver.takes_bytes:
+            return
+        self.armed_s = due_s = self.queue[0][0]
+        loop = receiver.loop
+        loop.post(loop.kernel if receiver.process.is_dead else receiver.process, due_s, self._arrive, due_s)
+
+    def _arrive(self, armed_s: float) -> None:
+        """Deliver the pieces that are due, unless this callback was superseded by one scheduled for an earlier time."""
+        if armed_s != self.armed_s:
+            return
+        self.armed_s = inf
+        queue, receiver = self.queue, self.receiver
+        if not queue or self.wire._is_blocked or self.is_lost or not receiver.takes_bytes:
+            return
+        now_s = receiver.loop.now_s
+        due_s, _, data = queue[0]
+        if due_s > now_s:
+            self.arm()
+            return
+        queue.popleft()
+        while data and queue and queue[0][0] <= now_s and queue[0][2]:
+            data += queue.popleft()[2]
+        if data:
+            self.queued_bytes -= len(data)
+            self.sender.on_drained()
+            receiver.loop.note(xxh3_64_intdigest(data))
+            if self.on_bytes is not None:
+                self.on_bytes(self.wire.source, self.wire.target, self.number, data)
+            receiver.on_bytes(data)
+        else:
+            receiver.on_end()
+        if queue:
+            self.arm()
+
+    @property
+    def is_over(self) -> bool:
+        """Whether both ends of the connection are finished."""
+        return self.sender.is_over and self.receiver.is_over
+
+    def cut(self) -> None:
+        """Keep a random prefix of the bytes in flight, and drop the rest and all later writes.
+
+        This models the failure of the sender's machine or connection.
+        """
+        self.is_cut = True
+        kept = int(self.rng.random() * (self.queued_bytes + 1))
+        pieces, self.queue, self.queued_bytes = self.queue, deque(), 0
+        for due_s, reach_s, data in pieces:
+            data = data[: kept - self.queued_bytes]
+            if not data:
+                break
+            self.queue.append((due_s, reach_s, data))
+            self.queued_bytes += len(data)
+
+    def reset(self) -> None:
+        """Send a TCP reset, which may overtake data."""
+        if self.reset_s == inf:
+            loop = self.sender.loop
+            self.reset_s = loop.now_s + self.wire.delay_s(self.rng)
+            loop.post(loop.kernel, self.reset_s, self.on_reset)
+
+    def on_reset(self) -> None:
+        """Deliver the reset if it is due and the wire can carry it."""
+        receiver = self.receiver
+        if self.reset_s > receiver.loop.now_s or self.wire._is_blocked or self.is_lost:
+            return
+        receiver.loop.post(
+            receiver.process, 0.0, receiver.lose, ConnectionResetError(errno.ECONNRESET, "reset by peer")
+        )
+
+
+class SimTransport(asyncio.Transport):
+    """One end of a simulated connection. It behaves like asyncio's socket transport."""
+
+    def __init__(self, loop: SimLoop, process: SimProcess, into: Flow, out: Flow, socket_bytes: int) -> None:
+        self.loop, self.process, self._socket_bytes = loop, process, socket_bytes
+        self._into, self._out = into, out
+        into.receiver = out.sender = self
+        self._protocol: asyncio.Protocol
+        self._is_connected = self._is_closing = self._has_ended = self._is_gone = self._has_unread = False
+        self._is_reading = True
+        self._is_paused = False
+        self.is_powered_off = False
+        """True while the machine of the exited process is powered off and sends no responses."""
+        self._high, self._low = 64 * 1024, 16 * 1024
+
+    # -- the `asyncio.Transport` interface
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        if self._is_closing or self._has_ended or not data or self.process.is_dead:
+            return
+        self._out.push(bytes(data))
+        if not self._is_paused and self._out.queued_bytes - self._socket_bytes > self._high:
+            self._is_paused = True
+            self._protocol.pause_writing()
+
+    def write_eof(self) -> None:
+        if self._is_closing or self._has_ended or self.process.is_dead:
+            return
+        self._has_ended = True
+        self._out.push(b"")
+
+    def close(self) -> None:
+        if self._is_closing or self.process.is_dead:
+            return
+        self._is_closing = True
+        if not self._has_ended:
+            self._has_ended = True
+            self._out.push(b"")
+        self._into.arm()
+        self._finish_if_drained()
+
+    def abort(self) -> None:
+        if self._is_gone or self.process.is_dead:
+            return
+        self._out.cut()
+        self._out.reset()
+        self._is_closing = self._has_ended = True
+        self.loop.post(self.process, 0.0, self.lose, None)
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        """For "peercert", return a certificate with the peer's true host name, as TLS would. Otherwise return
+        `default`.
+        """
+        other = self._into.sender.process.name
+        return (
+            {"subjectAltName": (("URI", make_uri(self.loop.network.cluster, "node", other)),)}
+            if name == "peercert"
+            else default
+        )
+
+    def get_write_buffer_size(self) -> int:
+        return max(0, self._out.queued_bytes - self._socket_bytes)
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        self._high = 64 * 1024 if high is None else high
+        self._low = self._high // 4 if low is None else low
+
+    def pause_reading(self) -> None:
+        self._is_reading = False
+
+    def resume_reading(self) -> None:
+        self._is_reading = True
+        self._into.arm()
+
+    # -- called by the network
+
+    def begin(self, factory: Callable[[], asyncio.BaseProtocol]) -> asyncio.BaseProtocol:
+        """Create the protocol, call its `connection_made`, and return it."""
+        self._protocol = cast("asyncio.Protocol", factory())
+        self._protocol.connection_made(self)
+        self._is_connected = True
+        if self._is_gone:
+            self._protocol.connection_lost(ConnectionResetError(errno.ECONNRESET, "reset by peer"))
+        self._into.arm()
+        return self._protocol
+
+    @property
+    def takes_bytes(self) -> bool:
+        """Whether bytes that arrive now would be read, or answered with a reset."""
+        if self.process.is_dead:
+            return not self.is_powered_off
+        return self._is_closing or (self._is_connected and self._is_reading)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether this end is permanently closed or its process has exited."""
+        return self._is_gone or self.process.is_dead
+
+    def on_bytes(self, data: bytes) -> None:
+        """Pass received bytes to the protocol. If this end is closed, the sender gets a reset."""
+        if self._is_gone or self.process.is_dead:
+            self._out.reset()
+        elif self._is_closing:
+            self._has_unread = True
+        else:
+            self._protocol.data_received(data)
+
+    def on_end(self) -> None:
+        """Handle the end of the peer's stream."""
+        if not (self._is_closing or self.process.is_dead) and not self._protocol.eof_received():
+            self.close()
+
+    def on_drained(self) -> None:
+        """Resume writing or finish closing, now that some of the sent bytes have been delivered."""
+        waiting_bytes = self._out.queued_bytes - self._socket_bytes
+        if self._is_paused and waiting_bytes <= self._low:
+            self.loop.post(self.process, 0.0, self._resume_writing)
+        if self._is_closing and waiting_bytes <= 0:
+            self._finish_if_drained()
+
+    def _resume_writing(self) -> None:
+        if self._is_paused and not self._is_gone and self.get_write_buffer_size() <= self._low:
+            self._is_paused = False
+            self._protocol.resume_writing()
+
+    def _finish_if_drained(self) -> None:
+        if self._out.queued_bytes <= self._socket_bytes and not (self._is_gone or self.process.is_dead):
+            self.loop.post(self.process, 0.0, self.lose, None)
+
+    def lose(self, error: Exception | None) -> None:
+        """Call the protocol's `connection_lost`, at most once."""
+        if self._is_gone:
+            return
+        self._is_closing = self._has_ended = self._is_gone = True
+        if self._has_unread:
+            self._out.reset()
+        self._into.arm()
+        if self._is_connected:
+            self._protocol.connection_lost(error)
+
+    def die(self, *, silently: bool) -> None:
+        """Handle the exit of the owning process: close or reset the connection, or with `silently` send nothing."""
+        self.is_powered_off = silently
+        if self._is_gone:
+            return
+        self._out.cut()
+        if silently:
+            return
+        if self._out.rng.random() < 0.5:
+            self._out.end()
+        else:
+            self._out.reset()
+        self._into.arm()
+
+    def power_on(self) -> None:
+        """Answer incoming bytes with a reset, now that the machine of the exited process is powered on again."""
+        self.is_powered_off = False
+        self._into.arm()

@@ -1,0 +1,542 @@
+"""A simulated cluster with its clients, on virtual time. One seed controls scheduling, network, disks and clocks.
+
+    world = SimWorld(7, config)
+    for index in range(3):
+        world.start(index)
+
+    async def main() -> None:
+        await world.serving()
+        async with kvclient.connect(world.addresses) as kv:
+            await kv.put("k", 1, consistency="strong")
+
+    world.run(main())
+    world.close()
+
+`kvnode.server.node.node.Node` and `kvclient` run unmodified, including their connection handling. Only three things are
+replaced: the runtime (`clocks`), the event loop with its transports (`loop`, `network`), and the storage engine
+(`disks`). `SimHost` does the work of `kvnode.server.process.process` and `kvnode.server.storage.data_dir`: it keeps the
+node's identity, incarnation and cluster binding, refuses to start after data loss, and ends the process after a fatal
+error.
+
+All code runs inside a simulated process. `run` uses one named "world", from which the caller injects faults and starts
+nodes; `spawn` runs a client on a separate host. A node is expected to exit after a failed write, on a corrupt or
+unreadable row, or when its peers reject an old copy of its data directory; `SimHost.death` gives the reason. Any
+other exception that reaches the loop is a bug and ends the run with SimUnhandledError.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine, Generator
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from random import Random
+from threading import get_ident
+from typing import Any, NamedTuple, TypeVar, cast
+from unittest.mock import patch
+
+import kvclient
+from kvclient import runtime as client_runtime
+from kvclient.wire.status import NodeStatus
+from kvnode.config import Config
+from kvnode.core.membership import Epoch
+from kvnode.server.cluster.identity import ProcessIdentity
+from kvnode.server.cluster.view import EPOCH
+from kvnode.server.coordinator.hints.handoff import Hints
+from kvnode.server.node.node import Node, ProcessHooks
+from kvnode.server.security.credentials import Credentials
+from kvnode.server.storage.errors import StorageError
+from kvnode.testing.simulation.clocks import SimClock, sim_runtime
+from kvnode.testing.simulation.disks import OnRow, SimDisk, SimEngine
+from kvnode.testing.simulation.loop import SimError, SimLoop
+from kvnode.testing.simulation.network import SOCKET_BYTES, SimNetwork
+from kvnode.testing.simulation.plaintext import PlaintextCredentials
+from kvnode.testing.simulation.processes import SimProcess, SimTask
+
+T = TypeVar("T")
+
+MAIN = "world"
+"""The name of the host on which `SimWorld.run` runs its coroutine."""
+
+STEPS_S = (2e-6, 1e-5, 1e-5, 1e-4)
+"""Choices for the virtual time that one callback takes; each simulation draws one.
+
+A longer time models a slower machine, on which crashes more often interrupt an operation.
+"""
+
+SOCKETS_BYTES = (1024, 16 * 1024, SOCKET_BYTES)
+"""Choices for the socket buffer size, drawn per world. A smaller buffer pauses writers sooner."""
+
+
+class Backup(NamedTuple):
+    """A copy of a node's data directory."""
+
+    rows: dict[bytes, bytes]
+    incarnation: int
+    is_bound: bool
+
+
+class SimHost:
+    """The simulated machine of one node: its disk, clock and identity, and the node's process if one is running."""
+
+    def __init__(self, world: SimWorld, index: int, config: Config) -> None:
+        """Create host number `index`. `config` is the content of its cluster file."""
+        self.world, self.index, self.config = world, index, config
+        self.name = config.nodes[index].id
+        self.rng = world.stream(f"host {self.name}")
+        self.replica = index
+        """The replica number, which identifies the disk. A replacement disk gets a new number."""
+        self.disk = SimDisk(index, world.stream(f"disk {self.name}"))
+        self.has_run = self.has_left = False
+        """Whether the node has ever started (`has_run`), and whether it has left the ring and exited (`has_left`)."""
+        self.node_id = self.rng.getrandbits(64) or 1
+        self.incarnation = 0
+        self.is_bound = False
+        self.since = 0
+        """The first incarnation after the most recent unclean shutdown (R85)."""
+        self.first: Epoch | None = None
+        """The initial ring that the data directory has saved, or None for that of the cluster file."""
+        self.is_clean = True
+        self.is_restored = False
+        """True once the data directory has been replaced by an old copy."""
+        self.has_lost = False
+        """True if acknowledged rows may have been lost, because some store has `durability = "os"` (R48)."""
+        self._is_volatile = False
+        self.has_missed = False
+        """True if the node could not store a write that it coordinated. Recorded only in runs without anti-entropy."""
+        self.hints: list[Hints] = []
+        """The hinted handoff component of each past and current process, kept to check whether any dropped hints.
+
+        It is recorded only in simulations without anti-entropy.
+        """
+        self.ends_s: list[float] = []
+        """The virtual times at which processes on this host ended, for any reason."""
+        self.death: BaseException | None = None
+        """The error that ended the last process, or None if it was killed or stopped."""
+        self.clock = SimClock(world.loop)
+        self.process: SimProcess | None = None
+        self.node: Node
+        self.engine: SimEngine
+        """The node and engine of the current process, or of the last one if none is running."""
+        self.served: asyncio.Future[None] = world.loop.create_future()
+        """Completes when the current process starts serving, or ends before it does."""
+        self.ended: asyncio.Future[None] = world.loop.create_future()
+        """Completes when the current process ends, for any reason."""
+        self._stopping: asyncio.Future[None]
+
+    @property
+    def is_up(self) -> bool:
+        """Whether a node process is running on this host."""
+        return self.process is not None
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether a node process is running and serving requests."""
+        return self.process is not None and self.node.state == "serving"
+
+    def start(self, *, accept_data_loss: bool) -> None:
+        """Start a node process from the data on the disk.
+
+        Raises StorageError if the disk may have lost acknowledged rows and `accept_data_loss` is false (R48).
+        """
+        assert self.process is None, f"{self.name} is already running"
+        if self.has_lost and not accept_data_loss:
+            raise StorageError(
+                f'{self.name} may have lost acknowledged writes to a store with durability "os"; '
+                "pass accept_data_loss=True to start it anyway"
+            )
+        self.has_lost, self.has_run = False, True
+        self.incarnation += 1
+        self.death = None
+        loop = self.world.loop
+        self.process = process = loop.new_process(self.name, self.rng, self.on_error)
+        self.world.network.on_process_start(process)
+        if self.served.done():
+            self.served = loop.create_future()
+        self.ended, self._stopping = loop.create_future(), loop.create_future()
+        try:
+            self._build(process)
+        except StorageError as error:
+            self.on_error(process, error)
+            return
+        task = loop.start_task(process, self._serve_until_stopped(self.node), f"node {self.name}")
+        task.add_done_callback(lambda task: self._on_end(process, task), context=loop.kernel.context)
+
+    def replace_disk(self) -> None:
+        """Replace the disk with an empty one, so that the next process has a new node id. The node must be down."""
+        assert self.process is None, f"{self.name} is running; stop it first"
+        world, before = self.world, self.disk
+        if world.on_disk_lost is not None:
+            world.on_disk_lost(self.replica)
+        self.replica = world.replicas
+        world.replicas += 1
+        self.disk = SimDisk(self.replica, before.rng)
+        self.disk.on_durable, self.disk.on_written = before.on_durable, before.on_written
+        self.node_id = self.rng.getrandbits(64) or 1
+        self.incarnation = self.since = 0
+        self.is_bound, self.is_clean, self.first = False, True, None
+
+    def backup(self) -> Backup:
+        """Return a copy of the data directory in its current state."""
+        return Backup(dict(self.disk.rows), self.incarnation, self.is_bound)
+
+    def restore(self, backup: Backup) -> None:
+        """Replace the data directory with `backup`. The node must be down."""
+        assert self.process is None, f"{self.name} is running; stop it first"
+        self.disk.rows, self.disk.keys = dict(backup.rows), sorted(backup.rows)
+        self.incarnation, self.is_bound = backup.incarnation, backup.is_bound
+        self.is_restored = True
+
+    def _build(self, process: SimProcess) -> None:
+        """Construct the engine and the node, as `kvnode.server.process.process.run` does before it serves."""
+        loop = self.world.loop
+        self.engine = SimEngine(loop, process, self.disk, partial(self._die, process))
+        identity = ProcessIdentity(self.name, self.node_id, self.incarnation, self.rng.getrandbits(63))
+        runtime = sim_runtime(loop, process, self.clock)
+        self.since, self.is_clean = self.since if self.is_clean and self.since else self.incarnation, False
+        credentials = cast(Credentials, PlaintextCredentials())
+        hooks = ProcessHooks(
+            on_serving=partial(self._on_serving, process),
+            on_ring=self._note_durability,
+            on_waiting=logging.getLogger("kvnode").warning,
+            on_refusal=partial(self._on_refusal, process),
+            on_left=lambda text: self._on_left(process),
+            stats=NodeStatus,
+            read_file=lambda: self.config,
+        )
+        self.node = Node(
+            self.config, identity, self.engine, runtime, credentials, hooks,
+            is_new=not self.is_bound, since=self.since, first=self.first,
+        )  # fmt: skip
+        self.node.rpcs.errors.on_internal_error = _reraise
+        self._is_volatile = bool(self.node.view.unsynced)
+
+    def _note_durability(self) -> None:
+        self._is_volatile |= bool(self.node.view.unsynced)
+
+    async def _serve_until_stopped(self, node: Node) -> None:
+        await node.start()
+        await self._stopping
+        await node.stop()
+        self.is_clean = True
+
+    def _on_serving(self, process: SimProcess) -> None:
+        if not process.is_dead:
+            self.is_bound = True
+            if self.node.view.membership.number == EPOCH:
+                self.first = self.node.view.membership
+            self._resolve_served()
+
+    def _on_left(self, process: SimProcess) -> None:
+        if not process.is_dead and not self._stopping.done():
+            self.has_left = True
+            self._stopping.set_result(None)
+
+    def _resolve_served(self) -> None:
+        if not self.served.done():
+            self.served.set_result(None)
+
+    def _on_end(self, process: SimProcess, task: asyncio.Task[None]) -> None:
+        """Handle a node task that finished without being killed."""
+        if process.is_dead:
+            return
+        error = task.exception()
+        if error is not None:
+            self.on_error(process, error)
+        else:
+            self.disk.sync()
+            self._end(process, silently=False)
+
+    def on_error(self, process: SimProcess, error: BaseException) -> None:
+        """End a process that raised an unhandled exception (R45-R47). Unless an injected disk fault explains it, fail
+        the run.
+        """
+        if not (isinstance(error, StorageError) and self.disk.is_damaged):
+            self.world.loop.fail(process, error)
+        self._die(process, error)
+
+    def _on_refusal(self, process: SimProcess, text: str) -> None:
+        """End a process whose identity the other nodes rejected (R1).
+
+        This is expected only after the host was restored from a backup. In any other case the simulation fails.
+        """
+        error = SimError(f"{self.name} was rejected by the cluster: {text}")
+        if not self.is_restored:
+            self.world.loop.fail(process, error)
+        self._die(process, error)
+
+    def _die(self, process: SimProcess, error: BaseException) -> None:
+        """End the process immediately and record `error` as the cause."""
+        if not process.is_dead:
+            self.death = error
+            self.world.emit_event("died", self.name, str(error))
+            self.kill(None, silently=False)
+
+    def kill(self, keep_unsynced: int | None, *, silently: bool) -> None:
+        """Kill the process, if one is running. See `SimWorld.crash` for the arguments."""
+        if self.process is not None:
+            self.world.loop.before_kill(self.process)
+        if self.process is not None:  # `before_kill` may have found an exception that ended the process
+            self.has_lost |= self.engine.crash_disk(keep_unsynced) and self._is_volatile
+            self._end(self.process, silently=silently)
+
+    def _end(self, process: SimProcess, *, silently: bool) -> None:
+        self.ends_s.append(self.world.loop.now_s)
+        self.world.loop.kill(process)
+        self.world.network.on_process_exit(process, silently=silently)
+        self.process = None
+        self._resolve_served()
+        self.ended.set_result(None)
+
+    async def stop(self) -> None:
+        """Shut the process down gracefully, like SIGTERM, and wait until it has ended."""
+        if self.process is None:
+            return
+        if not self._stopping.done():
+            self._stopping.set_result(None)
+        await asyncio.wait((self.ended,))
+
+
+class _LogForwarder(logging.Handler):
+    """A logging handler that forwards node log records to the world as events."""
+
+    def __init__(self, world: SimWorld) -> None:
+        super().__init__()
+        self._world = world
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._world.emit_event("log", self._world.loop.current.name, record.getMessage())
+
+
+class SimWorld:
+    """One simulation run: the event loop, the network, the node hosts and the clients."""
+
+    def __init__(self, seed: int, config: Config, *, spares: int = 0, fifo: bool = False) -> None:
+        """Create the world with all nodes stopped.
+
+        `spares` is the number of extra hosts that can join later. They are not in the cluster file, but know the nodes
+        that are.
+        """
+        self.seed, self.config = seed, config
+        self.rng = self.stream("world")
+        # the methods that it does not implement raise
+        self.loop = SimLoop(self.stream("loop"), fifo=fifo)  # type: ignore[abstract]
+        self.loop.step_s = self.rng.choice(STEPS_S)
+        first = config.nodes[-1]
+        more = tuple(
+            replace(first, id=f"n{len(config.nodes) + 1 + i}", port=first.port + 1 + i, zone=f"spare{i}")
+            for i in range(spares)
+        )
+        names = {(node.host, node.port): node.id for node in (*config.nodes, *more)}
+        self.network = self.loop.network = SimNetwork(self.loop, self.stream("network"), names)
+        self.network.cluster = config.cluster_name
+        self.network.socket_bytes = self.rng.choice(SOCKETS_BYTES)
+        whole = replace(config, nodes=(*config.nodes, *more))
+        self._initial_node_count = len(config.nodes)
+        self.hosts = [
+            SimHost(self, index, config if index < len(config.nodes) else whole) for index in range(len(whole.nodes))
+        ]
+        self.replicas = len(self.hosts)
+        """Number of disks created so far, including replaced ones."""
+        self.clients: dict[str, SimProcess] = {}
+        self.on_disk_lost: Callable[[int], None] | None = None
+        """Called with the replica number of a disk that is permanently lost."""
+        self.on_event: Callable[..., None] | None = None
+        """Called for each event, for display, with its kind, its time and its details, all as strings."""
+        self._process = self.loop.new_process(MAIN, self.rng)
+
+    def stream(self, purpose: str) -> Random:
+        """Return a separate seeded random generator for `purpose`, so that draws for one purpose do not
+        affect another.
+        """
+        return Random(f"{self.seed}/{purpose}")
+
+    @property
+    def addresses(self) -> str:
+        """The members' addresses, in the form that `kvclient.connect` takes."""
+        return ",".join(self.hosts[-1].config.nodes[host.index].address for host in self.members)
+
+    @property
+    def members(self) -> list[SimHost]:
+        """The hosts that are expected to serve. Excludes nodes that have left and spares that never ran."""
+        return [
+            host for host in self.hosts if not host.has_left and (host.has_run or host.index < self._initial_node_count)
+        ]
+
+    def owners(self, name: bytes) -> list[SimHost]:
+        """Return the hosts that replicate the key with wire name `name`, according to the newest ring."""
+        view = max((host.node.view for host in self.members if host.has_run), key=lambda view: view.membership.number)
+        return [self.host(view.names[index]) for index in view.of(name).owners]
+
+    def live_replica_count(self, key: bytes) -> int:
+        """Return how many replicas of a row key are not declared dead, taking the minimum over all serving nodes'
+        rings.
+        """
+        views = [host.node.view for host in self.members if host.is_serving]
+        return min([view.of_key(key).voters.members.bit_count() for view in views], default=0)
+
+    def host(self, name: str) -> SimHost:
+        """Return the host of the node with id `name`."""
+        return next(host for host in self.hosts if host.name == name)
+
+    @property
+    def now_ms(self) -> float:
+        """Virtual time since the start of the run, in milliseconds."""
+        return (self.loop.now_s - 1000.0) * 1000
+
+    def watch(self, *, on_durable: OnRow | None = None, on_written: OnRow | None = None) -> None:
+        """Set the callbacks that receive (replica, row key, key state) for every row that any disk syncs or writes."""
+        for host in self.hosts:
+            host.disk.on_durable, host.disk.on_written = on_durable, on_written
+
+    def emit_event(self, kind: str, *details: str) -> None:
+        """Report an event to `on_event`, if it is set."""
+        if self.on_event is not None:
+            self.on_event(kind, f"{self.now_ms:.3f}", *details)
+
+    # -- running
+
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run the simulation until `coroutine` finishes, and return its result. May be called repeatedly.
+
+        Raises:
+            SimStuck: The run is deadlocked or has exceeded its limits.
+            SimUnhandledError: A process raised an unexpected exception.
+        """
+        __tracebackhide__ = True  # hide this frame from pytest tracebacks
+        with self._patch_client_runtime(), self._capture_logs():
+            return self.loop.run(self._process, coroutine)
+
+    @contextmanager
+    def _patch_client_runtime(self) -> Generator[None, None, None]:
+        """Patch `kvclient` to use virtual time and the current simulated process's seeded random generator.
+
+        Other threads, such as that of a `kvclient.sync` client, keep real time and real randomness.
+        """
+        loop, thread = self.loop, get_ident()
+
+        def on_this_thread(real: Callable[..., T], virtual: Callable[..., T]) -> Callable[..., T]:
+            return lambda *arguments: virtual(*arguments) if get_ident() == thread else real(*arguments)
+
+        def fraction() -> float:
+            return loop.current.rng.random()
+
+        def random_bytes(count: int) -> bytes:
+            return loop.current.rng.randbytes(count)
+
+        with (
+            patch.object(client_runtime, "fraction", on_this_thread(client_runtime.fraction, fraction)),
+            patch.object(client_runtime, "random_bytes", on_this_thread(client_runtime.random_bytes, random_bytes)),
+            patch.object(client_runtime, "now_s", on_this_thread(client_runtime.now_s, loop.time)),
+            patch.object(client_runtime, "slept_s", on_this_thread(client_runtime.slept_s, lambda: 0.0)),
+        ):
+            yield
+
+    @contextmanager
+    def _capture_logs(self) -> Generator[None, None, None]:
+        """Redirect the "kvnode" logger to `on_event` and suppress its other output."""
+        log, handler = logging.getLogger("kvnode"), _LogForwarder(self)
+        before = log.level, log.propagate
+        log.setLevel(logging.INFO if self.on_event is not None else logging.CRITICAL + 1)
+        log.propagate = False
+        log.addHandler(handler)
+        try:
+            yield
+        finally:
+            log.removeHandler(handler)
+            log.propagate = before[1]
+            log.setLevel(before[0])
+
+    def close(self) -> None:
+        """End the run and close all remaining coroutines. No further events are reported."""
+        self.on_event = None
+        self.watch()
+        with self._patch_client_runtime(), self._capture_logs():
+            self.loop.dispose()
+
+    # -- nodes
+
+    def start(self, index: int, *, offset_ms: int | None = None, accept_data_loss: bool = False) -> None:
+        """Start a stopped node; use `serving` to wait for it. `offset_ms` sets an error on its host's wall clock.
+
+        Raises StorageError if the node may have lost acknowledged rows and `accept_data_loss` is false (R48).
+        """
+        if offset_ms is not None:
+            self.hosts[index].clock.offset_ms = offset_ms
+        self.hosts[index].start(accept_data_loss=accept_data_loss)
+        self.emit_event("start", self.hosts[index].name)
+
+    async def serving(self, *indexes: int) -> None:
+        """Wait until each given node is serving or has exited. Without arguments, wait for all running nodes."""
+        for index in indexes or range(len(self.hosts)):
+            if self.hosts[index].is_up:
+                await asyncio.wait((self.hosts[index].served,))
+
+    def crash(self, index: int, *, keep_unsynced: int | None = None, silently: bool = False) -> None:
+        """Kill a node immediately.
+
+        Args:
+            index: The node to kill.
+            keep_unsynced: Simulate a power failure that keeps only this many of the groups written since the last sync.
+                None simulates a process kill, which loses no written data.
+            silently: Power the machine off, so that peers receive nothing. Otherwise the kernel closes or resets the
+                connections.
+        """
+        self.emit_event("crash", self.hosts[index].name)
+        self.hosts[index].kill(keep_unsynced, silently=silently)
+
+    async def stop(self, index: int) -> None:
+        """Shut a node down gracefully, like SIGTERM, and wait until its process has ended."""
+        self.emit_event("stop", self.hosts[index].name)
+        await self.hosts[index].stop()
+
+    def pause(self, index: int) -> None:
+        """Suspend a node's process, like SIGSTOP."""
+        if (process := self.hosts[index].process) is not None:
+            self.loop.pause(process)
+
+    def resume(self, index: int) -> None:
+        """Resume a paused node, like SIGCONT."""
+        if (process := self.hosts[index].process) is not None:
+            self.loop.resume(process)
+
+    # -- clients
+
+    def spawn(self, name: str, client: Callable[[], Coroutine[Any, Any, T]]) -> SimTask[T]:
+        """Start `client` on a separate host called `name`, and return its task."""
+        assert name not in self.clients, f"client {name} is already running"
+        process = self.clients[name] = self.loop.new_process(name, self.stream(f"client {name}"))
+        return self.loop.start_task(process, client(), name)
+
+    async def run_client(self, name: str, work: Callable[[kvclient.Kv], Coroutine[Any, Any, None]]) -> None:
+        """Connect a client on a separate host called `name`, run `work` with it, and wait for the result."""
+
+        async def main() -> None:
+            async with kvclient.connect(self.addresses) as kv:
+                await work(kv)
+
+        task = self.spawn(name, main)
+        await asyncio.wait((task,))
+        task.result()
+
+    async def run_client_at(
+        self, host: SimHost, name: str, work: Callable[[kvclient.Kv], Coroutine[Any, Any, None]]
+    ) -> None:
+        """Like `run_client`, but the client can connect only to `host`."""
+        for other in self.hosts:
+            self.network.wire(name, other.name).is_refused = other is not host
+        await self.run_client(name, work)
+
+    def kill_client(self, name: str) -> None:
+        """Kill a client process immediately. Its task never completes."""
+        process = self.clients.pop(name)
+        self.loop.before_kill(process)
+        self.loop.kill(process)
+        self.network.on_process_exit(process, silently=False)
+
+
+def _reraise(error: Exception) -> None:
+    """Re-raise an internal error that a real node would survive, so that it fails the run."""
+    raise error

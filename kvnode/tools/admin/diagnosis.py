@@ -1,0 +1,281 @@
+"""Diagnose a cluster from the nodes' STATUS replies, and describe each problem with its remedy.
+
+The most severe problems come first. The functions do no I/O; `probe` fetches the replies.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import islice
+
+from kvclient import Health
+from kvclient.health import SERVING, UNRESPONSIVE, UP, degraded_nodes, describe_cause, evaluate
+from kvclient.net.routing import Table
+from kvclient.wire.status import CATCHING_UP, NO_QUORUM, SLOW_DISK, SLOW_LOOP, SLOW_NETWORK, NodeStatus
+from kvnode.config import is_loopback
+from kvnode.tools.admin import file_differences
+from kvnode.tools.admin.advice import START_HINT
+from kvnode.tools.admin.output import counted, duration, size
+
+CLOCK_OFF_MS = 250
+"""Clock offset that is reported as a problem: half of the default `max_offset_ms`."""
+_NAMED_MAX = 8
+"""Maximum number of nodes listed by name in a message. A longer list would obscure the problem."""
+CONNECTIONS_WARN_FRACTION = 0.95
+"""Fraction of the connection limit above which a node is reported."""
+DISK_WARN_RESERVES = 4
+"""A disk is reported as nearly full when its free space is below this multiple of its reserve.
+
+The reserve is the free space below which a node rejects writes.
+"""
+_REMEDIES = {
+    NO_QUORUM: "check the other nodes and the network",
+    CATCHING_UP: "wait until it has them",
+    SLOW_DISK: "check the disk, and what else uses it",
+    SLOW_LOOP: "check its machine for CPU limits, swapping and other busy processes",
+    SLOW_NETWORK: "check its network link",
+    UNRESPONSIVE: "check whether its process is stopped or its machine is swapping",
+}
+
+
+def healthy_summary(table: Table, nodes: Sequence[NodeStatus]) -> str:
+    """Return the summary line for a healthy cluster, including whether it can tolerate a node failure."""
+    names = [str(node["node"]) for node in nodes]
+    subject = f"{names[0]} is serving" if len(names) == 1 else f"all {len(names)} nodes are serving"
+    if any(_critical_nodes(table, nodes)):
+        return f"all is well: {subject}, but there are too few replicas to tolerate a node failure"
+    return f"all is well: {subject}, and the cluster can tolerate the failure of any one node"
+
+
+def problems(table: Table | None, nodes: Sequence[NodeStatus], *, is_local: bool) -> list[str]:
+    """Return one message per problem, naming the affected node and the remedy.
+
+    `table` is the routing table from any node, or None if no node replied. `is_local` means that a local supervisor
+    runs the cluster, so `kvnode restart` is available.
+    """
+    if not is_local and all(node["state"] == "down" and _is_named_local_node(node) for node in nodes):
+        return [f"no node is running here; {START_HINT}"]
+    return [
+        *(_quorums(table, nodes) if table else ()),
+        *(message for node in nodes for message in _state(node, is_local)),
+        *_degraded(nodes),
+        *(_fault_tolerance(table, nodes) if table else ()),
+        *(message for node in nodes for message in _disk(node)),
+        *_rejections(nodes),
+        *_links(nodes, is_local),
+        *file_differences.problems(nodes),
+        *_clocks(nodes),
+        *(message for node in nodes for message in _load(node)),
+        *_versions(nodes),
+        *_security(nodes),
+    ]
+
+
+def _is_named_local_node(node: NodeStatus) -> bool:
+    """Return whether a node has a loopback address and is known by name, not only through `--address`."""
+    address = str(node["address"])
+    return node["node"] != address and is_loopback(address.rpartition(":")[0])
+
+
+def is_up(table: Table | None, nodes: Sequence[NodeStatus]) -> bool:
+    """Return whether every node is serving and every key has a quorum."""
+    return table is not None and all(node["state"] == SERVING for node in nodes) and _health(table, nodes).ok
+
+
+def has_quorums(table: Table, nodes: Sequence[NodeStatus]) -> bool:
+    """Return whether every key has a quorum."""
+    return _health(table, nodes).ok
+
+
+def is_settled(table: Table | None, nodes: Sequence[NodeStatus]) -> bool:
+    """Return whether it is safe to stop the next node: all nodes are healthy and connected, with no hints pending.
+
+    A node that is applying edits of its file may need the others for that, unless it has already found an obstacle.
+    """
+    if any(
+        each.get("is_proposing") and not each.get("reason") for each in (node.get("settings", {}) for node in nodes)
+    ):
+        return False
+    return is_up(table, nodes) and all(
+        not (node.get("hints") or node.get("degraded")) and all(link == UP for link in node["peers"].values())
+        for node in nodes
+    )
+
+
+def _health(table: Table, nodes: Sequence[NodeStatus]) -> Health:
+    return evaluate(table, list(table.stores), {str(node["node"]): node for node in nodes})
+
+
+def _quorums(table: Table, nodes: Sequence[NodeStatus]) -> Iterator[str]:
+    health = _health(table, nodes)
+    unavailable = " and ".join(name for name, state in health.nodes.items() if state != SERVING)
+    if not health.ok:
+        which = "all keys" if health.without_quorum == health.partitions else "their keys"
+        until = f"while {unavailable} cannot be reached" if unavailable else "until the nodes reconnect"
+        yield (
+            f"no quorum for {health.without_quorum:,} of {counted(health.partitions, 'partition')}: strong operations"
+            f" on {which} are rejected {until}"
+        )
+
+
+def _fault_tolerance(table: Table, nodes: Sequence[NodeStatus]) -> Iterator[str]:
+    health = _health(table, nodes)
+    unavailable = " and ".join(name for name, state in health.nodes.items() if state != SERVING)
+    if unavailable and health.ok and (needed := list(_critical_nodes(table, nodes))):
+        subject = " and ".join(needed) if len(needed) <= _NAMED_MAX else f"each of {len(needed)} other nodes"
+        yield f"without {unavailable}, no further failure can be tolerated: strong operations now need {subject}"
+
+
+def _critical_nodes(table: Table, nodes: Sequence[NodeStatus]) -> Iterator[str]:
+    """Yield each serving node whose failure would leave some key without a quorum."""
+    stores = [name for name in table.stores if table.settings(name).replicas > 1] or list(table.stores)
+    for lost in (str(node["node"]) for node in nodes if node["state"] == SERVING):
+        left = {str(node["node"]): _without(node, lost) for node in nodes if node["node"] != lost}
+        if not evaluate(table, stores, left).ok:
+            yield lost
+
+
+def _without(node: NodeStatus, lost: str) -> NodeStatus:
+    return {"state": node["state"], "peers": {**(node.get("peers") or {}), lost: "down"}}
+
+
+def _state(node: NodeStatus, is_local: bool) -> Iterator[str]:
+    name, state = node["node"], node["state"]
+    why = f" ({node['error']})" if "error" in node else ""
+    if state == SERVING:
+        return
+    if name == node["address"]:  # given by --address, so its name is unknown; the error includes the address
+        yield str(node["error"])
+    elif state == "paused":
+        yield f"{name} is paused: resume it with `kvnode resume {name}`"
+    elif state == "joining":
+        missing = ", ".join(other for other, link in (node.get("peers") or {}).items() if link != UP)
+        yield f"{name} is not serving yet: it is waiting for {missing or 'the other nodes'}"
+    elif state == "waiting":
+        yield f"{name} is waiting to be admitted: run `kvnode ring` to see the command for that"
+    elif state in ("starting", "draining", "stopping"):
+        yield f"{name} is {state}"
+    elif state == "down" and is_local:
+        yield f"{name} is down: check its log, and start it with `kvnode restart {name}`"
+    elif state == "down":
+        yield f"{name} is down{why}: start it on its machine with `kvnode node {name}`"
+    else:
+        yield f"{name} is {state}{why}"
+
+
+def _degraded(nodes: Sequence[NodeStatus]) -> Iterator[str]:
+    for name, cause in degraded_nodes({str(node["node"]): node for node in nodes}).items():
+        yield f"{name} is degraded, because {describe_cause(cause)}: {_REMEDIES.get(cause, 'see its log')}"
+
+
+def _disk(node: NodeStatus) -> Iterator[str]:
+    disk = node.get("disk") or {}
+    free, reserve = disk.get("free_bytes", -1), disk.get("reserve_bytes", 0)
+    if disk.get("is_full"):
+        yield (
+            f"the disk of {node['node']} is full: {size(free)} free, with a reserve of {size(reserve)}; it"
+            " rejects writes until you free some space or delete keys"
+        )
+        if problem := node.get("compaction", {}).get("problem"):
+            yield f"{node['node']} cannot free disk space: {problem}"
+    elif 0 <= free < DISK_WARN_RESERVES * reserve:
+        yield f"the disk of {node['node']} is nearly full: {size(free)} free; it rejects writes below {size(reserve)}"
+
+
+def _rejected_pairs(nodes: Sequence[NodeStatus]) -> dict[str, list[tuple[str, ...]]]:
+    """Return the pairs of nodes whose handshake is rejected, by reason. Candidates are reported by their state."""
+    waiting = {node["node"] for node in nodes if node["state"] == "waiting"}
+    reasons: dict[tuple[str, ...], str] = {}
+    for node in nodes:
+        for other, link in (node.get("links") or {}).items():
+            if "rejection" in link and not waiting & {node["node"], other}:
+                reasons.setdefault(tuple(sorted((node["node"], other))), link["rejection"])
+    found: dict[str, list[tuple[str, ...]]] = {}
+    for pair, reason in sorted(reasons.items()):
+        found.setdefault(reason, []).append(pair)
+    return found
+
+
+def _rejections(nodes: Sequence[NodeStatus]) -> Iterator[str]:
+    for reason, pairs in islice(_rejected_pairs(nodes).items(), _NAMED_MAX):
+        yield f"{', '.join(' and '.join(pair) for pair in pairs[:_NAMED_MAX])} reject each other: {reason}"
+
+
+def _links(nodes: Sequence[NodeStatus], is_local: bool) -> Iterator[str]:
+    serving = [node for node in nodes if node["state"] == SERVING]
+    names = {node["node"] for node in serving}
+    rejected = {pair for pairs in _rejected_pairs(nodes).values() for pair in pairs}
+    cut = {
+        tuple(sorted((str(node["node"]), other)))
+        for node in serving
+        for other, link in (node.get("peers") or {}).items()
+        if link != UP and other in names
+    } - rejected
+    if cut:
+        pairs = ", ".join(f"{one} and {other}" for one, other in sorted(cut))
+        hint = " (`kvnode heal` removes a `kvnode partition`)" if is_local else ""
+        yield f"{pairs} are serving but cannot reach each other: check the network between them{hint}"
+
+
+def _clocks(nodes: Sequence[NodeStatus]) -> Iterator[str]:
+    for node in nodes:
+        off_ms = node.get("clock_offset_ms", 0)
+        if abs(off_ms) > CLOCK_OFF_MS:
+            way = "ahead of" if off_ms > 0 else "behind"
+            yield (
+                f"the clock of {node['node']} is {duration(abs(off_ms) / 1000)} {way} the majority: correct it,"
+                " and keep it synchronized with NTP"
+            )
+    ahead_ms = max((node.get("time_ahead_ms", 0) for node in nodes), default=0)
+    if ahead_ms > CLOCK_OFF_MS:
+        yield (
+            f"most clocks were set back: cluster time is {duration(ahead_ms / 1000)} ahead of them, and runs"
+            " slower until they catch up; no action is needed"
+        )
+
+
+def _connections(node: NodeStatus) -> Iterator[str]:
+    slots = node.get("slots", {})  # nodes of release 0.3 report only their total
+    remedy = "close unused clients, or raise connections_max"
+    if files := slots.get("files_needed"):
+        remedy = f"raise its limit on open files to the {files:,} that connections_max needs (ulimit -Hn)"
+    for count, limit, what in (
+        (slots.get("clients", node.get("connections", 0)), node.get("connections_max", 0), "connections"),
+        (slots.get("user_clients", 0), slots.get("user_clients_max", 0), "connections that one user may have"),
+    ):
+        if limit and count > CONNECTIONS_WARN_FRACTION * limit:
+            effect = ", and rejects further clients" if count >= limit else ""
+            yield f"{node['node']} is using {count:,} of {limit:,} {what}{effect}: {remedy}"
+            return
+
+
+def _load(node: NodeStatus) -> Iterator[str]:
+    yield from _connections(node)
+    if node.get("defects"):
+        failed = counted(node["defects"], "request")
+        yield f"{failed} failed on {node['node']} with an internal error: see its log for the traceback"
+
+
+def _security(nodes: Sequence[NodeStatus]) -> Iterator[str]:
+    if open_nodes := [str(node["node"]) for node in nodes if node.get("clients") == "open"]:
+        yield (
+            f"any client that reaches {', '.join(open_nodes)} can read and write all keys, because [security] clients"
+            ' is "open"; set it to "users" unless the network is protected by other means'
+        )
+    for node in nodes:
+        if "certificate_days" in node:
+            yield (
+                f"the certificate of {node['node']} expires in {node['certificate_days']:g} days: run `kvnode certs` on"
+                " the machine with ca.key and copy the new certificate to the node (if none is issued, the CA itself is"
+                " expiring; see docs/how-to/secure.md)"
+            )
+
+
+def _versions(nodes: Sequence[NodeStatus]) -> Iterator[str]:
+    versions: dict[str, list[str]] = {}
+    for node in nodes:
+        if node.get("version"):
+            versions.setdefault(node["version"], []).append(node["node"])
+    if len(versions) > 1:
+        listed = "; ".join(f"{version} on {', '.join(names)}" for version, names in sorted(versions.items()))
+        yield f"the nodes run different versions ({listed}): finish the upgrade"

@@ -1,0 +1,57 @@
+"""Ask a cluster to change its store settings (R120), for `kvnode plan`, `apply` and `restore`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
+
+import msgpack  # type: ignore[import-untyped]
+
+from kvclient.net.routing import Table
+from kvclient.wire import messages as m
+from kvnode.config import store_tables
+from kvnode.core.store_record import Change, Tables, differences
+from kvnode.tools.admin import probe
+
+UPGRADE_FIRST = "the cluster can decide store settings only when every node runs release 0.4 or later; upgrade it first"
+
+
+class Outcome(NamedTuple):
+    """The changes that a request makes or would make, and why they were rejected, if they were."""
+
+    changes: list[Change]
+    refused: str = ""
+    is_unsupported: bool = False
+    """Whether no such request can succeed yet, for example because a node is too old."""
+
+    def to_json(self) -> list[dict[str, Any]]:
+        """Return the changes for `--json`."""
+        return [change._asdict() for change in self.changes]
+
+
+def message(what: str, tables: Mapping[str, Mapping[str, Any]], options: int = 0) -> m.ChangeMembership:
+    """Return the request for SET_STORES or DECLARE_STORES."""
+    return m.ChangeMembership(1, what, "", "", options, msgpack.packb(tables))
+
+
+def parse_reply(stats: Mapping[str, Any]) -> Outcome:
+    """Return the outcome in a node's reply to `message`."""
+    changes = [Change(*(each[field] for field in Change._fields)) for each in stats["store_changes"]]
+    return Outcome(changes, stats.get("refused", ""), stats.get("has_no_record", False))
+
+
+async def replace(addresses: Iterable[tuple[str, int]], cluster: str, tables: Tables, *, dry_run: bool) -> Outcome:
+    """Make `tables` the cluster's store settings. Raises ProbeError."""
+    addresses = list(addresses)
+    stats = await probe.change(addresses, cluster, message(m.SET_STORES, tables, m.CHANGE_DRY_RUN * dry_run))
+    if "store_changes" in stats:
+        return parse_reply(stats)
+    changes = compare(await probe.table(addresses, cluster), tables)
+    return Outcome(changes, UPGRADE_FIRST, is_unsupported=True) if changes else Outcome([])
+
+
+def compare(table: Table, file: Tables) -> list[Change]:
+    """Return how `file` differs from the settings in a node's routing table, as far as the node has sent them."""
+    sent = store_tables.from_welcome(table.store_fields)
+    known = {store: {key: each[key] for key in sent["default"]} for store, each in file.items()}
+    return differences(sent, known)

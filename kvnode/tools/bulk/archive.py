@@ -1,0 +1,247 @@
+"""The backup file format: a header line, the lines of `export --all` and a summary line, compressed with gzip.
+
+The summary holds a key count and a digest for each store, and a SHA-256 checksum that detects a truncated or corrupt
+file. See docs/reference/formats.md.
+"""
+
+from __future__ import annotations
+
+import gzip
+import hashlib
+import sys
+import zlib
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from datetime import datetime
+from pathlib import Path
+from tempfile import TemporaryFile, gettempdir
+from typing import IO, Any, cast
+
+import msgspec
+from xxhash import xxh3_64_intdigest
+
+from kvclient import Item
+from kvclient.errors import ConfigError, InvalidRequest
+from kvclient.ops.lock_keys import TOKENS
+from kvnode.tools.admin import output
+from kvnode.tools.bulk import archive_limits, exporter, jsonl
+from kvnode.util import destination
+
+FORMAT = 1
+SUMMARY_BYTES_MAX = 16 << 20
+"""Limit on the summary line, which is enough for more than 80,000 stores."""
+SALVAGE_WARNING = (
+    "acknowledged writes may be missing from a salvaged backup, and writes that were never acknowledged may be present"
+)
+_GZIP_MAGIC = b"\x1f\x8b"
+_FIRST_LINE = msgspec.json.encode({jsonl.BEGIN: FORMAT}) + b"\n"
+_LEVEL = 1
+"""The fastest gzip level, because compression shares one core with the rest of the backup."""
+_TOKEN_DIGITS_MAX = 18
+"""Maximum digits of a store's fencing token counter. A longer one could overflow 64 bits when a restore raises it."""
+
+
+class Tally(msgspec.Struct):
+    """Key counts and a content digest for one store, independent of key order and cluster size."""
+
+    type: str
+    keys: int = 0
+    expiring: int = 0
+    """Number of keys with an expiry time. They are left out of the digest, which would otherwise change over time."""
+    lock_tokens: int | None = None
+    """The store's fencing token counter, if it has one. It is left out of the digest because a restore increases it."""
+    digest: str = "0" * 16
+    """Sum modulo 2^64 of the XXH3-64 hashes of the keys' export lines, in hexadecimal.
+
+    It excludes keys with an expiry time and the fencing token counter.
+    """
+
+    @property
+    def permanent(self) -> int:
+        """The number of keys in the digest: all except those with an expiry time and the fencing token counter."""
+        return self.keys - self.expiring - (self.lock_tokens is not None)
+
+    def add(self, store: str, items: list[Item]) -> list[bytes]:
+        """Add `items` to the counts and the digest, and return their lines in the format of `export --all`."""
+        found = [jsonl.dump(item, jsonl.json_text(item), store=store, explicit_expiry=True).encode() for item in items]
+        digest = int(self.digest, 16)
+        for item, line in zip(items, found, strict=True):
+            if item.key == TOKENS and self.type == "value" and _is_count(item):
+                self.lock_tokens = int(item.raw)
+            elif item.expires_at:
+                self.expiring += 1
+            else:
+                digest += xxh3_64_intdigest(line)
+        self.keys += len(items)
+        self.digest = f"{digest % 2**64:016x}"
+        return found
+
+
+def _is_count(item: Item) -> bool:
+    digits = item.raw.strip().removeprefix(b"-")
+    return item.is_json and digits.isdigit() and len(digits) <= _TOKEN_DIGITS_MAX
+
+
+class Summary(msgspec.Struct, omit_defaults=True):
+    """The last line of a backup: when it was taken, what each store holds, and a checksum."""
+
+    since: datetime
+    until: datetime
+    stores: dict[str, Tally]
+    sha256: str
+    """Checksum of all preceding lines."""
+    salvaged: bool = False
+    """True if `kvnode salvage` wrote the backup."""
+    snapshot_at: datetime | None = None
+    """If the backup is a snapshot, its instant in cluster time (R115)."""
+    settings: dict[str, dict[str, int | float | str]] = msgspec.field(default_factory=dict)
+    """The settings of each declared store, by the keys of the cluster file. Older and salvaged backups have none."""
+
+    @property
+    def keys(self) -> int:
+        """The total number of keys in all stores."""
+        return sum(tally.keys for tally in self.stores.values())
+
+    def stats(self) -> dict[str, Any]:
+        """Return the summary as a dictionary for `--json` output."""
+        return {"keys": self.keys, **msgspec.to_builtins(self)}
+
+    def describe_keys(self) -> str:
+        """Return the key counts as human-readable text."""
+        stores = exporter.format_store_counts({name: tally.keys for name, tally in self.stores.items() if tally.keys})
+        return f"{output.counted(self.keys, 'key')}{stores and f' ({stores})'}"
+
+    def describe(self) -> str:
+        """Return the summary as one human-readable line."""
+        if self.salvaged:
+            return f"{self.describe_keys()}, salvaged at {self.until:%F %T} UTC; {SALVAGE_WARNING}"
+        if self.snapshot_at is not None:
+            instant = f"{self.snapshot_at:%F %T}.{self.snapshot_at.microsecond // 1000:03}"
+            return f"{self.describe_keys()}, a snapshot at {instant} UTC"
+        return (
+            f"{self.describe_keys()}, taken from {self.since:%F %T} to {self.until:%F %T} UTC; not a snapshot: writes"
+            " made during that time may or may not be included"
+        )
+
+
+class Writer:
+    """Writes a backup to an empty file. The file is complete after `end`. Every method may raise OSError."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        self._file = file
+        self._gzip = zlib.compressobj(_LEVEL, wbits=16 + zlib.MAX_WBITS)
+        self._checksum = hashlib.sha256()
+        self._write(_FIRST_LINE)
+
+    def add(self, items: list[Item], exported: list[bytes]) -> None:
+        """Write the `exported` line of each item, extended with the item's creation time."""
+        pairs, encode = zip(items, exported, strict=True), msgspec.json.encode
+        self._write(b"".join([b'%b,"created_at":%b}\n' % (line[:-1], encode(item.created_at)) for item, line in pairs]))
+
+    def end(
+        self,
+        since: datetime,
+        until: datetime,
+        stores: dict[str, Tally],
+        *,
+        salvaged: bool = False,
+        snapshot_at: datetime | None = None,
+        settings: dict[str, dict[str, Any]] | None = None,
+    ) -> Summary:
+        """Write the summary line, flush the compressor and return the summary.
+
+        Raises ConfigError if there are so many stores that `check` would reject the backup.
+        """
+        summary = Summary(since, until, stores, self._checksum.hexdigest(), salvaged, snapshot_at, settings or {})
+        line = msgspec.json.encode({jsonl.END: summary}) + b"\n"
+        if len(line) > SUMMARY_BYTES_MAX:
+            raise ConfigError(f"{len(stores):,} stores are too many for a backup; use `kvnode export --all`")
+        self._write(line)
+        self._file.write(self._gzip.flush())
+        return summary
+
+    def _write(self, data: bytes) -> None:
+        self._checksum.update(data)
+        self._file.write(self._gzip.compress(data))
+
+
+@contextmanager
+def writing(path: Path, command: str) -> Iterator[IO[bytes]]:
+    """Open the destination of a backup, like `destination.writing`, but reject a terminal. Raises ConfigError."""
+    with destination.writing(path, command) as file:
+        if file.isatty():
+            raise ConfigError("a backup is binary and cannot be written to a terminal; name a file or use a pipe")
+        yield file
+
+
+def decompressed(file: IO[bytes]) -> IO[bytes]:
+    """Rewind a backup file and return a stream of its decompressed content."""
+    file.seek(0)
+    return cast(IO[bytes], gzip.GzipFile(fileobj=file, mode="rb"))
+
+
+@contextmanager
+def verified(name: str, *, rereads: bool) -> Iterator[tuple[IO[bytes], Summary]]:
+    """Open and `check` the backup `name`, or stdin for "-", and yield the file and its summary.
+
+    Pass `rereads=True` to read the file again after the check; input that cannot be rewound, such as a pipe, is then
+    copied to an anonymous temporary file. Raises InvalidRequest.
+    """
+    copy = None
+    with ExitStack() as stack:
+        try:
+            if name != "-":
+                file: IO[bytes] = stack.enter_context(open(name, "rb"))
+            elif sys.stdin is None or sys.stdin.isatty():
+                raise InvalidRequest("stdin is closed or a terminal; pipe a backup into the command, or name a file")
+            else:
+                file, name = sys.stdin.buffer, "stdin"
+            if rereads and not (file.seekable() and file.tell() == 0):
+                copy = stack.enter_context(TemporaryFile())
+            summary = check(file, name, copy)
+            if copy is not None:
+                copy.flush()
+        except OSError as error:
+            with suppress(OSError):  # closing the copy repeats a failed write
+                stack.close()
+            doing = f"copy {name} to {gettempdir()} (TMPDIR)" if copy else f"read {name}"
+            raise InvalidRequest(f"cannot {doing}: {error.strerror or error}") from error
+        yield copy or file, summary
+
+
+def check(file: IO[bytes], name: str, copy: IO[bytes] | None = None) -> Summary:
+    """Read a backup once, verify its checksum and size limits, and return its summary.
+
+    If `copy` is given, the compressed bytes are written to it as they are read.
+
+    Raises InvalidRequest if the file is not a complete backup, and OSError if it cannot be read.
+    """
+    head = file.read(len(_GZIP_MAGIC))
+    if head != _GZIP_MAGIC:
+        remedy = "use `kvnode import` for the output of `kvnode export`" if head else "it is empty"
+        raise InvalidRequest(f"{name} is not a backup; {remedy}")
+    try:
+        return _summary(archive_limits.pieces(head, file, copy))
+    except (EOFError, gzip.BadGzipFile, zlib.error, ValueError) as error:
+        why = "the file is truncated" if isinstance(error, EOFError) else error
+        raise InvalidRequest(f"cannot restore {name} ({why}); nothing was written: use another copy") from error
+
+
+def _summary(pieces: Iterator[bytes]) -> Summary:
+    checksum, last, size = hashlib.sha256(), [next(pieces, b"")], 0
+    if last != [_FIRST_LINE]:
+        raise ValueError(f"unknown header {last[0][:40]!r}; this version reads backup format {FORMAT}")
+    for piece in pieces:
+        if last[-1].endswith(b"\n") or size > SUMMARY_BYTES_MAX:  # then it is not the summary
+            for earlier in last:
+                checksum.update(earlier)
+            last, size = [], 0
+        last.append(piece)
+        size += len(piece)
+    try:
+        summary = msgspec.json.decode(b"".join(last), type=dict[str, Summary])[jsonl.END]
+    except (msgspec.DecodeError, KeyError, RecursionError) as error:
+        raise ValueError("the summary line is missing or corrupt") from error
+    if summary.sha256 != checksum.hexdigest():
+        raise ValueError("SHA-256 checksum mismatch")
+    return summary

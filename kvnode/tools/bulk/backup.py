@@ -1,0 +1,203 @@
+"""Take a backup by reading all partitions in parallel, from a snapshot if the cluster can take one (R115).
+
+Otherwise each partition is read with a complete scan (`kvclient.ops.scan`, R71). If too many nodes lose their snapshots
+on the way, a file is started over. A stream cannot be, so its remaining keys are scanned.
+
+Reading is throttled by a duty cycle instead of a key rate: a busy cluster replies more slowly, so the pauses grow with
+its load.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import IO
+
+from kvclient import Item, Kv
+from kvclient.client import Partitions
+from kvclient.errors import QuorumUnreachable
+from kvnode.config import DEFAULT_STORE
+from kvnode.tools.admin import output
+from kvnode.tools.bulk import archive, snapshot
+from kvnode.tools.bulk.archive import Summary, Tally, Writer
+from kvnode.tools.bulk.declare import current_settings
+from kvnode.tools.bulk.salvage_merge import split_key
+from kvnode.tools.bulk.snapshot import ClusterSnapshot, NoSnapshot
+from kvnode.tools.bulk.snapshot_merge import Items, Merge
+from kvnode.util import destination
+
+PAGE_KEYS = 1000
+PACED_PAGE_KEYS = 64
+"""Page size when throttled. A node is blocked while it builds a page, and this many keys take about as long as one
+strong write.
+"""
+READERS_MAX = 16
+RESTARTS_MAX = 2
+PAUSE_S_MAX = 1.0
+"""Longest pause between the pages of a throttled backup.
+
+A pause grows with the time that its page took. It is capped because a page that only waited for a dead node put no load
+on the other nodes.
+"""
+
+OnPage = Callable[[list[Item], list[bytes]], Awaitable[None]]
+"""Callback that receives each page of items and their exported lines."""
+Pages = Callable[[int, int], AsyncIterator[tuple[str, list[Item]]]]
+"""A function like `Partitions.pages`."""
+
+
+async def take(kv: Kv, path: Path, pace: float, *, require_snapshot: bool = False) -> Summary:
+    """Write a backup to `path` and return its summary. See `scan_all` for `pace`.
+
+    Raises ConfigError, any scan error, and with `require_snapshot` QuorumUnreachable if no snapshot is possible. A file
+    is then left unchanged, and a stream lacks its summary line.
+    """
+    with archive.writing(path, "backup") as file:
+        backup = Backup(kv, file, pace, can_restart=destination.regular_file(path) is not None)
+        return await backup.run(require_snapshot=require_snapshot)
+
+
+class Backup:
+    """One run of a backup into an empty file or a stream. With `can_restart`, the file may be truncated."""
+
+    def __init__(self, kv: Kv, file: IO[bytes], pace: float, *, can_restart: bool) -> None:
+        self._kv = kv
+        self._file = file
+        self._pace = pace
+        self._restarts_left = RESTARTS_MAX if can_restart else 0
+        self._since = datetime.now(UTC)
+        self._writer = Writer(file)
+        self._turn = asyncio.Lock()
+
+    async def run(self, *, require_snapshot: bool) -> Summary:
+        """Write the backup, and return its summary. Raises like `take`."""
+        while True:
+            reader = None
+            try:
+                if outdated := Partitions(self._kv).outdated_nodes:
+                    raise NoSnapshot(f"{', '.join(outdated)}: older than release 0.2")
+                async with snapshot.taken(self._kv) as taken:
+                    reader = _SnapshotReader(self._kv, taken, may_scan=not (require_snapshot or self._restarts_left))
+                    return await self._write_snapshot(reader)
+            except NoSnapshot as reason:
+                if reader is not None and self._restarts_left:
+                    self._restart(reason)
+                elif require_snapshot:
+                    raise QuorumUnreachable(
+                        f"no snapshot is possible ({reason}); try again later, or omit --require-snapshot"
+                    ) from reason
+                else:
+                    stores = await scan_all(self._kv, "backup", self._pace, self._write)
+                    return self._end_without_snapshot(stores, reason)
+
+    async def _write_snapshot(self, reader: _SnapshotReader) -> Summary:
+        stores = await scan_all(self._kv, "backup", self._pace, self._write, reader.pages)
+        for store, items in (await reader.locked_items()).items():
+            await self._write(items, stores.setdefault(store, Tally(self._kv.store(store).type)).add(store, items))
+        stores = dict(sorted(stores.items()))
+        if reader.lost is not None:
+            return self._end_without_snapshot(stores, reader.lost)
+        instant = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=reader.snapshot.time_ms)
+        return self._writer.end(
+            self._since, datetime.now(UTC), stores, snapshot_at=instant, settings=current_settings(self._kv)
+        )
+
+    def _end_without_snapshot(self, stores: dict[str, Tally], reason: NoSnapshot) -> Summary:
+        output.notice(f"warning: this backup is not a snapshot ({reason}), and may contain part of a transaction")
+        return self._writer.end(self._since, datetime.now(UTC), stores, settings=current_settings(self._kv))
+
+    def _restart(self, reason: NoSnapshot) -> None:
+        output.notice(f"starting over, because too few nodes still have the snapshot ({reason})")
+        self._restarts_left -= 1
+        self._file.seek(0)
+        self._file.truncate()
+        self._writer = Writer(self._file)
+
+    async def _write(self, items: list[Item], exported: list[bytes]) -> None:
+        if self._file.seekable():
+            self._writer.add(items, exported)
+            return
+        async with self._turn:  # a full pipe must not block the event loop, or the other readers would time out
+            await asyncio.to_thread(self._writer.add, items, exported)
+
+
+class _SnapshotReader:
+    """Reads the items of a snapshot. If the snapshot is lost and `may_scan` is set, it scans the remaining keys."""
+
+    def __init__(self, kv: Kv, taken: ClusterSnapshot, *, may_scan: bool) -> None:
+        self.snapshot = taken
+        self.lost: NoSnapshot | None = None
+        self._kv = kv
+        self._may_scan = may_scan
+        self._merge = Merge(taken.time_ms, lambda store: taken.table.settings(store).replicas)
+
+    async def pages(self, partition: int, keys_max: int) -> AsyncIterator[tuple[str, list[Item]]]:
+        """Yield the pages of a partition, like `Partitions.pages`, but without the keys of `locked_items`."""
+        prefix, replicas = partition.to_bytes(2, "big"), self.snapshot.replicas(partition)
+        start = prefix
+        try:
+            while self.lost is None:
+                items, following = self._merge.add(replicas, await self.snapshot.read(partition, start, keys_max))
+                for page in items.items() or [(DEFAULT_STORE, [])]:  # a page of tombstones is throttled too
+                    yield page
+                if following is None:
+                    return
+                start = following
+        except NoSnapshot as reason:
+            if not self._may_scan:
+                raise
+            self.lost = reason
+        async for store, found in Partitions(self._kv).pages(partition, keys_max):
+            yield store, [item for item in found if prefix + f"{store}\0{item.key}".encode() >= start]
+
+    async def locked_items(self) -> Items:
+        """Return the keys that transactions had locked. Call it after all partitions have been read."""
+        if self.lost is None:
+            return self._merge.finish()
+        items: Items = {}
+        for store, key in map(split_key, self._merge.locked):
+            if (item := await self._kv.store(store).get(key, consistency="strong")) is not None:
+                items.setdefault(store, []).append(item)
+        return items
+
+
+async def scan_all(
+    kv: Kv, title: str, pace: float = 1.0, on_page: OnPage | None = None, pages: Pages | None = None
+) -> dict[str, Tally]:
+    """Read every key, and return a tally for each store that is configured or has keys, by store name.
+
+    `pace` is the fraction of the time that each reader spends working, in (0, 1]. `pages` takes the place of the
+    complete scan. Its errors and those of `on_page` propagate.
+    """
+    partitions = Partitions(kv)
+    table, pages, now_s = partitions.table, pages or partitions.pages, asyncio.get_running_loop().time
+    tallies = {name: Tally(table.settings(name).type) for name in table.stores}
+    todo, done, keys = iter(range(table.partitions)), 0, 0
+    # Each reader queries up to three nodes. When throttled, a node has at most one page to build; unthrottled, it is
+    # never idle.
+    readers, page_keys = (len(table.names) // 3 or 1, PACED_PAGE_KEYS) if pace < 1 else (len(table.names), PAGE_KEYS)
+
+    async def read() -> None:
+        nonlocal done, keys
+        resumed_s = now_s()
+        for partition in todo:
+            async for store, items in pages(partition, page_keys):
+                exported = tallies.setdefault(store, Tally(table.settings(store).type)).add(store, items)
+                if on_page is not None:
+                    await on_page(items, exported)
+                keys += len(items)
+                await asyncio.sleep(min(PAUSE_S_MAX, (now_s() - resumed_s) * (1 / pace - 1)))
+                resumed_s = now_s()
+            done += 1
+            advance(done, f"partitions, {output.counted(keys, 'key')}")
+
+    try:
+        with output.progress(title, table.partitions) as advance:
+            async with asyncio.TaskGroup() as group:
+                for _ in range(min(readers, READERS_MAX)):
+                    group.create_task(read())
+    except ExceptionGroup as failures:
+        raise failures.exceptions[0] from None
+    return dict(sorted(tallies.items()))

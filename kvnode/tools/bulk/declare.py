@@ -1,0 +1,136 @@
+"""Keep the store settings in a backup, and declare the stores that the target of a restore lacks (R90, R120).
+
+A restore never changes a store that the target declares. A store that it declares gets the target's `replicas`, `q1`
+and `q2`, because those belong to the ring. It gets its budget last, so that no key is refused or evicted before the
+restore has verified it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from typing import Any
+
+from kvclient import Kv
+from kvclient.client import Partitions
+from kvclient.errors import AccessDenied, InvalidRequest, NotConnected
+from kvclient.wire import messages as m
+from kvnode.config import DEFAULT_STORE, store_tables
+from kvnode.core.store_record import NO_BUDGET, Tables, differences
+from kvnode.tools.admin import output, probe, store_settings
+from kvnode.tools.admin.target import Target
+from kvnode.tools.bulk.archive import Summary
+
+_FOLLOW_S = 10.0
+"""How long to wait until the client has received the new settings."""
+_POLL_S = 0.02
+_LISTED_MAX = 5
+
+
+def current_settings(kv: Kv) -> dict[str, dict[str, Any]]:
+    """Return the settings of each declared store, by the keys of the cluster file."""
+    return store_tables.from_welcome(Partitions(kv).table.store_fields, with_ring=True)
+
+
+def undeclared(kv: Kv, summary: Summary, names: Iterable[str]) -> Tables:
+    """Return the settings for those of the backup's stores `names` that the cluster has to declare.
+
+    An older or salvaged backup has only the types. Its CRDT stores get the other settings of the cluster's "default".
+    """
+    declared = store_tables.from_welcome(Partitions(kv).table.store_fields)
+    found = {}
+    for name in names:
+        tally, saved = summary.stores[name], summary.settings.get(name)
+        if name not in declared and (saved is not None or (tally.keys and tally.type != "value")):
+            own = {key: value for key, value in (saved or {}).items() if key not in store_tables.RING_KEYS}
+            found[name] = {**declared[DEFAULT_STORE], **own, **NO_BUDGET, "type": tally.type}
+    return found
+
+
+def note_differences(kv: Kv, summary: Summary) -> None:
+    """Print the settings in which the cluster's own stores differ from the backup's."""
+    declared = store_tables.from_welcome(Partitions(kv).table.store_fields)
+    saved = {name: {**table, **summary.settings.get(name, {})} for name, table in declared.items()}
+    changes = [each.contrast("this cluster", "the backup") for each in differences(saved, declared)]
+    if changes:
+        more = "; and more" if len(changes) > _LISTED_MAX else ""
+        output.notice(f"the cluster keeps its own store settings: {'; '.join(changes[:_LISTED_MAX])}{more}")
+
+
+async def declare(kv: Kv, target: Target, summary: Summary, tables: Tables, *, dry_run: bool = False) -> list[str]:
+    """Declare the stores of `tables`, wait until `kv` knows them, and return the names that the cluster has accepted.
+
+    If the cluster or the user cannot declare stores at all, it only warns, unless a store's keys need its type. It also
+    only warns about empty CRDT stores, which cannot be declared while a node is down.
+
+    Raises InvalidRequest for any other refusal, and NotConnected if no node replies.
+    """
+    typed = [name for name, table in tables.items() if table["type"] != "value"]
+    needed = [name for name in typed if summary.stores[name].keys]
+    plain = [name for name in tables if name not in typed]
+    declared: list[str] = []
+    for names in (needed, plain, [name for name in typed if name not in needed]):
+        if not names:
+            continue
+        listed = _listed(names)
+        outcome = await _request(target, {name: tables[name] for name in names}, dry_run=dry_run)
+        if not outcome.refused:
+            output.notice(f"{'would declare' if dry_run else 'declared'} {listed}; add each to the cluster file")
+            declared += names
+            if not dry_run:
+                await _follow(kv, names)
+        elif names is needed or (names is plain and not outcome.is_unsupported):
+            raise InvalidRequest(f"cannot declare the backup's store {listed}: {outcome.refused}")
+        else:
+            output.notice(f"warning: the backup's settings for {listed} are not restored: {outcome.refused}")
+    return declared
+
+
+async def set_budgets(kv: Kv, target: Target, summary: Summary, names: Iterable[str]) -> None:
+    """Give those of the stores `names` that have no budget the one in the backup. A failure is only a warning."""
+    tables = store_tables.from_welcome(Partitions(kv).table.store_fields)
+    saved = {name: summary.settings.get(name, {}) for name in names if name in tables}
+    wanted = [name for name, table in saved.items() if table.get("bytes_max") and not tables[name].get("bytes_max")]
+    if not wanted:
+        return
+    for name in wanted:
+        tables[name] |= {key: saved[name].get(key, default) for key, default in NO_BUDGET.items()}
+    try:
+        refused = (await store_settings.replace(target.addresses, target.cluster, tables, dry_run=False)).refused
+    except (AccessDenied, probe.ProbeError) as error:
+        refused = str(error)
+    if refused:
+        output.notice(
+            f"warning: the backup's budget for {_listed(wanted)} is not restored: {refused}; set bytes_max and"
+            " when_full in the cluster file, and run `kvnode apply`"
+        )
+
+
+def evicts(kv: Kv, name: str) -> bool:
+    """Return whether the cluster's store `name` evicts keys."""
+    return Partitions(kv).table.store_fields.get(name, {}).get("when_full") == "evict"
+
+
+def _listed(names: list[str]) -> str:
+    return ", ".join(map(repr, names[:_LISTED_MAX])) + (" and more" if len(names) > _LISTED_MAX else "")
+
+
+async def _request(target: Target, tables: Tables, *, dry_run: bool) -> store_settings.Outcome:
+    request = store_settings.message(m.DECLARE_STORES, tables, m.CHANGE_DRY_RUN * dry_run)
+    try:
+        stats = await probe.change(target.addresses, target.cluster, request)
+    except AccessDenied as denied:
+        return store_settings.Outcome([], str(denied), is_unsupported=True)
+    except probe.ProbeError as error:
+        raise NotConnected(f"cannot declare the backup's stores: {error}") from error
+    if "store_changes" not in stats:
+        return store_settings.Outcome([], store_settings.UPGRADE_FIRST, is_unsupported=True)
+    return store_settings.parse_reply(stats)
+
+
+async def _follow(kv: Kv, names: list[str]) -> None:
+    for _ in range(round(_FOLLOW_S / _POLL_S)):
+        if set(names) <= set(Partitions(kv).table.stores):
+            return
+        await asyncio.sleep(_POLL_S)
+    raise NotConnected(f"no node has announced the new stores within {_FOLLOW_S:g} s; run the same command again")

@@ -1,0 +1,175 @@
+"""Detect the format of an import's input, and read it as a stream of entries.
+
+Detection looks at the first 64 KiB and at the file's extension. If a file could be read in two ways, the user must
+choose with --format.
+"""
+
+from __future__ import annotations
+
+import io
+import re
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from functools import cache, partial
+from pathlib import PurePath
+from typing import IO, NamedTuple
+
+from kvclient.errors import InvalidRequest
+from kvnode.tools.bulk import jsonl, streams, tables
+from kvnode.tools.bulk.json_formats import JsonReader
+from kvnode.tools.bulk.json_stream import JsonStream
+from kvnode.tools.bulk.streams import Entry
+from kvnode.tools.bulk.tables import Columns, TableReader
+
+_JSON_FORMATS: dict[str, tuple[str, Callable[[JsonReader], Iterator[Entry]]]] = {
+    "jsonl": ("JSON Lines", JsonReader.lines),
+    "json-array": ("a JSON array or sequence of entries", JsonReader.array),
+    "json-object": ("a JSON object of keys and values", JsonReader.mapping),
+    "consul": ("the output of `consul kv export`", JsonReader.consul),
+    "etcd": ("the output of `etcdctl get -w json`", JsonReader.etcd),
+}
+_MARKERS = {jsonl.BEGIN, jsonl.END, jsonl.INCOMPLETE}
+_FIELDS_MAX = 16
+"""A JSON object with more members than this is not detected as one key-value entry, even if it has a "key"."""
+
+
+class ReadOptions(NamedTuple):
+    """The user's choices for reading an input. None means detected, or the format's default."""
+
+    format: str | None = None
+    encoding: str | None = None
+    kind: str | None = None
+    """The type of values that the format leaves untyped: "json", "text" or "bytes"."""
+    columns: Columns = Columns()
+    match: str | None = None
+    """The pattern of the Redis keys to import."""
+    convert: str | None = None
+    """The Django cache backend that wrote the Redis keys: "django" or "django-redis"."""
+
+
+class Input(NamedTuple):
+    """An input whose format is known."""
+
+    entries: Iterator[Entry]
+    """The input's entries. Iteration raises InvalidRequest, which names the line, if the rest cannot be read."""
+    format: str = "jsonl"
+    description: str = ""
+    is_plain: bool = True
+    """True if entries are numbered by the lines of the file itself, which was not decompressed or converted."""
+    pending: Callable[[], Awaitable[object] | None] | None = None
+    """For an input from the network: returns what to await before asking again, or None if `entries` can advance."""
+
+    @property
+    def unit(self) -> str:
+        """The unit in which the input's entries are numbered: "line", "record" or "key"."""
+        if self.format == "redis":
+            return "key"
+        return "line" if self.format in ("jsonl", "csv", "tsv") else "record"
+
+
+def backup_lines(file: IO[bytes], bytes_max: int) -> Input:
+    """Read the JSON Lines of a backup, whose sizes have been checked already."""
+    lines = enumerate(iter(partial(file.readline, bytes_max), b""), 1)
+    return Input(Entry(number, number, partial(jsonl.parse, raw)) for number, raw in lines)
+
+
+def read(file: IO[bytes], name: str, options: ReadOptions, value_bytes_max: int, note: Callable[[str], None]) -> Input:
+    """Open an input. `note` is called once for each kind of data that is not imported. Raises InvalidRequest."""
+    if options.match is not None or options.convert:
+        raise InvalidRequest("--match and --convert apply only to a Redis URL, not to a file")
+    text, note = streams.open_text(file, options.encoding), cache(note)
+    suffix = PurePath(name.lower().removesuffix(".gz")).suffix
+    found = options.format or _detect(text.head, suffix, options.columns)
+    if found in _JSON_FORMATS:
+        description, method = _JSON_FORMATS[found]
+        if options.columns != Columns():
+            raise InvalidRequest(
+                f"the file is {description}, but --quoting and column options apply only to CSV and TSV"
+            )
+        if found in ("consul", "etcd"):
+            description += f", values as {options.kind or 'bytes'}"
+        elif options.kind:
+            raise InvalidRequest(f"the file is {description}, whose values have their own types; omit --as")
+        reader = JsonReader(text.stream, value_bytes_max, options.kind, note)
+        if (start := text.head.lstrip()).startswith("{") and not _members(start)[2]:  # the file is a single object
+            reader.advice = "; if each member is a key, pass --format json-object"
+        entries = method(reader)
+    elif text.head.strip():
+        text = streams.with_longer_head(text, tables.HEADER_BYTES_MAX)
+        delimiters = "\t" if options.format == "tsv" else "".join(tables.DELIMITERS)
+        header = tables.find_header(text.head, delimiters, options.columns)
+        table = TableReader(header, options.columns, value_bytes_max, options.kind, note)
+        found = "tsv" if header.delimiter == "\t" else "csv"
+        separated = "TSV" if found == "tsv" else f"CSV with {tables.DELIMITERS.get(header.delimiter, header.delimiter)}"
+        description, entries = f"{separated}, {table.describe()}", table.entries(text.stream)
+    else:
+        raise InvalidRequest("line 1: the CSV header is missing")
+    description += f" ({', '.join(text.layers)})" if text.layers else ""
+    return Input(entries, found, description, not text.layers)
+
+
+def _detect(head: str, suffix: str, columns: Columns) -> str:
+    start = head.lstrip(" \t\r\n")
+    if not start:
+        return "jsonl"
+    if re.match(r'\[\s*(?:[\[\]{"]|$)', start):
+        names = _members(start[1:])[0].keys()
+        return "consul" if {"key", "flags", "value"} <= names or {"Key", "Flags", "Value"} <= names else "json-array"
+    if re.match(r'\{\s*(?:["}]|$)', start):
+        return _detect_object(start, suffix)
+    if suffix in (".csv", ".tsv") or columns != Columns():
+        return "csv"
+    if suffix in (".jsonl", ".ndjson") or re.search(r'[\r\n]\{\s*"', start):  # only the first line is invalid
+        return "jsonl"
+    if start[0] in "[{" or suffix == ".json":
+        return "json-array" if start[0] == "[" else "json-object"
+    return "csv"
+
+
+def _detect_object(start: str, suffix: str) -> str:
+    """Tell apart the formats that begin with an object."""
+    members, lines, is_followed = _members(start)
+    if members.keys() <= {"header", "kvs", "count", "more"} and re.search(
+        r'"(?:cluster_id|raft_term|revision|mod_revision)"', members.get("header", "") + members.get("kvs", "")
+    ):
+        return "etcd"
+    names = {name.lower() for name in members}
+    is_entry = "key" in names or (bool(names) and (names <= jsonl.LINE_FIELDS or members.keys() <= _MARKERS))
+    is_entry = is_entry and len(names) <= _FIELDS_MAX
+    is_sequence = is_followed or re.search(r'[\r\n]\{\s*"key"', start) is not None
+    if lines > 1 and is_followed:
+        return "json-array"
+    if not is_sequence and len(members) == 1 and members.keys() <= {jsonl.BEGIN, jsonl.END}:
+        raise InvalidRequest(  # as JSON Lines, it would be skipped
+            f'line 1: the JSON object is ambiguous; pass --format json-object if "{min(members)}" is a key, and'
+            " otherwise copy the file again, because it has only one line of a backup"
+        )
+    if is_sequence or (lines <= 1 and (is_entry or suffix in (".jsonl", ".ndjson"))):
+        return "jsonl"
+    if is_entry:
+        raise InvalidRequest(
+            "line 1: the JSON object is ambiguous; pass --format json-array if it is one entry, or --format"
+            " json-object if each member is a key"
+        )
+    for name, value in members.items():
+        if re.match(r'\[\s*\{[^{}]*"key"\s*:', value):
+            raise InvalidRequest(
+                f'the JSON object is ambiguous, because "{name:.80}" holds an array of entries; import that array alone'
+                " (jq can extract it), or pass --format json-object to store it under one key"
+            )
+    return "json-object"
+
+
+def _members(start: str) -> tuple[dict[str, str], int, bool]:
+    """Inspect the object at the start of a text, which may be cut off or invalid.
+
+    Returns the text of its members by name, the number of lines that they span, and whether another object follows.
+    """
+    json, members = JsonStream(io.StringIO(start, newline=""), len(start)), {}
+    with suppress(InvalidRequest):
+        for name in json.members():
+            members[name[1:-1]] = json.upcoming(1024)  # kept if the value is cut off
+            members[name[1:-1]] = json.value()
+        lines = json.line
+        return members, lines, json.peek() == "{"
+    return members, json.line, False

@@ -1,0 +1,164 @@
+"""Readers for the JSON formats of `kvnode import`: JSON Lines, arrays, objects, and the exports of Consul and etcd."""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import IO, Any
+
+from kvclient.content import raw_json_at
+from kvclient.errors import InvalidRequest
+from kvnode.tools.bulk import json_stream, jsonl, streams
+from kvnode.tools.bulk.json_stream import JsonStream
+from kvnode.tools.bulk.jsonl import Line
+from kvnode.tools.bulk.streams import Entry
+
+_INDENTATION = re.compile(r"[\r\n][ \t\r\n]*")
+_CONSUL_FIELDS = {"key", "flags", "value", "namespace", "partition"}
+_CONSUL_API_FIELDS = {*map(str.title, _CONSUL_FIELDS), "CreateIndex", "ModifyIndex", "LockIndex", "Session"}
+_ETCD_FIELDS = {"key", "create_revision", "mod_revision", "version", "value", "lease"}
+
+
+class JsonReader:
+    """Reads the entries of an import file in one of the JSON formats.
+
+    Call only the method for the file's format. It yields the entries, and raises InvalidRequest if it cannot continue.
+    """
+
+    def __init__(self, stream: IO[str], value_bytes_max: int, kind: str | None, note: Callable[[str], None]) -> None:
+        """Prepare to read import entries from `stream`.
+
+        `kind` ("json", "text" or "bytes") says how to store the untyped values of a Consul or etcd export. `note` is
+        called with a message about data that is not imported, such as etcd leases.
+        """
+        self._stream = stream
+        self._json = JsonStream(stream, value_bytes_max)
+        self._value_bytes_max = value_bytes_max
+        self._kind = kind
+        self._note = note
+        self._consul_scope: tuple[object, object] | None = None
+        self.advice = ""
+        """Appended to the error for an object that is not an entry."""
+
+    def lines(self) -> Iterator[Entry]:
+        """Read JSON Lines."""
+        for number, raw in streams.lines(self._stream, json_stream.entry_bytes_max(self._value_bytes_max)):
+            yield Entry(number, number, partial(self._parse_line, raw))
+
+    def array(self) -> Iterator[Entry]:
+        """Read the objects of JSON Lines from an array, or from a sequence of indented objects, as jq prints them."""
+        return self._entries(self._elements_or_sequence(), self._parse_line)
+
+    def mapping(self) -> Iterator[Entry]:
+        """Read one object whose members are the keys and values."""
+        for number, name in enumerate(self._json.members(), 1):
+            yield Entry(number, self._json.line, partial(self._parse_member, name, self._json.value()))
+        self._json.end()
+
+    def consul(self) -> Iterator[Entry]:
+        """Read the output of `consul kv export`: an array of objects with "key", "flags" and a base64 "value".
+
+        Consul's HTTP API returns the same with capitalized names and more fields.
+        """
+        return self._entries(self._elements_or_sequence(), self._parse_consul)
+
+    def etcd(self) -> Iterator[Entry]:
+        """Read the output of `etcdctl get -w json`: an object whose "kvs" have a base64 "key" and "value"."""
+        return self._entries(self._etcd_elements(), self._parse_etcd)
+
+    def _entries(self, stops: Iterator[None], parse: Callable[[bytes], Line | None]) -> Iterator[Entry]:
+        for number, _ in enumerate(stops, 1):
+            yield Entry(number, self._json.line, partial(parse, _unindent(self._json.value()).encode(streams.VIEW)))
+
+    def _elements_or_sequence(self) -> Iterator[None]:
+        while first := self._json.peek():
+            if first == "[":
+                yield from self._json.elements()
+            else:
+                yield
+
+    def _etcd_elements(self) -> Iterator[None]:
+        has_keys, count = False, "0"
+        for name in self._json.members():
+            line = self._json.line
+            if name == '"kvs"':
+                has_keys = True
+                yield from self._json.elements()
+            elif name not in ('"header"', '"count"', '"more"'):
+                raise InvalidRequest(f"line {line}: `etcdctl get -w json` does not write a field {name:.80}")
+            elif (value := self._json.value()) == "true":
+                raise InvalidRequest(f'line {line}: etcd has more keys ("more": true); export again without --limit')
+            elif name == '"count"':
+                count = value
+        self._json.end()
+        if count != "0" and not has_keys:
+            raise InvalidRequest(f"the file counts {count:.20} keys but has none; export again without --count-only")
+
+    def _parse_line(self, raw: bytes) -> Line | None:
+        json_stream.check_line_size(raw, self._value_bytes_max)
+        if usual := jsonl.parse_usual(raw):
+            return usual
+        fields, text = jsonl.parse_fields(raw)
+        line = jsonl.parse_line(fields, text, self.advice)
+        if "etag" in fields:
+            self._note("ETags are neither checked nor imported; each key gets a new one")
+        return line
+
+    def _parse_member(self, name: str, value: str) -> Line:
+        if len(value := _unindent(value)) > self._value_bytes_max:
+            raise InvalidRequest(f"the value is too large: {len(value):,} bytes, limit {self._value_bytes_max:,}")
+        key = streams.decode(name)
+        return Line(json.loads(key) if "\\" in key else key[1:-1], raw_json_at(streams.decode(value), 0)[0])
+
+    def _parse_consul(self, raw: bytes) -> Line:
+        fields = _fields(raw, "consul kv export", _CONSUL_FIELDS, _CONSUL_API_FIELDS)
+        scope = fields.get("namespace"), fields.get("partition")
+        self._consul_scope = self._consul_scope or scope
+        if scope != self._consul_scope:
+            raise InvalidRequest("the keys are from several Consul namespaces or partitions; export each separately")
+        if any(scope):
+            self._note("Consul's namespace and partition are not imported; choose a store with --store")
+        if fields.get("flags"):
+            self._note("some keys have Consul flags, which are not imported")
+        if fields.get("session"):
+            self._note("some keys are locked by a Consul session, which is not imported")
+        return Line(fields["key"], self._value(fields))
+
+    def _parse_etcd(self, raw: bytes) -> Line:
+        fields = _fields(raw, "etcdctl get -w json", _ETCD_FIELDS)
+        if fields.get("lease"):
+            self._note("some keys have an etcd lease, which is not imported; they get the store's TTL")
+        if "value" not in fields:
+            self._note("some keys have no value and are stored empty; `etcdctl get --keys-only` omits all values")
+        key = _base64(fields, "key")
+        try:
+            return Line(key.decode(), self._value(fields))
+        except UnicodeDecodeError as error:
+            raise InvalidRequest(f"the key {key!r:.80} is not UTF-8 text") from error
+
+    def _value(self, fields: dict[str, Any]) -> Any:
+        return jsonl.parse_untyped(_base64(fields, "value"), self._kind, self._value_bytes_max, self._note)
+
+
+def _unindent(text: str) -> str:
+    """Remove line breaks and the indentation after them. Valid JSON has line breaks only between tokens."""
+    return _INDENTATION.sub("", text) if "\n" in text or "\r" in text else text
+
+
+def _fields(raw: bytes, program: str, *layouts: set[str]) -> dict[str, Any]:
+    """Return an entry's fields by their names in lower case. The names must all be from one of `layouts`."""
+    given, _ = jsonl.parse_fields(raw)
+    fields = {name.lower(): value for name, value in given.items()}
+    if not any(known.issuperset(given) for known in layouts) or not isinstance(fields.get("key"), str):
+        raise InvalidRequest(f"not an entry of `{program}`: it has {jsonl.field_names(given)}")
+    return fields
+
+
+def _base64(fields: dict[str, Any], name: str) -> bytes:
+    try:
+        return base64.b64decode("" if fields.get(name) is None else fields[name], validate=True)
+    except (TypeError, ValueError) as error:
+        raise InvalidRequest(f'"{name}" is not valid base64: {error}') from error

@@ -1,0 +1,258 @@
+"""Split a JSON document of any size into its elements or members, keeping their text verbatim.
+
+The standard library parses only whole documents, and streaming parsers convert numbers and do not bound a single
+token. `JsonStream` therefore handles the outer punctuation itself, and leaves each element to `json`.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from typing import IO
+
+from kvclient.content import NESTING_MAX
+from kvclient.errors import InvalidRequest
+from kvnode.tools.bulk import streams
+
+_WRAPPER_BYTES_MAX = 16 << 10
+"""Room in an entry for the key, the store and the other fields beside the value."""
+_SIBLINGS_BYTES_MAX = 4 << 20
+_decoder = json.JSONDecoder(parse_int=len, parse_float=len)
+_NOT_SPACE = re.compile(r"[^ \t\r\n]")
+_SCALAR_END = re.compile(r"[ \t\r\n,\]}]")
+_NEXT_NAME = re.compile(r'[ \t\r\n]*+,[ \t\r\n]*+("[^"\\\x00-\x1f]*+")[ \t\r\n]*+:[ \t\r\n]*+(?=.)')
+_SMALL_FIELD = (
+    rb'\s*+"(?:key|store|expires_at|created_at|etag|create|ttl)"\s*+:\s*+(?:"(?:[^"\\]|\\.)*+"|[\w.+-]++)\s*+'
+)
+_BEFORE_VALUE = re.compile(rb'\s*+\{(?:%b,)*+\s*+"value"\s*+:\s*+' % _SMALL_FIELD)
+_AFTER_VALUE = re.compile(rb"(?:,%b){0,8}+\}\s*+\Z" % _SMALL_FIELD)
+_ONLY_BRACKETS = dict.fromkeys(range(256)) | str.maketrans("[{]}", "[[]]")
+
+
+def entry_bytes_max(value_bytes_max: int) -> int:
+    """Return the limit for one line or entry, which leaves room for a value that is escaped or in base64."""
+    return 3 * value_bytes_max + _SIBLINGS_BYTES_MAX
+
+
+def check_size(entry: str | bytes, value_bytes_max: int) -> None:
+    """Raise InvalidRequest if an entry's value is certainly too large, without parsing it.
+
+    Parsing many small elements takes twenty times their size in memory. An entry may be larger than its value only if
+    the value is a single string that is escaped or in base64.
+    """
+    bytes_max = max(value_bytes_max, _SIBLINGS_BYTES_MAX) + _WRAPPER_BYTES_MAX
+    if len(entry) <= bytes_max:
+        return
+    outline, saved = _Outline(), 0
+    for at in range(0, len(entry), streams.CHUNK_BYTES):
+        chunk = entry[at : at + streams.CHUNK_BYTES]
+        chunk = chunk if isinstance(chunk, str) else chunk.decode(streams.VIEW)
+        outline.feed(chunk)
+        saved += _bytes_saved_by_unescaping(chunk)
+        if outline.unquoted > _WRAPPER_BYTES_MAX:
+            break
+    # Base64 stores three bytes in four. Where other characters than ASCII are not escaped, escapes at most double JSON.
+    stored_bytes_min = (len(entry) - saved) * 3 // 4 if entry.isascii() else max(len(entry) - saved, len(entry) // 2)
+    if outline.unquoted > _WRAPPER_BYTES_MAX or stored_bytes_min > bytes_max:
+        raise InvalidRequest(f"the value is too large: about {len(entry):,} bytes, limit {value_bytes_max:,}")
+
+
+def check_line_size(raw: bytes, value_bytes_max: int) -> None:
+    """Raise InvalidRequest if the value in one line of JSON Lines is certainly too large, without parsing the line.
+
+    In addition to `check_size`, this measures the raw text of the "value" field, which is stored with its escapes.
+    """
+    if len(raw) > max(value_bytes_max, _SIBLINGS_BYTES_MAX) and (before := _BEFORE_VALUE.match(raw)):
+        tail = raw[-_WRAPPER_BYTES_MAX:]
+        if after := _AFTER_VALUE.search(tail):
+            size = len(raw) - before.end() - len(tail) + len(tail[: after.start()].rstrip())
+            if size > value_bytes_max:
+                raise InvalidRequest(f"the value is too large: {size:,} bytes, limit {value_bytes_max:,}")
+    check_size(raw, value_bytes_max)
+
+
+def _bytes_saved_by_unescaping(chunk: str) -> int:
+    """Return an upper bound on how much shorter a chunk of a JSON string is in UTF-8 once its escapes are decoded."""
+    if "\\" not in chunk:
+        return 0
+    cut_escapes = 10  # one at each end of the chunk
+    rest = chunk.replace("\\\\", "")
+    return (len(chunk) - len(rest)) // 2 + rest.count("\\") + 3 * rest.count("\\u") + rest.count("\\u00") + cut_escapes
+
+
+class _Outline:
+    """Follows the quotes and brackets of JSON text chunk by chunk, without building its values."""
+
+    def __init__(self) -> None:
+        self.depth = 0
+        self.unquoted = 0
+        """Number of characters outside strings."""
+        self._is_in_string = False
+        self._escape = ""
+
+    def unescape(self, chunk: str) -> str:
+        """Return the next chunk without its escaped quotes."""
+        chunk = (self._escape + chunk).replace("\\\\", "")
+        self._escape = "\\" if chunk.endswith("\\") else ""
+        return chunk.replace('\\"', "")
+
+    def feed(self, chunk: str) -> bool:
+        """Consume the next chunk, and return whether it closes a bracket that was opened before the first chunk.
+
+        Raises InvalidRequest if the nesting is too deep.
+        """
+        parts = self.unescape(chunk).split('"')
+        outside = "".join(parts[self._is_in_string :: 2])
+        self._is_in_string ^= len(parts) % 2 == 0
+        self.unquoted += len(outside)
+        brackets = outside.translate(_ONLY_BRACKETS)
+        for _ in range(NESTING_MAX + 4):  # an entry adds up to three levels around its value
+            if "[]" not in brackets:
+                break
+            brackets = brackets.replace("[]", "")
+        closed = brackets.count("]")
+        has_ended = closed > self.depth
+        self.depth += len(brackets) - 2 * closed
+        if "[]" in brackets or (self.depth > NESTING_MAX + 4 and not has_ended):
+            raise _too_deep()
+        return has_ended
+
+
+def _too_deep() -> InvalidRequest:
+    return InvalidRequest(f"the JSON text is nested deeper than {NESTING_MAX} levels")
+
+
+class JsonStream:
+    """A cursor over JSON text in `streams.VIEW`. Every method raises InvalidRequest, which names the line."""
+
+    def __init__(self, stream: IO[str], value_bytes_max: int) -> None:
+        self._stream = stream
+        self._value_bytes_max = value_bytes_max
+        self._bytes_max = entry_bytes_max(value_bytes_max)
+        self._text = ""
+        self._at = 0
+        self.line = 1
+        """The line of the cursor."""
+
+    def peek(self) -> str:
+        """Skip whitespace and return the next character, or "" at the end of the input."""
+        if (character := self._text[self._at : self._at + 1]) not in " \t\r\n":
+            return character
+        line, skipped = self.line, 0
+        while (found := _NOT_SPACE.search(self._text, self._at)) is None:
+            self._advance(len(self._text))
+            self._text, self._at = self._stream.read(streams.CHUNK_BYTES), 0
+            skipped += len(self._text)
+            if not self._text:
+                return ""
+            if skipped > self._bytes_max:
+                raise InvalidRequest(f"line {line}: more than {self._bytes_max:,} bytes of whitespace; remove them")
+        self._advance(found.start())
+        return found[0]
+
+    def upcoming(self, count: int) -> str:
+        """Return up to `count` buffered characters at the cursor, without consuming them or reading more."""
+        return self._text[self._at : self._at + count]
+
+    def elements(self) -> Iterator[None]:
+        """Iterate over the array at the cursor, yielding with the cursor at each element, which the caller must
+        read.
+        """
+        return self._items("[", "]")
+
+    def members(self) -> Iterator[str]:
+        """Yield the name, as JSON text, of each member of the object at the cursor. The caller consumes the value."""
+        for _ in self._items("{", "}"):
+            if self.peek() != '"':
+                raise self._unexpected("a name in double quotes")
+            name = self.value()
+            self._take(":")
+            self.peek()
+            yield name
+            # Most names have no escapes, and one match consumes them with their punctuation.
+            while found := _NEXT_NAME.match(self._text, self._at):
+                self._advance(found.end())
+                yield found[1]
+
+    def end(self) -> None:
+        """Check that only whitespace remains."""
+        if self.peek():
+            raise self._unexpected("the end of the file")
+
+    def value(self) -> str:
+        """Consume the value at the cursor and return its text."""
+        if not self.peek():
+            raise self._unexpected("a value")
+        try:
+            end = self._end_in_buffer() or self._read_to_end()
+        except json.JSONDecodeError as error:
+            line = self.line + self._text.count("\n", self._at, error.pos)
+            raise InvalidRequest(f"line {line}: not valid JSON: {error.msg.removesuffix(' at')}") from error
+        except RecursionError as error:
+            raise InvalidRequest(f"line {self.line}: {_too_deep()}") from error
+        text = self._text[self._at : end]
+        self._advance(end)
+        return text
+
+    def _end_in_buffer(self) -> int | None:
+        try:
+            _, end = _decoder.raw_decode(self._text, self._at)
+        except json.JSONDecodeError:
+            return None
+        is_number = self._text[end - 1].isdigit()  # it may continue in the next chunk
+        return None if is_number and not _SCALAR_END.search(self._text, end) else end
+
+    def _read_to_end(self) -> int:
+        """Read until the buffer holds the whole value at the cursor, and return the index of its end."""
+        chunks, outline = [self._text[self._at :]], _Outline()
+        first, size = chunks[0][0], len(chunks[0])
+        try:
+            has_ended = self._ends_in(first, chunks[0][1:], outline)
+            while not has_ended and size <= self._bytes_max and (chunk := self._stream.read(streams.CHUNK_BYTES)):
+                chunks.append(chunk)
+                size += len(chunk)
+                has_ended = self._ends_in(first, chunk, outline)
+            self._text, self._at = "".join(chunks), 0
+            if has_ended or size <= self._bytes_max:
+                check_size(self._text[: size - len(chunks[-1])], self._value_bytes_max)
+                chunks.clear()
+                return _decoder.raw_decode(self._text)[1]
+        except InvalidRequest as error:
+            raise InvalidRequest(f"line {self.line}: {error}") from error
+        raise streams.too_long(self.line, "entry", self._bytes_max)
+
+    @staticmethod
+    def _ends_in(first: str, chunk: str, outline: _Outline) -> bool:
+        """Return whether the value that starts with the character `first` ends in `chunk`."""
+        if first in "[{":
+            return outline.feed(chunk)
+        if first == '"':
+            return '"' in outline.unescape(chunk)
+        return _SCALAR_END.search(chunk) is not None
+
+    def _items(self, opening: str, closing: str) -> Iterator[None]:
+        self._take(opening)
+        is_first = True
+        while self.peek() != closing:
+            if not is_first:
+                self._take(",", f'"," or "{closing}"')
+                if self.peek() == closing:
+                    raise self._unexpected("another entry after the comma")
+            is_first = False
+            yield
+        self._take(closing)
+
+    def _take(self, character: str, expected: str = "") -> None:
+        if self.peek() != character:
+            raise self._unexpected(expected or f'"{character}"')
+        self._at += 1
+
+    def _unexpected(self, expected: str) -> InvalidRequest:
+        rest = self.upcoming(20).encode(streams.VIEW).decode(errors="replace")
+        found = repr(rest) if rest else "the end of the file; the file is truncated"
+        return InvalidRequest(f"line {self.line}: not valid JSON: expected {expected}, found {found}")
+
+    def _advance(self, to: int) -> None:
+        self.line += self._text.count("\n", self._at, to)
+        self._at = to

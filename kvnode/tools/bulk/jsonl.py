@@ -1,0 +1,337 @@
+"""Convert values and items to and from text: command arguments, JSON Lines files and results on stdout.
+
+An exported line imports back byte for byte. Each line is an object with "key" and exactly one of these fields:
+
+    "value"     the stored JSON, verbatim; numbers are never parsed and reformatted
+    "json"      the stored JSON as a string, if it has line breaks or surrounding whitespace
+    "base64"    bytes, including a value that is tagged as JSON but is invalid
+    "siblings"  concurrently written values, oldest first: a list of objects with one of the fields above
+
+Optional fields are "store" and "expires_at" (a time, or null for never). A backup adds "created_at", a header line and
+a summary line (see `archive`), and `kvnode scan --json` adds "etag"; an import ignores all of these.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import json
+import re
+from collections.abc import Callable, Collection
+from datetime import UTC, datetime, timedelta
+from itertools import islice
+from typing import IO, Any, NamedTuple
+
+from kvclient import Item, RawJson
+from kvclient.content import NESTING_MAX, checked_json, raw_json_at
+from kvclient.errors import InvalidRequest
+from kvclient.net.files import marked_encoding
+from kvnode.tools.admin.output import as_json
+
+CONTENTS = ("value", "json", "base64")
+LINE_FIELDS = {"key", *CONTENTS, "siblings", "store", "expires_at", "created_at", "etag"}
+BEGIN, END = "backup", "end_of_backup"
+"""The only field of a backup's first line and of its last line, respectively."""
+INCOMPLETE = "incomplete"
+"""The only field of the marker line that ends an interrupted export."""
+NEVER = 0
+VALUE_BYTES_MAX = 64 << 20
+"""The largest value that any cluster can allow."""
+_NAMES_SHOWN_MAX = 8
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MS = timedelta(milliseconds=1)
+_PLAIN_TEXT = r'"([^"\\\x00-\x1f]*+)"'
+_usual_head = re.compile(rf'\{{(?:"store": ?{_PLAIN_TEXT}, ?)?"key": ?{_PLAIN_TEXT}, ?"(value|base64)": ?').match
+_usual_tail = re.compile(rf'(, ?"expires_at": ?null)?(?:,"created_at":{_PLAIN_TEXT})?\}}\r?\n?').fullmatch
+_space = re.compile(r"[ \t\n\r]*").match
+
+
+class Line(NamedTuple):
+    """A parsed import line: a key and the value to store under it."""
+
+    key: str
+    value: bytes | RawJson
+    store: str = ""
+    """Empty means the import's default store."""
+    expires_ms: int | None = None
+    """Expiry time in milliseconds since 1970, or NEVER. None means the store's default TTL."""
+    older: tuple[bytes | RawJson, ...] = ()
+    """Older siblings of the value, oldest first."""
+
+
+def parse_value(text: str, kind: str | None = None) -> Any:
+    """Convert a VALUE argument to the value to store.
+
+    `kind` forces "json", "text" or "bytes". Without it, the value is JSON if it parses and text otherwise. Raises
+    InvalidRequest if `kind` is "json" and the text does not parse.
+    """
+    if kind == "bytes":
+        return text.encode("utf-8", "surrogateescape")
+    if kind == "text":
+        return text
+    try:
+        json.loads(text, parse_int=len, parse_float=len, parse_constant=_reject_constant)
+    except (ValueError, RecursionError) as error:
+        if isinstance(error, RecursionError) and text.rstrip().endswith(("]", "}")):
+            raise InvalidRequest(f"the JSON text is nested deeper than {NESTING_MAX} levels") from error
+        if kind == "json":
+            raise InvalidRequest(f"the value is not JSON: {error}") from error
+        return text
+    return RawJson(text)
+
+
+def read_value(file: IO[bytes]) -> bytes:
+    """Read a whole file as one value. Raises InvalidRequest if no cluster could store it."""
+    data = file.read(VALUE_BYTES_MAX + 1)
+    if len(data) > VALUE_BYTES_MAX:
+        raise InvalidRequest(f"the value is too large: more than {VALUE_BYTES_MAX:,} bytes, the limit of any cluster")
+    return data
+
+
+def parse_value_bytes(data: bytes, kind: str | None = None, bytes_max: int = VALUE_BYTES_MAX) -> Any:
+    """Convert file content to the value to store: bytes, unless `kind` is "json" or "text".
+
+    Text is UTF-8 unless it has a byte order mark, which is not stored. Raises InvalidRequest.
+    """
+    if kind in (None, "bytes"):
+        return data
+    if len(data) > bytes_max:  # parsing would take many times the size in memory
+        raise InvalidRequest(f"the value is too large: {len(data):,} bytes, limit {bytes_max:,}")
+    try:
+        return parse_value(data.decode(marked_encoding(data) or "utf-8"), kind)
+    except UnicodeDecodeError as error:
+        raise InvalidRequest(f"the value is not UTF-8 text: {error.reason} at byte {error.start}") from error
+
+
+def parse_untyped(data: bytes, kind: str | None, bytes_max: int, note: Callable[[str], None]) -> Any:
+    """Convert an imported value that has no type, as `parse_value_bytes` does, and `note` what that changes."""
+    if kind == "json" and not data:  # an empty cell, or a folder in Consul
+        note("some values are empty, and are stored as null")
+        return RawJson("null")
+    if kind in ("json", "text") and marked_encoding(data):
+        note("some values start with a byte order mark, which is removed; --as bytes keeps it")
+    return parse_value_bytes(data, kind, bytes_max)
+
+
+def compact(value: object) -> RawJson:
+    """Return the JSON text of a value, without spaces."""
+    return RawJson(json.dumps(value, ensure_ascii=False, separators=(",", ":")))
+
+
+def _reject_constant(name: str) -> None:
+    raise ValueError(f"{name} is not JSON")
+
+
+def parse(raw: bytes) -> Line | None:
+    """Parse one import line. Return None for a blank line or a backup's header or summary. Raises InvalidRequest."""
+    return parse_usual(raw) or (parse_line(*parse_fields(raw)) if raw.strip() else None)
+
+
+def parse_usual(raw: bytes) -> Line | None:
+    """Parse a valid line that is laid out like those of an export or a backup and has no expiry time, in one pass.
+
+    Return None for any other line. This takes a fraction of the time of `parse_fields` and `parse_line`.
+    """
+    try:
+        text = raw.decode()
+        if (head := _usual_head(text)) is None:
+            return None
+        store, key, field = head.groups("")
+        written, end = raw_json_at(text, head.end())
+        if (tail := _usual_tail(text, end)) is None or (field == "base64" and written[0] != '"'):
+            return None
+        value = written if field == "value" else base64.b64decode(written[1:-1], validate=True)
+    except ValueError:  # includes InvalidRequest; the general parser reports the error
+        return None
+    return Line(key, value, store, NEVER if tail[1] else None)
+
+
+def parse_line(fields: dict[str, Any], text: str, advice: str = "") -> Line | None:
+    """Convert the result of `parse_fields` to a line, or to None for a backup's header or summary.
+
+    `advice` is appended to the error for an object that has no key and value.
+    """
+    if len(fields) == 1 and (BEGIN in fields or END in fields):
+        return None
+    _check_fields(fields, advice)
+    *older, value = _parse_siblings(fields, text) if "siblings" in fields else [parse_content(fields, text)]
+    return Line(fields["key"], value, fields.get("store", ""), parse_expiry(fields), tuple(older))
+
+
+def parse_fields(raw: bytes) -> tuple[dict[str, Any], str]:
+    """Parse a line as a JSON object. Return its fields and the decoded line. Raises InvalidRequest."""
+    try:
+        text = raw.decode("utf-8-sig")  # some editors start a file with a byte order mark
+    except UnicodeDecodeError as error:
+        raise InvalidRequest(f"not UTF-8: {error.reason} at byte {error.start}; save the file as UTF-8") from error
+    try:
+        fields = json.loads(text, parse_int=_truncated_int, parse_constant=_reject_constant)
+    except json.JSONDecodeError as error:  # its own message would always report line 1
+        raise InvalidRequest(f"not a JSON object: {error.msg} at character {error.pos + 1}") from error
+    except RecursionError as error:
+        raise InvalidRequest(f"not a JSON object: nested deeper than {NESTING_MAX} levels") from error
+    except ValueError as error:
+        raise InvalidRequest(f"not a JSON object: {error}") from error
+    if not isinstance(fields, dict):
+        raise InvalidRequest(f'a line must be {{"key": ..., "value": ...}}, not {type(fields).__name__}')
+    return fields, text
+
+
+def _truncated_int(digits: str) -> int:
+    """Parse only the first digits of an integer, so that huge ones do not fail. Values are taken from the raw text."""
+    return int(digits[:18])
+
+
+def _check_fields(fields: dict[str, Any], advice: str) -> None:
+    if INCOMPLETE in fields:
+        raise InvalidRequest(f"the export is incomplete ({fields[INCOMPLETE]!s:.200}); run the export again")
+    is_known = LINE_FIELDS.issuperset(fields) and sum(name in fields for name in (*CONTENTS, "siblings")) == 1
+    if not is_known or not isinstance(fields.get("store", ""), str) or "key" not in fields:
+        is_entry = "key" in fields and not fields.keys().isdisjoint((*CONTENTS, "siblings"))
+        hint = "" if is_entry else advice
+        raise InvalidRequest(
+            'a line must have "key" (text) and "value" (or "json", "base64" or "siblings"), may have "store" (text) and'
+            f' "expires_at", and nothing else; it has {field_names(fields)}{hint}'
+        )
+    if not isinstance(key := fields["key"], str):
+        found = "a number; put it in quotes" if type(key) in (int, float) else f"{json.dumps(key):.40}"
+        raise InvalidRequest(f'"key" must be a string, not {found}')
+
+
+def field_names(names: Collection[str]) -> str:
+    """List the first few names of fields or columns, for an error message."""
+    shown = ", ".join(as_json(name[:40]) for name in islice(names, _NAMES_SHOWN_MAX)) or "no fields"
+    return shown + (f" and {len(names) - _NAMES_SHOWN_MAX:,} more" if len(names) > _NAMES_SHOWN_MAX else "")
+
+
+def _parse_siblings(fields: dict[str, Any], text: str) -> list[bytes | RawJson]:
+    siblings = fields["siblings"]
+    are_contents = isinstance(siblings, list) and all(
+        isinstance(each, dict) and len(each) == 1 and not each.keys().isdisjoint(CONTENTS) for each in siblings
+    )
+    if not siblings or not are_contents:
+        raise InvalidRequest('"siblings" must be a list of {"value": ...}, {"json": ...} or {"base64": ...}')
+    written, at, found = _raw_member(text, "siblings"), 0, []
+    for each in siblings:
+        own, at = raw_json_at(written, written.index("{", at))
+        found.append(parse_content(each, own))
+    return found
+
+
+def parse_content(fields: dict[str, Any], text: str) -> bytes | RawJson:
+    """Return the value to store from whichever of `CONTENTS` is in `fields`. `text` is the fields' JSON source."""
+    if "value" in fields:
+        return _raw_member(text, "value")
+    if "json" in fields:
+        if not isinstance(fields["json"], str):
+            raise InvalidRequest('"json" must be a string that contains JSON; use "value" for inline JSON')
+        return RawJson(fields["json"])
+    try:
+        return base64.b64decode(fields["base64"], validate=True)
+    except (TypeError, ValueError, binascii.Error) as error:
+        raise InvalidRequest(f'"base64" is not valid base64: {error}') from error
+
+
+def _raw_member(text: str, member: str) -> RawJson:
+    """Return the verbatim JSON of one member. `text` must be a valid JSON object that has this member."""
+    found, at = RawJson(), text.index("{") + 1
+    while True:
+        name, at = _skimming.raw_decode(text, _after_space(text, at))
+        at = _after_space(text, _after_space(text, at) + 1)
+        if name == member:  # the last duplicate wins, as in `json.loads`
+            found, at = raw_json_at(text, at)
+        else:
+            _, at = _skimming.raw_decode(text, at)
+        at = _after_space(text, at)
+        if text[at] == "}":
+            return found
+        at += 1
+
+
+_skimming = json.JSONDecoder(parse_int=len)
+
+
+def _after_space(text: str, at: int) -> int:
+    match = _space(text, at)
+    return match.end() if match else at
+
+
+def parse_expiry(fields: dict[str, Any]) -> int | None:
+    """Return the field "expires_at" as `Line.expires_ms`. Raises InvalidRequest."""
+    if "expires_at" not in fields:
+        return None
+    value = fields["expires_at"]
+    if value is None:
+        return NEVER
+    try:
+        return max(1, (datetime.fromisoformat(value) - _EPOCH) // _MS)
+    except (TypeError, ValueError) as error:  # also raised for a time without a UTC offset
+        raise InvalidRequest(
+            f'"expires_at" must be a time like "2030-12-31T23:59:59+00:00", or null, not {value!r:.80}'
+        ) from error
+
+
+def dump(item: Item, text: RawJson | None, *, store: str = "", explicit_expiry: bool = False) -> str:
+    """Format an item as an export line, without the newline. `parse` reverses this exactly.
+
+    `text` must be `json_text(item)`. The "store" field is omitted if `store` is empty. With `explicit_expiry`, a value
+    that never expires gets `"expires_at":null`.
+    """
+    head = f'"store":{as_json(store)},' if store else ""
+    expires = item.expires_at
+    expiry = (
+        f',"expires_at":{as_json(expires.isoformat()) if expires else "null"}' if expires or explicit_expiry else ""
+    )
+    siblings = item.apart()
+    content = _content(item, text) if len(siblings) < 2 else f'"siblings":[{",".join(map(_sibling, siblings))}]'
+    return f'{{{head}"key":{as_json(item.key)},{content}{expiry}}}'
+
+
+def _sibling(item: Item) -> str:
+    return f"{{{_content(item, json_text(item))}}}"
+
+
+def _content(item: Item, text: RawJson | None) -> str:
+    if text is None:
+        return f'"base64":"{_base64(item)}"'
+    if text == text.strip() and "\n" not in text and "\r" not in text:
+        return f'"value":{text}'
+    return f'"json":{as_json(text)}'
+
+
+def json_text(item: Item) -> RawJson | None:
+    """Return an item's JSON text, or None if it holds bytes or is tagged as JSON but invalid."""
+    return checked_json(item.raw) if item.is_json else None
+
+
+def _base64(item: Item) -> str:
+    return base64.b64encode(item.raw).decode("ascii")
+
+
+def dump_value(item: Item) -> str:
+    """Format an item's value for display: JSON on one line, or bytes as "base64:..."."""
+    text = json_text(item)
+    return f"base64:{_base64(item)}" if text is None else _on_one_line(text)
+
+
+def value_text(item: Item) -> str:
+    """Return an item's JSON on one line. Raises KvError if the JSON is invalid."""
+    text = json_text(item)
+    return as_json(item.value) if text is None else _on_one_line(text)
+
+
+def _on_one_line(text: str) -> str:
+    """Replace line breaks with spaces. This is safe because valid JSON has them only between tokens."""
+    return text.replace("\r", " ").replace("\n", " ")
+
+
+def item_json(item: Item) -> str:
+    """Format an item as one JSON object with key, value (or base64), etag, created_at and expires_at."""
+    text, created, expires = json_text(item), item.created_at, item.expires_at
+    content = f'"base64":"{_base64(item)}"' if text is None else f'"value":{_on_one_line(text)}'
+    rest = {
+        "etag": item.etag,
+        "created_at": created.isoformat() if created else None,
+        "expires_at": expires.isoformat() if expires else None,
+    }
+    return f'{{"key":{as_json(item.key)},{content},{as_json(rest)[1:]}'

@@ -1,0 +1,344 @@
+"""Read the keys of a running Redis server for `kvnode import`, with redis-py.
+
+SCAN lists the keys page by page, so the result is not a snapshot and has no order from which an import could resume.
+The size of each value is requested first, so that values are fetched in batches of at most `BATCH_BYTES_MAX`. A larger
+collection is read in pages, and only until it exceeds the value limit. Redis receives only read commands.
+A thread reads the batches, so that the import's writes do not time out while SCAN looks for the next matching key.
+
+The URL may contain a password, so no message quotes it: `RedisSource.name` is built from the other parts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import re
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from functools import cache, partial
+from itertools import count
+from typing import Any
+from urllib.parse import urlsplit
+
+from kvclient.errors import ConfigError, InvalidRequest
+from kvclient.wire.values import TTL_MS_MAX
+from kvnode.tools.bulk import django_entries, jsonl
+from kvnode.tools.bulk.formats import Input, ReadOptions
+from kvnode.tools.bulk.jsonl import Line
+from kvnode.tools.bulk.streams import Entry
+from kvnode.util.sanitize import sanitize_line
+
+PAGE_KEYS = 500
+BATCH_BYTES_MAX = 4 << 20
+TIMEOUT_S = 10.0
+"""How long to wait for Redis, unless the URL sets `socket_timeout`."""
+_ELEMENT_OVERHEAD_BYTES_MAX = 256
+"""An upper bound on the memory that Redis needs for one element of a collection, in addition to twice its bytes."""
+_COMMANDS: dict[str, tuple[str, ...]] = {
+    "string": ("STRLEN", "GET"),
+    "hash": ("HLEN", "HGETALL"),
+    "list": ("LLEN", "LRANGE", "0", "-1"),
+    "set": ("SCARD", "SMEMBERS"),
+    "zset": ("ZCARD", "ZRANGE", "0", "-1", "WITHSCORES"),
+}
+"""For each type, the command that returns its length, and the command and arguments that read it."""
+_BAD_URL = (
+    "FILE looks like a URL, but not like redis://USER:PASSWORD@HOST:PORT/DB, the same with rediss:// for TLS, or"
+    " unix:///PATH?db=DB; percent-encode any of / ? # @ [ ] % in the password, or pass it in REDISCLI_AUTH"
+)
+
+
+@dataclass(slots=True)
+class _Key:
+    """What is known about a key before its value is read."""
+
+    name: bytes
+    type: str = "string"
+    length: int = 0
+    """The number of bytes of a string, or of elements of a collection."""
+    size: int = 0
+    """The approximate number of bytes of the value."""
+    error: Exception | None = None
+    """The reason why the key cannot be imported."""
+
+
+class _Buffer:
+    """Holds one batch of entries, and fetches the next one in a thread when that is used up."""
+
+    def __init__(self, batches: Iterator[list[Entry]]) -> None:
+        self._batches = batches
+        self._entries = deque[Entry]()
+        self._reading: asyncio.Future[None] | None = None
+        self._has_ended = False
+        self._error: InvalidRequest | None = None
+
+    def pending(self) -> asyncio.Future[None] | None:
+        """Return the read to wait for, or None if `entries` can advance."""
+        if self._reading is None and not self._entries and not self._has_ended:
+            self._reading = asyncio.ensure_future(self._read())
+        return self._reading
+
+    async def _read(self) -> None:
+        try:
+            batch = await asyncio.to_thread(next, self._batches, None)
+        except InvalidRequest as error:
+            batch, self._error = None, error
+        self._entries.extend(batch or ())
+        self._has_ended, self._reading = batch is None, None
+
+    def entries(self) -> Iterator[Entry]:
+        """Yield the entries. The caller must wait for `pending` before it takes each one."""
+        while self._entries:
+            yield self._entries.popleft()
+        if self._error:
+            raise self._error
+
+
+def is_url(name: str) -> bool:
+    """Return whether FILE is meant as a URL. A mistyped one counts, because it may contain a password too."""
+    return re.search(r"(?i)://|^rediss?:|:.*@.*:\d", name) is not None and not os.path.lexists(name)
+
+
+class RedisSource:
+    """One database of a Redis server."""
+
+    def __init__(self, url: str, options: ReadOptions, note: Callable[[str], None]) -> None:
+        """Connect. `note` is called once for each kind of data that is not imported. Raises ConfigError."""
+        if options != ReadOptions(kind=options.kind, match=options.match, convert=options.convert):
+            raise ConfigError("--format, --encoding, --quoting and the column options apply only to files; omit them")
+        if options.kind and options.convert:
+            raise ConfigError("--convert determines the type of each value; omit --as")
+        self._options = options
+        self._note = cache(note)
+        self._numbers = count(1)
+        settings = _settings(url)
+        self._password: str = settings["password"] or ""
+        self._db: int = settings.get("db", 0)
+        host = settings.get("host", "localhost")
+        address = f"{f'[{host}]' if ':' in host else host}:{settings.get('port', 6379)}/{self._db}"
+        self.name = f"{urlsplit(url).scheme}://{settings.get('path', address)}"
+        """The URL without credentials and options."""
+        self._connect(settings)
+
+    def _connect(self, settings: dict[str, Any]) -> None:
+        import redis
+
+        self._errors = (redis.RedisError, OSError, UnicodeError)
+        try:
+            self._redis = redis.Redis.from_pool(redis.ConnectionPool(**settings))
+            size, info = self._run([("DBSIZE",), ("INFO",)])
+        except (TypeError, ValueError, AttributeError):  # the message may quote a part of the URL
+            raise ConfigError(f"redis-py does not accept the host or an option in the URL of {self.name}") from None
+        except self._errors as error:
+            raise ConfigError(
+                f"cannot connect to {self.name}: {self._describe(error)}; check the address, the password (in the URL"
+                " or in REDISCLI_AUTH), and whether the server needs TLS (rediss://, with ?ssl_ca_certs=FILE)"
+            ) from None
+        self.count: int = size if isinstance(size, int) and self._options.match is None else 0
+        """The number of keys to import, or 0 if it is unknown."""
+        self._note_omissions(info if isinstance(info, dict) else {})
+
+    def _note_omissions(self, info: dict[str, Any]) -> None:
+        if not info:
+            self._note("the server refuses INFO, so it is unknown whether other databases or shards have keys")
+        if info.get("cluster_enabled"):
+            self._note("the server is one node of a Redis Cluster and has only its own keys; import from each primary")
+        if others := [name[2:] for name in info if re.fullmatch(r"db\d+", name) and name != f"db{self._db}"]:
+            self._note(f"other databases have keys, which are not imported: {', '.join(others)}")
+        keyspace = info.get(f"db{self._db}", {})
+        if keyspace.get("subexpiry") or keyspace.get("keys_with_volatile_items"):  # Redis 7.4 and Valkey 9
+            self._note("some hashes have fields with their own expiry times; those times are not imported")
+
+    def close(self) -> None:
+        """Close the connection."""
+        self._redis.close()
+
+    def read(self, value_bytes_max: int, now_ms: int) -> Input:
+        """Return the keys as an input. `now_ms` is the cluster's time, so that Redis's clock does not matter."""
+        self._value_bytes_max = value_bytes_max
+        self._offset_ms = now_ms - time.monotonic() * 1000
+        options, buffer = self._options, _Buffer(self._batches())
+        values = f"entries of {options.convert}" if options.convert else f"strings as {options.kind or 'bytes'}"
+        keys = "all keys" if options.match is None else f"the keys that match {options.match!r:.80}"
+        return Input(buffer.entries(), "redis", f"a Redis database: {keys}, {values}", pending=buffer.pending)
+
+    def _batches(self) -> Iterator[list[Entry]]:
+        cursor, match = None, None if self._options.match is None else os.fsencode(self._options.match)
+        try:
+            while cursor != 0:
+                cursor, names = self._redis.scan(cursor or 0, match, PAGE_KEYS)
+                yield from self._page(names)
+        except self._errors as error:
+            raise InvalidRequest(f"cannot read from {self.name}: {self._describe(error)}") from None
+
+    def _page(self, names: list[bytes]) -> Iterator[list[Entry]]:
+        keys = [_Key(name) for name in names]
+        self._inspect(keys, lambda key: ("TYPE", key.name), self._set_type)
+        self._inspect(keys, lambda key: (_COMMANDS[key.type][0], key.name), self._set_length)
+        collections = [key for key in keys if key.type != "string"]
+        self._inspect(collections, lambda key: ("MEMORY", "USAGE", key.name, "SAMPLES", 0), self._set_usage)
+        if failed := [self._entry(key, key.error, jsonl.NEVER) for key in keys if key.error]:
+            yield failed
+        batch: list[_Key] = []
+        size = 0
+        for key in (key for key in keys if not key.error):
+            if size + key.size > BATCH_BYTES_MAX:
+                yield list(self._fetch(batch))
+                batch, size = [], 0
+            batch.append(key)
+            size += key.size
+        yield list(self._fetch(batch))
+
+    def _inspect(
+        self, keys: list[_Key], command: Callable[[_Key], tuple[Any, ...]], record: Callable[[_Key, Any], None]
+    ) -> None:
+        """Send a command for each key that has no error so far, and `record` the replies."""
+        keys = [key for key in keys if not key.error]
+        for key, reply in zip(keys, self._run(map(command, keys)), strict=True):
+            record(key, reply)
+
+    def _set_type(self, key: _Key, reply: bytes | Exception) -> None:
+        if isinstance(reply, Exception):
+            key.error = reply
+        elif reply != b"none":  # GET will report a key that no longer exists
+            key.type = reply.decode()
+        if key.type not in _COMMANDS:
+            key.error = InvalidRequest(f"kvnode has no equivalent of the Redis type {key.type}")
+        elif self._options.convert and key.type != "string":
+            key.error = InvalidRequest(f"a Redis {key.type} is not a cache entry; import it without --convert")
+
+    def _set_length(self, key: _Key, reply: int | Exception) -> None:
+        if isinstance(reply, Exception):
+            key.error = reply
+            return
+        key.size = key.length = reply
+        if reply * (1 if key.type == "string" else len('"",')) > self._value_bytes_max:
+            key.error = self._too_large()
+
+    def _set_usage(self, key: _Key, reply: int | Exception | None) -> None:
+        if not isinstance(reply, int):  # the server does not allow MEMORY, so the value may be large
+            key.size = BATCH_BYTES_MAX + 1
+            return
+        key.size = reply
+        if reply > 2 * self._value_bytes_max + _ELEMENT_OVERHEAD_BYTES_MAX * (key.length + 1):
+            key.error = self._too_large()
+
+    def _too_large(self) -> InvalidRequest:
+        return InvalidRequest(f"the value exceeds the limit of {self._value_bytes_max:,} bytes; raise value_bytes_max")
+
+    def _fetch(self, keys: list[_Key]) -> Iterator[Entry]:
+        is_paged = len(keys) == 1 and keys[0].type != "string" and keys[0].size > BATCH_BYTES_MAX
+        replies = [self._read_in_pages(keys[0])] if is_paged else []
+        commands: list[tuple[Any, ...]] = []
+        for key in keys:  # PTTL directly follows the read, because a write in between may change the expiry time
+            _, read, *arguments = _COMMANDS[key.type]
+            commands += [("PTTL", key.name)] if is_paged else [(read, key.name, *arguments), ("PTTL", key.name)]
+        replies += self._run(commands)
+        now_ms = round(self._offset_ms + time.monotonic() * 1000)  # taken afterwards, so that no key expires early
+        for key, value, ttl_ms in zip(keys, replies[::2], replies[1::2], strict=True):
+            if isinstance(ttl_ms, Exception):
+                value, ttl_ms = ttl_ms, 0
+            elif ttl_ms == -2 or (not value and value != b""):  # Redis has no empty collections
+                value = None
+            elif ttl_ms > TTL_MS_MAX:
+                self._note("some keys expire in more than 100 years; they are stored without an expiry time")
+            yield self._entry(key, value, now_ms + ttl_ms if 0 <= ttl_ms <= TTL_MS_MAX else jsonl.NEVER)
+
+    def _read_in_pages(self, key: _Key) -> Any:
+        """Return the elements of a collection, or the exception that describes why it cannot be imported."""
+        elements: Any = {"list": [], "set": set()}.get(key.type, {})
+        cursor, size, step = 0, 0, 1
+        while True:
+            if key.type == "list":
+                (reply,) = self._run([("LRANGE", key.name, cursor, cursor + step - 1)])
+            else:
+                (reply,) = self._run([(f"{key.type[0].upper()}SCAN", key.name, cursor, "COUNT", step)])
+            if isinstance(reply, Exception):
+                return reply
+            cursor, page = (cursor + step if reply else 0, reply) if key.type == "list" else reply
+            parts = [*page, *page.values()] if key.type == "hash" else dict(page) if key.type == "zset" else page
+            size += sum(len(part) + len('"",') for part in parts)
+            if size > self._value_bytes_max:
+                return self._too_large()
+            (elements.extend if key.type == "list" else elements.update)(page)
+            if cursor == 0:
+                return elements
+            step = min(2 * step, PAGE_KEYS)  # the first pages are short, because each element may be large
+
+    def _run(self, commands: Iterable[tuple[Any, ...]]) -> list[Any]:
+        """Send commands in one round trip. A command that Redis rejects has an exception as its reply."""
+        pipeline = self._redis.pipeline(transaction=False)
+        for command in commands:
+            pipeline.execute_command(*command)
+        return list(pipeline.execute(raise_on_error=False))
+
+    def _entry(self, key: _Key, value: Any, expires_ms: int) -> Entry:
+        number, shown = next(self._numbers), sanitize_line(key.name[:200].decode(errors="backslashreplace"))
+        return Entry(number, number, partial(self._parse, key.name, key.type, value, expires_ms), f'key "{shown}"')
+
+    def _parse(self, name: bytes, type_: str, value: Any, expires_ms: int) -> Line:
+        if isinstance(value, Exception):
+            has_changed = str(value).startswith("WRONGTYPE")
+            raise InvalidRequest(
+                "its type changed during the import; import it again" if has_changed else self._describe(value)
+            )
+        key = _text(name, "the key")
+        if value is None:  # it has expired or was deleted since SCAN listed it
+            return Line(key, b"", expires_ms=1)
+        if convert := self._options.convert:
+            key, value = django_entries.convert(key, value, convert, self._value_bytes_max, self._note)
+        elif type_ == "string":
+            value = jsonl.parse_untyped(value, self._options.kind, self._value_bytes_max, self._note)
+        else:
+            value = jsonl.compact(_collection(type_, value))
+        return Line(key, value, expires_ms=expires_ms)
+
+    def _describe(self, error: Exception) -> str:
+        """Return an error's text without the password. Redis repeats the arguments of a command that it lacks."""
+        text = str(error).partition(", with args beginning")[0].rstrip(".")
+        hides = self._password and not isinstance(error, InvalidRequest)
+        return re.sub(rf"(?<!\w){re.escape(self._password)}(?!\w)", "***", text) if hides else text
+
+
+def _settings(url: str) -> dict[str, Any]:
+    """Return redis-py's connection settings for a URL. Raises ConfigError."""
+    if not url.lower().startswith(("redis://", "rediss://", "unix://")):
+        raise ConfigError(_BAD_URL)
+    try:
+        from redis.connection import parse_url
+    except ImportError as error:
+        raise ConfigError("an import from a Redis URL needs redis-py; install it with `pip install redis`") from error
+    try:
+        parts, given = urlsplit(url), parse_url(url)
+    except ValueError:  # the message may quote a part of the password
+        raise ConfigError(_BAD_URL) from None
+    # redis-py would take the start of a password with a slash for the host and port, and an invalid DB for 0.
+    is_path_valid = parts.scheme == "unix" or re.fullmatch(r"/?\d*/?", parts.path)
+    if not is_path_valid or parts.fragment or "@" in parts.path + parts.query:
+        raise ConfigError(_BAD_URL)
+    defaults = {"password": os.environ.get("REDISCLI_AUTH"), "socket_timeout": TIMEOUT_S}
+    return {**defaults, **given, "decode_responses": False, "protocol": 2}  # these two determine the form of replies
+
+
+def _collection(type_: str, reply: Any) -> dict[str, Any] | list[str]:
+    """Convert a hash or a sorted set to a dictionary, and a list or a set to a list. Raises InvalidRequest."""
+    text = partial(_text, what=f"an element of the {type_}")
+    if type_ == "hash":
+        return {text(field): text(value) for field, value in reply.items()}
+    if type_ != "zset":
+        return [text(element) for element in (sorted(reply) if type_ == "set" else reply)]
+    pairs = reply.items() if isinstance(reply, dict) else zip(reply[::2], reply[1::2], strict=True)
+    scores = {text(member): score for score, member in sorted((float(score), member) for member, score in pairs)}
+    if not all(map(math.isfinite, scores.values())):
+        raise InvalidRequest("the sorted set has an infinite score, which JSON cannot represent")
+    return scores
+
+
+def _text(data: bytes, what: str) -> str:
+    try:
+        return data.decode()
+    except UnicodeDecodeError as error:
+        raise InvalidRequest(f"{what} is not UTF-8 text: {error.reason} at byte {error.start}") from error

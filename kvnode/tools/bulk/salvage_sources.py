@@ -1,0 +1,108 @@
+"""Check that the directories of a salvage belong to one cluster, and find those that may be outdated (R91).
+
+Most clusters keep the default name, so the name alone proves nothing. Node ids are random, however, and every node
+stores the ids of the others (R1). Directories belong together if they are connected through ids that they share.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+import msgpack  # type: ignore[import-untyped]
+import msgspec
+
+from kvclient.errors import ConfigError
+from kvclient.net.files import read_json
+from kvnode.core.membership import unpack
+from kvnode.server.cluster.identity import ProcessIdentity
+from kvnode.server.storage import data_dir
+from kvnode.server.storage.offline import OfflineRows
+from kvnode.util import destination
+
+
+class _Identity(msgspec.Struct):
+    """The fields of `data_dir.DirectoryIdentity` that tell directories apart."""
+
+    node_id: int
+    incarnation: int
+    is_bound: bool
+
+
+def check_paths(directories: list[Path], output: Path) -> None:
+    """Raise ConfigError unless each directory holds a node's database, and `output` is outside all of them."""
+    for directory in directories:
+        if not (directory / "rows" / "CURRENT").exists() and not any(directory.glob("rows/*.sst")):
+            inside = " ".join(sorted(str(found.parent.parent) for found in directory.glob("*/rows/CURRENT")))
+            remedy = f"name the nodes' own directories: {inside}" if inside else "leave it out"
+            if (directory / "CURRENT").exists():
+                remedy = "name the directory that contains it"
+            raise ConfigError(f"{directory} is not the data directory of a node (it has no rows/CURRENT); {remedy}")
+        if Path(os.path.realpath(output)).is_relative_to(directory.resolve()) and output != destination.STANDARD:
+            raise ConfigError(f"{output} is inside {directory}, which must stay unchanged; choose another file")
+
+
+def check_settings(directories: list[Path]) -> None:
+    """Raise ConfigError if the cluster names or partition counts differ, and StorageError for an unknown format."""
+    names = {path: data_dir.cluster_name(path) for path in directories}
+    partitions = {path: (data_dir.read_ring(path) or {}).get("partitions") for path in directories}
+    for setting, values in (("name", names), ("partitions", partitions)):
+        if len(distinct := {value: path for path, value in values.items() if value}) > 1:
+            raise _mixed(", ".join(f"{path} has {setting} = {value!r}" for value, path in distinct.items()))
+
+
+def check_node_ids(nodes: Mapping[Path, OfflineRows]) -> None:
+    """Raise ConfigError if the directories form groups that have no node id in common."""
+    groups: list[tuple[set[int], list[Path]]] = []
+    for path, rows in nodes.items():
+        ids, paths = _known_ids(path, rows), [path]
+        for group in [group for group in groups if group[0] & ids]:
+            groups.remove(group)
+            ids, paths = ids | group[0], group[1] + paths
+        if ids:
+            groups.append((ids, paths))
+    if len(groups) > 1:
+        listed = " and ".join(f"[{', '.join(map(str, paths))}]" for _, paths in groups)
+        raise _mixed(f"{listed} know no node id in common")
+
+
+def outdated(directories: Iterable[Path]) -> list[Path]:
+    """Return the directories with an older ring than another directory, or an earlier start of the same node.
+
+    A purge (R35) waits only for current members, so such a directory may hold keys whose tombstones are gone.
+    """
+    epochs, starts, latest = {}, {}, dict[int, int]()
+    for path in directories:
+        if ring := data_dir.read_ring(path):
+            epochs[path] = ring["epoch"]
+        if identity := _identity(path):
+            starts[path] = identity
+            latest[identity.node_id] = max(identity.incarnation, latest.get(identity.node_id, 0))
+    behind = {path for path, epoch in epochs.items() if epoch < max(epochs.values())}
+    return sorted(behind | {path for path, start in starts.items() if start.incarnation < latest[start.node_id]})
+
+
+def _identity(path: Path) -> _Identity | None:
+    is_intact = data_dir.cluster_name(path) is not None
+    return msgspec.convert(read_json(path / data_dir.IDENTITY_FILE), _Identity) if is_intact else None
+
+
+def _known_ids(path: Path, rows: OfflineRows) -> set[int]:
+    """Return the node ids that a directory knows. The set is empty if damage may have hidden the other nodes."""
+    probe = rows.uncounted()
+    ids = {ProcessIdentity(*msgpack.unpackb(value)).node_id for _, value in probe.scan_meta("binding/")}
+    for name, value in probe.scan_meta("ring"):
+        if name == "ring":
+            epoch = unpack(value)
+            ids.update(epoch.former, epoch.dead, (node.node_id for node in epoch.ring.nodes))
+    identity = _identity(path)
+    if not ids and (rows.damage or probe.damage):
+        return set()
+    if identity is not None and identity.is_bound:
+        ids.add(identity.node_id)
+    return ids - {0}
+
+
+def _mixed(evidence: str) -> ConfigError:
+    return ConfigError(f"the directories belong to different clusters ({evidence}); salvage one cluster at a time")

@@ -1,0 +1,346 @@
+"""Read CSV and TSV as spreadsheets save them.
+
+The header is the first row that has the key column, and it determines the delimiter. Cells are text unless the user
+asks for another type, because a table does not say whether 007 or 1,234 is a number.
+"""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import islice
+from typing import IO, Any, NamedTuple
+
+from kvclient import RawJson
+from kvclient.errors import InvalidRequest
+from kvclient.wire.values import KEY_BYTES_MAX
+from kvnode.tools.admin.output import as_json
+from kvnode.tools.bulk import jsonl, streams
+from kvnode.tools.bulk.jsonl import Line
+from kvnode.tools.bulk.streams import Entry
+
+DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars"}
+HEADER_ROWS_MAX = 50
+"""The header must be among this many rows at the start."""
+HEADER_BYTES_MAX = 1 << 20
+"""The header must end within this many bytes."""
+COLUMNS_MAX = 16_384
+"""Maximum number of columns in a row. It equals the column limit of a spreadsheet."""
+ROW_LINES_MAX = 100_000
+_ATTRIBUTES = ("store", "expires_at")
+_EXCEL_HINT = re.compile(r'"?sep=(.)"?[\r\n]')
+
+
+class Columns(NamedTuple):
+    """The user's choice of columns, by name. Without a header, the names are "1", "2" and so on."""
+
+    key: str | None = None
+    values: tuple[str, ...] = ()
+    has_header: bool = True
+    quoting: str | None = None
+    """Whether cells may be in quotes ("csv") or not ("none"). None means "csv", unless the table is ambiguous."""
+
+    @property
+    def csv_quoting(self) -> Any:
+        """The `quoting` argument for the `csv` module."""
+        return csv.QUOTE_NONE if self.quoting == "none" else csv.QUOTE_MINIMAL
+
+
+class Header(NamedTuple):
+    """The layout of a table."""
+
+    delimiter: str
+    names: list[str]
+    line: int
+    """The last line before the data."""
+    has_title: bool = False
+    is_padded: bool = False
+    """Whether a space follows each delimiter, as in a file typed by hand."""
+    is_cut_off: bool = False
+
+
+def find_header(head: str, delimiters: str, columns: Columns) -> Header:
+    """Find the header in the start of a file, trying each of `delimiters`. Raises InvalidRequest."""
+    hint = _EXCEL_HINT.match(head)
+    key = _folded(columns.key or "key")
+    first_rows, headers, doubtful = [], [], []
+    first_line_delimiters = set(delimiters) & set(head.lstrip().partition("\n")[0])
+    for delimiter in hint[1] if hint else delimiters:
+        widest, others = 0, first_line_delimiters - {delimiter}
+        for header in _first_rows(head, delimiter, columns, skips_hint=bool(hint)):
+            names, width = header.names, sum(map(bool, header.names))
+            if not header.has_title:
+                first_rows.append(header)
+            if len(names) > 1 and key in map(_folded, names):
+                # A cell "key" alone may be data: below a row that is as wide, or in a list within another table's cell.
+                may_be_data = header.has_title and (width <= widest or others & set("".join(names)))
+                if not may_be_data or columns.key or any(_folded(name) in jsonl.CONTENTS for name in names):
+                    headers.append(header)
+                    break
+                doubtful.append(header.line)
+            widest = max(widest, width)
+    if columns.has_header and headers:
+        return _checked(min(headers, key=lambda header: header.line))
+    tables = [first for first in first_rows if len(first.names) > 1]
+    if not tables:
+        raise InvalidRequest("line 1: the file is neither JSON nor CSV or TSV with a key column and a value column")
+    # Cells often contain commas, but rarely tabs.
+    first = max(tables, key=lambda each: (each.delimiter == "\t", len(each.names), each.delimiter != ","))
+    if columns.has_header:
+        unnamed = "" if _checked(first).names[0] else " (1 is the first column, which has no name)"
+        below = f"; if line {min(doubtful)} is the header, pass --key-column key" if doubtful else ""
+        raise InvalidRequest(
+            f'line {first.line}: the CSV header has no column "{columns.key or "key":.80}", only'
+            f" {jsonl.field_names(first.names)}; choose one with --key-column NAME{unnamed}, or pass --no-header if"
+            f" this line is data{below}"
+        )
+    if len(tables) > 1 and first.delimiter != "\t":
+        found = " and ".join(DELIMITERS[each.delimiter] for each in tables)
+        raise InvalidRequest(f"line {first.line} has {found}, so the delimiter is ambiguous; add a header line")
+    numbers = [str(at + 1) for at in range(len(first.names))]
+    return _checked(Header(first.delimiter, numbers, 1 if hint else 0))
+
+
+def _first_rows(head: str, delimiter: str, columns: Columns, *, skips_hint: bool) -> Iterator[Header]:
+    """Yield each of the first rows that are not empty as a possible header. Bytes that are not UTF-8 are surrogates."""
+    csv.field_size_limit(max(csv.field_size_limit(), HEADER_BYTES_MAX))
+    text = io.StringIO(head[:HEADER_BYTES_MAX], newline="")
+    reader = csv.reader(text, delimiter=delimiter, quoting=columns.csv_quoting)
+    rows = (row for row in reader if any(map(str.strip, row)) and not (skips_hint and reader.line_num == 1))
+    for index, row in enumerate(islice(rows, HEADER_ROWS_MAX)):
+        names = [cell.encode(streams.VIEW).decode(errors="surrogateescape").strip() for cell in row[: COLUMNS_MAX + 1]]
+        is_padded = all(cell.startswith(" ") for cell in row[1:])
+        if is_padded and columns.quoting != "none":
+            names = [name.strip('"') for name in names]
+        if not names[0] and all(names[1:]) and "1" not in names and "1" in (columns.key, *columns.values):
+            names[0] = "1"  # the index of pandas, or the row names of R
+        yield Header(delimiter, names, reader.line_num, index > 0, is_padded, text.tell() >= HEADER_BYTES_MAX)
+
+
+def _checked(header: Header) -> Header:
+    """Return `header` if it is whole, within the limits and UTF-8. Raises InvalidRequest."""
+    try:
+        if len(header.names) > COLUMNS_MAX:
+            raise InvalidRequest(f"the row has more than {COLUMNS_MAX:,} columns")
+        if header.is_cut_off:
+            raise InvalidRequest(f"the header does not end within {HEADER_BYTES_MAX:,} bytes; shorten it")
+        streams.decode(",".join(header.names).encode(errors="surrogateescape").decode(streams.VIEW))
+    except InvalidRequest as error:
+        raise InvalidRequest(f"line {header.line or 1}: {error}") from error
+    return header
+
+
+def _folded(name: str) -> str:
+    return name.strip().strip('"').casefold()
+
+
+class TableReader:
+    """Reads the rows of one table."""
+
+    def __init__(
+        self, header: Header, columns: Columns, value_bytes_max: int, kind: str | None, note: Callable[[str], None]
+    ) -> None:
+        """`kind` is the type of the cells, and `note` reports what is not imported. Raises InvalidRequest."""
+        self._header = header
+        self._value_bytes_max = value_bytes_max
+        self._row_bytes_max = 2 * value_bytes_max + streams.CHUNK_BYTES  # a quote in a cell is doubled
+        self._kind = kind or "text"
+        self._note = note
+        self._row_line = 1
+        self._row_bytes = 0
+        self._columns = columns
+        self._indexes = defaultdict[str, list[int]](list)
+        for at, name in enumerate(header.names):
+            self._indexes[_folded(name)].append(at)
+        self._first_named = next(at for at, name in enumerate(header.names) if name)
+        self._key = self._index(columns.key or ("key" if columns.has_header else "1"))
+        chosen = [self._index(name) for name in columns.values]
+        taken = {self._key, *chosen}
+        others = {at: _folded(name) for at, name in enumerate(header.names) if name and at not in taken}
+        named = [name for name in others.values() if name in jsonl.CONTENTS]
+        # "store" and "expires_at" have their meaning from JSON Lines only in a table with the same fields.
+        self._attributes = {name: self._index(name) for name in _ATTRIBUTES if named and name in others.values()}
+        rest = [at for at in others if at not in self._attributes.values()]
+        if not chosen and (not rest or (named and len(rest) > 1)):
+            raise InvalidRequest(
+                f"line {header.line}: cannot tell which of the CSV columns {self._names(rest)} is the value; choose"
+                " with --value-column NAME, and repeat it to store several columns as a JSON object"
+            )
+        self._values = [self._index(header.names[at]) for at in chosen or rest]
+        self._last_needed = max(self._key, *self._values)
+        self._ignored = rest if chosen else []
+        self._content = _folded(header.names[self._values[0]]) if len(self._values) == 1 else ""
+        if self._content in ("json", "base64") and kind is None:
+            self._kind = self._content
+        if len(self._values) > 1 and kind == "bytes":
+            raise InvalidRequest("--as bytes needs a single value column; choose one with --value-column NAME")
+
+    def describe(self) -> str:
+        """Describe how the columns are stored."""
+        kind = "bytes" if self._kind == "base64" else self._kind
+        shape = "a JSON object of " if len(self._values) > 1 else ""
+        text = f"key from column {self._names([self._key])}, value from {shape}{self._names(self._values)} as {kind}"
+        text += "".join(f", {name} from {self._names([at])}" for name, at in self._attributes.items())
+        text += f", quoting {self._columns.quoting}" if self._columns.quoting else ""
+        return text + (f", ignoring {self._names(self._ignored)}" if self._ignored else "")
+
+    def entries(self, stream: IO[str]) -> Iterator[Entry]:
+        """Yield the rows after the header that are not empty. Raises InvalidRequest if it cannot continue."""
+        header = self._header
+        if header.has_title:
+            self._note(f"the lines above the header in line {header.line} are not imported")
+        csv.field_size_limit(max(csv.field_size_limit(), self._row_bytes_max))
+        reader = csv.reader(
+            self._lines(stream),
+            delimiter=header.delimiter,
+            quoting=self._columns.csv_quoting,
+            skipinitialspace=header.is_padded,
+            strict=True,
+        )
+        try:
+            for row in reader:
+                self._row_bytes = 0
+                if any(map(str.strip, row)):
+                    yield Entry(self._row_line, self._row_line, partial(self._parse, row))
+        except csv.Error as error:
+            raise InvalidRequest(
+                f"line {self._row_line}: not valid CSV ({error}); a cell that starts with a quote must end with one,"
+                " and quotes inside it must be doubled; if quotes are ordinary characters, pass --quoting none"
+            ) from error
+
+    def _lines(self, stream: IO[str]) -> Iterator[str]:
+        """Yield the lines of the data rows, and enforce the limits of a row, which may have several lines."""
+        delimiter, last = self._header.delimiter, self._header.line
+        blank, whole_lines, hides_delimiter = f" \r\n{delimiter}", 0, False
+        for number, line in enumerate(iter(partial(stream.readline, self._row_bytes_max + 1), ""), 1):
+            if not self._row_bytes:
+                self._row_line, whole_lines, hides_delimiter = number, 0, False
+            if self._row_bytes + len(line) > self._row_bytes_max:
+                raise streams.too_long(self._row_line, "row", self._row_bytes_max)
+            if not self._row_bytes and (number <= last or not line.strip(blank)):
+                if number - last > streams.BLANK_LINES_MAX:
+                    raise streams.too_many_blank_lines(last + 1)
+                continue
+            if number - self._row_line >= ROW_LINES_MAX:
+                raise InvalidRequest(
+                    f"line {self._row_line}: the row has more than {ROW_LINES_MAX:,} lines; add the closing quote"
+                )
+            if len(line) > COLUMNS_MAX:
+                self._check_width(line)
+            if self._columns.quoting is None and (self._row_bytes or '"' in line):
+                count = line.count(delimiter)
+                if count >= self._last_needed and line.split(delimiter, self._key + 1)[self._key].strip():
+                    whole_lines += 1
+                    hides_delimiter |= count > _count_unquoted(line, delimiter, is_quoted=self._row_bytes > 0)
+                self._check_quotes(line, number, joins_rows=whole_lines > 1 and hides_delimiter)
+            last = number
+            self._row_bytes += len(line)
+            yield line
+
+    def _check_width(self, line: str) -> None:
+        line = line.replace('"', "") if self._columns.quoting == "none" else line
+        if _count_unquoted(line, self._header.delimiter, is_quoted=self._row_bytes > 0) >= COLUMNS_MAX:
+            raise InvalidRequest(f"line {self._row_line}: the row has more than {COLUMNS_MAX:,} columns")
+
+    def _check_quotes(self, line: str, number: int, *, joins_rows: bool) -> None:
+        """Report a line that would be read differently if quotes were ordinary characters.
+
+        Many programs write TSV without quoting, whereas quoting is part of CSV. `joins_rows` says that several lines of
+        the current row have a key and enough cells to be rows themselves, and that one has a delimiter within quotes.
+        """
+        is_tsv = self._header.delimiter == "\t"
+        if joins_rows and is_tsv:
+            raise InvalidRequest(
+                f"line {self._row_line}: the quote that starts a cell is ambiguous, because the cell would include the"
+                f" row in line {number}; pass --quoting none if quotes are ordinary characters, or --quoting csv if"
+                " they enclose cells"
+            )
+        if joins_rows:
+            self._note("some cells in quotes have lines that look like rows; if they are rows, pass --quoting none")
+        elif self._header.delimiter in "\t|" and (line[0] == '"' or self._header.delimiter + '"' in line):
+            self._note("the quotes around some cells are removed; if they belong to the cells, pass --quoting none")
+
+    def _check_unnamed(self, row: list[str]) -> None:
+        """Raise InvalidRequest if a column without a name has data. Row numbers before the named columns are none."""
+        names = self._header.names
+        if labels := [cell for cell in map(str.strip, row[: self._first_named]) if cell]:
+            if not self._columns.values and not all(map(str.isdecimal, labels)):
+                raise InvalidRequest(
+                    "the row starts with a cell in a column without a name, which is not a row number; name the column,"
+                    " or choose the columns to import with --value-column NAME"
+                )
+            self._note("the first column has no name, and is not imported")
+        rest = enumerate(row[self._first_named :], self._first_named)
+        if any(cell.strip() for at, cell in rest if at >= len(names) or not names[at]):
+            delimiter = self._header.delimiter
+            remedy = f"name the column, or put quotes around a value that contains {delimiter!r}"
+            if self._columns.has_header and len(row) == len(names) + 1 and row[0].isdecimal():
+                remedy += f"; if it starts with a row number from R's write.table, start the header with {delimiter!r}"
+            raise InvalidRequest(f"the row has a cell in a column without a name; {remedy}")
+
+    def _parse(self, row: list[str]) -> Line | None:
+        names = self._header.names
+        self._check_unnamed(row)
+        if self._first_named and not any(map(str.strip, row[self._first_named :])):  # it has only a row number
+            return None
+        if len(row) <= self._last_needed:
+            raise InvalidRequest(f"the row has only {len(row)} of {len(names)} columns")
+        if (size := sum(len(row[at]) for at in self._values)) > self._value_bytes_max * 4 // 3 + 4:  # allows base64
+            raise InvalidRequest(f"the value is too large: {size:,} bytes, limit {self._value_bytes_max:,}")
+        if len(row[self._key]) > KEY_BYTES_MAX:
+            raise InvalidRequest(f"the key is too long: {len(row[self._key]):,} bytes, limit {KEY_BYTES_MAX:,}")
+        cells = [streams.decode(cell) for cell in row] + [""] * (len(names) - len(row))
+        key = cells[self._key]
+        if self._columns.has_header and all(
+            cell.strip("\ufeff ") == name for cell, name in zip(cells, names, strict=False)
+        ):
+            raise InvalidRequest("the row repeats the header; remove it")
+        if key != key.strip():
+            self._note("some keys start or end with whitespace, which is kept")
+        fields = {name: cells[at].strip() for name, at in self._attributes.items() if cells[at].strip()}
+        return Line(key, self._value(cells), fields.get("store", ""), jsonl.parse_expiry(fields))
+
+    def _value(self, cells: list[str]) -> Any:
+        if self._kind == "base64":
+            return jsonl.parse_content({"base64": cells[self._values[0]]}, "")
+        names = self._header.names
+        values = {
+            names[at]: jsonl.parse_untyped(cells[at].encode(), self._kind, self._value_bytes_max, self._note)
+            for at in self._values
+        }
+        if len(values) == 1:
+            return values.popitem()[1]
+        if self._kind == "json":
+            return RawJson("{" + ",".join(f"{as_json(name)}:{value}" for name, value in values.items()) + "}")
+        return values
+
+    def _index(self, name: str) -> int:
+        found = self._indexes.get(_folded(name), [])
+        if len(found) != 1:
+            raise InvalidRequest(
+                f'line {self._header.line or 1}: the CSV header has {len(found) or "no"} columns named "{name:.80}"; it'
+                f" has {jsonl.field_names(self._header.names)}"
+            )
+        return found[0]
+
+    def _names(self, indexes: list[int]) -> str:
+        return jsonl.field_names([self._header.names[at] for at in indexes])
+
+
+def _count_unquoted(line: str, delimiter: str, *, is_quoted: bool) -> int:
+    """Count the delimiters outside quotes. The `csv` module would first build every cell in memory.
+
+    `is_quoted` says that the line starts within quotes. Counting may stop at `COLUMNS_MAX`.
+    """
+    count = 0
+    for at in range(0, len(line), streams.CHUNK_BYTES):
+        parts = line[at : at + streams.CHUNK_BYTES].split('"')
+        count += "".join(parts[is_quoted::2]).count(delimiter)
+        is_quoted ^= len(parts) % 2 == 0
+        if count >= COLUMNS_MAX:
+            break
+    return count

@@ -1,0 +1,10 @@
+"""The `kvnode` command line.
+
+`app` defines the command group, `main` and the cluster commands. `reads` and `writes` have the commands on keys, `bulk`
+the import, export, backup and restore commands, and `options` the shared options. Commands import their heavier
+dependencies only when they run, which keeps the `kvnode node` process small.
+"""
+
+from kvnode.tools.cli.app import main
+
+__all__ = ["main"]

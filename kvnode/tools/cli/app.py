@@ -1,0 +1,397 @@
+"""The `kvnode` command group, its entry point, and the commands `node`, `up` and `down`.
+
+Every expected error is reported as one line on stderr. Exit codes: 0 success; 1 not found, or a local cluster or node
+failed (such as a port in use or a rejected data directory); 2 usage or configuration error; 3 ETag mismatch or a
+rejected `add`; 4 rejected, nothing was applied; 5 outcome unknown.
+
+`kvnode node` also starts here, so dependencies that only other commands need (rich, the client) are imported lazily.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import difflib
+import gc
+import logging
+import os
+import re
+import signal
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import click
+
+from kvclient.errors import ConfigError, EtagMismatch, InvalidRequest, KvError, OperationRefused
+from kvnode import __version__, is_compiled
+from kvnode.local import statefile
+from kvnode.local.statefile import LocalError
+from kvnode.tools.admin import error_text, output, target
+from kvnode.tools.cli import bulk, faults, gateway, reads, ring, security, writes
+from kvnode.tools.cli.base import Command
+from kvnode.tools.cli.compact import compact
+from kvnode.tools.cli.hot import hot
+from kvnode.tools.cli.init import NodeCount, init
+from kvnode.tools.cli.lab import lab
+from kvnode.tools.cli.lock import lock
+from kvnode.tools.cli.options import config_option, data_dir_option
+from kvnode.tools.cli.repair import repair
+from kvnode.tools.cli.salvage import salvage
+from kvnode.tools.cli.status import status
+from kvnode.tools.cli.transact import transact
+from kvnode.tools.cli.usage import usage
+from kvnode.util import files, logs
+
+if TYPE_CHECKING:
+    from kvnode.config import Config
+    from kvnode.local.supervisor import Supervisor
+
+DONE, FAILED, USAGE, MISMATCH, REFUSED, UNKNOWN = range(6)
+_MESSAGE_CHARS_MAX = 1500
+
+
+SECTIONS = {
+    "Cluster": ("up", "down", "status", "usage", "hot", "repair", "compact", "init"),
+    "Membership": ("ring", "join", "leave", "replace", "plan", "apply", "abort"),
+    "Keys": (
+        "get",
+        "watch",
+        "put",
+        "add",
+        "incr",
+        "remove",
+        "touch",
+        "pop",
+        "delete",
+        "transact",
+        "exists",
+        "scan",
+        "count",
+        "lock",
+        "explain",
+    ),
+    "Stores": ("stores", "export", "import", "backup", "restore", "salvage"),
+    "Security": ("certs", "token", "reload"),
+    "Fault injection": ("kill", "pause", "resume", "restart", "partition", "heal"),
+    "Learning": ("lab",),
+    "Server processes": ("node", "gateway", "component"),
+}
+_SYNONYMS = {"set": "put", "expire": "touch", "getdel": "pop"}
+"""Command names from other stores, and their equivalents here. By spelling alone, `set` would suggest `get`."""
+
+
+class _StdoutClosedError(Exception):
+    """The process reading stdout closed the pipe, as `head` does. This is not a failure."""
+
+
+class _Commands(click.Group):
+    """The command group. It intercepts broken pipes, which click would turn into exit code 1."""
+
+    command_class = Command
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands in sections by purpose."""
+        for title, names in SECTIONS.items():
+            with formatter.section(title):
+                formatter.write_dl([(name, self.commands[name].get_short_help_str()) for name in names])
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Look up a command, and suggest the closest one for an unknown name."""
+        name = args[0]
+        near = [_SYNONYMS[name]] if name in _SYNONYMS else difflib.get_close_matches(name, self.commands, 1)
+        if name not in self.commands and near:
+            raise click.UsageError(f"unknown command {name}; did you mean {near[0]}?", ctx)
+        return super().resolve_command(ctx, args)
+
+    def invoke(self, ctx: click.Context) -> Any:
+        try:
+            return super().invoke(ctx)
+        except BrokenPipeError as error:
+            raise _StdoutClosedError from error
+
+
+def _print_version(context: click.Context, _: click.Parameter, is_given: bool) -> None:
+    if not is_given or context.resilient_parsing:
+        return
+    output.echo(f"kvnode {__version__}{' (compiled)' if is_compiled() else ''}")
+    if not is_compiled():  # programs parse the line above, and some search both streams for the word "compiled"
+        output.notice("this is the slower, pure Python build; `pip install .` with a C compiler makes the faster one")
+    context.exit()
+
+
+@click.group(cls=_Commands, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110})
+@click.option(
+    "--version",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_print_version,
+    help="Show the version and whether the build is compiled, and exit.",
+)
+def cli() -> None:
+    """Run, use and inspect a replicated key-value store.
+
+    \b
+    Exit codes: 0 success; 1 not found, or a local cluster or node failed;
+    2 usage or configuration error; 3 ETag mismatch, or a rejected `add` or `incr`;
+    4 rejected, nothing was applied; 5 outcome unknown, the write may have been applied.
+    """
+
+
+for _commands in (reads, writes, bulk, ring, faults, gateway, security):
+    for _command in _commands.COMMANDS:
+        cli.add_command(_command)
+for _command in (transact, lock, status, usage, hot, init, repair, compact, salvage, lab):
+    cli.add_command(_command)
+
+
+def main() -> NoReturn:
+    """Run the command line and exit with one of the documented exit codes."""
+    gc.freeze()  # collecting the imported modules at exit would take a seventh of a short command's time
+    umask = os.umask(files.UMASK)  # `kvnode lock` restores it for its command
+    output.configure_streams()
+    try:
+        code = cli.main(prog_name="kvnode", standalone_mode=False, obj=umask)
+    except BaseException as error:
+        code = _exit_code(error)
+    _exit(code if isinstance(code, int) else DONE)
+
+
+def _exit(code: int) -> NoReturn:
+    try:
+        if sys.stdout is not None:  # None if stdout was closed before startup
+            sys.stdout.flush()
+    except BrokenPipeError:  # the reader closed the pipe
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    sys.exit(code)
+
+
+def _exit_code(error: BaseException) -> int:
+    """Print an error as one line and return its exit code. Unexpected exceptions are re-raised."""
+    match error:
+        case click.exceptions.Exit():
+            return error.exit_code
+        case click.exceptions.NoArgsIsHelpError():
+            output.echo(error.format_message())
+            return USAGE
+        case click.UsageError():
+            hint = f" (try `{error.ctx.command_path} --help`)" if error.ctx else ""
+            # The URL of `import` may contain a password.
+            message = re.sub(r"(?i)\b(rediss?|unix)://\S+", r"\1://...", error.format_message())
+            return _fail(message.rstrip(".") + hint, USAGE)
+        case click.ClickException():
+            return _fail(error.format_message(), USAGE)
+        case KeyboardInterrupt() | click.Abort():
+            return _fail("interrupted", 130)
+        case _StdoutClosedError():
+            return DONE
+        case KvError():
+            return _fail(error_text.format_error(error), _client_exit_code(error))
+        case LocalError():
+            return _fail(str(error), FAILED)
+        case ModuleNotFoundError():
+            return _fail(f"the Python module {error.name} is missing; reinstall kvnode with its dependencies", FAILED)
+        case OSError():
+            return _fail(_describe_os_error(error), FAILED)
+    # Match by class name to avoid importing these modules.
+    if type(error).__name__ in ("AddressError", "ProbeError", "StorageError", "DamagedRow"):
+        return _fail(str(error), FAILED)
+    raise error
+
+
+def _describe_os_error(error: OSError) -> str:
+    if not error.strerror:
+        return str(error)
+    return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
+
+
+def _client_exit_code(error: KvError) -> int:
+    if isinstance(error, ConfigError | InvalidRequest):
+        return USAGE
+    if isinstance(error, EtagMismatch | OperationRefused):
+        return MISMATCH
+    return REFUSED if error.outcome == "not applied" else UNKNOWN
+
+
+def _fail(message: str, code: int) -> int:
+    # A message may quote an argument or a setting of any length. Keep both ends, which have the cause and the remedy.
+    message = re.sub(r"(\S{200})\S{200,}(\S{100})", r"\1...\2", message)
+    if len(message) > _MESSAGE_CHARS_MAX:
+        message = f"{message[: _MESSAGE_CHARS_MAX // 2]} ... {message[-_MESSAGE_CHARS_MAX // 2 :]}"
+    if logs.is_kept() and not output.is_terminal(sys.stderr):
+        logging.getLogger("kvnode").critical("%s", message)
+    else:
+        output.notice(message)
+    return code
+
+
+# -- nodes and local clusters
+
+
+accept_data_loss_option = click.option(
+    "--accept-data-loss",
+    is_flag=True,
+    help='Start even though a store with durability "os" may have lost acknowledged writes when the machine rebooted.'
+    " The node logs what may be lost.",
+)
+
+
+@cli.command(short_help="Run one node in the foreground.")
+@click.argument("node_id", metavar="ID")
+@click.option("--config", type=click.Path(path_type=Path), default=Path("cluster.toml"), help="The cluster file.")
+@accept_data_loss_option
+def node(node_id: str, config: Path, accept_data_loss: bool) -> None:
+    """Run one node in the foreground until SIGTERM or Ctrl-C.
+
+    Use this command in an init system or a container. The node logs to stderr. It prints a line to stdout when it
+    starts serving, or when it is waiting to be admitted by `kvnode join` or `kvnode replace`.
+    """
+    from kvnode import config as configuration
+
+    # Defer SIGHUP (reload) until the node has started; otherwise it would kill the process.
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])
+    file = configuration.CachedFile(config)
+    loaded = file.load()
+    loaded.node(node_id)
+
+    import uvloop
+
+    from kvnode.server.process.process import run
+
+    uvloop.run(run(loaded, node_id, file.load, accept_data_loss=accept_data_loss))
+
+
+@cli.command(short_help="Start a cluster on this machine.")
+@click.option(
+    "--nodes",
+    type=NodeCount(),
+    metavar="N|auto",
+    help="Number of nodes; auto means one per core, and at least 3. Default: as configured, or 3.",
+)
+@click.option("--config", type=click.Path(path_type=Path), help="The cluster file to start. Default: see above.")
+@click.option(
+    "--data-dir",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="Directory for data, logs and the last-used configuration. Default: from the cluster file.",
+)
+@click.option(
+    "--detach", is_flag=True, help="Run in the background; stop with `kvnode down`. Returns once all nodes are serving."
+)
+@click.option("--no-gateway", is_flag=True, help="Do not start the Dapr-compatible API (HTTP on 3500, gRPC on 50001).")
+@click.option("--proxied", is_flag=True, help="Connect the nodes through proxies, as `kvnode partition` requires.")
+@click.option("--owner", type=int, default=0, hidden=True, help="Stop when this parent process exits.")
+@accept_data_loss_option
+def up(
+    nodes: int | None,
+    config: Path | None,
+    data_dir: Path | None,
+    detach: bool,
+    no_gateway: bool,
+    proxied: bool,
+    owner: int,
+    accept_data_loss: bool,
+) -> None:
+    """Start and supervise a cluster on this machine, with one process per node and one for the gateway.
+
+    Ctrl-C drains and stops the cluster. A node that dies is reported and stays down until `kvnode restart`.
+
+    The gateway serves the Dapr state API: HTTP on port 3500 and gRPC on port 50001 (see [gateway] in the cluster file).
+
+    The configuration is the first of these that exists: --config, the configuration that --data-dir was last started
+    with, ./cluster.toml, or three nodes on ports 7401 to 7403 with their data in ./.kvnode. --accept-data-loss applies
+    only to this start; `kvnode restart` never passes it on.
+    """
+    from kvnode.local import plan
+    from kvnode.local import supervisor as supervision
+    from kvnode.local.network import Network
+
+    planned = plan.make(config, data_dir, nodes)
+    if nodes == plan.AUTO and len(planned.nodes) < (cores := plan.cores()):
+        output.notice(
+            f"{planned.data_dir} was created with {len(planned.nodes)} nodes and keeps that size, although there are"
+            f" {cores} cores; add a node with `kvnode join NODE`"
+        )
+    start_options = ["--accept-data-loss"] if accept_data_loss else []
+    if accept_data_loss:
+        log = planned.data_dir / statefile.LOGS
+        output.notice(f"nodes that may have lost acknowledged writes list them in their logs in {log}")
+    if detach:
+        extra_options = [*start_options, *(["--proxied"] if proxied else []), *(["--no-gateway"] if no_gateway else [])]
+        _up_detached(planned, plan.find_source(config, data_dir), nodes, extra_options)
+        return
+    network = Network(planned) if proxied else None
+    supervisor = supervision.Supervisor(
+        planned, _log_warning, start_options=start_options, network=network, with_gateway=not no_gateway
+    )
+    code = asyncio.run(supervisor.run(_announce, owner))
+    if code == 0:
+        _echo("stopped")
+    sys.exit(code)
+
+
+def _echo(message: str) -> None:
+    try:
+        output.echo(message)
+    except OSError:  # the terminal or pipe is closed; keep the cluster running
+        pass
+
+
+def _log_warning(message: str) -> None:
+    # Join the lines, because the message may include a node's log tail.
+    logging.getLogger("kvnode").warning("%s", " ".join(message.split()))
+
+
+def _announce(supervisor: Supervisor) -> None:
+    if _print_processes(supervisor.directory, supervisor.stats(), _log_warning):
+        _echo("press Ctrl-C to stop")
+
+
+def _print_processes(directory: Path, reply: dict[str, Any], warn: Callable[[str], None]) -> bool:
+    """Print the process table and the log tail of each process that is not serving. Return whether any is running.
+
+    The table is built from a status reply of the supervisor.
+    """
+    children = statefile.parse_children(reply)
+    rows = [(child.id, child.state, child.address, child.pid or "-", child.log) for child in children]
+    _echo(output.table(("node", "state", "address", "pid", "log"), rows))
+    for name, url in reply.get("metrics", {}).items():
+        _echo(f"metrics of {name}: {url}")
+    for child in children:
+        if child.state != "serving":
+            reason = reply["last_words"].get(child.id) or " and logged nothing"
+            warn(f"{child.id} is not serving{reason}")
+    if reply.get("page"):
+        _echo(f"live page: {reply['page']}")
+    running = any(child.pid for child in children)
+    _echo(f"cluster in {directory}" if running else f"no node of the cluster in {directory} could be started")
+    return running
+
+
+def _up_detached(planned: Config, config: Path | None, nodes: int | None, extra_options: list[str]) -> None:
+    from kvnode.local import daemon
+
+    directory = planned.data_dir
+    options = ["--data-dir", str(directory)]
+    options += ["--config", str(config.absolute())] if config else []
+    options += ["--nodes", str(len(planned.nodes))] if nodes is not None else []
+    reply = daemon.start(planned, options + extra_options)
+    if _print_processes(directory, reply, output.notice):
+        _echo(f"stop it with `kvnode down --data-dir {directory}`")
+    if any(child.state != "serving" for child in statefile.parse_children(reply)):
+        sys.exit(FAILED)
+
+
+@cli.command(short_help="Stop a local cluster.")
+@config_option
+@data_dir_option
+def down(config: Path | None, data_dir: Path | None) -> None:
+    """Drain and stop a cluster that was started with `kvnode up`."""
+    from kvnode.local import daemon
+
+    directory = target.find_directory(config, data_dir)
+    for message in daemon.stop(directory):
+        output.notice(message)
+    _echo(f"stopped the cluster in {directory}")

@@ -1,0 +1,187 @@
+"""The commands `export`, `backup` and `restore`. `kvnode.tools.bulk` does the work."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+from click.core import ParameterSource
+
+from kvnode.tools.admin.advice import warn_if_unknown_store
+from kvnode.tools.admin.output import as_json as to_json
+from kvnode.tools.admin.output import echo, notice
+from kvnode.tools.cli.base import command
+from kvnode.tools.cli.import_ import import_
+from kvnode.tools.cli.options import (
+    ClusterOptions,
+    json_option,
+    store_options,
+    target_options,
+    timeout_option,
+)
+from kvnode.util import destination
+
+if TYPE_CHECKING:
+    from kvclient import Kv
+
+_OUTPUT = click.Path(path_type=Path, dir_okay=False, readable=False)
+
+
+@command(short_help="Export keys as JSON Lines.")
+@click.argument("prefix", default="")
+@store_options
+@click.option("--all", "every", is_flag=True, help="Export all stores; each line includes its store.")
+@click.option(
+    "--consistency",
+    type=click.Choice(["eventual", "strong"]),
+    default="strong",
+    show_default=True,
+    help="With eventual, read from single replicas, which works without a quorum but omits undecided writes.",
+)
+@click.option("--output", type=_OUTPUT, help="Write to this file, link or pipe. Default: stdout.")
+def export(prefix: str, cluster: ClusterOptions, every: bool, consistency: str, output: Path | None) -> None:
+    """Print every key that starts with PREFIX as JSON Lines {"key": ..., "value": ...}, in key order.
+
+    `kvnode import` restores each value byte for byte, along with its expiry time.
+
+    An export is not a snapshot. Keys are read one at a time while other clients write, so it may contain only part of a
+    transaction. It includes every strong write that completed before it started, even if a replica was down. An
+    eventual write that has reached only one replica may be missing. Deletes, ETags and operation outcomes are not
+    exported.
+
+    With --output, the file appears only when it is complete. An interrupted export leaves a .partial file next to it,
+    and the same command resumes from there if it is run within ten minutes. Output on stdout is complete only if the
+    exit code is 0.
+    """
+    from kvnode.tools.bulk import exporter
+
+    if every and _is_given("store"):
+        raise click.UsageError("use either --all or --store, not both")
+    notice("an export is not a snapshot: other clients may write while the keys are being read")
+    store = "" if every else cluster.store
+    job = exporter.ExportJob(store, prefix, output, cluster.target.cluster, consistency == "strong")
+
+    async def work(kv: Kv) -> exporter.Exported:
+        if not every:
+            await warn_if_unknown_store(kv, cluster.store)
+        return await exporter.export(kv, job)
+
+    exported = cluster.run(work)
+    echo(exported.describe(output), err=True)
+    for warning in exported.warnings():
+        notice(f"warning: {warning}")
+
+
+@command(short_help="Back up all stores to one file.")
+@click.argument("file", type=_OUTPUT)
+@target_options
+@timeout_option
+@click.option(
+    "--pace",
+    type=click.IntRange(1, 100),
+    default=50,
+    show_default=True,
+    metavar="PERCENT",
+    help="Percentage of the time spent reading. 100 is the fastest, but slows down clients.",
+)
+@click.option("--require-snapshot", is_flag=True, help="Exit with code 4 if the backup cannot be a snapshot.")
+@json_option
+def backup(file: Path, cluster: ClusterOptions, pace: int, require_snapshot: bool, as_json: bool) -> None:
+    """Write all keys of all stores to FILE, compressed and checksummed, while the cluster keeps serving.
+
+    The backup is a snapshot: it holds the data of one instant, which it reports, and each transaction entirely or not
+    at all. It includes every write that a quorum had acknowledged by then, even if a replica is lagging or down.
+
+    If no snapshot is possible, as during an upgrade or a membership change, the command warns and reads the keys one
+    after the other. A write made while it runs may then be included or not, and a transaction in part.
+
+    FILE is created or replaced only when the backup is complete. A symbolic link is followed. FILE may also be a pipe,
+    or "-" for stdout; that output is complete only if the exit code is 0.
+
+    The command requires a quorum and an admin user.
+    """
+    from kvnode.tools.bulk.backup import take
+
+    summary = cluster.run(lambda kv: take(kv, file, pace / 100, require_snapshot=require_snapshot))
+    echo(to_json(summary.stats()) if as_json else f"{file}: {summary.describe()}", err=destination.is_stdout(file))
+
+
+@command(short_help="Restore a backup, or one store or prefix of it.")
+@click.argument("file", type=click.Path(dir_okay=False))
+@target_options
+@timeout_option
+@click.option("--check", is_flag=True, help="Only verify FILE and print a summary; no cluster is needed.")
+@click.option("--store", "only", metavar="NAME", help="Restore only this store, into a cluster that may be in use.")
+@click.option("--prefix", help="With --store, restore only the keys that start with this text.")
+@click.option("--overwrite", is_flag=True, help="With --store, also replace the keys that exist.")
+@click.option("--dry-run", is_flag=True, help="With --store, report what would happen, and write nothing.")
+@click.option(
+    "--concurrency", type=click.IntRange(1, 4096), default=512, show_default=True, help="Number of concurrent writes."
+)
+@click.option(
+    "--progress",
+    type=click.Path(path_type=Path),
+    help="File in which to save progress. Default: a .kvnode-restore file next to FILE, or for a pipe in TMPDIR.",
+)
+@json_option
+def restore(
+    file: str,
+    cluster: ClusterOptions,
+    check: bool,
+    only: str | None,
+    prefix: str | None,
+    overwrite: bool,
+    dry_run: bool,
+    concurrency: int,
+    progress: Path | None,
+    as_json: bool,
+) -> None:
+    """Restore FILE, written by `kvnode backup`, into an empty cluster of any size. Keep clients away until it finishes.
+
+    Nothing is written if FILE is corrupt or the cluster already has keys. At the end, all data is read back and
+    compared with the backup. After an interruption, run the same command again to resume.
+
+    A store that the cluster does not declare gets its settings from the backup, except for replicas, q1 and q2.
+
+    FILE may be a pipe, or "-" for stdin. It is then copied to TMPDIR, because it is verified before the first write.
+
+    The lock-tokens key of each store is increased by 2^32, so that fencing tokens issued after the backup are never
+    reused.
+
+    With --store, the cluster may be in use. Only the missing keys of that store are created, including those that were
+    deleted on purpose since the backup. No key is deleted, locks are skipped, and no fencing token is lowered.
+    """
+    from kvnode.tools.bulk import archive, importer
+    from kvnode.tools.bulk.restore import run_restore
+    from kvnode.tools.bulk.restore_part import Part, restore_part
+
+    if only is None and (prefix is not None or overwrite or dry_run):
+        raise click.UsageError("--prefix, --overwrite and --dry-run require --store NAME")
+    if only is not None and check:
+        raise click.UsageError("--check verifies the whole file; use --dry-run to see what --store would restore")
+    cluster.timeout = tried_s = cluster.timeout or importer.TIMEOUT_S
+    job = importer.ImportJob(file, "default", True, tried_s, "strong", concurrency, False, progress, again=False)
+    with archive.verified(file, rereads=not check) as (opened, summary):
+        if check:
+            echo(to_json(summary.stats()) if as_json else f"{file} is valid: {summary.describe()}")
+            return
+        notice(f"{file}: {summary.describe()}")
+        if only is not None:
+            part = Part(only, prefix or "", overwrite, dry_run)
+            done = cluster.run(lambda kv: restore_part(kv, cluster.target, job, opened, summary, part), is_bulk=True)
+            echo(to_json(done.stats()) if as_json else done.describe())
+            sys.exit(done.run.exit_code)
+        report = cluster.run(lambda kv: run_restore(kv, cluster.target, job, opened, summary), is_bulk=True)
+    verdict = "; counts and digests match the backup" if report.is_complete else ""
+    echo(to_json(report.stats()) if as_json else report.describe() + verdict)
+    sys.exit(report.exit_code)
+
+
+def _is_given(option: str) -> bool:
+    """Return whether an option of the current command was specified on the command line."""
+    return click.get_current_context().get_parameter_source(option) is ParameterSource.COMMANDLINE
+
+
+COMMANDS: tuple[click.Command, ...] = (import_, export, backup, restore)

@@ -1,0 +1,168 @@
+"""Backend of the gateway's live page: cluster status, `explain` output and fault injection.
+
+It implements the `Console` protocol of `kvnode.dapr.http.dashboard`, selects the node statistics that are sent to the
+browser, and controls who may inject faults.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections import Counter
+from collections.abc import Sequence
+from typing import cast
+
+import kvclient
+from kvclient.health import degraded_nodes, describe_cause
+from kvclient.net.routing import Table
+from kvclient.wire.messages import ChangeMembership
+from kvclient.wire.status import NodeStatus
+from kvnode.config import Config, is_loopback
+from kvnode.local import partition, statefile
+from kvnode.tools.admin import diagnosis, probe, survival
+from kvnode.tools.cli import explain, status
+from kvnode.tools.cli.status import Stats
+
+FAULTS = ("kill", "restart", "pause", "resume", "cut", "heal")
+FAULT_TIMEOUT_S = 8.0
+"""How long the live page waits for the supervisor to inject a fault; less than the gateway's drain timeout.
+
+The supervisor still completes a request that takes longer.
+"""
+_NODE_FIELDS = ("node", "state", "address", "keys", "bytes", "ops_per_s", "p99_ms", "peers", "hints", "repairs")
+
+
+class DashboardBackend:
+    """Provides the live page with the status, explain and fault commands of one cluster."""
+
+    def __init__(self, config: Config) -> None:
+        self._config = config
+        self._table: Table | None = None
+        self._ring: Stats = {}
+        self._is_admin: bool | None = None if config.security.clients == "users" else True
+        self._fault_lock = asyncio.Lock()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether `kvnode up` has started this gateway, and the nodes do not require clients to authenticate."""
+        state = self._supervised()
+        return state is not None and state.pid == os.getppid() and self._config.security.clients != "users"
+
+    async def describe(self, kv: kvclient.Kv, nodes: Sequence[Stats]) -> Stats:
+        """Return the data for the live page, given the STATUS reply of each node."""
+        statuses = cast("Sequence[NodeStatus]", nodes)
+        await self._follow_ring(statuses)
+        state, table = self._supervised(), self._table
+        # Nodes report `writable` only to users who are not admins, whose check would count as an error.
+        if any("writable" in node for node in statuses):
+            self._is_admin = False
+        elif self._is_admin is None and self._allows_faults(state):
+            await self._check_admin(kv)
+        known = {node.id: node.state for node in state.nodes if node.state != "serving"} if state else {}
+        statuses = [{**node, "state": known.get(node["node"], node["state"])} for node in statuses]
+        roles = {node["name"]: node["state"] for node in self._ring.get("nodes", ())}
+        degraded = degraded_nodes({node["node"]: node for node in statuses})
+        causes = {name: describe_cause(cause) for name, cause in degraded.items()}
+        change = [f"{self._ring['what']}; run `kvnode ring` to see the progress"] if self._ring.get("is_joint") else []
+        return {
+            "cluster": self._config.cluster_name,
+            # The diagnosis is quadratic in the number of nodes, so it must not block the event loop.
+            **await asyncio.to_thread(_diagnose, table, statuses, is_local=state is not None),
+            "ring": table and {"epoch": table.epoch, "partitions": table.partitions, "arcs": _arcs(table)},
+            "nodes": [
+                {name: status.with_role(node, roles).get(name) for name in _NODE_FIELDS}
+                | {"degraded": causes.get(node["node"], "")}
+                for node in statuses
+            ],
+            "healing": [
+                *change,
+                *(line for node in statuses for line in status.hint_lines(node)),
+                *status.status_notes(statuses),
+            ],
+            "tombstones": sum(node.get("tombstones", {}).get("waiting", 0) for node in statuses),
+            "has_faults": self._allows_faults(state) and bool(self._is_admin),
+        }
+
+    def explain(self, stats: Stats) -> Stats:
+        """Return the output of `kvnode explain` as a title, table rows and notes."""
+        return {"headers": explain.HEADERS, **explain.build_parts(stats)._asdict()}
+
+    async def inject_fault(self, kv: kvclient.Kv, what: str, node: str) -> None:
+        """Have the supervisor inject one of `FAULTS`. Raises kvclient.AccessDenied or kvclient.InvalidRequest."""
+        state = self._supervised()
+        if state is None or not self._allows_faults(state):
+            raise kvclient.AccessDenied(
+                "fault injection requires `kvnode up --proxied` and a gateway on a loopback address"
+            )
+        await self._check_admin(kv)
+        if not self._is_admin:
+            raise kvclient.AccessDenied('fault injection requires a gateway user that has a rule with do = "admin"')
+        names = [child.id for child in state.nodes]
+        if what not in FAULTS:
+            raise kvclient.InvalidRequest(f"unknown fault {what!r:.80}; the faults are {', '.join(FAULTS)}")
+        if what != "heal" and node not in names:
+            raise kvclient.InvalidRequest(f"unknown node {node!r:.80}; the nodes are {', '.join(names)}")
+        if self._fault_lock.locked():
+            raise kvclient.InvalidRequest("another fault injection is in progress; try again in a moment")
+        async with self._fault_lock:
+            cuts = partition.links_to_cut(partition.parse_sides(node, names)) if what == "cut" else ()
+            before = (await self._request(do="status"))["cuts"] if cuts else ()
+            await self._request(do=what, node=node, links=[*before, *cuts])
+
+    async def _request(self, **request: object) -> Stats:
+        try:
+            return await asyncio.to_thread(statefile.send_request, self._config.data_dir, FAULT_TIMEOUT_S, **request)
+        except statefile.LocalError as error:
+            raise kvclient.InvalidRequest(str(error)) from error
+
+    async def _follow_ring(self, nodes: Sequence[NodeStatus]) -> None:
+        """Fetch the ring if its epoch has changed. Each fetch costs a handshake and an audit log entry."""
+        latest = max(nodes, key=lambda node: node.get("epoch", -1))
+        if latest.get("epoch", -1) > self._ring.get("epoch", -1):
+            host, _, port = latest["address"].rpartition(":")
+            addresses, name = [(host, int(port))], self._config.cluster_name
+            with contextlib.suppress(probe.ProbeError):  # the next poll retries
+                ring = await probe.change(addresses, name, ChangeMembership(1, "", "", "", 0, b""))
+                # The table is fetched second, so it is never older than the ring.
+                self._ring, self._table = ring, await probe.table(addresses, name)
+
+    async def _check_admin(self, kv: kvclient.Kv) -> None:
+        """Find out whether the gateway's user is an admin by listing the stores, which only admins may do.
+
+        Only the nodes can map a token to a user. If they are unreachable the previous result is kept; otherwise a
+        killed cluster could not be restarted from the page.
+        """
+        if self._config.security.clients == "users":
+            try:
+                await kv.stores(timeout=probe.TIMEOUT_S)
+                self._is_admin = True
+            except kvclient.AccessDenied:
+                self._is_admin = False
+            except kvclient.KvError:
+                pass
+
+    def _supervised(self) -> statefile.State | None:
+        directory = self._config.data_dir
+        return statefile.load(directory) if statefile.is_supervised(directory) else None
+
+    def _allows_faults(self, state: statefile.State | None) -> bool:
+        return state is not None and state.is_proxied and is_loopback(self._config.gateway.host)
+
+
+def _diagnose(table: Table | None, nodes: Sequence[NodeStatus], *, is_local: bool) -> Stats:
+    problems = diagnosis.problems(table, nodes, is_local=is_local)
+    has_quorum = table and diagnosis.has_quorums(table, nodes)
+    return {
+        "has_quorum": has_quorum,
+        "survives": [survival.describe(survival.critical_now(table, nodes))] if table and has_quorum else [],
+        "problems": problems,
+        "well": diagnosis.healthy_summary(table, nodes) if table and not problems else "",
+    }
+
+
+def _arcs(table: Table) -> list[tuple[list[str], int]]:
+    """Return each distinct replica list of the default store (primary first) with its number of partitions."""
+    copies = table.settings("default").replicas
+    counts = Counter(tuple(order[:copies]) for order in table.preference)
+    return [([table.names[index] for index in owners], count) for owners, count in sorted(counts.items())]

@@ -1,0 +1,131 @@
+"""The command `import`. `kvnode.tools.bulk.importer` does the work."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Any
+
+import click
+from click.core import ParameterSource
+
+from kvnode.tools.admin.output import as_json as to_json
+from kvnode.tools.admin.output import echo
+from kvnode.tools.cli.base import command
+from kvnode.tools.cli.options import ClusterOptions, json_option, store_options
+
+
+def _checked_encoding(context: click.Context, parameter: click.Parameter, encoding: str | None) -> str | None:
+    try:
+        "a".encode(encoding or "utf-8")
+    except (LookupError, ValueError) as error:
+        raise click.BadParameter(f"unknown text encoding {encoding!r:.80}; examples are cp1252 and utf-16") from error
+    return encoding
+
+
+@command("import", short_help="Import keys from JSON, CSV, Redis, Consul or etcd.")
+@click.argument("file")
+@store_options
+@click.option(
+    "--format",
+    "format_",
+    type=click.Choice(["jsonl", "json-array", "json-object", "csv", "tsv", "consul", "etcd"]),
+    help="Format of FILE. Default: detected.",
+)
+@click.option(
+    "--encoding",
+    metavar="NAME",
+    callback=_checked_encoding,
+    help="Encoding of a FILE that has no byte order mark, such as cp1252. Default: UTF-8.",
+)
+@click.option(
+    "--as",
+    "kind",
+    type=click.Choice(["json", "text", "bytes"]),
+    help="Store values as this type. Default: text for CSV and TSV, bytes for Redis, Consul and etcd.",
+)
+@click.option("--key-column", metavar="NAME", help="CSV or TSV column that holds the key. Default: key.")
+@click.option(
+    "--value-column",
+    metavar="NAME",
+    multiple=True,
+    help="CSV or TSV column that holds the value; repeat it to store a JSON object. Default: all other columns.",
+)
+@click.option("--no-header", is_flag=True, help="The CSV or TSV file has no header; its columns are named 1, 2, ...")
+@click.option(
+    "--quoting",
+    type=click.Choice(["csv", "none"]),
+    help="Whether a CSV or TSV cell may be in quotes, or quotes are ordinary characters. Default: csv, unless that"
+    " would join rows of a TSV file.",
+)
+@click.option(
+    "--match", metavar="PATTERN", help="Import only the Redis keys that match this pattern, such as 'user:*'."
+)
+@click.option(
+    "--convert",
+    type=click.Choice(["django", "django-redis"]),
+    help="Convert the cache entries and sessions that this backend wrote to Redis for kvnode's Django backend.",
+)
+@click.option(
+    "--consistency",
+    type=click.Choice(["eventual", "quorum", "strong"]),
+    default="strong",
+    show_default=True,
+    help="Consistency level of the writes.",
+)
+@click.option(
+    "--concurrency", type=click.IntRange(1, 4096), default=64, show_default=True, help="Number of concurrent writes."
+)
+@click.option("--keep-going", is_flag=True, help="Report invalid lines and rejected writes, and continue.")
+@click.option(
+    "--progress", type=click.Path(path_type=Path), help="File in which to save progress. Default: FILE.kvnode-import."
+)
+@click.option("--again", is_flag=True, help="Ignore saved progress and start from the first line.")
+@json_option
+def import_(
+    file: str,
+    cluster: ClusterOptions,
+    as_json: bool,
+    format_: str | None,
+    encoding: str | None,
+    kind: str | None,
+    key_column: str | None,
+    value_column: tuple[str, ...],
+    no_header: bool,
+    quoting: str | None,
+    match: str | None,
+    convert: str | None,
+    **choices: Any,
+) -> None:
+    """Import keys and values from FILE, from stdin if FILE is "-", or from Redis if FILE is a URL.
+
+    FILE may be JSON Lines {"key": ..., "value": ...}, a JSON array of such objects, a JSON object of keys and values,
+    CSV, TSV, or the output of `kvnode scan --json`, `consul kv export` or `etcdctl get --prefix -w json`. It may be
+    compressed with gzip. The command prints the format that it detects, and asks for an option if FILE is ambiguous.
+
+    A Redis URL is redis://USER:PASSWORD@HOST:PORT/DB, or rediss://... for TLS, and needs the package redis. The
+    password may be in REDISCLI_AUTH instead. Keys keep their expiry times. Strings keep their bytes; hashes, lists,
+    sets and sorted sets become JSON. Any other key is reported and skipped, and the exit code is then 2.
+
+    Write bytes as {"key": ..., "base64": ...}. If a key occurs more than once, its last line wins. A line with a
+    "store" field, as written by `export --all`, goes to that store; other lines go to --store. "expires_at" sets the
+    expiry time (null means never), and lines that have already expired are skipped; without it the store's TTL applies.
+    Keys that are not in the file are left unchanged.
+
+    Progress is saved in FILE.kvnode-import. After an interruption, run the same command again to resume. After a crash,
+    about the last hundred lines are written again. An import from stdin or Redis cannot be resumed.
+
+    An invalid line (not JSON, an invalid key, too large) stops the import; with --keep-going it is reported and
+    skipped. The exit code is 2 if there were invalid lines, 4 if writes were rejected, and 5 if the outcome of some
+    writes is unknown.
+    """
+    from kvnode.tools.bulk import formats, importer, tables
+
+    tried_s = importer.TIMEOUT_S if cluster.timeout is None else cluster.timeout
+    others = click.get_current_context().get_parameter_source("store") is not ParameterSource.COMMANDLINE
+    columns = tables.Columns(key_column, value_column, not no_header, quoting)
+    choices["reading"] = formats.ReadOptions(format_, encoding, kind, columns, match, convert)
+    job = importer.ImportJob(file=file, store=cluster.store, allows_other_stores=others, timeout=tried_s, **choices)
+    report = importer.run_import(job, cluster.target)
+    echo(to_json(report.stats()) if as_json else report.describe())
+    sys.exit(report.exit_code)

@@ -1,0 +1,67 @@
+"""Print keys and values for the commands in `reads` and `writes`."""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING
+
+from kvnode.tools.admin import output
+from kvnode.tools.admin.output import JsonText
+
+if TYPE_CHECKING:
+    from kvclient import Item
+
+
+def print_value(item: Item, raw: bool) -> None:
+    """Print a value: JSON on one line, or bytes unchanged. With `raw`, strings are printed without quotes.
+
+    A terminal receives unescaped bytes only with `raw`, because they may contain control sequences.
+    """
+    from kvnode.tools.bulk import jsonl
+
+    if not item.is_json and not raw and output.is_terminal(sys.stdout):
+        _print_bytes(item.raw)
+    elif not item.is_json or (raw and isinstance(item.value, str)):
+        sys.stdout.buffer.write(item.value.encode() if item.is_json else item.raw)
+        if output.is_terminal(sys.stdout):
+            output.echo()
+    else:
+        output.echo(JsonText(jsonl.value_text(item)))
+
+
+def _print_bytes(value: bytes) -> None:
+    """Print bytes to a terminal as text, or print a notice if they are not valid UTF-8."""
+    try:
+        output.echo(value.decode().removesuffix("\n"))
+    except UnicodeDecodeError:
+        output.echo(f"{output.size(len(value))} of binary data; print it with --raw or save it with `> FILE`", err=True)
+
+
+def print_updated(item: Item, as_json: bool) -> None:
+    """Print the value that an operation produced."""
+    if as_json:
+        output.echo(output.as_json({"key": item.key, "value": item.value, "etag": item.etag}))
+    else:
+        output.echo(JsonText(item.text or ""))
+
+
+def item_line(item: Item, values: bool, as_json: bool) -> str:
+    """Format an item as one line of a listing: the key, with `values` also a tab and the value, or a JSON object."""
+    from kvnode.tools.bulk import jsonl
+
+    if as_json:
+        return JsonText(jsonl.item_json(item))
+    key = item.key if item.key.isprintable() else output.as_json(item.key)
+    return f"{key}\t{jsonl.dump_value(item)}" if values else key
+
+
+def print_change(key: str, item: Item | None, as_json: bool) -> None:
+    """Print one event of a prefix watch. An empty key marks the end of the existing keys."""
+    if item is not None:
+        output.echo(item_line(item, True, as_json))
+    elif as_json:
+        output.echo(output.as_json({"key": key, "deleted": True} if key else {"synced": True}))
+    elif key:
+        output.echo(f"{key if key.isprintable() else output.as_json(key)}\t")
+    else:
+        output.notice("watching for changes; press Ctrl-C to stop")

@@ -1,0 +1,189 @@
+"""Options that several commands share, and the connection to the cluster that they select."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, fields
+from functools import cached_property, wraps
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+from click.core import ParameterSource
+
+from kvclient import options
+from kvclient.errors import NotConnected
+from kvnode.config import is_loopback
+from kvnode.tools.admin import target
+from kvnode.tools.admin.advice import START_HINT, warn_if_unknown_store
+
+if TYPE_CHECKING:
+    from kvclient import Kv, Store
+
+T = TypeVar("T")
+_WAIT_S_MAX = 3600.0
+"""The longest `connect_timeout` that the client accepts."""
+Decorated = TypeVar("Decorated", bound=Callable[..., Any])
+NOT_FOUND = 1
+TIMEOUT_S_MAX = 3600.0
+"""The largest timeout that any cluster can allow."""
+
+config_option = click.option(
+    "--config", type=click.Path(path_type=Path), help="The cluster file. Default: ./cluster.toml."
+)
+data_dir_option = click.option(
+    "--data-dir",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="Data directory of a cluster started by `kvnode up`.",
+)
+address_option = click.option(
+    "--address",
+    multiple=True,
+    metavar="HOST:PORT",
+    help="A node to connect to; may be repeated. Default: the cluster that KVNODE_URL names, if it is set.",
+)
+json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+
+
+class TtlType(click.ParamType):  # type: ignore[type-arg]
+    """A number of seconds, or one of some words."""
+
+    name = "ttl"
+
+    def __init__(self, *words: str) -> None:
+        self._words = words
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float | str:
+        """Return the word or the number."""
+        if value in self._words:
+            return str(value)
+        try:
+            return float(value)
+        except ValueError:
+            self.fail(f"expected a number of seconds or {' or '.join(self._words)}, not {value!r:.80}", param, ctx)
+
+
+@dataclass
+class ClusterOptions:
+    """The options that select a command's cluster, store and timeout."""
+
+    config: Path | None
+    address: tuple[str, ...]
+    data_dir: Path | None
+    store: str = ""
+    timeout: float | None = None
+
+    @cached_property
+    def target(self) -> target.Target:
+        """The selected cluster. Raises InvalidRequest, ConfigError or LocalError."""
+        return target.find(self.address, self.config, self.data_dir)
+
+    def use(self, work: Callable[[Store], Awaitable[T]], *, writes: bool = False, wait_s: float | None = 0) -> T:
+        """Connect, run `work` on the selected store, disconnect, and return the result.
+
+        Warns first if the store does not exist, because its name may be mistyped. `wait_s` is as in `run`.
+        """
+
+        async def worked(kv: Kv) -> T:
+            await warn_if_unknown_store(kv, self.store, writes=writes)
+            return await work(kv.store(self.store))
+
+        return self.run(worked, wait_s=wait_s)
+
+    def run(self, work: Callable[[Kv], Awaitable[T]], *, wait_s: float | None = 0, is_bulk: bool = False) -> T:
+        """Connect, run `work` on the client, disconnect, and return the result.
+
+        While no node answers, keep trying for `wait_s` seconds: not at all if it is 0, and for the timeout if None.
+        Bulk work runs on uvloop, which is slower to import and faster per request.
+        """
+        import kvclient
+
+        async def connected() -> T:
+            where = self.target
+            given = {**where.options, **specified(timeout=self.timeout, connect_timeout=self.timeout)}
+            if wait_s:
+                given["connect_timeout"] = min(wait_s, _WAIT_S_MAX)
+            connecting: kvclient.Connecting = kvclient.connect(where.address_texts, cluster=where.cluster, **given)
+            async with connecting.once() if wait_s == 0 else connecting as kv:
+                return await work(kv)
+
+        try:
+            if is_bulk:
+                import uvloop
+
+                return uvloop.run(connected())
+            return asyncio.run(connected())
+        except NotConnected as error:
+            addresses = self.target.addresses
+            is_here = all(is_loopback(address.host) for address in addresses)
+            if is_here and error.all_refused:
+                raise NotConnected(f"connection refused by {', '.join(map(str, addresses))}; {START_HINT}") from error
+            raise
+
+
+def _options(*options: Callable[[Decorated], Decorated]) -> Callable[[Decorated], Decorated]:
+    def decorate(command: Decorated) -> Decorated:
+        for option in reversed(options):
+            command = option(command)
+        return command
+
+    return decorate
+
+
+def _checked_timeout(context: click.Context, parameter: click.Parameter, timeout: float | None) -> float | None:
+    if timeout is not None:
+        options.seconds("timeout", timeout, TIMEOUT_S_MAX)
+    return timeout
+
+
+def target_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add --config, --address and --data-dir to a command, and pass them to it as one `cluster` argument.
+
+    The argument also includes --store and --timeout if the command has these options.
+    """
+
+    @wraps(command)
+    def run(**given: Any) -> None:
+        where = {field.name: given.pop(field.name) for field in fields(ClusterOptions) if field.name in given}
+        cluster = ClusterOptions(**where)
+        source = click.get_current_context().get_parameter_source("store")
+        if cluster.store and source is ParameterSource.DEFAULT:
+            url = target.selected_url(cluster.address, cluster.config, cluster.data_dir)
+            cluster.store = (url and url.store) or cluster.store
+        command(cluster=cluster, **given)
+
+    return _options(config_option, address_option, data_dir_option)(run)
+
+
+timeout_option = click.option(
+    "--timeout",
+    type=float,
+    metavar="SECONDS",
+    callback=_checked_timeout,
+    help="How long to keep trying. Default: the cluster's setting.",
+)
+store_options = _options(
+    target_options,
+    click.option(
+        "--store", default="default", show_default=True, help="The store to use; a URL can change the default."
+    ),
+    timeout_option,
+)
+consistency_option = click.option(
+    "--consistency",
+    type=click.Choice(["eventual", "quorum", "strong"]),
+    help="Consistency level. Default: the store's setting.",
+)
+write_options = _options(
+    store_options,
+    consistency_option,
+    click.option("--etag", help="Proceed only if this is the key's current ETag; otherwise exit with code 3."),
+    click.option("-w", metavar="N|any", help="Number of acknowledgements that an eventual write waits for."),
+    json_option,
+)
+
+
+def specified(**options: Any) -> dict[str, Any]:
+    """Return only the options that the user specified, so that the store's defaults apply to the others."""
+    return {name: value for name, value in options.items() if value is not None and value is not False}

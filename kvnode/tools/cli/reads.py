@@ -1,0 +1,267 @@
+"""Commands that read keys and list stores: get, exists, watch, scan, count, explain and stores."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING
+
+import click
+
+from kvnode.tools.admin import output
+from kvnode.tools.admin.advice import warn_if_unknown_store
+from kvnode.tools.admin.output import JsonText
+from kvnode.tools.cli.base import command
+from kvnode.tools.cli.item_output import item_line, print_change, print_value
+from kvnode.tools.cli.options import (
+    NOT_FOUND,
+    ClusterOptions,
+    consistency_option,
+    json_option,
+    specified,
+    store_options,
+    target_options,
+    timeout_option,
+)
+
+if TYPE_CHECKING:
+    from kvclient import Item, Kv, Store
+
+
+@command(short_help="Print a value.")
+@click.argument("keys", nargs=-1, required=True, metavar="KEY")
+@store_options
+@consistency_option
+@click.option("-r", type=int, metavar="N", help="Number of replies that an eventual read waits for.")
+@click.option("--at", metavar="NODE", help="Read only this replica's local copy.")
+@click.option(
+    "--explain", "explained", is_flag=True, help="Print to stderr how the read was served, and by which replicas."
+)
+@click.option("--raw", is_flag=True, help="Print text and bytes unchanged, without quotes or a newline.")
+@click.option("--snapshot", is_flag=True, help="Read several KEYs atomically, and print each as key, tab, value.")
+@json_option
+def get(
+    keys: tuple[str, ...],
+    cluster: ClusterOptions,
+    consistency: str | None,
+    r: int | None,
+    at: str | None,
+    explained: bool,
+    raw: bool,
+    snapshot: bool,
+    as_json: bool,
+) -> None:
+    """Print the value of KEY as JSON, or unchanged if it is bytes. The exit code is 1 if the key does not exist."""
+    from kvnode.tools.admin import replica_read
+    from kvnode.tools.bulk import jsonl
+
+    if raw and as_json:
+        raise click.UsageError("use either --raw or --json, not both")
+    given = specified(consistency=consistency, r=r)
+    if snapshot and not (given or at or explained or raw):
+        _print_snapshot(cluster, keys, as_json)
+        return
+    if snapshot or len(keys) > 1:
+        raise click.UsageError(
+            "pass one KEY, or several with --snapshot; --snapshot is always strong and cannot be combined with"
+            " --consistency, -r, --at, --explain or --raw"
+        )
+    (key,) = keys
+    store = cluster.store
+    absent = f"key {output.as_json(key)} not found in store {store!r}"
+
+    async def work(kv: Kv) -> Item | None:
+        found = await kv.store(store).get(key, explain=explained, **given)
+        if found is None and not await warn_if_unknown_store(kv, store):
+            output.notice(absent)
+        return found
+
+    if at is None:
+        item = cluster.run(work)
+    elif given:
+        raise click.UsageError("--at reads a single replica, so it cannot be combined with --consistency or -r")
+    else:
+        item = asyncio.run(replica_read.get(cluster.target, at, store, key, cluster.timeout or replica_read.TIMEOUT_S))
+        if item is None:
+            output.notice(f"{absent} on {at}")
+    if item is None:
+        sys.exit(NOT_FOUND)
+    if explained and item.explain:
+        output.echo(output.describe_read(item.explain), err=True)
+    if as_json:
+        output.echo(JsonText(jsonl.item_json(item)))
+    else:
+        print_value(item, raw)
+
+
+def _print_snapshot(cluster: ClusterOptions, keys: tuple[str, ...], as_json: bool) -> None:
+    found = cluster.use(lambda store: store.snapshot(keys))
+    for item in found.values():
+        if item is not None:
+            output.echo(item_line(item, True, as_json))
+    if absent := [key for key, item in found.items() if item is None]:
+        output.notice(f"key {', '.join(map(output.as_json, absent))} not found in store {cluster.store!r}")
+        sys.exit(NOT_FOUND)
+
+
+@command(short_help="Test whether a key exists.")
+@click.argument("key")
+@store_options
+@consistency_option
+@json_option
+def exists(key: str, cluster: ClusterOptions, consistency: str | None, as_json: bool) -> None:
+    """Print true if KEY exists. Otherwise print false and exit with code 1."""
+    found = cluster.use(lambda store: store.exists(key, **specified(consistency=consistency)))
+    output.echo(output.as_json({"key": key, "exists": found} if as_json else found))
+    if not found:
+        sys.exit(NOT_FOUND)
+
+
+@command(short_help="Print a value whenever it changes.")
+@click.argument("key", required=False)
+@click.option("--prefix", metavar="PREFIX", help="Watch every key that starts with PREFIX, instead of one KEY.")
+@store_options
+@json_option
+def watch(key: str | None, prefix: str | None, cluster: ClusterOptions, as_json: bool) -> None:
+    """Print the current value of KEY, then the latest value after each change, until Ctrl-C.
+
+    An empty line (null with --json) means that the key does not exist. Intermediate values may be skipped.
+    The command keeps retrying during an outage of the cluster, unless --timeout is given. If no node answers at
+    the start, it waits for --timeout, or 5 seconds.
+
+    With --prefix, each existing key and each change is a line with the key, a tab and the value, which is empty if the
+    key was deleted or has expired. With --json, such a key has `"deleted": true`, and `{"synced": true}` follows the
+    existing keys.
+    """
+    from kvnode.tools.bulk import jsonl
+    from kvnode.tools.cli.outage import changes_through_outages, watch_through_outages
+
+    if (key is None) == (prefix is None):
+        raise click.UsageError("pass exactly one of KEY and --prefix")
+
+    async def work(store: Store) -> None:
+        if key is None:
+            changes = store.watch_prefix(prefix or "")
+            async for change in changes_through_outages(changes) if cluster.timeout is None else changes:
+                print_change(*change, as_json)
+            return
+        async for item in watch_through_outages(store, key) if cluster.timeout is None else store.watch(key):
+            if item is None:
+                output.echo("null" if as_json else "")
+            else:
+                output.echo(JsonText(jsonl.item_json(item) if as_json else jsonl.dump_value(item)))
+
+    with suppress(KeyboardInterrupt):
+        cluster.use(work, wait_s=None)
+
+
+_complete_option = click.option(
+    "--complete/--no-complete",
+    default=None,
+    help="Reflect every write that a quorum has acknowledged, or fail. This is slower. Default: complete if the"
+    " store's consistency is strong, but with only a warning if there is no quorum.",
+)
+
+
+class _Notices(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        output.notice(record.getMessage())
+
+
+@contextmanager
+def _showing_warnings() -> Iterator[None]:
+    """Print the client's warning that a listing is not complete."""
+    log, handler = logging.getLogger("kvclient.ops.scan"), _Notices(logging.WARNING)
+    log.addHandler(handler)
+    try:
+        yield
+    finally:
+        log.removeHandler(handler)
+
+
+@command(short_help="List keys by prefix.")
+@click.argument("prefix", default="")
+@store_options
+@click.option("--limit", type=click.IntRange(1), metavar="N", help="Stop after N keys.")
+@click.option("--values", is_flag=True, help="Also print values, as key, tab, value.")
+@_complete_option
+@json_option
+def scan(
+    prefix: str, cluster: ClusterOptions, limit: int | None, values: bool, complete: bool | None, as_json: bool
+) -> None:
+    """List the keys that start with PREFIX, in order.
+
+    Unless it is complete, the list is eventually consistent: it may miss a write that is in progress or has reached
+    only another replica. With --json, each line is one object.
+    """
+
+    async def work(kv: Kv) -> None:
+        has_any = False
+        async for item in kv.store(cluster.store).scan(
+            prefix, values=values or as_json, limit=limit, complete=complete
+        ):
+            has_any = True
+            output.echo(item_line(item, values, as_json))
+        if not has_any:
+            await warn_if_unknown_store(kv, cluster.store)
+
+    if output.is_terminal(sys.stdout):
+        output.echo("keys:" if complete else "keys (eventually consistent, unless the store is strong):", err=True)
+    with _showing_warnings():
+        cluster.run(work)
+
+
+@command(short_help="Count keys by prefix.")
+@click.argument("prefix", default="")
+@store_options
+@_complete_option
+@json_option
+def count(prefix: str, cluster: ClusterOptions, complete: bool | None, as_json: bool) -> None:
+    """Print the number of keys that start with PREFIX.
+
+    Unless it is complete, the count is eventually consistent. A key that is created or deleted meanwhile is counted
+    once or not at all.
+    """
+    with _showing_warnings():
+        keys = cluster.use(lambda store: store.count(prefix, complete=complete))
+    output.echo(output.as_json({"prefix": prefix, "count": keys} if as_json else keys))
+
+
+@command(short_help="Show each replica's state for a key.")
+@click.argument("key")
+@store_options
+@json_option
+def explain(key: str, cluster: ClusterOptions, as_json: bool) -> None:
+    """Show which replicas store KEY, the state of each, and how a read would be served now.
+
+    Each replica is queried directly. It may hold an accepted record (not yet known to be chosen), a committed record
+    (known to be chosen), and an eventual write that no strong operation has incorporated yet. Ballots order the Paxos
+    rounds of strong operations; b1 is the oldest one shown. A replica rejects ballots below the one it has promised.
+    """
+    from kvnode.tools.cli.explain import format_explanation
+
+    stats = cluster.use(lambda store: store.explain(key))
+    output.echo(output.as_json(stats) if as_json else format_explanation(stats))
+
+
+@command(short_help="List the stores.")
+@target_options
+@timeout_option
+@json_option
+def stores(cluster: ClusterOptions, as_json: bool) -> None:
+    """List the stores that are configured in the cluster file or have at least one key.
+
+    A store is created by its first write. It uses the settings of [stores.default] unless the cluster file has a table
+    for it.
+    """
+    found = cluster.run(lambda kv: kv.stores())
+    if as_json:
+        output.echo(output.as_json([{"store": name, **stats} for name, stats in found.items()]))
+    else:
+        output.echo(output.table(output.STORE_HEADERS, output.store_rows(found)))
+
+
+COMMANDS: tuple[click.Command, ...] = (get, exists, watch, scan, count, explain, stores)

@@ -1,0 +1,488 @@
+"""Membership commands: ring, join, leave, replace, plan, apply and abort.
+
+The commands preview a change, request it and show its progress. In a cluster run by `kvnode up` they also start any new
+node process. The nodes validate and carry out the change (`kvnode.server.rebalance.reconfiguration`), so it continues
+if the command exits.
+
+Exit codes: 0 done; 1 aborted; 4 rejected.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import click
+
+from kvclient.wire import messages as m
+from kvnode import config as configuration
+from kvnode.local import statefile
+from kvnode.local.plan import DEFAULT_CONFIG, DEFAULT_DATA_DIR
+from kvnode.local.statefile import LocalError
+from kvnode.tools.admin import output, survival, target
+from kvnode.tools.admin.advice import START_HINT
+from kvnode.tools.cli.base import command
+from kvnode.tools.cli.options import ClusterOptions, json_option, target_options
+
+if TYPE_CHECKING:
+    from kvnode.core.store_record import Tables
+    from kvnode.tools.admin.store_settings import Outcome
+
+ABORTED, REFUSED = 1, 4
+POLL_S = 0.25
+START_S = 90.0
+"""How long to wait for a newly started node to request admission. The supervisor's own timeout is shorter."""
+STUCK_S = 5.0
+"""Without a progress bar, print what a change is waiting for after this long without progress."""
+NO_REPLY_S = 30.0
+"""If no node replies for this long, assume that the cluster has stopped, and the change with it."""
+HEADERS = ("node", "state", "address", "zone", "weight", "partitions", "primary")
+
+Stats = Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class ChangeRequest:
+    """A membership change requested by the user."""
+
+    what: str
+    node: str = ""
+    by: str = ""
+    options: int = 0
+    ring: bytes = b""
+
+    @property
+    def done(self) -> str:
+        """The message to print when the change has completed."""
+        return {
+            "join": f"{self.node} has joined",
+            "leave": f"{self.node} has left",
+            "replace": f"{self.by or self.node} has replaced {'' if self.by else 'the old '}{self.node}",
+            "apply": f"the ring now matches {self.node}",
+        }.get(self.what, "the change was aborted")
+
+    def message(self, extra: int = 0) -> m.ChangeMembership:
+        """Return the `ChangeMembership` message for this request, with the flags in `extra` added to its options."""
+        return m.ChangeMembership(1, self.what, self.node, self.by, self.options | extra, self.ring)
+
+
+QUERY = ChangeRequest("")
+
+
+def send_change(found: target.Target, request: ChangeRequest, extra: int = 0) -> Stats:
+    """Send a change request to the first node that is serving, and return its reply. Raises ProbeError."""
+    from kvnode.tools.admin import probe
+
+    try:
+        return asyncio.run(probe.change(found.addresses, found.cluster, request.message(extra)))
+    except probe.ProbeError as error:
+        if error.state == "down" and all(configuration.is_loopback(address.host) for address in found.addresses):
+            raise probe.ProbeError(f"{error}; {START_HINT}", error.state) from error
+        raise
+
+
+# -- commands
+
+
+@command("ring", short_help="Show the nodes and any membership change in progress.")
+@target_options
+@json_option
+@click.option("--toml", "as_toml", is_flag=True, help="Print the nodes in cluster file format.")
+def ring(cluster: ClusterOptions, as_json: bool, as_toml: bool) -> None:
+    """Show the nodes, their share of the partitions, and what a membership change in progress is waiting for.
+
+    The partitions column counts the partitions that a node replicates. The primary column counts those for which
+    clients contact it first.
+    """
+    stats = send_change(cluster.target, QUERY)
+    output.echo(toml(stats) if as_toml else output.as_json(stats) if as_json else format_ring(stats))
+
+
+def toml(stats: Stats) -> str:
+    """Format a ring's nodes as the [[nodes]] tables of a cluster file."""
+    tables = []
+    for node in stats["nodes"]:
+        host, _, port = node["address"].rpartition(":")
+        strings = {"id": node["name"], "host": host, "zone": node["zone"]}
+        lines = [f"{key} = {output.as_json(value)}" for key, value in strings.items()]
+        tables.append("\n".join(["[[nodes]]", *lines, f"port = {port}", f"weight = {node['weight']:g}"]))
+    return "\n\n".join(tables)
+
+
+def format_ring(stats: Stats) -> str:
+    """Format a ring as a heading, a table of nodes and notes on pending changes."""
+    count = sum(node["stays"] for node in stats["nodes"])
+    head = f"ring {stats['epoch']}: {output.counted(count, 'node')}, {stats['partitions']} partitions"
+    rows = [
+        [node["name"], node["state"], node["address"], node["zone"], f"{node['weight']:g}", *node["owns"]]
+        for node in stats["nodes"]
+    ]
+    lines = [f"{head}; {stats['what']}", output.table(HEADERS, rows, may_transpose=True)]
+    lines += [f"waiting: {reason}" for reason in stats["waits_for"]]
+    return output.paragraphs(
+        [*lines, *(_candidate_note(name, candidate, stats) for name, candidate in stats["candidates"].items())]
+    )
+
+
+def _target_ring(stats: Stats) -> tuple[Any, ...]:
+    """Return a value that identifies a ring by its nodes and stores. For a joint ring, it identifies the
+    target ring.
+    """
+    fields = ("id", "name", "zone", "host", "weight")
+    nodes = {tuple(map(node.get, fields)) for node in stats["nodes"] if node["stays"]}
+    return nodes, stats["stores"]
+
+
+def _candidate_note(name: str, candidate: Stats, stats: Stats) -> str:
+    if any(node["name"] == name for node in stats["nodes"]):
+        return f"{name} is running with a new data directory: rebuild it with `kvnode replace {name}`"
+    return f"{name} ({candidate['address']}) is waiting to join: admit it with `kvnode join {name}`"
+
+
+def _change_options(command: Any) -> Any:
+    """Add the options that all membership changes share to a command."""
+    for option in (
+        json_option,
+        click.option("--yes", is_flag=True, help="Do not ask for confirmation."),
+        click.option("--dry-run", is_flag=True, help="Show what would happen without changing anything."),
+        target_options,
+    ):
+        command = option(command)
+    return command
+
+
+loss_option = click.option(
+    "--accept-data-loss", is_flag=True, help="Proceed even if acknowledged writes may exist only on the lost disk."
+)
+
+
+@command("join", short_help="Add a node to the cluster.")
+@click.argument("node")
+@_change_options
+def join(node: str, cluster: ClusterOptions, **flags: bool) -> None:
+    """Add NODE to the running cluster. The other nodes stream its share of the data to it.
+
+    In a cluster run by `kvnode up`, this also starts the node. Otherwise start it first with `kvnode node NODE`. It
+    needs a cluster file that lists it along with the other nodes, and a certificate from `kvnode certs`.
+    """
+    ChangeRunner(cluster.target, ChangeRequest("join", node), **flags).run(node)
+
+
+@command("leave", short_help="Remove a node from the cluster.")
+@click.argument("node")
+@click.option("--dead", is_flag=True, help="The node and its disk are permanently lost; use the other replicas' data.")
+@loss_option
+@_change_options
+def leave(node: str, cluster: ClusterOptions, dead: bool, accept_data_loss: bool, **flags: bool) -> None:
+    """Transfer the data of NODE to the other nodes and remove it from the cluster. Its process then exits."""
+    options = m.CHANGE_DEAD * dead | m.CHANGE_ACCEPT_LOSS * accept_data_loss
+    ChangeRunner(cluster.target, ChangeRequest("leave", node, options=options), **flags).run()
+
+
+@command("replace", short_help="Replace a node, or rebuild one that lost its disk.")
+@click.argument("old")
+@click.argument("new", required=False)
+@loss_option
+@_change_options
+def replace(old: str, new: str | None, cluster: ClusterOptions, accept_data_loss: bool, **flags: bool) -> None:
+    """Replace node OLD with NEW, which takes over exactly the same share of the data.
+
+    Omit NEW if OLD lost its disk and is restarted with an empty data directory. In a cluster run by `kvnode up`, this
+    also starts the node.
+
+    Writes held only by a lost disk are gone. Default (eventual) writes are acknowledged by one replica, so the latest
+    of them may be lost.
+    """
+    request = ChangeRequest("replace", old, new or "", m.CHANGE_ACCEPT_LOSS * accept_data_loss)
+    ChangeRunner(cluster.target, request, **flags).run(new or old)
+
+
+@command("abort", short_help="Abort the membership change in progress.")
+@_change_options
+def abort(cluster: ClusterOptions, **flags: bool) -> None:
+    """Abort the membership change in progress and return to the previous ring. No data is lost."""
+    ChangeRunner(cluster.target, ChangeRequest("abort"), **flags).run()
+
+
+@command("plan", short_help="Show what `apply` would change.")
+@target_options
+@json_option
+def plan(cluster: ClusterOptions, as_json: bool) -> None:
+    """Show how an edited cluster file would change the store settings and the ring.
+
+    For the ring, it also shows how much data moves, and what the result survives.
+    """
+    _apply(cluster, dry_run=True, yes=False, as_json=as_json)
+
+
+@command("apply", short_help="Update the store settings and the ring from the cluster file.")
+@_change_options
+def apply(cluster: ClusterOptions, **flags: bool) -> None:
+    """Update the running cluster from the cluster file: the stores and their settings, zones, weights and added nodes.
+
+    Nodes, gateways and connected clients follow without a restart. A store that is missing from the file gets the
+    settings of "default". The type of a store can change only while it has no data and every node is up.
+
+    The new ring also spreads the replicas over the hosts of each zone, if the present one does not. Nodes that are
+    missing from the file are not removed; use `kvnode leave` for that.
+    """
+    _apply(cluster, **flags)
+
+
+def _apply(cluster: ClusterOptions, **flags: bool) -> None:
+    """Apply the cluster file that the user edits, not the effective configuration that `kvnode up` derived from it."""
+    from kvnode.config import store_tables
+    from kvnode.core.membership import pack_ring
+    from kvnode.server.cluster.view import ring_record
+
+    file = cluster.config or (cluster.data_dir / statefile.CONFIG_FILE if cluster.data_dir else DEFAULT_CONFIG)
+    if not (cluster.config or cluster.data_dir or file.exists()):
+        file = DEFAULT_DATA_DIR / statefile.CONFIG_FILE
+    loaded = configuration.load(file)
+    desired, known = ring_record(loaded), {node["name"] for node in send_change(cluster.target, QUERY)["nodes"]}
+    new = [node.id for node in desired.nodes if node.id not in known]
+    request = ChangeRequest("apply", str(file), ring=pack_ring(desired))
+    ApplyRunner(cluster.target, request, **flags).apply(store_tables.to_tables(loaded.stores), new)
+
+
+COMMANDS = (ring, join, leave, replace, plan, apply, abort)
+
+
+# -- running a change
+
+
+class ChangeRunner:
+    """Runs one membership change from the command line, from preview to completion."""
+
+    def __init__(
+        self, found: target.Target, request: ChangeRequest, *, dry_run: bool, yes: bool, as_json: bool
+    ) -> None:
+        self._found, self._request = found, request
+        self._dry_run, self._yes, self._as_json = dry_run, yes, as_json
+        self._supervised = found.data_dir if found.data_dir and statefile.is_supervised(found.data_dir) else None
+        self._extra: dict[str, Any] = {}
+        """Further fields of the JSON output."""
+
+    def run(self, *starts: str) -> None:
+        """Preview the change, ask for confirmation, start it and wait for it.
+
+        `starts` names the nodes whose processes a local cluster must start first.
+        """
+        are_running = [self._start(name) for name in starts] if self._supervised else []
+        if not all(are_running):
+            return
+        planned = self._send(m.CHANGE_DRY_RUN)
+        if self._dry_run or not self._as_json:
+            output.echo(output.as_json({**planned, **self._extra}) if self._as_json else plan_text(planned))
+        if not self._as_json and "critical" in planned:
+            output.echo(survival.describe(planned["critical"], "the planned ring"))
+        if warning := loss_warning(self._request, planned):
+            output.notice(warning)
+        if self._dry_run:
+            return
+        self._confirm()
+        begun = self._begin()
+        try:
+            ended = self._follow(begun)
+        except KeyboardInterrupt:
+            output.notice("the change continues in the cluster; follow it with `kvnode ring`, or run `kvnode abort`")
+            raise
+        self._print_outcome(begun, ended)
+
+    def _confirm(self) -> None:
+        confirms = not self._yes and output.is_terminal(sys.stdin) and output.is_terminal(sys.stderr)
+        if confirms and not output.confirm("Continue?"):
+            output.notice("nothing was changed")
+            sys.exit(ABORTED)
+
+    def _begin(self) -> Stats:
+        return self._send()
+
+    def _send(self, extra: int = 0) -> Stats:
+        """Send the change request and return the reply. If it is rejected, print the reason and exit."""
+        stats = send_change(self._found, self._request, extra)
+        if "refused" in stats:
+            self._reject(stats)
+        return stats
+
+    def _reject(self, stats: Stats) -> NoReturn:
+        if self._as_json:
+            output.echo(output.as_json({**stats, **self._extra}))
+        output.notice(f"rejected: {stats['refused']}")
+        sys.exit(REFUSED)
+
+    def _start(self, name: str) -> bool:
+        """Have the supervisor start a node if necessary, and wait until the node requests admission.
+
+        Returns False if the node is not running and this is a dry run, which starts nothing.
+        """
+        from kvnode.tools.admin import probe
+
+        assert self._supervised is not None
+        children = statefile.running(self._supervised).nodes
+        if self._dry_run and not any(child.id == name and child.is_alive for child in children):
+            output.echo(f"{name} is not running; without --dry-run it would be started here first")
+            return False
+        like = self._request.node if self._request.what == "replace" else ""
+        reply = statefile.send_request(self._supervised, START_S, do="start", node=name, like=like)
+        began_s = time.monotonic()
+        while (state := _child_state(name, reply)) == "waiting" and time.monotonic() - began_s < START_S:
+            if probe.has_requested_join(send_change(self._found, QUERY), name, time.monotonic() - began_s):
+                return True
+            time.sleep(POLL_S)
+            reply = statefile.send_request(self._supervised, START_S, do="status")
+        if state != "serving":
+            raise LocalError(f"{name} was started but did not request to join (state: {state}); see its log")
+        return True
+
+    def _follow(self, stats: Stats) -> Stats:
+        """Show progress until the change has finished and every node has dropped the data that it no longer owns."""
+        from kvnode.tools.admin import probe
+
+        title, done, is_reported = f"ring {stats['epoch']}: {stats['what']}", -1, False
+        moved_s = replied_s = time.monotonic()
+        # The full title would not fit next to the reasons.
+        with output.progress(f"ring {stats['epoch']}", None) as advance:
+            while stats["is_joint"] or stats["waits_for"]:
+                before, done = done, max(done, percent_done(stats))
+                advance(done, f"% done; {reasons(stats)}")
+                moved_s = time.monotonic() if done != before else moved_s
+                if time.monotonic() - moved_s > STUCK_S and not is_reported and not output.is_terminal(sys.stderr):
+                    is_reported = True
+                    output.notice(f"{title}; waiting: {reasons(stats)}")
+                time.sleep(POLL_S)
+                try:
+                    stats, replied_s = send_change(self._found, QUERY), time.monotonic()
+                except probe.ProbeError:  # the queried node may be the one that is leaving
+                    if time.monotonic() - replied_s > NO_REPLY_S:
+                        raise
+        return stats
+
+    def _print_outcome(self, begun: Stats, ended: Stats) -> None:
+        """Print the outcome of the change, and exit with `ABORTED` if it was aborted."""
+        if self._supervised:
+            # makes the supervisor drop nodes that have left
+            statefile.send_request(self._supervised, START_S, do="status")
+        is_done = _target_ring(begun) == _target_ring(ended)
+        if self._as_json:
+            output.echo(output.as_json({"done": is_done, **ended, **self._extra}))
+        else:
+            names = ", ".join(node["name"] for node in ended["nodes"])
+            output.echo(f"{self._request.done if is_done else 'aborted'}: ring {ended['epoch']} has {names}")
+        if not is_done:
+            sys.exit(ABORTED)
+
+
+class ApplyRunner(ChangeRunner):
+    """Runs `plan` or `apply`. It checks the store settings and the ring before it changes either, in that order."""
+
+    _tables: Tables | None = None
+    """The store settings to apply, or None if they stay as they are."""
+
+    def apply(self, tables: Tables, new_nodes: list[str]) -> None:
+        """Preview and apply the file's store settings `tables`, and its ring, which adds `new_nodes`."""
+        planned = self._send_stores(tables, dry_run=True)
+        self._extra = {"store_changes": planned.to_json()}
+        if not planned.changes and not planned.refused:
+            if not self._dry_run:
+                self._update_supervisor()
+            self.run(*new_nodes)
+            return
+        if not self._as_json and planned.changes:
+            output.echo(output.paragraphs([change.describe() for change in planned.changes]))
+        ring = send_change(self._found, self._request, m.CHANGE_DRY_RUN)
+        keeps_ring = ring.get("is_unchanged", planned.is_unsupported and "refused" in ring and not new_nodes)
+        if planned.refused and (keeps_ring or not planned.is_unsupported):
+            self._reject({"refused": planned.refused})
+        if planned.refused:  # as in release 0.3, the ring can change without them
+            output.notice(f"the store settings stay as they are: {planned.refused}")
+            self._extra = {"store_changes": []}
+        else:
+            self._tables = tables
+        if keeps_ring:
+            self._apply_only_stores()
+        else:
+            self.run(*new_nodes)
+
+    def _apply_only_stores(self) -> None:
+        if not self._dry_run:
+            self._confirm()
+            self._apply_stores()
+        if self._as_json:
+            done = {} if self._dry_run else {"done": True}
+            output.echo(output.as_json({**done, **send_change(self._found, QUERY), **self._extra}))
+        elif not self._dry_run:
+            output.echo(f"the store settings now match {self._request.node}")
+
+    def _begin(self) -> Stats:
+        if self._tables is not None:
+            self._apply_stores()
+            self._follow(send_change(self._found, QUERY))  # the ring cannot change before the nodes have cleaned up
+        return self._send()
+
+    def _apply_stores(self) -> None:
+        assert self._tables is not None
+        if refused := self._send_stores(self._tables, dry_run=False).refused:
+            self._reject({"refused": refused})
+        self._update_supervisor()
+
+    def _update_supervisor(self) -> None:
+        """Have a local cluster's supervisor copy the file's store settings to the file that its nodes read."""
+        if self._supervised:
+            with suppress(LocalError):  # a supervisor of release 0.3 lacks the request; `status` shows a stale copy
+                statefile.send_request(
+                    self._supervised, START_S, do="stores", config=str(Path(self._request.node).absolute())
+                )
+
+    def _send_stores(self, tables: Tables, *, dry_run: bool) -> Outcome:
+        from kvnode.tools.admin import store_settings
+
+        return asyncio.run(store_settings.replace(self._found.addresses, self._found.cluster, tables, dry_run=dry_run))
+
+
+def _child_state(name: str, reply: Stats) -> str:
+    return next((child.state for child in statefile.parse_children(reply) if child.id == name), "gone")
+
+
+def percent_done(stats: Stats) -> int:
+    """Return the percentage of the data transfer that is complete."""
+    have, wanted = (sum(report[name] for report in stats["progress"].values()) for name in ("have", "wanted"))
+    return 100 * have // wanted if wanted else 0
+
+
+def reasons(stats: Stats) -> str:
+    """Return a short description of what a change is waiting for."""
+    first, *extra = stats["waits_for"] or ["the next ring is being decided"]
+    return f"{first}, and {len(extra)} more" if extra else str(first)
+
+
+def loss_warning(request: ChangeRequest, planned: Stats) -> str:
+    """Return a warning if a planned change gives up a node's disk, or "" if it does not."""
+    is_lost = any(node["name"] == request.node and node["state"] in ("dead", "down") for node in planned["nodes"])
+    if request.what not in ("replace", "leave") or not (is_lost or (request.what == "replace" and not request.by)):
+        return ""
+    return (
+        f"warning: writes held only by the lost disk of {request.node} are gone. That can include acknowledged writes"
+        " with the default consistency (eventual, w=1), which wait for only one replica"
+    )
+
+
+def plan_text(planned: Stats) -> str:
+    """Describe a planned change, with the partitions and bytes that each node will receive."""
+    if not planned["is_joint"]:
+        names = ", ".join(node["name"] for node in planned["nodes"])
+        return f"ring {planned['epoch']}: {names} (reverts to the previous ring)"
+    total_bytes = sum(report["bytes"] for report in planned["progress"].values())
+    copies = sum(node["owns"][0] for node in planned["nodes"]) or 1
+    gets = [
+        f"{name} receives {count} of {planned['partitions']} partitions,"
+        f" about {output.size(total_bytes * count / copies)}"
+        for name, count in sorted(planned["gets"].items())
+    ]
+    return "; ".join([f"ring {planned['epoch']}: {planned['what']}", *gets])

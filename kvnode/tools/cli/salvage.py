@@ -1,0 +1,46 @@
+"""`kvnode salvage`: turn the data directories of stopped nodes into a backup."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from kvnode.tools.admin import output
+from kvnode.tools.cli.base import command
+from kvnode.tools.cli.options import json_option
+from kvnode.util import destination
+
+
+@command(short_help="Write a backup from the disks of stopped nodes.")
+@click.argument(
+    "directories",
+    metavar="DIRECTORY...",
+    nargs=-1,
+    required=True,
+    type=click.Path(path_type=Path, exists=True, file_okay=False),
+)
+@click.option(
+    "--output",
+    "file",
+    required=True,
+    type=click.Path(path_type=Path, dir_okay=False, readable=False),
+    help='The backup to write, or "-" for stdout.',
+)
+@json_option
+def salvage(directories: tuple[Path, ...], file: Path, as_json: bool) -> None:
+    """Merge the data directories of stopped nodes into a backup for `kvnode restore`. They are not changed.
+
+    Use this after a majority of the disks is lost, and name every directory that survives. Acknowledged writes may be
+    missing from the result, and writes that were never acknowledged may be present.
+
+    The report says how many keys were not known to be committed, how many damaged rows were skipped, and which
+    transactions may be incomplete.
+    """
+    from kvnode.tools.bulk import salvage as salvaging
+    from kvnode.tools.bulk.archive import SALVAGE_WARNING
+
+    salvaged = salvaging.salvage(directories, file)
+    lines = [f"{file}: {salvaged.summary.describe_keys()}", *salvaged.findings()]
+    output.echo(output.as_json(salvaged.stats()) if as_json else "\n".join(lines), err=destination.is_stdout(file))
+    output.notice(f"warning: {SALVAGE_WARNING}")

@@ -1,0 +1,418 @@
+"""`kvnode status`: query every node, then print a health summary and a table of nodes.
+
+`kvnode.tools.admin.diagnosis` determines what counts as a problem.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from kvclient.wire.status import NodeStatus
+from kvnode.local import statefile
+from kvnode.tools.admin import output, target
+from kvnode.tools.admin.output import counted, duration, size
+from kvnode.tools.cli.base import command
+from kvnode.tools.cli.options import ClusterOptions, json_option, target_options
+
+if TYPE_CHECKING:
+    from kvclient.net.routing import Table
+    from kvnode.config import Config
+    from kvnode.tools.admin import probe
+
+WATCH_INTERVAL_S = 1.0
+_WAIT_INTERVAL_S = 0.25
+_STUCK_TXN_S = 10.0
+"""Age at which an open transaction is reported as stuck. Its coordinator, or recovery, normally needs less time."""
+_UNDECIDED_MAX = 1000
+"""Number of undecided proposals above which a note is shown. Fewer are normal under load, because commit notifications
+take a moment to arrive.
+"""
+
+Stats = Mapping[str, Any]
+
+
+@command(short_help="Show the health of the cluster and its nodes.")
+@target_options
+@json_option
+@click.option("--wide", is_flag=True, help="Show more columns: latency, clock offset, hints and repairs.")
+@click.option("--watch", is_flag=True, help="Refresh every second until Ctrl-C.")
+@click.option(
+    "--wait",
+    "wait_s",
+    type=click.IntRange(1, 86_400),
+    metavar="SECONDS",
+    help="First wait up to SECONDS until all nodes are serving, connected, not degraded and caught up.",
+)
+def status(cluster: ClusterOptions, as_json: bool, wide: bool, watch: bool, wait_s: int | None) -> None:
+    """Show the cluster's health, any problems with their remedies, and a table of nodes.
+
+    A line says whether every key keeps its quorum if any one zone, host or node fails now. Another says whether
+    the nodes run the compiled build or the slower, pure Python one; with --json, each node has the field `compiled`.
+
+    The keys column counts the live keys that a node replicates ("-" until it has counted them after startup). The data
+    column is the size of its files, and free is the space left on its disk.
+
+    With --wide: clock is how far the node's clock is ahead of the majority. Lag is its event loop delay, a measure of
+    load. Hints are keys queued for nodes that were unreachable. Repairs are keys sent by read repair or received
+    through anti-entropy. Compared counts the anti-entropy sessions that the node initiated (in each pair, the first
+    node initiates). Budget is the share of its repair budget in use. Sessions, watchers and CRDT stores are reported
+    below the table if they are in use.
+
+    The exit code is 0 if every node is serving and every key has a quorum, and 1 otherwise. It is 2 if --wait times
+    out. A degraded node is named with the cause, but still counts as serving.
+    """
+    found = cluster.target
+    deadline_s = time.monotonic() + (wait_s or 0)
+    try:
+        while True:
+            current = asyncio.run(fetch_status(found))
+            if not current.is_settled and time.monotonic() < deadline_s:
+                time.sleep(_WAIT_INTERVAL_S)
+                continue
+            if watch and output.is_terminal(sys.stdout):
+                output.echo(output.SafeText("\033[H\033[2J"))
+            output.echo(current.as_json() if as_json else current.text(wide=wide))
+            if not watch:
+                break
+            time.sleep(WATCH_INTERVAL_S)
+    except KeyboardInterrupt:
+        if watch:  # Ctrl-C is the normal way to end --watch
+            return
+        raise
+    if wait_s and not current.is_settled:
+        raise click.ClickException(
+            f"the cluster did not settle within {wait_s} s; use --wide to see peer connections and pending hints"
+        )
+    sys.exit(0 if current.is_up else 1)
+
+
+class ClusterStatus:
+    """The status of a cluster at one moment, with its diagnosis."""
+
+    def __init__(
+        self,
+        cluster: str,
+        nodes: Sequence[NodeStatus],
+        table: Table | None,
+        state: statefile.State | None,
+        ring: Stats | None = None,
+    ) -> None:
+        """Diagnose the cluster from the nodes' STATUS replies.
+
+        `state` is the supervisor's state file if the cluster is running under `kvnode up` on this machine. `ring` is
+        any node's reply to a membership query.
+        """
+        from kvclient.health import degraded_nodes
+        from kvnode.tools.admin import diagnosis, survival
+
+        self._cluster, self._ring = cluster, ring
+        roles = {node["name"]: node["state"] for node in ring["nodes"]} if ring else {}
+        self.nodes = [with_role(node, roles) for node in nodes]
+        self._gateway = state.gateway if state else None
+        self._problems = diagnosis.problems(table, nodes, is_local=state is not None)
+        if self._gateway is not None and self._gateway.state != "serving":
+            self._problems.append(f"the gateway is {self._gateway.state}: start it with `kvnode restart gateway`")
+        self._degraded = degraded_nodes({str(node["node"]): node for node in nodes})
+        self.is_up = diagnosis.is_up(table, nodes)
+        self.is_settled = diagnosis.is_settled(table, nodes)
+        self._summary = [*self._problems] or ([diagnosis.healthy_summary(table, nodes)] if table else [])
+        self._survival: dict[str, object] = {}
+        if table is not None:
+            critical = survival.critical_now(table, nodes)
+            self._survival = {"survives": survival.survives(critical), "critical": critical}
+            if diagnosis.has_quorums(table, nodes):
+                self._summary.append(survival.describe(critical))
+        if ring is not None:
+            if not ring.get("is_spread", True) and not ring["is_joint"]:
+                self._summary.append(survival.SPREAD_ADVICE)
+            if ring["is_joint"]:
+                self._summary.append(f"ring {ring['epoch']}: {ring['what']}; run `kvnode ring` to see the progress")
+            self._summary += [
+                f"{name} is waiting to join: admit it with `kvnode join {name}`" for name in new_candidates(ring)
+            ]
+            if ring["differs"]:
+                self._summary.append(ring["differs"])
+
+    def as_json(self) -> str:
+        """Format the status as JSON."""
+        gateway = self._gateway
+        value = None if gateway is None else {"state": gateway.state, "pid": gateway.pid, "address": gateway.address}
+        stats: dict[str, object] = {
+            "cluster": self._cluster or None,
+            "problems": self._problems,
+            "nodes": self.nodes,
+            "gateway": value,
+        }
+        stats["degraded"] = self._degraded
+        stats |= self._survival
+        if self._ring is not None:
+            stats["ring"] = {name: self._ring[name] for name in ("epoch", "is_joint", "what", "waits_for", "differs")}
+        return output.as_json(stats)
+
+    def text(self, *, wide: bool) -> str:
+        """Format the status as a summary and a table."""
+        columns = (*COLUMNS, *WIDE) if wide else COLUMNS
+        rows = [[_cell(node, column) for column in columns] for node in self.nodes]
+        lines = [
+            *self._summary,
+            *build_lines(self.nodes),
+            output.table([name for name, _ in columns], rows, may_transpose=True),
+        ]
+        if wide:
+            lines += [line for node in self.nodes for line in usage_lines(node)]
+            lines += [*status_notes(self.nodes), *(line for node in self.nodes for line in hint_lines(node))]
+        if self._gateway is not None:
+            lines.append(f"gateway: {self._gateway.state} on {self._gateway.address}")
+        return output.paragraphs(lines)
+
+
+def build_lines(nodes: Sequence[NodeStatus]) -> list[str]:
+    """Return a line that says which build the nodes run, or no line if none of them reports it."""
+    builds: dict[str, list[str]] = {}
+    for node in nodes:
+        if "compiled" in node:
+            builds.setdefault("compiled" if node["compiled"] else "pure Python (slower)", []).append(node["node"])
+    replied = sum("version" in node for node in nodes)
+    parts = [build if len(names) == replied else f"{build} on {', '.join(names)}" for build, names in builds.items()]
+    return [f"build: {'; '.join(parts)}"] if parts else []
+
+
+def new_candidates(ring: Stats) -> list[str]:
+    """Return the nodes that are waiting to join under a name that is not in the ring yet."""
+    return sorted(set(ring["candidates"]) - {node["name"] for node in ring["nodes"]})
+
+
+def with_role(node: NodeStatus, roles: Mapping[str, str]) -> NodeStatus:
+    """Return a node's status with the state "serving" replaced by "joining" or "leaving" if that is its role."""
+    role = roles.get(str(node["node"]))
+    return {**node, "state": role} if node["state"] == "serving" and role in ("joining", "leaving") else node
+
+
+# -- table
+
+Column = tuple[str, Callable[[NodeStatus], object]]
+
+
+def _cell(node: NodeStatus, column: Column) -> object:
+    """Return a node's value for a column. A node that did not reply has only a name, a state and an address."""
+    value = column[1](node) if "epoch" in node or column in COLUMNS[:3] else None
+    return "-" if value is None else value
+
+
+def _free(node: NodeStatus) -> str | None:
+    free = (node.get("disk") or {}).get("free_bytes", -1)
+    return size(free) if free >= 0 else None
+
+
+def _milliseconds(node: NodeStatus, name: str) -> str | None:
+    latency = (node.get("latency_ms") or {}).get(name)
+    return f"{latency:.2f}" if latency else None
+
+
+def _peers(node: NodeStatus) -> str:
+    peers = node.get("peers") or {}
+    return f"{sum(state == 'up' for state in peers.values())}/{len(peers)}"
+
+
+COLUMNS: tuple[Column, ...] = (
+    ("node", lambda node: node["node"]),
+    ("state", lambda node: node["state"]),
+    ("address", lambda node: node["address"]),
+    ("keys", lambda node: None if node.get("keys") is None else f"{node['keys']:,}"),
+    ("data", lambda node: size(node.get("bytes", 0))),
+    ("free", _free),
+    ("ops/s", lambda node: f"{node.get('ops_per_s', 0):.0f}"),
+    ("version", lambda node: node.get("version")),
+)
+"""The default columns, which fit in 80 characters."""
+WIDE: tuple[Column, ...] = (
+    ("p50 ms", lambda node: _milliseconds(node, "p50")),
+    ("p99 ms", lambda node: _milliseconds(node, "p99")),
+    ("up", lambda node: duration(node.get("uptime_s", 0))),
+    ("pid", lambda node: node.get("pid")),
+    ("epoch", lambda node: node["epoch"]),
+    ("clock", lambda node: f"{node.get('clock_offset_ms', 0):+d} ms"),
+    ("peers", _peers),
+    ("lag ms", lambda node: f"{(node.get('load') or {}).get('loop_ms', 0):.1f}"),
+    ("hints", lambda node: node.get("hints", 0)),
+    ("live", lambda node: None if (live := node.get("live_bytes")) is None else size(live)),
+    ("tombstones", lambda node: None if (count := node.get("tombstones", {}).get("count")) is None else f"{count:,}"),
+    ("repairs", lambda node: node.get("repairs", 0)),
+    ("compared", lambda node: (node.get("anti_entropy") or {}).get("comparisons", 0)),
+    ("budget", lambda node: f"{(node.get('repair_budget') or {}).get('used', 0):.0%}"),
+)
+
+
+def status_notes(nodes: Sequence[NodeStatus]) -> list[str]:
+    """Return notes on blocked work and unusual peers.
+
+    They cover tombstones waiting for a replica (R35), undecided proposals, stuck transactions, peers at a different
+    ring epoch, and peers that are much busier than the rest.
+    """
+    notes = []
+    for node in nodes:
+        deleted, proposals = node.get("tombstones") or {}, node.get("proposals") or {}
+        for other, count in sorted((deleted.get("waits_for") or {}).items()):
+            notes.append(f"{node['node']}: {counted(count, 'tombstone')} cannot be purged until {other} is available")
+        if proposals.get("undecided", 0) > _UNDECIDED_MAX:
+            undecided = counted(proposals["undecided"], "proposal")
+            notes.append(f"{node['node']}: {undecided} still undecided; background Paxos rounds will resolve them")
+        transactions = node.get("transactions") or {}
+        if transactions.get("open") and transactions["oldest_s"] >= _STUCK_TXN_S:
+            keys = counted(transactions["open"], "key")
+            notes.append(
+                f"{node['node']}: {keys} locked by transactions whose primary key has no quorum;"
+                " restart the failed nodes"
+            )
+        notes += _link_notes(node)
+    return notes
+
+
+def _link_notes(node: NodeStatus) -> list[str]:
+    notes = []
+    for other, link in (node.get("links") or {}).items():
+        if link["epoch"] not in (None, node.get("epoch")):
+            notes.append(f"{node['node']}: {other} is at ring epoch {link['epoch']}, not {node.get('epoch')}")
+        if link["busy"] and (load := link["load"]) is not None:
+            notes.append(
+                f"{node['node']}: reads avoid {other}, whose event loop lags by {load['loop_ms']:.1f} ms"
+                f" ({counted(load['in_flight'], 'request')} in flight)"
+            )
+    return notes
+
+
+def usage_lines(node: NodeStatus) -> list[str]:
+    """Describe a node's session reads, watchers and CRDT operations. Unused features produce no line."""
+    ops, merging, lines = node.get("ops") or {}, node.get("merging") or {}, []
+    alone, forwarded = ops.get("session get", 0), ops.get("session get, sent on", 0)
+    if alone or forwarded:
+        lines.append(f"{node['node']} has served {counted(alone, 'session read')} locally and forwarded {forwarded:,}")
+    if node.get("watchers"):
+        lines.append(f"{node['node']} has {counted(node['watchers'], 'watcher')}")
+    if ops.get("merge") or merging.get("joined_by_reads"):
+        siblings = f", up to {counted(merging['siblings_max'], 'sibling')}" if merging["siblings_max"] else ""
+        lines.append(
+            f"{node['node']} CRDTs: {node['rates'].get('merge', 0):.0f} operations/s, largest value"
+            f" {size(merging['bytes_max'])}{siblings}; {counted(merging['joined_by_reads'], 'read')} merged states"
+        )
+    return lines
+
+
+def hint_lines(node: NodeStatus) -> list[str]:
+    """Describe a node's pending hints, dropped hints and unresponsive peers. The list is usually empty."""
+    pending, dropped = node.get("hints_owed") or {}, node.get("hints_dropped") or {}
+    silent = [name for name, state in (node.get("peers") or {}).items() if state == "silent"]
+    lines = []
+    if pending:
+        queues = ", ".join(f"{counted(count, 'write')} queued for {name}" for name, count in pending.items())
+        lines.append(f"{node['node']} has {queues}")
+    if any(dropped.values()):
+        reasons = ", ".join(f"{count:,} {reason}" for reason, count in dropped.items() if count)
+        lines.append(f"{node['node']} has dropped hints since startup: {reasons}; anti-entropy will repair those keys")
+    if silent:
+        lines.append(f"{node['node']} is connected to {', '.join(silent)} but gets no heartbeat replies")
+    return lines
+
+
+# -- querying the nodes
+
+
+async def fetch_status(found: target.Target) -> ClusterStatus:
+    """Query every node. The state of a node that does not reply comes from the supervisor or the connection error."""
+    state = _local_state(found)
+    nodes = await _query_nodes(found, state)
+    table, ring = await asyncio.gather(_table(found, nodes), _ring(found, nodes))
+    if table is not None:  # the ring, not the cluster file, defines the membership
+        here = {(name, str(address)) for name, address in zip(table.names, table.addresses, strict=True)}
+        here |= {(node["address"], node["address"]) for node in nodes}  # nodes that are known only by address
+        nodes = [node for node in nodes if "epoch" in node or (node["node"], node["address"]) in here]
+        known = {node["node"] for node in nodes}
+        others = [(at, name) for at, name in zip(table.addresses, table.names, strict=True) if name not in known]
+        if others:
+            addresses, names = zip(*others, strict=True)
+            nodes += await _query_nodes(target.Target(addresses, names, table.cluster), None)
+    if ring is not None and table is not None and found.config is not None and not ring["differs"]:
+        ring = {**ring, "differs": _store_difference(found.config, table, nodes)}
+    return ClusterStatus(table.cluster if table else found.cluster, nodes, table, state, ring)
+
+
+async def _query_nodes(found: target.Target, state: statefile.State | None) -> list[NodeStatus]:
+    from kvnode.tools.admin import probe
+
+    replies = await probe.statuses(found.addresses, found.cluster)
+    supervised = {node.id: node for node in state.nodes} if state else {}
+    return [
+        {**reply, "address": text}
+        if isinstance(reply, dict)
+        else _unreachable_node(name, text, reply, supervised.get(name))
+        for name, text, reply in zip(found.names, found.address_texts, replies, strict=True)
+    ]
+
+
+def _unreachable_node(
+    name: str, address: str, error: probe.ProbeError, supervised: statefile.NodeState | None
+) -> NodeStatus:
+    state = supervised.state if supervised and supervised.state != "serving" else error.state
+    pid = supervised.pid if supervised and supervised.is_alive else None
+    return {"node": name, "state": state, "pid": pid, "address": address, "error": str(error)}
+
+
+async def _table(found: target.Target, nodes: Sequence[NodeStatus]) -> Table | None:
+    """Return the routing table, or None if no node provides it."""
+    from kvnode.tools.admin import probe
+
+    reachable = [address for address, node in zip(found.addresses, nodes, strict=True) if "epoch" in node]
+    try:
+        return await probe.table(reachable, found.cluster)
+    except probe.ProbeError:
+        return None
+
+
+async def _ring(found: target.Target, nodes: Sequence[NodeStatus]) -> Stats | None:
+    """Return the ring and how the cluster file differs from it, or None if no node provides it."""
+    from kvclient.wire.messages import ChangeMembership
+    from kvnode.tools.admin import probe
+
+    reachable = [address for address, node in zip(found.addresses, nodes, strict=True) if "epoch" in node]
+    try:
+        stats = await probe.change(reachable, found.cluster, ChangeMembership(1, "", "", "", 0, b""))
+    except probe.ProbeError:  # older versions do not support this query
+        return None
+    return {**stats, "differs": "" if found.config is None or stats["is_joint"] else _difference(found.config, stats)}
+
+
+def _difference(config: Config, ring: Stats) -> str:
+    from kvnode.server.process import bootstrap
+
+    sizes = {
+        name: dict(zip(("replicas", "q1", "q2"), numbers, strict=True)) for name, numbers in ring["stores"].items()
+    }
+    nodes = tuple(
+        node for node in config.nodes if node.id not in new_candidates(ring)
+    )  # Nodes that are waiting to join are reported separately.
+    return bootstrap.difference(replace(config, nodes=nodes), bootstrap.parse_ring({**ring, "stores": sizes}))
+
+
+def _store_difference(config: Config, table: Table, nodes: Sequence[NodeStatus]) -> str:
+    """Describe how this command's file differs from the cluster's store settings, unless nodes report a difference."""
+    from kvnode.config import store_tables
+    from kvnode.tools.admin import store_settings
+
+    changes = store_settings.compare(table, store_tables.to_tables(config.stores))
+    if not changes or any(node.get("settings", {}).get("stores_differ", True) for node in nodes if "epoch" in node):
+        return ""
+    return f"{changes[0].contrast('the cluster file', 'the cluster')}; `kvnode plan` shows all differences"
+
+
+def _local_state(found: target.Target) -> statefile.State | None:
+    """Return the supervisor's state file if the cluster is running under `kvnode up` on this machine."""
+    if found.data_dir is None or not statefile.is_supervised(found.data_dir):
+        return None
+    return statefile.load(found.data_dir)

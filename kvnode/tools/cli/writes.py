@@ -1,0 +1,256 @@
+"""Commands that change keys: put, add, incr, remove, touch, pop and delete.
+
+VALUE is stored as JSON if it parses as JSON, and as text otherwise: `put k 1` stores a number and `put k hello` a
+string. JSON is stored verbatim. Input from a file or stdin is stored as bytes, so `get` returns the same bytes.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from kvclient.errors import InvalidRequest
+from kvnode.tools.admin import output
+from kvnode.tools.admin.output import JsonText
+from kvnode.tools.cli.base import command
+from kvnode.tools.cli.item_output import print_updated, print_value
+from kvnode.tools.cli.options import (
+    NOT_FOUND,
+    ClusterOptions,
+    TtlType,
+    json_option,
+    specified,
+    store_options,
+    write_options,
+)
+
+if TYPE_CHECKING:
+    from kvclient import Ttl
+
+
+@command(short_help="Store a value.")
+@click.argument("key")
+@click.argument("value", required=False)
+@write_options
+@click.option("--create", is_flag=True, help="Write only if the key does not exist; otherwise exit with code 3.")
+@click.option(
+    "--ttl",
+    type=TtlType("never", "keep"),
+    metavar="SECONDS|never|keep",
+    help="Time to live; keep leaves the key's current expiry. Default: the store's setting.",
+)
+@click.option("--file", type=click.File("rb"), help="Read the value from this file.")
+@click.option("--as", "kind", type=click.Choice(["json", "text", "bytes"]), help="Store the value as this type.")
+@click.option("--raw", "kind", flag_value="bytes", type=str, help="Same as --as bytes.")
+def put(
+    key: str,
+    value: str | None,
+    cluster: ClusterOptions,
+    file: Any,
+    kind: str | None,
+    w: str | None,
+    as_json: bool,
+    **checks: Any,
+) -> None:
+    """Store VALUE under KEY and print the new ETag.
+
+    VALUE is stored as JSON if it parses as JSON (`1`, `true`, `{"a": 1}`), and as text otherwise (`hello`). Use --as to
+    override this. Input from stdin (VALUE "-") or --file is stored as bytes unless --as is json or text. Put `--`
+    before a VALUE that starts with a dash: `kvnode put temperature -- -5`.
+    """
+    from kvnode.tools.bulk import jsonl
+
+    if (value is None) == (file is None):
+        raise click.UsageError("pass exactly one of VALUE and --file")
+    stored: object
+    if value is None or value == "-":
+        stored = jsonl.read_value(file or sys.stdin.buffer)
+    else:
+        stored = jsonl.parse_value(value, kind)
+
+    def parsed(bytes_max: int) -> Any:
+        return jsonl.parse_value_bytes(stored, kind, bytes_max) if isinstance(stored, bytes) else stored
+
+    given = specified(w=_parse_w(w), **checks)
+    item = cluster.use(lambda store: store.put(key, parsed(store.value_bytes_max), **given), writes=True)
+    if item.explain and item.explain.get("superseded"):
+        output.notice("the write succeeded, but a newer write has already superseded it")
+    if as_json:
+        output.echo(output.as_json({"key": key, "etag": item.etag}))
+    else:  # scripts capture the bare ETag, so label it only on a terminal
+        output.echo(f"ETag: {item.etag}" if output.is_terminal(sys.stdout) else item.etag)
+
+
+def _parse_w(text: str | None) -> int | str | None:
+    """Parse the option -w. Raises InvalidRequest."""
+    if text is None or text == "any":
+        return text
+    try:
+        return int(text)
+    except ValueError as error:
+        raise InvalidRequest(f"-w must be a number of replicas or 'any', not {text}") from error
+
+
+# Ignoring unknown options allows negative amounts, as in `add stock -1`.
+@command(short_help="Add to an integer or a set.", context_settings={"ignore_unknown_options": True})
+@click.argument("key")
+@click.argument("what", nargs=-1, required=True, metavar="AMOUNT|ELEMENT...")
+@store_options
+@click.option(
+    "--least", type=int, metavar="N", help="Add only if the result is at least N; otherwise exit with code 3."
+)
+@click.option(
+    "--ttl", type=float, metavar="SECONDS", help="Time to live if the key is created. Default: the store's setting."
+)
+@json_option
+def add(key: str, what: tuple[str, ...], cluster: ClusterOptions, as_json: bool, **bounds: Any) -> None:
+    """Add AMOUNT, which may be negative, to the integer under KEY and print the sum. A missing key counts as 0.
+
+    The addition is never applied twice, even after failures. In a counter store any node accepts it, even during a
+    network partition. In a set store the command adds each ELEMENT and prints the resulting set.
+    """
+    given = specified(**bounds)
+    print_updated(cluster.use(lambda store: store.add(key, _operand(store.type, what), **given), writes=True), as_json)
+
+
+def _operand(type_: str, what: tuple[str, ...]) -> int | list[str]:
+    """Parse the arguments of `add`: a list of elements for a set store, otherwise a single integer."""
+    if type_ == "set":
+        return list(what)
+    for word in what:
+        if not word.removeprefix("-").isdecimal():
+            raise InvalidRequest(
+                f"{word!r:.80} is not a valid integer; to add elements, use a set store such as --store sets"
+            )
+    if len(what) > 1:
+        raise InvalidRequest(f"expected one integer to add, got {len(what)}")
+    try:
+        return int(what[0])
+    except ValueError as error:  # Python converts at most 4,300 digits
+        raise InvalidRequest(f"amount must fit in 64 bits, but has {len(what[0]):,} digits") from error
+
+
+# Ignoring unknown options allows negative amounts, as in `incr stock -1`.
+@command(short_help="Increment an integer.", context_settings={"ignore_unknown_options": True})
+@click.argument("key")
+@click.argument("amount", type=int, default=1)
+@store_options
+@click.option("--min", type=int, metavar="N", help="Exit with code 3 if the result would be below N.")
+@click.option("--max", type=int, metavar="N", help="Exit with code 3 if the result would be above N.")
+@click.option("--no-create", is_flag=True, help="Exit with code 3 if the key does not exist.")
+@click.option(
+    "--ttl",
+    type=TtlType("never"),
+    metavar="SECONDS|never",
+    help="Time to live if the key is created. Default: the store's setting.",
+)
+@json_option
+def incr(key: str, amount: int, cluster: ClusterOptions, no_create: bool, as_json: bool, **given: Any) -> None:
+    """Add AMOUNT (default 1, may be negative) to the integer under KEY and print the sum. A missing key counts as 0."""
+    item = cluster.use(lambda store: store.incr(key, amount, create=not no_create, **given), writes=True)
+    print_updated(item, as_json)
+
+
+@command(short_help="Remove elements from a set.")
+@click.argument("key")
+@click.argument("elements", nargs=-1, required=True, metavar="ELEMENT...")
+@store_options
+@json_option
+def remove(key: str, elements: tuple[str, ...], cluster: ClusterOptions, as_json: bool) -> None:
+    """Remove each ELEMENT from the set under KEY and print the remaining elements. Missing elements are ignored."""
+    print_updated(cluster.use(lambda store: store.remove(key, elements), writes=True), as_json)
+
+
+@command(short_help="Set or remove a key's expiry.")
+@click.argument("key")
+@click.argument("ttl", type=TtlType("never"), metavar="SECONDS|never")
+@store_options
+@json_option
+def touch(key: str, ttl: Ttl, cluster: ClusterOptions, as_json: bool) -> None:
+    """Make KEY expire after SECONDS, or never, and keep its value. The exit code is 1 if the key does not exist."""
+    found = cluster.use(lambda store: store.touch(key, ttl))
+    if as_json:
+        output.echo(output.as_json({"key": key, "touched": found}))
+    if not found:
+        _exit_not_found(key, cluster)
+
+
+@command(short_help="Print a value and delete its key.")
+@click.argument("key")
+@store_options
+@click.option("--raw", is_flag=True, help="Print text and bytes unchanged, without quotes or a newline.")
+@json_option
+def pop(key: str, cluster: ClusterOptions, raw: bool, as_json: bool) -> None:
+    """Delete KEY and print the value that it had, as `get` does. The exit code is 1 if the key does not exist.
+
+    Of several concurrent commands, exactly one prints the value.
+    """
+    from kvnode.tools.bulk import jsonl
+
+    if raw and as_json:
+        raise click.UsageError("use either --raw or --json, not both")
+    item = cluster.use(lambda store: store.pop(key))
+    if item is None:
+        _exit_not_found(key, cluster)
+    elif as_json:
+        output.echo(JsonText(jsonl.item_json(item)))
+    else:
+        print_value(item, raw)
+
+
+def _exit_not_found(key: str, cluster: ClusterOptions) -> None:
+    output.notice(f"key {output.as_json(key)} not found in store {cluster.store!r}")
+    sys.exit(NOT_FOUND)
+
+
+@command(short_help="Delete a key, or all keys with a prefix.")
+@click.argument("key", required=False)
+@write_options
+@click.option("--prefix", metavar="PREFIX", help="Delete all keys that start with PREFIX, and print their number.")
+@click.option("--everything", is_flag=True, help="Delete all keys of the store, and print their number.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+def delete(
+    key: str | None,
+    cluster: ClusterOptions,
+    prefix: str | None,
+    everything: bool,
+    yes: bool,
+    w: str | None,
+    as_json: bool,
+    **checks: Any,
+) -> None:
+    """Delete KEY. Deleting a key that does not exist also succeeds.
+
+    With --prefix or --everything, the command asks for confirmation on a terminal. It deletes the keys in batches, not
+    atomically, and is safe to repeat.
+    """
+    given = specified(w=_parse_w(w), **checks)
+    if [key is not None, prefix is not None, everything].count(True) != 1:
+        raise click.UsageError("pass exactly one of KEY, --prefix and --everything")
+    if key is not None:
+        cluster.use(lambda store: store.delete(key, **given))
+        if as_json:
+            output.echo(output.as_json({"key": key, "deleted": True}))
+        return
+    if prefix == "":
+        raise click.UsageError("an empty --prefix would delete every key of the store; to do that, use --everything")
+    if "etag" in given:
+        raise click.UsageError("--etag applies to one KEY, so it cannot be combined with --prefix or --everything")
+    start = prefix or ""
+    if not yes and output.is_terminal(sys.stdin) and output.is_terminal(sys.stderr):
+        _confirm(cluster, start)
+    deleted = cluster.use(lambda store: store.delete_prefix(start, everything=everything, **given))
+    output.echo(output.as_json({"prefix": start, "deleted": deleted} if as_json else deleted))
+
+
+def _confirm(cluster: ClusterOptions, prefix: str) -> None:
+    """Ask whether to delete the keys under `prefix`, and abort the command unless the user agrees."""
+    keys = cluster.run(lambda kv: kv.store(cluster.store).count(prefix))
+    which = f"with the prefix {output.as_json(prefix)} from" if prefix else "from"
+    where = f"store {cluster.store!r} at {cluster.target.address_texts[0]}"
+    output.confirm(f"Delete {keys:,} key{'' if keys == 1 else 's'} {which} {where}?", abort=True)
+
+
+COMMANDS: tuple[click.Command, ...] = (put, add, incr, remove, touch, pop, delete)

@@ -1,0 +1,115 @@
+"""A fast clock lets an old write override newer ones."""
+
+import time
+
+from kvclient import Item, Kv
+from kvclient.wire.values import version_stamp_ms
+from kvnode.tools.lab.harness import Lab, Setup
+from kvnode.tools.lab.lww_store import Replica
+
+HOUR_S, SLIGHTLY_S = 3600, 25
+SETUP = Setup(limits={"max_offset_ms": 60_000, "timeout_s": 90.0})
+"""Limits that tolerate a large clock error.
+
+A node trusts its own clock if the error is within half of `max_offset_ms`, and the request timeout must be longer than
+that error.
+"""
+
+
+async def run(lab: Lab) -> None:
+    """Write through a node with a fast clock and then through another node, first in a toy store, then
+    in the cluster.
+    """
+    lab.narrate("""
+        Many stores attach a timestamp to each write and keep the write with the highest one. We start with a small toy
+        store that does exactly that (`kvnode/tools/lab/lww_store.py`). It has three replicas, and n3's clock is an hour
+        ahead. Bob sets a valve to "open" through n3. Then Ada sets it to "shut" through n1. No message is lost.
+    """)
+    await lab.guess("Which value do the toy's replicas hold?", "open", "shut", "they differ", answer="open")
+    n1, n2, n3 = Replica(), Replica(), Replica(ahead_s=HOUR_S)
+    writes = n3.put("valve", "open", [n1, n2]), n1.put("valve", "shut", [n2, n3])
+    _show(lab, *writes)
+    lab.claim(
+        all(replica.get("valve") == "open" for replica in (n1, n2, n3)), 'All hold "open". Ada\'s later write is lost.'
+    )
+    lab.narrate("For an hour, every write to this key at n1 or n2 will appear to succeed but have no effect.")
+
+    lab.heading("The same writes on a real cluster")
+    ada, bob = await lab.client("Ada", "n1"), await lab.client("Bob", "n3")
+    async with lab.diagram("The clock of n3 is an hour ahead"):
+        await _set_ahead(lab, bob, HOUR_S)
+        first, second = await bob.put("valve", "open", w=3), await ada.put("valve", "shut", w=3)
+    _show(lab, _stamped(first), _stamped(second))
+    is_outvoted = _stamped(first)[0] < time.time() + HOUR_S / 2
+    valve = await lab.value(bob, "valve")
+    lab.claim(is_outvoted and valve == "shut", f'n3 ignored its incorrect clock, and the valve is "{valve}".')
+    lab.narrate("The nodes compare their clocks. A node whose clock is far off uses the majority's time instead.")
+
+    await _slightly_ahead(lab, ada, bob)
+
+    lab.heading("When to use which")
+    lab.table(
+        ("order by", "a wrong clock picks the winner", "use it for"),
+        [
+            ("plain timestamps", "between any two writes", "keys written by only one machine"),
+            ("hybrid clock (default)", "between nearly simultaneous writes", "data where either write may win"),
+            ("a majority (strong)", "never", "locks, permissions, money"),
+        ],
+    )
+    lab.example(
+        'await kv.put("valve", "shut")  # overrides writes that the node holds or this client has just seen',
+        'await kv.put("valve", "shut", consistency="strong")  # overrides every earlier strong write',
+        '(await kv.status())["n3"]["clock_offset_ms"]  # clock offset of that node',
+    )
+
+
+async def _slightly_ahead(lab: Lab, ada: Kv, bob: Kv) -> None:
+    lab.heading("A clock error too small to detect")
+    lab.narrate(f"""
+        Clocks never agree exactly, so a node trusts its own clock within a quarter of a second. For this experiment we
+        raised that limit to 30 seconds (`max_offset_ms`), and we now set n3's clock {SLIGHTLY_S} seconds ahead. We also
+        isolate n3, so n1 does not receive the write when Bob opens a gate. Then Ada shuts the gate, and we heal the
+        partition.
+    """)
+    await lab.guess("Which value do the replicas hold?", "open", "shut", "they differ", answer="open")
+    await _set_ahead(lab, bob, SLIGHTLY_S)
+    await lab.partition("n3")
+    first, second = await bob.put("gate", "open"), await ada.put("gate", "shut")
+    await lab.heal()
+    await lab.converged("gate")
+    lab.claim(await lab.value(ada, "gate") == "open", "Neither write saw the other, so the fast clock won.")
+    third = await ada.put("gate", "shut", w=3)
+    _show(lab, *map(_stamped, (first, second, third)))
+    lab.claim(await lab.value(bob, "gate") == "shut", "Ada wrote again, and this time her write won.")
+    lab.narrate("""
+        The toy store would have dropped that write too. But n1 had received Bob's write by then, and a node always
+        assigns a timestamp above those it has seen, by incrementing a counter that follows the physical time. This is a
+        hybrid logical clock. A strong write goes further: it first contacts a majority, so it always learns of the
+        previous strong write and takes a higher version. We try that next, isolating n1 during Bob's write and n3
+        during Ada's.
+    """)
+    await lab.partition("n1")
+    await bob.put("safe", "open", consistency="strong")
+    await lab.partition("n3")
+    await lab.until(lambda: ada.put("safe", "shut", consistency="strong"), "n1 reaches n2 again")
+    await lab.heal()
+    safe = await lab.value(bob, "safe", consistency="strong")
+    lab.claim(safe == "shut", f'The later strong write won despite the clock and the partitions: "{safe}".')
+
+
+async def _set_ahead(lab: Lab, bob: Kv, ahead_s: int) -> None:
+    async def has_jumped() -> bool:
+        return bool(abs((await bob.status())["n3"]["clock_offset_ms"] / 1000 - ahead_s) < 2)
+
+    lab.set_clock("n3", ahead_s * 1000)
+    await lab.until(has_jumped, "the clock of n3 has jumped")
+
+
+def _stamped(item: Item) -> tuple[float, str]:
+    return version_stamp_ms(item.version) / 1000, item.value
+
+
+def _show(lab: Lab, *writes: tuple[float, str]) -> None:
+    labelled = zip(("first Bob, at n3", "then Ada, at n1", "Ada again"), writes, strict=False)
+    rows = [(who, value, time.strftime("%H:%M:%S", time.localtime(at_s))) for who, (at_s, value) in labelled]
+    lab.table(("client", "value", "timestamp"), rows)

@@ -1,0 +1,85 @@
+"""A read returns an old value during a network partition."""
+
+from kvclient import KvError
+from kvnode.tools.lab.harness import Lab
+
+
+async def run(lab: Lab) -> None:
+    """Isolate one node, change a price on the other two, and read it at three consistency levels."""
+    lab.narrate("""
+        Three nodes, n1, n2 and n3, each hold a replica of a price, which is 10. Ada's program connects to n1, and Bob's
+        to n3. We isolate n3 from the other two nodes, which is called a network partition. Ada then raises the price to
+        12 and waits until two of the three replicas have it. Only then does Bob read.
+    """)
+    ada, bob = await lab.client("Ada", "n1"), await lab.client("Bob", "n3")
+    await ada.put("price", 10, w=3)
+    await lab.guess(
+        "What does Bob get?", "12, the new price", "10, the old price", "an error", answer="10, the old price"
+    )
+
+    async with lab.diagram("A default read"):
+        await lab.partition("n3")
+        await ada.put("price", 12, w=2)
+        price = await lab.value(bob, "price")
+    lab.claim(price == 10, f"Bob read {price} after Ada's write of 12 had succeeded.")
+    lab.narrate("""
+        This is a stale read. By default, a node responds from its own replica without contacting the others. That is
+        fast, and it works as long as one replica is reachable, but n3 cannot know which writes it has missed. It will
+        catch up after the partition heals, which is called eventual consistency.
+    """)
+
+    lab.heading("A strong read")
+    lab.narrate("""
+        With `consistency="strong"`, a node needs replies from a majority: two of the three replicas. Any two majorities
+        have a node in common, so the read sees every write that a majority has stored. (A default write waits for only
+        one replica, so even a strong read may miss it. That is why Ada waited for two.)
+    """)
+    await lab.guess(
+        "The network is still partitioned. What does Bob get now?", "12", "10", "an error", answer="an error"
+    )
+    async with lab.diagram("Strong reads on both sides of the partition"):
+        price = await lab.value(ada, "price", consistency="strong")
+        refused = await lab.attempt(bob.get("price", consistency="strong", timeout=1))
+    lab.claim(price == 12 and isinstance(refused, KvError), f"Ada read {price}. Bob got {type(refused).__name__}.")
+    lab.narrate("""
+        Ada's node compared digests (short summaries of the key's state) with n2. It then had a majority commit the new
+        price in two steps, prepare and accept, so that no later strong read can return 10. Bob's node received no
+        replies. (Five seconds into a partition, nodes stop sending across it and reject requests immediately. The
+        client then retries once.)
+
+        An isolated node can either return a value that may be stale or return an error. No store has a third option;
+        this is the CAP theorem. (Bob is pinned to n3 here. A normal client would fail over to the other nodes.)
+    """)
+
+    lab.heading("A session")
+    lab.narrate("""
+        A session is between these two levels. It tracks the versions that it has seen, and accepts any replica that is
+        at least as recent. Ada sends Bob her session token, a short string, so that Bob never reads anything older than
+        she did.
+    """)
+    ada_session = ada.session()
+    await ada_session.get("price")
+    bob_session = bob.session(ada_session.token)
+    refused = await lab.attempt(bob_session.get("price", timeout=1))
+    lab.claim(isinstance(refused, KvError), "With the token, Bob gets an error from n3 instead of the old price.")
+    await lab.heal()
+    await lab.converged("price")
+    await lab.caught_up("n3")
+    async with lab.diagram("The same read, after the partition has healed and n3 has caught up") as arrows:
+        price = await lab.value(bob_session, "price")
+    lab.claim(price == 12 and not any(arrow.label == "read" for arrow in arrows), f"Bob read {price} from n3 alone.")
+
+    lab.heading("When to use which")
+    lab.table(
+        ("read", "queries", "on an isolated node", "use it for"),
+        [
+            ("default", "one replica", "succeeds, but may be stale", "catalogues, feeds, metrics"),
+            ("session", "one; more if it lags", "fails if it is behind", "a user's own cart or profile"),
+            ("strong", "a majority", "fails", "payments, stock, permissions"),
+        ],
+    )
+    lab.example(
+        'await kv.get("price")  # fast, but may be stale',
+        'await kv.session(token).get("price")  # never older than what this session has seen',
+        'await kv.get("price", consistency="strong")  # the latest value on a majority, or an error',
+    )

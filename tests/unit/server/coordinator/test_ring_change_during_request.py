@@ -1,0 +1,135 @@
+"""R40, R43: a request that waits while the ring changes continues with the new replicas, and never at a former one."""
+
+from __future__ import annotations
+
+import pytest
+from membership_changes import MembershipWorld, four, shows
+from schedule import catch, finished, isolated, put, read_local, settle, write
+from world import name_of
+
+from kvclient.wire import codes
+from kvclient.wire import messages as m
+from kvnode.config import Limits, StoreConfig
+from kvnode.core import membership
+from kvnode.server.replica.cached_register import MISSED
+
+
+def joining(**options) -> tuple[MembershipWorld, str, int, list[int]]:
+    """Return a world that node 3 joins, a key that moves to it, the replica that loses it, and those that keep it."""
+    world = MembershipWorld(**options)
+    world.adopt(membership.begin_join(world.membership, world.candidate(3)), *range(4))
+    keys = {key: world.hosts[0].node.view.of(name_of(key)).voters for key in map(str, range(100))}
+    key, voters = next((key, each) for key, each in keys.items() if each.joining_only)
+    former = (voters.members & ~voters.joining).bit_length() - 1
+    settle(world)
+    return world, key, former, [index for index in world.owners(key) if index not in (former, 3)]
+
+
+@pytest.mark.reaches("quorum-read-at-former-replica")
+def test_the_copy_of_a_former_replica_is_no_vote_in_a_strong_read() -> None:
+    """The last read is still queued when its coordinator learns that the ring has changed."""
+    world, key, former, (lagging, current) = joining()
+    put(world, b"old", former, key)
+    settle(world)
+    world.finish_change(lagging, current, 3)
+    with isolated(world, current, 3):
+        put(world, b"new", current, key)
+        reads = [world.get(key, former, r=r) for r in (1, 3, 1)]
+        world.adopt(world.membership, former)
+        for read in reads:
+            assert shows(finished(world, read), b"new"), read.value
+
+
+@pytest.mark.reaches("local-read-at-former-replica")
+def test_an_eventual_read_that_waited_is_not_answered_from_a_dropped_copy() -> None:
+    world, key, former, _ = joining()
+    put(world, b"v", former, key)
+    settle(world)
+    world.register(former, key).needs_recovery = MISSED
+    queries = catch(world, m.ReadMany, source=former)
+    read = world.get(key, former, strong=False)
+    world.run()
+    world.finish_change(*range(4))
+    queries.stop()
+    assert shows(finished(world, read), b"v")
+
+
+@pytest.mark.reaches("merge-at-former-replica")
+def test_a_counter_add_that_waited_is_not_applied_at_a_former_replica() -> None:
+    world, key, former, _ = joining(store=StoreConfig("default", type="counter", replicas=3))
+    world.register(former, key).needs_recovery = MISSED
+    queries = catch(world, m.ReadMany, source=former)
+    add = world.request(former, m.Merge, name_of(key), 1, 5000, m.ADD, b"\x011", 0, b"")
+    world.run()
+    world.finish_change(*range(4))
+    queries.stop()
+    assert (finished(world, add).code, add.outcome) == (codes.QUORUM_UNREACHABLE, "not applied")
+
+
+@pytest.mark.reaches("eventual-read-follows-new-ring")
+def test_an_eventual_quorum_read_is_repeated_in_the_new_ring() -> None:
+    world, a, b, c, d = four()
+    world.exchange(c, d, b, c, d)
+    read = world.get("k", a, strong=False, r=2)
+    world.adopt(world.membership, a)
+    assert finished(world, read).value == b"old"
+
+
+@pytest.mark.reaches("quorum-read-unproved", "ring-changes-between-reads")
+def test_a_strong_read_uses_a_round_if_the_ring_changes_before_its_second_try() -> None:
+    world, a, b, c, d = four()
+    accepts = catch(world, m.Accept, source=b)
+    world.put("k", b"new", b)
+    world.run()
+    read = world.get("k", a, r=3)
+    world.run()
+    assert read.reply is None
+    world.exchange(c, d, a, b, c, d)
+    accepts.stop()
+    assert finished(world, read).value == b"new"
+
+
+@pytest.mark.reaches("commit-from-other-epoch")
+def test_a_repair_from_the_previous_ring_changes_nothing() -> None:
+    world, a, b, c, d = four()
+    with isolated(world, b):
+        put(world, b"new", a)
+    repairs = catch(world, m.Commit, target=b)
+    assert world.read("k", a, r=3) == b"new"
+    world.exchange(c, d, b)
+    repairs.release()
+    world.run()
+    assert world.register(b, "k").latest.committed.body.endswith(b"old")
+
+
+def test_a_hinted_write_is_redirected_although_the_hint_queues_are_full() -> None:
+    """The hint is the only copy of the write, and its own place is the one that it needs."""
+    world = MembershipWorld(store=StoreConfig("default", replicas=1), limits=Limits(hints_max=1))
+    (owner,) = world.owners("k")
+    holder = (owner + 1) % 3
+    world.cut(owner, holder)
+    write(world, b"v", holder, w=0)
+    world.exchange(owner, 3, *range(4))
+    world.finish_change(*range(4))
+    world.run(2.0)
+    assert read_local(world, 3) == b"v"
+
+
+@pytest.mark.reaches("redirection-waits")
+def test_a_hinted_write_that_is_redirected_to_its_holder_waits_for_disk_space() -> None:
+    world = MembershipWorld(store=StoreConfig("default", replicas=1))
+    (owner,) = world.owners("k")
+    left = membership.begin_leave(world.membership, world.config.nodes[owner].id, is_dead=False)
+    others = [index for index in range(3) if index != owner]
+    preview = MembershipWorld(store=StoreConfig("default", replicas=1))
+    preview.adopt(left, *range(3))
+    (holder,) = set(preview.owners("k")) - {owner}
+    world.cut(owner, holder)
+    write(world, b"v", holder, w=0)
+    world.adopt(left, *others)
+    world.hosts[holder].engine.writable = False
+    world.adopt(membership.finish_change(left, b""), *others)
+    world.run(2.0)
+    world.hosts[holder].engine.writable = True
+    world.run(2.0)
+    assert read_local(world, holder) == b"v"

@@ -1,0 +1,123 @@
+"""A scan skips runs of tombstones, and never a key that has a value or may have one (R96)."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+from schedule import applied, catch, isolated, settle
+from world import World
+
+from kvclient.wire import messages as m
+from kvnode.core.range_set import RangeSet
+from kvnode.server.replica import gaps
+
+JOBS = [f"job/{number:04}" for number in range(400)]
+
+
+def scanned(world: World, at: int = 0, options: int = 0) -> list[str]:
+    call = world.request(at, m.Scan, "default", "job/", list(range(16)), "", 1000, options)
+    world.run()
+    assert (call.kind, call.reply.more) == (m.Page, m.NO_MORE)
+    return [key for key, _ in call.reply.rows]
+
+
+def count_rows(world: World, monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
+    """Return a list that receives the key of each row that node 0 reads in a scan."""
+    engine, read = world.hosts[0].engine, []
+    scan = engine.scan
+    monkeypatch.setattr(engine, "scan", lambda *bounds: (read.append(row[0]) or row for row in scan(*bounds)))
+    return read
+
+
+def queue(*, is_strong: bool = False) -> World:
+    """Return a world in which all jobs but "job/next" have been deleted."""
+    world = World(3)
+    for key in [*JOBS, "job/next"]:
+        world.put(key, b"v")
+    settle(world)
+    for key in JOBS:
+        _ = world.delete(key) if is_strong else world.write(key, None)
+    settle(world)
+    return world
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("is_strong", [False, True])
+def test_the_first_scan_after_deletes_reads_about_one_row_for_each_partition(
+    is_strong: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = queue(is_strong=is_strong)
+    world.run(70.0 if is_strong else 4.0)  # by then, the purge has run a round on each key
+    read = count_rows(world, monkeypatch)
+    assert scanned(world, options=m.SCAN_UNDECIDED) == ["job/next"]
+    assert len(read) <= 17
+
+
+@pytest.mark.patches
+def test_a_scan_records_the_tombstones_that_it_had_to_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = queue()
+    read = count_rows(world, monkeypatch)
+    assert (scanned(world), len(read)) == (["job/next"], 401)
+    read.clear()
+    assert (scanned(world), len(read)) == (["job/next"], 1)
+
+
+def test_keys_written_into_a_gap_are_found_even_if_they_were_on_their_way_to_the_disk() -> None:
+    world = queue()
+    world.hold_disk(0)
+    world.write("other", b"v", 0)  # this group occupies the disk, so the next one is not readable
+    world.run()
+    world.write("job/0100a", b"v", 0)
+    assert scanned(world) == ["job/next"]
+    world.release_disk(0)
+    world.put(JOBS[7], b"v")
+    world.write(JOBS[8], b"v")
+    settle(world)
+    assert scanned(world) == [JOBS[7], JOBS[8], "job/0100a", "job/next"]
+
+
+def test_a_proposal_in_a_gap_is_listed_for_a_complete_scan() -> None:
+    """R71"""
+    world = queue(is_strong=True)
+    scanned(world)
+    catch(world, m.Commit, m.Commits, m.Hints, optional=True)
+    applied(world, world.put(JOBS[7], b"v", 1))
+    assert scanned(world, options=m.SCAN_UNDECIDED) == [JOBS[7], "job/next"]
+
+
+def test_replicas_disagree_about_a_key_whose_delete_one_of_them_missed() -> None:
+    """R71: the client then reads the key strongly, so a skipped tombstone still defeats the older value."""
+    world = queue()
+    applied(world, world.put(JOBS[7], b"old", 0))
+    settle(world)
+    catch(world, m.Commit, m.Commits, m.Hints, m.Accept, m.AcceptBatch, target=2, optional=True)
+    with isolated(world, 2):
+        applied(world, world.delete(JOBS[7], 0))
+        settle(world)
+    for _ in range(2):
+        assert [JOBS[7] in scanned(world, at) for at in range(3)] == [False, False, True]
+    assert world.read(JOBS[7], 2) is None
+
+
+def test_a_range_set_equals_a_set_of_its_keys() -> None:
+    rng, ranges, members = random.Random(1), RangeSet(), set()
+    keys = sorted(bytes([number]) + tail for number in range(1, 20) for tail in (b"", b"\0", b"a"))
+    for _ in range(500):
+        start, end = sorted(rng.sample(keys, 2))
+        if rng.random() < 0.1:
+            ranges.add(start, end)
+            members |= {key for key in keys if start <= key < end}
+        else:
+            ranges.discard(start)
+            members.discard(start)
+        assert {key for key in keys if ranges.end_of(key)} == members
+
+
+def test_the_number_of_gaps_is_bounded() -> None:
+    held = gaps.Gaps()
+    held.add(b"\0\1a", b"\0\1b")
+    for number in range(gaps.GAPS_MAX):
+        start = b"\0\0" + number.to_bytes(4)
+        held.add(start, start + b"a")
+    assert (held.count, list(held.partitions)) == (1, [b"\0\1"])

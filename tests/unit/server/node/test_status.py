@@ -1,0 +1,23 @@
+"""A node's STATUS reply agrees with its declared type."""
+
+from __future__ import annotations
+
+import msgspec
+from world import World
+
+from kvclient.wire import messages as m
+from kvclient.wire.status import NodeStatus
+from kvnode.server.process.process import process_stats
+
+ADDED_ELSEWHERE = {"clients", "certificate_ends_s", "certificate_days", "cluster", "error", "writable"}
+"""Fields that come from the node's credentials, or from the program or user that queries the node."""
+
+
+def test_status_has_exactly_the_declared_fields_and_types() -> None:
+    world = World()
+    world.put("k", b"v")
+    reply = world.request(0, m.Status).reply
+    assert isinstance(reply, m.Result)
+    status = {**reply.stats, **process_stats()}
+    assert msgspec.convert(status, NodeStatus) == status  # converting drops undeclared fields, at any depth
+    assert set(status) == set(NodeStatus.__annotations__) - ADDED_ELSEWHERE

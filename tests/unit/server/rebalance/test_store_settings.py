@@ -1,0 +1,421 @@
+"""Store settings that the cluster decides, on virtual time (R120-R123)."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+from dataclasses import replace
+
+import pytest
+from simulation.small import CONFIG, inside, serving
+
+import kvclient
+from kvclient.wire import messages as m
+from kvnode.config import Limits, StoreConfig, UserConfig, store_tables
+from kvnode.core.membership import pack_ring
+from kvnode.core.store_record import NO_RECORD
+from kvnode.dapr.served_stores import ServedStores
+from kvnode.dapr.settings import DaprStore, GatewaySettings
+from kvnode.dapr.state import States
+from kvnode.server.cluster.view import ring_record
+from kvnode.server.rebalance.store_changes import StoreChanges
+from kvnode.testing.simulation.world import SimWorld
+from kvnode.tools.admin import diagnosis, store_settings
+
+
+def file(**stores):
+    """Return the cluster file with these further stores, each given as the fields of `StoreConfig`."""
+    return replace(
+        CONFIG, stores={**CONFIG.stores, **{name: StoreConfig(name, **each) for name, each in stores.items()}}
+    )
+
+
+LIKES = file(likes={"type": "counter"})
+MINUTE, HOUR = file(s={"ttl_s": 60}), file(s={"ttl_s": 3600})
+
+
+@asynccontextmanager
+async def client(world):
+    async with kvclient.connect(world.addresses) as kv:
+        await asyncio.sleep(0.2)  # until it has a link to every node
+        yield kv
+
+
+async def send(kv, request, node="n1"):
+    return (await kv._pool.links[node].send_request(request, kv._pool.loop.time() + 10)).stats
+
+
+async def apply(kv, config, options=0):
+    request = store_settings.message(m.SET_STORES, store_tables.to_tables(config.stores), options)
+    return store_settings.parse_reply(await send(kv, request))
+
+
+async def restart(world, index, config):
+    await world.stop(index)
+    world.hosts[index].config = config
+    world.start(index)
+    await world.serving(index)
+    await asyncio.sleep(0.5)
+
+
+def in_use(world, store, key):
+    return [host.node.view.store_tables.get(store, {}).get(key) for host in world.members if host.is_up]
+
+
+def problems(world):
+    nodes = [host.node.stats() for host in world.members if host.is_up]
+    return "\n".join(diagnosis.problems(None, nodes, is_local=True))
+
+
+def gateway_stores(kv, names):
+    """Return the stores of a gateway whose cluster file declares `names`."""
+    served = ServedStores({name: DaprStore(name, name) for name in names}, "")
+    served.follow(kv)
+    return served
+
+
+def as_release_0_3(host):
+    """Make the running node of `host` announce the feature version of release 0.3."""
+    hello, welcome = host.node.hello, host.node.welcome
+    host.node.hello = lambda: {**hello(), "version": 6}
+    host.node.welcome = host.node.clients._welcome = lambda: {**welcome(), "version": 6}
+
+
+@asynccontextmanager
+async def under_load(kv):
+    """Keep writing and reading at several levels. A failed request fails the test."""
+
+    async def work(number, options):
+        store = kv.store("s")
+        while not stopping.is_set():
+            await store.put(f"k{number}", 1, **options)
+            await store.get(f"k{number}", **options)
+            await asyncio.sleep(0.02)
+
+    stopping = asyncio.Event()
+    async with asyncio.TaskGroup() as group:
+        for number, options in enumerate(({}, {"consistency": "strong"})):
+            group.create_task(work(number, options))
+        await asyncio.sleep(0.1)
+        yield
+        stopping.set()
+
+
+@inside(serving)
+async def test_nodes_clients_and_gateways_follow_within_two_seconds_without_a_failed_request(world):
+    changed = file(likes={"type": "counter"}, s={"ttl_s": 60, "consistency": "strong", "mix": "strong-only"})
+    async with client(world) as admin, client(world) as kv:
+        served = gateway_stores(kv, CONFIG.stores)
+        states, store = States(kv, GatewaySettings((), "", served)), kv.store("s")
+        assert list(served) == list(CONFIG.stores)
+        async with under_load(kv):
+            began_s = world.loop.now_s
+            assert not (await apply(admin, changed)).refused
+            await asyncio.sleep(began_s + 2 - world.loop.now_s)
+            assert in_use(world, "s", "ttl") == [60] * 3
+            assert (await store.update("u", lambda _: 1)).expires_at is not None
+            assert (await kv.store("likes").add("k", 2)).value == 2
+            assert states.store("likes").name == "likes"
+        with pytest.raises(kvclient.InvalidRequest, match="only strong writes"):
+            await store.put("k", 1, consistency="eventual")
+
+
+def started(config):
+    world = SimWorld(1, config)
+    for index in range(len(config.nodes)):
+        world.start(index)
+    world.run(asyncio.sleep(1))
+    return world
+
+
+@inside(lambda: started(file(private={})))
+async def test_a_gateway_whose_file_omits_a_store_serves_only_its_own(world):
+    async with client(world) as kv:
+        complete, partial = gateway_stores(kv, [*CONFIG.stores, "private"]), gateway_stores(kv, CONFIG.stores)
+        assert not (await apply(kv, file(private={"ttl_s": 60}, new={}))).refused
+        await asyncio.sleep(2)
+        assert list(partial) == list(CONFIG.stores)
+        assert list(complete) == [*CONFIG.stores, "private", "new"]
+
+
+@inside(serving)
+async def test_an_unchanged_ring_is_recognized_during_the_cleanup_after_an_epoch(world):
+    """`kvnode apply` changes the settings alone only after this reply."""
+    ring = pack_ring(ring_record(CONFIG))
+    async with client(world) as kv:
+        world.hosts[1].node.background.streaming.leaving = [0]
+        assert (await send(kv, m.ChangeMembership(0, "apply", "", "", m.CHANGE_DRY_RUN, ring)))["is_unchanged"]
+        ring = pack_ring(ring_record(file(s={"replicas": 1, "q1": 1, "q2": 1})))
+        assert "cleanup after ring" in (await send(kv, m.ChangeMembership(0, "apply", "", "", 0, ring)))["refused"]
+        world.hosts[1].node.background.streaming.leaving = []
+
+
+@inside(serving)
+async def test_a_client_with_old_settings_may_write_until_it_has_learned_of_strong_only(world):
+    async with client(world) as kv:
+        await apply(kv, file(s={"mix": "strong-only"}))
+        await kv.store("s").put("k", 1, consistency="eventual")
+
+
+@inside(serving)
+async def test_a_plan_lists_the_changes_and_makes_none(world):
+    async with client(world) as kv:
+        planned = await apply(kv, MINUTE, m.CHANGE_DRY_RUN)
+    assert [change.describe() for change in planned.changes] == ["[stores.s] is added", "[stores.s] ttl: 0 -> 60"]
+    assert [host.node.view.membership.stores for host in world.hosts] == [NO_RECORD] * 3
+
+
+@inside(serving)
+async def test_a_store_object_of_the_old_type_says_what_to_do(world):
+    async with client(world) as kv:
+        before = kv.store("likes")
+        states = States(kv, GatewaySettings((), "", {"likes": DaprStore("likes", "likes")}))
+        await apply(kv, LIKES)
+        await asyncio.sleep(0.1)
+        with pytest.raises(kvclient.InvalidRequest, match=r"get it again with kv.store\('likes'\)"):
+            await before.add("k", 1)
+        assert await states.store("likes").get("k") is None
+
+
+@inside(serving)
+async def test_a_rolling_restart_adds_a_counter_store(world):
+    async with client(world) as kv, under_load(kv):
+        for index in range(3):
+            await restart(world, index, LIKES)
+            assert in_use(world, "likes", "type") == ["counter"] * 3
+        assert (await kv.store("likes").add("k", 1)).value == 1
+    assert not problems(world)
+
+
+@inside(serving)
+async def test_a_cluster_that_restarts_as_a_whole_has_its_edits_when_it_announces_itself(world):
+    await asyncio.sleep(0.2)
+    for host in world.hosts:
+        await host.stop()
+        host.config = LIKES
+    for host in world.hosts:
+        world.start(host.index)
+    await world.serving()
+    assert in_use(world, "likes", "type") == ["counter"] * 3
+
+
+@inside(serving)
+async def test_a_node_that_was_down_follows_and_is_named(world):
+    await asyncio.sleep(0.2)
+    await world.stop(2)
+    async with client(world) as kv:
+        world.hosts[0].config = world.hosts[1].config = MINUTE
+        assert not (await apply(kv, MINUTE)).refused
+    await restart(world, 2, HOUR)
+    assert in_use(world, "s", "ttl") == [60] * 3
+    assert problems(world).startswith(
+        "the file of n3 differs from the cluster's store settings ([stores.s] ttl is 3600"
+    )
+
+
+@inside(serving)
+async def test_an_edit_after_an_apply_takes_effect_at_a_reload(world):
+    async with client(world) as kv:
+        world.hosts[1].config = MINUTE
+        await apply(kv, MINUTE)
+    world.hosts[1].node.reload(HOUR)
+    await asyncio.sleep(0.5)
+    assert in_use(world, "s", "ttl") == [3600] * 3
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+@inside(serving)
+async def test_the_type_of_a_store_with_data_is_refused_before_anything_changes(world, is_deleted):
+    async with client(world) as kv:
+        await kv.store("likes").put("k", "plain")
+        if is_deleted:
+            await kv.store("likes").delete("k")
+        outcome = await apply(kv, file(likes={"type": "counter"}, s={"ttl_s": 60}))
+        assert 'store "likes" cannot change from "value" to "counter", because the store has data' in outcome.refused
+        assert 'set type = "value" in [stores.likes]' in outcome.refused
+        await restart(world, 0, LIKES)
+        await kv.store("likes").put("k", "still plain", consistency="strong", w=3)
+    assert [host.node.view.epoch for host in world.hosts] == [1] * 3
+    assert "because the store has data" in problems(world)
+
+
+@inside(serving)
+async def test_a_type_waits_for_a_node_that_is_down_while_other_edits_proceed(world):
+    await asyncio.sleep(0.2)
+    await world.stop(2)
+    async with client(world) as kv:
+        assert "only while every node is up" in (await apply(kv, LIKES)).refused
+        await restart(world, 0, file(likes={"type": "counter"}, s={"ttl_s": 60}))
+    assert (in_use(world, "s", "ttl"), in_use(world, "likes", "type")) == ([60] * 2, [None] * 2)
+    assert "start n3" in problems(world)
+    world.start(2)
+    await asyncio.sleep(5)
+    assert in_use(world, "likes", "type") == ["counter"] * 3
+
+
+@pytest.mark.patches
+@inside(serving)
+async def test_a_write_that_was_admitted_before_the_fence_prevents_the_change(world):
+    held = []
+    for host in world.hosts:
+        submit = host.node.strong.submit
+
+        def hold(key, *arguments, submit=submit):
+            held.append(lambda: submit(key, *arguments)) if b"likes" in key else submit(key, *arguments)
+
+        host.node.strong.submit = hold
+    async with client(world) as kv:
+        writing = asyncio.ensure_future(kv.store("likes").put("k", "plain", consistency="strong", timeout=20))
+        await asyncio.sleep(0.01)
+        assert held
+        assert "no write in progress; nothing was changed" in (await apply(kv, LIKES)).refused
+        writing.cancel()
+        await asyncio.sleep(0.1)
+        assert not any(host.node.view.fence.stores for host in world.hosts)
+        assert in_use(world, "likes", "type") == [None] * 3
+        for host in world.hosts:
+            world.crash(host.index)
+
+
+@pytest.mark.patches
+@inside(serving)
+async def test_a_fence_delays_writes_and_is_lifted_if_its_node_dies(world, monkeypatch):
+    def stall(*arguments):
+        yield 3600.0
+
+    monkeypatch.setattr(StoreChanges, "_await_empty", stall)
+    async with client(world) as kv:
+        lifted_s = world.loop.now_s + 10
+        applying = asyncio.ensure_future(apply(kv, LIKES))
+        await asyncio.sleep(0.5)
+        applying.cancel()
+        world.crash(0)
+        assert (
+            "is being changed"
+            in (await send(kv, m.ChangeMembership(0, "leave", "n1", "", m.CHANGE_DEAD, b""), "n2"))["refused"]
+        )
+        with pytest.raises(kvclient.KvError, match="is being changed"):
+            await kv.store("likes").put("k", "plain", timeout=1)
+        await asyncio.sleep(lifted_s - 1 - world.loop.now_s)
+        await kv.store("likes").put("k", "plain", consistency="strong")
+        assert world.loop.now_s > lifted_s
+
+
+@pytest.mark.parametrize(
+    ("table", "text"),
+    [
+        ({"s": {"ttl": -1}}, "ttl = -1"),
+        ({"s": {"tll": 1}}, 'did you mean "ttl"'),
+        ({"s": {"replicas": 1}}, "belongs to the ring"),
+        ({"default": {"type": "set"}}, "the default store must"),
+        ({"s": {}}, "lack [stores.default]"),
+        ([], "malformed"),
+    ],
+)
+@inside(serving)
+async def test_invalid_settings_are_refused(world, table, text):
+    async with client(world) as kv:
+        assert text in (await send(kv, store_settings.message(m.SET_STORES, table)))["refused"]
+
+
+def disagreeing(config=MINUTE):
+    world = SimWorld(1, CONFIG)
+    world.hosts[2].config = config
+    for index in range(3):
+        world.start(index)
+    world.run(asyncio.sleep(1))
+    return world
+
+
+@inside(disagreeing)
+async def test_files_that_disagree_at_the_first_start_are_reported_until_the_operator_chooses(world):
+    assert "[stores.s] ttl is 60 in n3, but 0 in n1, n2" in problems(world)
+    await restart(world, 0, file(other={}))
+    assert world.hosts[0].node.view.membership.stores == NO_RECORD
+    async with client(world) as kv:
+        assert not (await apply(kv, file(other={}))).refused
+    assert in_use(world, "s", "ttl") == [None] * 3
+
+
+@inside(lambda: disagreeing(LIKES))
+async def test_nodes_that_reject_each_other_give_the_reason_and_recover_with_the_right_file(world):
+    assert "n1 and n3 reject each other: nodes" in problems(world)
+    assert '[stores.likes] type is "counter" in n3, but "value" in n1, n2' in problems(world)
+    assert "check the network" not in problems(world)
+    await restart(world, 2, CONFIG)
+    await asyncio.sleep(3)
+    assert not problems(world)
+
+
+@inside(serving)
+async def test_different_users_and_limits_are_reported(world):
+    await restart(world, 2, replace(CONFIG, limits=Limits(timeout_s=9.0), users={"ann": UserConfig()}))
+    assert "the limits of n3 differ from those of n1, n2 (timeout_s = 9.0, not 5.0)" in problems(world)
+    assert "the users of n3 differ from those of n1, n2" in problems(world)
+    world.hosts[0].config = world.hosts[2].config
+    assert "the file of n1 has other users than those in effect" in problems(world)
+    assert "the file of n1 has other limits than those in effect" in problems(world)
+
+
+def mixed():
+    world = SimWorld(1, CONFIG)
+    for index in range(3):
+        world.start(index)
+    as_release_0_3(world.hosts[2])
+    world.run(asyncio.sleep(1))
+    return world
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("is_up", [True, False])
+@inside(mixed)
+async def test_beside_an_old_node_nothing_is_recorded_and_a_restart_takes_the_file(world, is_up):
+    if not is_up:
+        await world.stop(2)
+    await restart(world, 0, MINUTE)
+    assert in_use(world, "s", "ttl")[:2] == [60, None]
+    async with client(world) as kv:
+        assert "upgrade and start n3 first" in (await apply(kv, MINUTE)).refused
+    assert [host.node.view.epoch for host in world.hosts] == [1] * 3
+
+
+@pytest.mark.patches
+@inside(mixed)
+async def test_an_upgrade_creates_no_record_for_an_edit_that_was_made_after_a_rollback(world):
+    """Each node remembers its file from before the rollback, so the edit looks new to it."""
+    for index in range(3):
+        await restart(world, index, MINUTE)
+    assert in_use(world, "s", "ttl") == [60] * 3
+    assert [host.node.view.membership.stores for host in world.hosts] == [NO_RECORD] * 3
+
+
+@pytest.mark.patches
+@inside(mixed)
+async def test_a_node_takes_the_types_of_its_file_if_an_old_node_already_has_them(world):
+    for host in world.hosts:
+        await host.stop()
+        host.config = LIKES
+    world.hosts[2].disk.rows, world.hosts[2].disk.keys = (
+        rows := {key: row for key, row in world.hosts[2].disk.rows.items() if b"store-file" not in key},
+        sorted(rows),
+    )
+    for index in range(3):
+        world.start(index)
+    as_release_0_3(world.hosts[2])
+    await asyncio.sleep(5)
+    assert in_use(world, "likes", "type") == ["counter"] * 3
+    assert not problems(world)
+
+
+@pytest.mark.patches
+@inside(serving)
+async def test_an_old_node_is_stopped_once_the_cluster_has_a_record(world):
+    await asyncio.sleep(0.2)
+    await world.stop(2)
+    async with client(world) as kv:
+        await apply(kv, MINUTE)
+    world.hosts[2].is_restored = True  # so that the simulation expects a rejection
+    world.start(2)
+    as_release_0_3(world.hosts[2])
+    await asyncio.sleep(2)
+    assert "upgrade it to 0.4" in str(world.hosts[2].death)

@@ -1,0 +1,217 @@
+"""Abandoned proposals are decided in the background (R32)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from membership_changes import four, step_disk
+from schedule import catch, propose_and_die, put, settle, trio, watch
+from world import World
+
+from kvclient.wire import messages as m
+from kvnode.config import Limits, StoreConfig
+from kvnode.server.replica.undecided import Undecided
+
+
+def proposals(world: World, index: int) -> dict[str, Any]:
+    stats: dict[str, Any] = world.hosts[index].node.background.stats()["proposals"]
+    return stats
+
+
+def forget_rounds(world: World, index: int) -> None:
+    """Make a node abandon the rounds that it is coordinating."""
+    queues = world.hosts[index].node.strong._queues
+    for queue in queues.values():
+        queue.end_batch()
+    queues.clear()
+
+
+def undecided(world: World, key: str = "k") -> list[int]:
+    return [index for index in world.owners(key) if world.register(index, key).latest.accepted_ballot]
+
+
+def test_abandoned_proposal_is_decided_without_a_read() -> None:
+    world, a, _b, c = trio(old=b"old")
+    accepts = catch(world, m.Accept, source=c, target=a)
+    world.put("k", b"half", c)
+    world.run()
+    world.crash(c)
+    accepts.stop()
+    assert undecided(world)
+    world.run(10.0)
+    assert undecided(world) == []
+    assert sum(proposals(world, index)["resolved"] for index in world.owners("k") if index != c) >= 1
+    assert sum(proposals(world, index)["settled"] for index in world.owners("k") if index != c) >= 1  # 0.1's name
+    assert proposals(world, a)["undecided"] == 0
+
+
+@pytest.mark.reaches("recovery-given-up")
+def test_proposal_counts_as_undecided_while_its_outcome_is_queried() -> None:
+    world, a, b, c = trio(old=b"old")
+    accepts = catch(world, m.Accept, source=c, target=a)
+    world.put("k", b"half", c)
+    world.run()
+    world.crash(c)
+    accepts.stop()
+    questions = catch(world, m.ReadMany)
+    for _ in range(40):
+        assert undecided(world) == [b]
+        assert proposals(world, b)["undecided"] == 1
+        world.run(0.05)
+    assert questions.messages
+
+
+def test_a_replica_that_loses_the_key_during_its_query_leaves_the_proposal_to_the_new_ones() -> None:
+    """R32, R43: the replies arrive after the ring has changed, and before the replica has dropped its row."""
+    world, a, b, c, d = four()
+    world.exchange(c, d, a, b, c, d)
+    world.run(2.0)
+    catch(world, m.Accept, source=a, target=b)
+    catch(world, m.Accept, source=a, target=d)
+    replies = catch(world, m.Digests, target=c)
+    world.put("k", b"half", a)
+    world.run(0.4)
+    assert replies.messages
+    world.hold_disk(c)
+    world.finish_change(c)
+    while world.hosts[c].node.view.membership.is_joint:
+        step_disk(world, c)
+    assert not world.hosts[c].node.view.of_key(world.row_key("k")).is_local
+    assert world.register(c, "k").latest.accepted_ballot
+    assert proposals(world, c)["undecided"] == 1
+    replies.release()
+    world.run()
+    assert proposals(world, c)["undecided"] == 0
+
+
+def test_only_the_first_replica_in_the_preference_list_runs_a_round() -> None:
+    """Concurrent rounds would preempt each other, so only one of the two replicas with the proposal resolves it."""
+    world = World(5, store=StoreConfig("default", replicas=5, q1=2, q2=4))
+    a, b, c, d, e = world.owners("k")
+    put(world, b"old", a)
+    settle(world)
+    accepts = [catch(world, m.Accept, source=e, target=target) for target in (b, d)]
+    world.put("k", b"half", e)
+    world.run()
+    world.crash(e)
+    for caught in accepts:
+        caught.stop()
+    assert set(undecided(world)) == {a, c, e}
+    asked = watch(world, m.PrepareBatch, m.Read, m.ReadBatch)
+    world.run(10.0)
+    assert undecided(world) == [e]
+    assert {source for source, _, _ in asked} == {a}
+
+
+def test_chosen_proposal_is_committed_quickly_without_a_round() -> None:
+    """R65: an acknowledged write whose coordinator failed is visible once the replicas have queried each other."""
+    world, a, b, c = trio(old=b"old")
+    marks = catch(world, m.Commits, m.Commit, source=b)
+    put(world, b"new", b)
+    world.run(0.5)
+    world.hosts[b].node.commits._pending.clear()
+    marks.stop()
+    ballot = world.register(b, "k").latest.committed_ballot
+    rounds = catch(world, m.PrepareBatch, m.Accept, optional=True)
+    world.run(0.1)
+    assert not rounds.messages
+    assert [world.register(index, "k").latest.committed_ballot for index in (a, b, c)] == [ballot] * 3
+
+
+def test_row_scanner_finds_a_proposal_from_before_a_restart() -> None:
+    world, _a, _b, c = trio(old=b"old")
+    propose_and_die(world, c, lambda: world.put("k", b"orphan", c))
+    assert len(world.hosts[c].node.registers.undecided) == 0
+    assert undecided(world) == [c]
+    world.run(20.0)
+    assert undecided(world) == []
+
+
+@pytest.mark.parametrize("old", [b"old", None])
+def test_proposal_unknown_to_other_replicas_is_eventually_cleared(old: bytes | None) -> None:
+    """The other replicas always reply before this node's disk does, so no round's quorum sees the proposal."""
+    world, _a, _b, c = trio(old=old)
+    propose_and_die(world, c, lambda: world.put("k", b"orphan", c))
+    world.disk_delays_s[c] = 0.05
+    world.run(20.0)
+    assert undecided(world) == []
+    assert world.read("k", c) == old
+
+
+def test_resolver_backs_off_in_a_minority_partition() -> None:
+    world, a, b, c = trio(old=b"old")
+    propose_and_die(world, c, lambda: world.put("k", b"orphan", c))
+    for other in (a, b):
+        world.cut(c, other)
+    steps = world.scheduler._count
+    before = next(steps)
+    world.run(60.0)
+    timers = next(steps) - before
+    assert timers < 3 * 60 * 20 * 2, "the resolver retries too often"
+    assert undecided(world) == [c]
+    assert proposals(world, c)["undecided"] == 1
+    for other in (a, b):
+        world.reconnect(c, other)
+    world.run(70.0)
+    assert undecided(world) == []
+
+
+@pytest.mark.patches
+def test_resolver_waits_without_repair_budget() -> None:
+    world, _a, _b, c = trio(old=b"old")
+    propose_and_die(world, c, lambda: world.put("k", b"orphan", c))
+    world.hosts[c].node.budget.take = lambda cost: False
+    world.run(30.0)
+    assert undecided(world) == [c]
+
+
+def test_resolver_has_no_work_in_a_healthy_busy_cluster() -> None:
+    world, a, b, _c = trio()
+    for number in range(30):
+        put(world, b"%d" % number, (a, b)[number % 2])
+        world.run(0.2)
+    world.run(5.0)
+    assert [proposals(world, index)["resolved"] for index in world.owners("k")] == [0, 0, 0]
+    assert [len(host.node.registers.undecided) for host in world.hosts] == [0, 0, 0]
+
+
+def test_undecided_set_counts_overflow_beyond_its_limit() -> None:
+    noted = Undecided(2)
+    for key in (b"a", b"b", b"c"):
+        noted.note(key)
+    assert (len(noted), noted.overflowed) == (2, 1)
+    noted.forget(b"a")
+    noted.note(b"c")
+    assert noted.oldest(1.0, 10) == [b"b", b"c"]
+    assert noted.oldest(1.0, 10) == []
+
+
+def test_undecided_set_returns_only_old_enough_keys() -> None:
+    noted = Undecided(10)
+    noted.note(b"a")
+    noted.now_s = 5.0
+    noted.note(b"b")
+    noted.note(b"a")  # accepted again, which resets its age
+    assert noted.oldest(5.0, 10) == []
+    noted.now_s = 7.0
+    assert noted.oldest(6.0, 1) == [b"a"]
+    assert noted.oldest(6.0, 10) == [b"b"]
+
+
+@pytest.mark.parametrize("after_s", [1.0, 30.0])
+def test_resolve_delay_is_configurable(after_s: float) -> None:
+    world = World(3, limits=Limits(resolve_after_s=after_s, scan_pause_s=3600.0))
+    a, b, c = world.owners("k")
+    put(world, b"old", a)
+    settle(world)
+    world.run(10.0)  # let the first row scan finish
+    accepts = catch(world, m.Accept, source=c)
+    world.put("k", b"orphan", c, timeout_ms=10)
+    world.run()
+    forget_rounds(world, c)
+    accepts.stop()
+    assert undecided(world) == [c]
+    world.run(20.0)
+    assert undecided(world) == ([] if after_s == 1.0 else [c])
+    assert b != c

@@ -1,0 +1,96 @@
+"""A database that falls behind slows writes down, but neither stops reads nor lets memory grow (R94)."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import pytest
+
+from kvnode.server.replica.disk_space import DiskSpace
+from kvnode.server.storage import pending_rows
+from kvnode.server.storage.log_format import BLOCK_BYTES
+from kvnode.server.storage.logged_rows import LoggedRows
+from kvnode.server.storage.memory import MemoryEngine
+from kvnode.server.storage.pending_rows import PendingRows, overlay
+from kvnode.server.storage.row_codec import with_checksum
+from scripts.harness.power_cuts.disk import SimDisk
+from scripts.harness.power_cuts.run import start_log
+from scripts.harness.power_cuts.scheduler import Scheduler
+
+SEGMENT_RECORDS = 10
+
+
+class Bench:
+    """The log on a simulated disk, with segments of ten small records."""
+
+    def __init__(self) -> None:
+        disk: Any = SimDisk(random.Random(0))
+        loop: Any = Scheduler(random.Random(0))
+        log = start_log(disk, SEGMENT_RECORDS * BLOCK_BYTES, 1, disk.save_progress)
+        self.database, self.loop = disk.database, loop
+        self.rows = LoggedRows(log, disk.database, loop, loop.syncer, loop.flusher, pytest.fail, disk.save_progress)
+        self.acknowledged: list[bytes] = []
+
+    def put(self, key: bytes, row: bytes = b"row") -> None:
+        self.rows.groups.add(key, row, True, lambda: self.acknowledged.append(key))
+        self.run()
+
+    def run(self) -> None:
+        for _ in range(100):
+            self.loop.step()
+
+
+def test_a_stalled_database_makes_writes_overloaded_while_reads_go_on() -> None:
+    bench = Bench()
+    engine: Any = MemoryEngine(bench.loop.call_soon, pytest.fail)
+    engine.groups = bench.rows.groups
+    bench.database.is_stalled = True
+    keys = [b"%02d" % number for number in range(40)]
+    for key in keys:
+        bench.put(key)
+    assert bench.acknowledged == keys[: SEGMENT_RECORDS * 5 // 2 - 1]  # The log begins with an empty record.
+    assert DiskSpace(engine).is_write_stalled
+    assert [key for key, _ in bench.rows.scan(b"0", b"9")] == bench.acknowledged
+    assert bench.rows.get(keys[0]) == with_checksum(keys[0], b"row")
+    bench.database.is_stalled = False
+    bench.run()
+    assert bench.acknowledged == keys
+    assert not DiskSpace(engine).is_write_stalled
+
+
+def test_only_the_last_version_of_a_row_reaches_the_database() -> None:
+    bench, done = Bench(), []
+    for number in range(5):
+        bench.put(b"key", b"%d" % number)
+    assert bench.database.get(b"key") is None
+    bench.rows.checkpoint(lambda: done.append(bench.database.after_crash(SimDisk(random.Random(0))).get(b"key")))
+    bench.run()
+    assert done == [with_checksum(b"key", b"4")]
+
+
+@pytest.mark.patches
+def test_snapshots_of_pending_rows_are_sorted_and_do_not_change(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pending_rows, "_UNSORTED_MAX", 16)
+    monkeypatch.setattr(pending_rows, "_INSERTED_MAX", 4)
+    rng, pending, model, snapshots = random.Random(0), PendingRows(), {}, []
+    for step in range(150):
+        if step < 100:
+            rows = {rng.randbytes(1): rng.choice((None, rng.randbytes(3))) for _ in range(rng.randrange(12))}
+            pending.update(rows)
+            model.update({key: row and with_checksum(key, row) for key, row in rows.items()})
+        else:
+            items = pending.first(5, 7)
+            assert items == sorted(model.items())[: len(items)]
+            pending.drop(len(items))
+            model = dict(sorted(model.items())[len(items) :])
+        if rng.random() < 0.4:
+            start, end = sorted((rng.randbytes(1), rng.randbytes(1)))
+            expected = sorted(item for item in model.items() if start <= item[0] < end)
+            snapshots.append((pending.snapshot(start, end) or (), expected))
+    assert [list(snapshot) for snapshot, _ in snapshots] == [expected for _, expected in snapshots]
+
+
+def test_an_overlay_prefers_the_newer_row() -> None:
+    newer, older = {b"a": b"1", b"c": None, b"e": b"1", b"f": b"1"}, {b"b": b"0", b"c": b"0", b"d": b"0"}
+    assert list(overlay(iter(newer.items()), iter(older.items()))) == sorted((older | newer).items())

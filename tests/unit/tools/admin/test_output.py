@@ -1,0 +1,78 @@
+"""Formatting and sanitizing of command output."""
+
+from __future__ import annotations
+
+import io
+import sys
+
+import pytest
+
+from kvnode.tools.admin import output
+
+
+class Screen(io.StringIO):
+    """A text buffer that reports itself as a terminal."""
+
+    def isatty(self) -> bool:
+        return True
+
+
+def test_plain_columns_are_aligned_and_numbers_are_right_aligned() -> None:
+    """Addresses do not count as numbers."""
+    rows = [("n1", "127.0.0.1:7401", 5), ("node-2", "127.0.0.1:7402", 12345)]
+    assert output.plain_table(("node", "address", "keys"), rows).splitlines() == [
+        "node    address          keys",
+        "n1      127.0.0.1:7401      5",
+        "node-2  127.0.0.1:7402  12345",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("count", "text"), [(0, "0 B"), (1023, "1023 B"), (1024, "1.0 KiB"), (1 << 20, "1.0 MiB"), (3 << 29, "1.5 GiB")]
+)
+def test_sizes_are_shown_in_binary_units(count: int, text: str) -> None:
+    assert output.size(count) == text
+
+
+@pytest.mark.parametrize(("seconds", "text"), [(0.4, "0 s"), (99, "99 s"), (120, "2 min"), (7200, "2.0 h")])
+def test_durations_are_shown_in_the_unit_that_fits(seconds: float, text: str) -> None:
+    assert output.duration(seconds) == text
+
+
+def test_progress_without_a_total_shows_the_count_and_the_status_text(monkeypatch: pytest.MonkeyPatch) -> None:
+    screen = Screen()
+    monkeypatch.setattr(sys, "stderr", screen)
+    monkeypatch.setenv("NO_COLOR", "1")
+    with output.progress("repair", None) as advance:
+        advance(1768, "of 2,000 ranges")
+    assert "1,768 of 2,000 ranges" in screen.getvalue()
+
+
+def test_a_notice_during_a_progress_bar_starts_its_own_line(monkeypatch: pytest.MonkeyPatch) -> None:
+    written = io.BytesIO()
+    screen = io.TextIOWrapper(written, "utf-8", write_through=True)
+    screen.isatty = lambda: True
+    monkeypatch.setattr(sys, "stderr", screen)
+    monkeypatch.setenv("TERM", "xterm")
+    with output.progress("import", 2):
+        output.notice("a [b]")
+    assert b"\x1b[2Kkvnode: a [b]\n" in written.getvalue()
+
+
+@pytest.mark.parametrize("is_error", [False, True])
+def test_escape_sequences_in_untrusted_text_never_reach_a_terminal(
+    monkeypatch: pytest.MonkeyPatch, is_error: bool
+) -> None:
+    screen = Screen()
+    monkeypatch.setattr(sys, "stderr" if is_error else "stdout", screen)
+    monkeypatch.setenv("NO_COLOR", "1")
+    output.echo("k\x1b[2J", err=is_error)
+    output.echo(output.paragraphs([output.SafeText("\x1b[1mours"), "theirs\x1b[2J"]), err=is_error)
+    output.echo(output.table(["node\x1b[2J"], [["n1\x1b[2J\nn2"]]), err=is_error)
+    assert "\x1b[2J" not in screen.getvalue()
+    assert "\x1b[1mours" in screen.getvalue()
+
+
+def test_piped_output_is_not_escaped(capsys: pytest.CaptureFixture[str]) -> None:
+    output.echo("k\x1b[2J")
+    assert capsys.readouterr().out == "k\x1b[2J\n"

@@ -1,0 +1,12 @@
+"""Fixtures that provide a scripted cluster and a client connected to it."""
+
+import pytest
+from scripted import cluster, kv
+
+__all__ = ["cluster", "kv"]
+
+
+@pytest.fixture(autouse=True)
+def no_wait_between_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A scripted cluster keeps no snapshot by default, and each backup would spend a second on its attempts."""
+    monkeypatch.setattr("kvnode.tools.bulk.snapshot.RETRY_S", 0)

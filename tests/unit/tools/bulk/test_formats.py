@@ -1,0 +1,405 @@
+"""Detection and reading of every import format, and the limits on its input."""
+
+from __future__ import annotations
+
+import bz2
+import gzip
+import io
+import json
+import tracemalloc
+from base64 import b64encode
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from kvclient.content import decode, encode
+from kvclient.errors import InvalidRequest
+from kvnode.tools.bulk import formats, jsonl, streams, tables
+from kvnode.tools.bulk.formats import ReadOptions
+from kvnode.tools.bulk.json_stream import JsonStream, check_line_size, check_size
+from kvnode.tools.bulk.tables import Columns
+from kvnode.tools.cli.transact import parse_operations
+
+LIMIT = 1 << 16
+ROWS = [{"key": "ada", "value": "é"}, {"key": "bob", "value": "007"}]
+TEXTS = {"ada": "é", "bob": "007"}
+LINES = "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in ROWS)
+CONSUL = (
+    '[\n\t{\n\t\t"key": "a/b",\n\t\t"flags": 7,\n\t\t"value": "MQ=="\n\t},\n\t{"key": "a/", "flags": 0, "value": ""}\n]'
+)
+ETCD = (
+    '{"header":{"cluster_id":14841639068965178418,"member_id":10276657743932975437,"revision":3,"raft_term":2},"kvs":'
+    '[{"key":"Zm9v","create_revision":2,"mod_revision":2,"version":1,"value":"YmFy","lease":7587},'
+    '{"key":"ZW1wdHk=","create_revision":3,"mod_revision":3,"version":1}],"count":2}\n'
+)
+
+
+def read(data: str | bytes, name: str = "-", **options: Any) -> tuple[str, list[jsonl.Line], list[str]]:
+    notes: list[str] = []
+    file = io.BytesIO(data.encode() if isinstance(data, str) else data)
+    found = formats.read(file, name, ReadOptions(**options), LIMIT, notes.append)
+    lines = []
+    for entry in found.entries:
+        try:
+            lines.append(entry.parse())
+        except InvalidRequest as error:
+            raise InvalidRequest(f"line {entry.line}: {error}") from error
+    return found.format, [line for line in lines if line], notes
+
+
+def values(data: str | bytes, name: str = "-", **options: Any) -> dict[str, Any]:
+    return {line.key: decode(encode(line.value)) for line in read(data, name, **options)[1]}
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize(
+    ("expected", "text"),
+    [
+        ("jsonl", LINES),
+        ("json-array", json.dumps(ROWS)),
+        ("json-array", json.dumps(ROWS, indent=2, ensure_ascii=False)),
+        ("json-array", "\n".join(json.dumps(row, indent=2) for row in ROWS)),
+        ("json-object", json.dumps(TEXTS)),
+        ("json-object", json.dumps(TEXTS, indent=2, ensure_ascii=False)),
+        ("csv", "key,value\nada,é\nbob,007"),
+        ("csv", 'sep=;\n"Value";" Key ";;\né;ada;;\n;;;\n007;bob;;\n'),
+        ("csv", "Users, 2030\n\nkey, value\nada, é\nbob, 007\n"),
+        ("tsv", "key\tvalue\nada\té\nbob\t007\n"),
+    ],
+)
+def test_every_format_is_detected_from_its_content(expected: str, text: str, encoding: str) -> None:
+    for data in (text.encode(encoding), gzip.compress(text.replace("\n", "\r\n").encode(encoding))):
+        assert (read(data)[0], values(data)) == (expected, TEXTS)
+
+
+def test_json_values_keep_their_digits_and_lose_only_indentation() -> None:
+    value = '{\n  "n": 0.10000000000000000555,\n  "s": "a  b"\n}'
+    for text in (f'[{{"key": "k", "value": {value}}}]', f'{{"k": {value}}}'):
+        assert read(text)[1] == [jsonl.Line("k", '{"n": 0.10000000000000000555,"s": "a  b"}')]
+
+
+def test_consul_values_are_bytes_and_dropped_flags_are_reported() -> None:
+    assert values(CONSUL) == {"a/b": b"1", "a/": b""}
+    assert values(CONSUL, kind="text") == {"a/b": "1", "a/": ""}
+    assert read(CONSUL)[::2] == ("consul", ["some keys have Consul flags, which are not imported"])
+
+
+def test_etcd_keys_and_values_are_decoded_and_dropped_leases_are_reported() -> None:
+    for text in (ETCD, json.dumps(json.loads(ETCD), indent=2, sort_keys=True)):
+        assert values(text) == {"foo": b"bar", "empty": b""}
+        assert "etcd lease" in read(text)[2][0]
+    assert read('{"header":{"cluster_id":1,"revision":1}}')[:2] == ("etcd", [])
+
+
+def test_the_output_of_scan_is_imported_without_its_etags() -> None:
+    line = '{"key":"k","base64":"AA==","etag":"e","created_at":null,"expires_at":"1970-01-01T00:00:05+00:00"}\n'
+    _, lines, notes = read(line * 2)
+    assert lines == [jsonl.Line("k", b"\0", "", 5000)] * 2
+    assert len(notes) == 1
+
+
+def test_columns_are_chosen_by_name_or_number() -> None:
+    table = 'id,name,age\n1,"Ada,\n""L""",36\n'
+    assert values(table, columns=Columns("id")) == {"1": {"name": 'Ada,\n"L"', "age": "36"}}
+    assert values(table, columns=Columns("id", ("age",)), kind="json") == {"1": 36}
+    assert values("a;1\nb;2\n", columns=Columns(has_header=False)) == {"a": "1", "b": "2"}
+    assert values("key,value\nk,é\n".encode("cp1252"), encoding="cp1252") == {"k": "é"}
+    assert read("store,key,base64,expires_at\ns,k,AA==,\n")[1] == [jsonl.Line("k", b"\0", "s")]
+
+
+def test_the_output_of_consuls_http_api_is_imported() -> None:
+    fields = {"LockIndex": 1, "Key": "a/b", "Flags": 0, "Value": "MQ==", "CreateIndex": 7, "ModifyIndex": 9}
+    text = json.dumps([fields | {"Session": "adf4238a"}, fields | {"Key": "a/", "Value": None}])
+    assert values(text) == {"a/b": b"1", "a/": b""}
+    assert read(text)[::2] == ("consul", ["some keys are locked by a Consul session, which is not imported"])
+
+
+def test_empty_values_are_null_as_json() -> None:
+    assert values(CONSUL, kind="json") == {"a/b": 1, "a/": None}
+    assert values(ETCD.replace("YmFy", "MQ=="), kind="json") == {"foo": 1, "empty": None}
+    assert values("key,a,b\nk,,2\n", kind="json") == {"k": {"a": None, "b": 2}}
+    assert "some values are empty, and are stored as null" in read(CONSUL, kind="json")[2]
+
+
+def test_a_byte_order_mark_in_a_cell_is_not_removed_silently() -> None:
+    assert "byte order mark" in read("key,value\nk,\ufeffv\n")[2][0]
+
+
+@pytest.mark.parametrize("text", ['[{"id": 1}]', '{"key": "a", "host": 1}\n{"key": "b", "host": 2}\n'])
+def test_the_format_json_object_is_recommended_only_for_a_single_object(text: str) -> None:
+    with pytest.raises(InvalidRequest, match="a line must have") as refused:
+        read(text)
+    assert "json-object" not in str(refused.value)
+
+
+def test_a_quote_that_would_join_the_rows_of_a_tsv_file_needs_an_option() -> None:
+    table = 'key\tvalue\nopen\t"a\nclose\tb"\n'
+    with pytest.raises(InvalidRequest, match=r"line 2: .* row in line 3; pass --quoting none .* --quoting csv"):
+        read(table)
+    assert values(table, columns=Columns(quoting="none")) == {"open": '"a', "close": 'b"'}
+    assert values(table, columns=Columns(quoting="csv")) == {"open": "a\nclose\tb"}
+
+
+@pytest.mark.parametrize(
+    ("table", "value"),
+    [
+        ('key\tvalue\nk\t"a"\n', "a"),
+        ('key\tx\ty\nk\t"a\nb"\tc\n', {"x": "a\nb", "y": "c"}),
+        ('key|value\nk|"a"\n', "a"),
+        ('key,value\nk,"a\nb,c"\n', "a\nb,c"),
+    ],
+)
+def test_other_quotes_that_may_be_data_are_reported(table: str, value: Any) -> None:
+    assert values(table) == {"k": value}
+    assert "--quoting none" in read(table)[2][0]
+    assert read(table, columns=Columns(quoting="csv"))[2] == []
+
+
+@pytest.mark.parametrize(("cell", "rest"), [("a\nb", "\tc"), ("all:\n\tmake\n", "\t")])
+def test_a_tsv_cell_of_several_lines_needs_no_option_if_they_cannot_be_rows(cell: str, rest: str) -> None:
+    assert values(f'key\tvalue\tnote\nk\t"{cell}"{rest}\n', columns=Columns(values=("value",))) == {"k": cell}
+
+
+@pytest.mark.parametrize("rows", ['a\t"1\nb\t2"\n', 'a\t"1\tx\nb\t2"\ty\n', '"a\t1\tx\nb"\t2\ty\n'])
+def test_a_quote_joins_no_tsv_rows_whichever_columns_are_chosen(rows: str) -> None:
+    with pytest.raises(InvalidRequest, match="is ambiguous"):
+        read(f"key\tvalue\tnote\n{rows}", columns=Columns(values=("value",)))
+
+
+@pytest.mark.parametrize("table", ["id,tags\n1,lock|key|door\n2,a|b|c\n", "id\ttags\n1\tlock,key,door\n2\ta,b,c\n"])
+def test_a_list_in_a_cell_is_not_taken_for_the_header(table: str) -> None:
+    with pytest.raises(InvalidRequest, match='line 1: the CSV header has no column "key", only "id"'):
+        read(table)
+
+
+def test_column_names_are_decoded_like_cells() -> None:
+    table = "clé;année;prix\nk;1;2\n".encode("cp1252")
+    assert values(table, encoding="cp1252", columns=Columns("clé")) == {"k": {"année": "1", "prix": "2"}}
+    for key in (None, "clé", "prix"):
+        with pytest.raises(InvalidRequest, match=r"line 1: not UTF-8.*--encoding"):
+            read(table, columns=Columns(key))
+
+
+@pytest.mark.parametrize(
+    "table", [",key,value\n0,ada,é\n1,bob,007\n", '"";"key";"value"\n"1";"ada";"é"\n"2";"bob";"007"\n']
+)
+def test_the_row_numbers_of_pandas_and_r_are_skipped(table: str) -> None:
+    assert values(table) == TEXTS
+    assert read(table)[2] == ["the first column has no name, and is not imported"]
+
+
+def test_a_row_with_only_a_row_number_is_empty() -> None:
+    assert values(",key,value\n0,ada,é\n1,,\n2,bob,007\n") == TEXTS
+
+
+def test_the_error_for_the_short_header_of_r_names_a_remedy_that_keeps_the_columns_in_place() -> None:
+    with pytest.raises(InvalidRequest, match=r"line 2: .*write\.table.*start the header with '\\t'"):
+        read('"key"\t"value"\n"1"\t"ada"\t"é"\n')
+    assert values('\t"key"\t"value"\n"1"\t"ada"\t"é"\n') == {"ada": "é"}
+
+
+def test_row_names_are_skipped_or_used_only_on_request() -> None:
+    table = ",key,value\nfirst,a,b\n"
+    with pytest.raises(InvalidRequest, match=r"line 2: .* not a row number.*--value-column"):
+        read(table)
+    assert values(table, columns=Columns(values=("value",))) == {"a": "b"}
+    with pytest.raises(InvalidRequest, match="1 is the first column"):
+        read(",value\nada,é\n")
+    assert values(",value\nada,é\n", columns=Columns("1")) == {"ada": "é"}
+
+
+@pytest.mark.parametrize("above", ["Staff\n", "Staff,,\nExported,2030\n\n", " , \n"])
+def test_titles_and_empty_rows_are_skipped_in_a_table_without_a_value_column(above: str) -> None:
+    assert values(above + "key,name,age\n1,Ada,36\n") == {"1": {"name": "Ada", "age": "36"}}
+
+
+def test_a_title_as_wide_as_the_header_needs_an_option() -> None:
+    table = "Staff,2030\nkey,name\n1,Ada\n"
+    with pytest.raises(InvalidRequest, match="if line 2 is the header, pass --key-column key"):
+        read(table)
+    assert values(table, columns=Columns("key")) == {"1": "Ada"}
+
+
+def test_empty_rows_are_skipped_in_a_table_without_a_header() -> None:
+    assert values(" \n,\na,1\n", columns=Columns(has_header=False)) == {"a": "1"}
+
+
+def test_a_header_of_the_maximum_width_is_read_whole() -> None:
+    names = [f"column{at}" for at in range(tables.COLUMNS_MAX - 1)]
+    assert values(f"key,{','.join(names)}\nk{',x' * len(names)}\n") == {"k": dict.fromkeys(names, "x")}
+
+
+def test_format_settles_an_ambiguous_object() -> None:
+    text = json.dumps({"key": "a", "value": 1}, indent=1)
+    assert values(text, format="json-array") == {"a": 1}
+    assert values(text, format="json-object") == {"key": "a", "value": 1}
+
+
+REFUSED = {
+    "ambiguous; pass --format": '{\n"key": "a",\n"value": 1\n}',
+    'json-object if "backup" is a key': '{"backup": "daily"}',
+    'it has "key", "host"; .* --format json-object': '{"key": "secret", "host": "db"}',
+    "line 2: the key is too long: 2,000 bytes": "key,value\n" + "k" * 2000 + ",1\n",
+    "holds an array of entries": json.dumps({"data": ROWS}),
+    'line 1: .* it has "key", "vaule"': '{"key": "a", "vaule": 1}',
+    'line 1: .* it has "id"': '{"id": 1}\n{"id": 2}\n',
+    "must be a string, not a number": '{"key": 7, "value": 1}',
+    "line 1: not a JSON object": "oops\n" + LINES,
+    "line 3: not valid JSON: Expecting ','": '[\n{"key": "a",\n "value": 1 2}]',
+    "line 2: .* truncated": '[{"key": "a", "value": 1}\n',
+    "line 1: .* after the comma": '{"a": 1,}',
+    "line 1: .* the end of the file, found": '{"a": 1} x',
+    "--key-column NAME, or pass --no-header": "ada,1\nkey,5\nbob,2\n",
+    "choose with --value-column": "key,value,comment\na,1,x\n",
+    '2 columns named "a"': "key,a,a\nk,1,2\n",
+    "line 2: .* column without a name": "key,value\na,1,5\n",
+    "line 3: the row has only 1": "key,value\na,1\nb\n",
+    "line 3: the row repeats the header": "key,value\na,1\nkey,value\n",
+    "line 2: not valid CSV": 'key,value\na,"1\nb,2\n',
+    "line 2: not UTF-8.*--encoding": b"key,value\na,\xe9\n",
+    "neither JSON nor CSV": "hello\n",
+    "without --limit": ETCD.replace('"count"', '"more":true,"count"'),
+    "without --count-only": '{"header":{"revision":1},"count":2}',
+    "several Consul namespaces": CONSUL.replace('"flags": 0', '"flags": 0, "namespace": "n"'),
+    "gzip data is truncated": gzip.compress(LINES.encode())[:-9],
+    "bzip2": bz2.compress(LINES.encode()),
+    "save the sheet as CSV": b"PK\x03\x04",
+    "line 1: .* nested deeper": "[" * 100_000,
+    "line 1: the value is nested": '{"a": ' + '{"a":' * 300 + "1" + "}" * 301,
+    "line 1: the value is too large": '{"key": "k", "value": [' + "[]," * 1_430_000 + "1]}",
+    "line 2: .* 16,384 columns": "key,value\n" + "a," * 20_000,
+    "line 1: .* 16,384 columns": "key," + ",".join(map(str, range(16_384))) + "\n",
+    "line 1: the header does not end": "key,value," + "x" * (1 << 20),
+    "line 2: not valid CSV.*--quoting none": 'key\tvalue\nk\t"a" b\n',
+    "RDB snapshot; .* --dbfilename": b"VALKEY080\xfa",
+    "append-only file": b"#TS:1\r\n*2\r\n$6\r\nSELECT\r\n",
+    "and 9,992 more": json.dumps(dict.fromkeys(map(str, range(10_000)), 1)).join(("[", "]")),
+}
+
+
+@pytest.mark.parametrize("message", REFUSED)
+def test_unusable_input_is_refused_with_its_cause(message: str) -> None:
+    with pytest.raises(InvalidRequest, match=message) as refused:
+        read(REFUSED[message])
+    assert len(str(refused.value)) < 400
+
+
+def test_an_entry_may_exceed_the_value_limit_only_by_its_encoding() -> None:
+    limit = 5 << 20
+    check_size(json.dumps({"key": "k", "base64": "A" * (limit * 4 // 3)}), limit)
+    check_size(json.dumps({"key": "k", "json": json.dumps(["a"] * (limit // 5))}), limit)
+    with pytest.raises(InvalidRequest, match="too large"):
+        check_size(json.dumps({"key": "k", "value": "a" * 2 * limit}), limit)
+
+
+@pytest.mark.parametrize(
+    ("start", "filler", "count", "end"),
+    [
+        ('{"key": "k", "value": "😀', r"\u0041", 2_000_000, '"}'),
+        ('{"key": "k", "json": "😀', r"\u0041", 2_000_000, '"}'),
+        ('{"key": "k", "json": "', r"\n", 7_000_000, r'\ud83d\ude00"}'),
+        ('{"value": [', "[],", (4 << 20) // 3, '1], "key": "k"}'),
+    ],
+)
+def test_an_oversized_value_is_refused_before_it_is_parsed(start: str, filler: str, count: int, end: str) -> None:
+    raw = (start + filler * count + end).encode()
+    tracemalloc.start()
+    try:
+        with pytest.raises(InvalidRequest, match="line 1: the value is too large"):
+            parse_operations([(1, raw)], 4 << 20)
+        assert tracemalloc.get_traced_memory()[1] < 1 << 20
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize(
+    ("field", "unit"), [("value", '"é",'), ("json", '"",'), ("json", '"é",\n'), ("json", r'"\\u00",'), ("base64", "é")]
+)
+def test_an_exported_value_of_exactly_the_limit_passes_the_size_check(field: str, unit: str) -> None:
+    limit = 5 << 20
+    body = "[" + unit * ((limit - 3) // len(unit.encode()))
+    body += "1" * (limit - len(body.encode()) - 1) + "]"
+    content = {
+        "value": body,
+        "json": json.dumps(body, ensure_ascii=False),
+        "base64": f'"{b64encode(body.encode()).decode()}"',
+    }
+    key = json.dumps('","value":')
+    check_line_size(f'{{"store":"s","key":{key},"{field}":{content[field]} ,"expires_at":null}}\n'.encode(), limit)
+
+
+def test_the_description_of_a_table_names_the_column_that_selects_the_store() -> None:
+    found = formats.read(io.BytesIO(b"key,value,Store\nk,1,Berlin\n"), "-", ReadOptions(), LIMIT, print)
+    assert found.description.endswith('store from "Store"')
+
+
+class Endless(io.BytesIO):
+    """A file that repeats `filler` after `start`, and fails if it is read far beyond the limits."""
+
+    def __init__(self, start: bytes, filler: bytes) -> None:
+        super().__init__(start)
+        self.filler, self.chunks = filler, 0
+
+    def read(self, size: int | None = -1) -> bytes:
+        self.chunks += 1
+        assert self.chunks < 100
+        return super().read(size) or self.filler * (streams.CHUNK_BYTES // len(self.filler))
+
+
+@pytest.mark.parametrize(
+    ("start", "filler"),
+    [
+        (b'{"key": "a", "value": "', b"x"),
+        (b'[{"key": "a", "value": [', b"[1],"),
+        (b'{"a": 1, "b": ', b"1"),
+        (b'{"a": 1, "', b'\\"'),
+        (b"[", b" "),
+        (b"", b"\n"),
+        (b'key,value\na,"', b"x\n"),
+        (b"key,value\n", b",\n"),
+    ],
+)
+def test_endless_input_is_refused_at_a_limit(start: bytes, filler: bytes) -> None:
+    with pytest.raises(InvalidRequest, match=r"line \d: .*(longer than the limit|more than)"):
+        list(formats.read(Endless(start, filler), "-", ReadOptions(), LIMIT, print).entries)
+
+
+class Dribble(io.StringIO):
+    """Text that arrives a few characters at a time."""
+
+    def __init__(self, text: str, step: int) -> None:
+        super().__init__(text)
+        self.step = step
+
+    def read(self, size: int | None = -1) -> str:
+        return super().read(self.step)
+
+
+_strings = st.text('"\\[]{},a', max_size=6)
+_json = st.recursive(
+    st.none() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | _strings,
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(_strings, inner, max_size=3),
+    max_leaves=6,
+)
+
+
+@settings(max_examples=100, deadline=None)
+@given(st.lists(_json, max_size=4), st.integers(1, 9))
+def test_elements_do_not_depend_on_chunk_boundaries(elements: list[Any], step: int) -> None:
+    stream = JsonStream(Dribble(json.dumps(elements), step), LIMIT)
+    assert [stream.value() for _ in stream.elements()] == [json.dumps(each) for each in elements]
+
+
+@settings(max_examples=100, deadline=None)
+@given(st.dictionaries(_strings, _json, max_size=5), st.sampled_from([None, 1]), st.integers(1, 200))
+def test_members_and_their_lines_do_not_depend_on_chunk_boundaries(
+    members: dict[str, Any], indent: int | None, step: int
+) -> None:
+    def split(step: int) -> list[tuple[str, int, Any]]:
+        stream = JsonStream(Dribble(json.dumps(members, indent=indent), step), LIMIT)
+        return [(json.loads(name), stream.line, json.loads(stream.value())) for name in stream.members()]
+
+    assert split(step) == split(1)
+    assert {name: value for name, _, value in split(step)} == members

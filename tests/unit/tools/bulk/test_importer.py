@@ -1,0 +1,100 @@
+"""Resuming an import in every kind of format, and the progress files of release 0.1."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from scripted import ScriptedCluster
+
+from kvclient.errors import AccessDenied
+from kvclient.net.addresses import parse_seeds
+from kvnode.tools.admin.target import Target
+from kvnode.tools.bulk import importer
+
+
+@pytest.fixture
+async def cluster() -> AsyncIterator[ScriptedCluster]:
+    scripted = ScriptedCluster()
+    await scripted.start()
+    yield scripted
+    await scripted.close()
+
+
+async def run(
+    cluster: ScriptedCluster, file: Path, *, keep_going: bool = False, concurrency: int = 1
+) -> importer.Report:
+    job = importer.ImportJob(str(file), "default", True, 5.0, "strong", concurrency, keep_going, None, again=False)
+    target = Target(parse_seeds([node.address for node in cluster.nodes]).addresses, ())
+    return await asyncio.to_thread(importer.run_import, job, target)
+
+
+async def test_a_progress_file_of_release_0_1_does_not_stop_an_import(cluster: ScriptedCluster, tmp_path: Path) -> None:
+    file, left = tmp_path / "nightly.jsonl", tmp_path / "nightly.jsonl.kvnode-import"
+    file.write_text('{"key": "ada", "value": 1}\n')
+    left.write_text(json.dumps({"format": 1, "source": {"digest": "0" * 32, "lines": 1}, "done": 1, "bad": 0}))
+    report = await run(cluster, file)
+    assert (report.written, report.is_complete, left.exists()) == (1, True, False)
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("text", ['key,value\n\na,"1\n"\n,\nb,2\nc,3\nd,4\n', '{"a": 1, "b": 2, "c": 3, "d": 4}'])
+async def test_an_import_resumes_at_the_rejected_entry(
+    cluster: ScriptedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str
+) -> None:
+    file, keys = tmp_path / "data", []
+    file.write_text(text)
+
+    async def put(self: object, store: object, line: importer.jsonl.Line, *_: object) -> None:
+        keys.append(line.key)
+        if len(keys) == 3:
+            raise AccessDenied("not now")
+
+    monkeypatch.setattr(importer.Importer, "_put", put)
+    assert not (await run(cluster, file)).is_complete
+    report = await run(cluster, file)
+    assert (keys, report.before, report.written, report.is_complete) == (list("abccd"), 2, 2, True)
+
+
+@pytest.mark.patches
+async def test_an_import_limits_the_bytes_in_flight(cluster, tmp_path, monkeypatch) -> None:
+    file, writing, counts = tmp_path / "data.jsonl", set(), []
+    file.write_text("".join(json.dumps({"key": f"k{number}", "value": "v" * 1000}) + "\n" for number in range(20)))
+
+    async def put(self, store, line, *_) -> None:
+        writing.add(line.key)
+        counts.append(len(writing))
+        await asyncio.sleep(0.001)
+        writing.remove(line.key)
+
+    monkeypatch.setattr(importer.Importer, "_put", put)
+    monkeypatch.setattr(importer, "BYTES_IN_FLIGHT_MAX", 2500)
+    assert (await run(cluster, file, concurrency=64)).written == 20
+    assert max(counts) == 3
+
+
+async def test_truncated_input_is_incomplete_even_with_keep_going(cluster: ScriptedCluster, tmp_path: Path) -> None:
+    file = tmp_path / "data.json"
+    file.write_text('[{"key": "a", "value": 1},\n{"key": 2},\n{"key": "c", "val')
+    report = await run(cluster, file, keep_going=True)
+    assert (report.written, report.bad, report.is_complete, report.exit_code) == (1, 2, False, importer.USAGE)
+    assert [problem.partition(":")[0] for problem in report.problems] == ["line 2, record 2", "line 3"]
+
+
+@pytest.mark.parametrize("text", ["key,value\na,1\nb\n", 'key,value\na,"1\n', '[{"id": 1}]'])
+async def test_a_refused_file_leaves_no_progress_file(cluster: ScriptedCluster, tmp_path: Path, text: str) -> None:
+    file = tmp_path / "data"
+    file.write_text(text)
+    assert (await run(cluster, file)).exit_code == importer.USAGE
+    assert not file.with_suffix(".kvnode-import").exists()
+
+
+async def test_keep_going_resumes_a_long_import_at_its_invalid_line(cluster: ScriptedCluster, tmp_path: Path) -> None:
+    file = tmp_path / "data.csv"
+    file.write_text("key,value" + "\n" * importer.RESUMED_LINES_MIN + "a,1\nb\nc,3\n")
+    assert not (await run(cluster, file)).is_complete
+    report = await run(cluster, file, keep_going=True)
+    assert (report.before, report.bad, report.written, report.is_complete) == (1, 1, 1, True)

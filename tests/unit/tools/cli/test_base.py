@@ -1,0 +1,43 @@
+"""Usage errors that are common to all commands."""
+
+from __future__ import annotations
+
+import click
+import pytest
+
+from kvnode import __version__
+from kvnode.tools.cli import app
+from kvnode.tools.cli.app import _exit_code, cli
+
+
+@pytest.mark.parametrize("value", ["-5", "-0.25", "-----BEGIN KEY-----"])
+def test_a_value_that_resembles_an_option_gets_a_double_dash_hint(value: str) -> None:
+    with pytest.raises(click.UsageError, match="` -- `") as refused:
+        cli.main(["put", "t", value], standalone_mode=False)
+    assert f"-- {value}`" in refused.value.message
+
+
+def test_a_mistyped_option_gets_a_suggestion() -> None:
+    with pytest.raises(click.NoSuchOption) as refused:
+        cli.main(["put", "t", "5", "--etga", "x"], standalone_mode=False)
+    assert "--etag" in refused.value.format_message()
+
+
+@pytest.mark.parametrize(("typed", "suggested"), [("set", "put"), ("stauts", "status")])
+def test_an_unknown_command_gets_a_suggestion(typed: str, suggested: str) -> None:
+    with pytest.raises(click.UsageError, match=rf"unknown command {typed}; did you mean {suggested}\?"):
+        cli.main([typed, "k", "v"], standalone_mode=False)
+
+
+def test_a_missing_dependency_is_reported_in_one_line(capsys: pytest.CaptureFixture[str]) -> None:
+    assert _exit_code(ModuleNotFoundError(name="grpc")) == 1
+    assert "module grpc is missing; reinstall kvnode" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("is_compiled", "suffix"), [(True, " (compiled)"), (False, "")])
+def test_version_names_the_build_and_keeps_the_line_that_programs_parse(monkeypatch, capsys, is_compiled, suffix):
+    monkeypatch.setattr(app, "is_compiled", lambda: is_compiled)
+    assert cli.main(["--version"], standalone_mode=False) == 0
+    out, err = capsys.readouterr()
+    assert out == f"kvnode {__version__}{suffix}\n"
+    assert ("pure Python" in err, "compiled" in out + err) == (not is_compiled, is_compiled)

@@ -1,0 +1,70 @@
+"""`kvnode init` writes a cluster file that is valid without edits."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from kvclient.errors import ConfigError
+from kvnode import config as configuration
+from kvnode.local import plan
+from kvnode.server.cluster.view import View
+from kvnode.tools.cli.init import init
+
+
+def written(path: Path, *options: str) -> configuration.Config:
+    CliRunner().invoke(init, [str(path), *options], catch_exceptions=False, standalone_mode=False)
+    return configuration.load(path)
+
+
+def test_the_default_output_is_the_sample_cluster_file(tmp_path: Path) -> None:
+    written(tmp_path / "new.toml")
+    assert (tmp_path / "new.toml").read_text() == (Path(__file__).parents[4] / "cluster.toml").read_text()
+
+
+def test_replicas_are_placed_on_different_hosts(tmp_path: Path) -> None:
+    config = written(tmp_path / "new.toml", "--hosts", "db1, db2,db3,fd00::4", "--nodes", "16")
+    assert (config.partitions, [node.id for node in config.nodes[15:17]]) == (4096, ["db1-16", "db2-1"])
+    assert (tmp_path / "new.toml").read_text().startswith("# A cluster of 64 nodes, 16 on each host.")
+    assert [node.address for node in config.nodes[-2:]] == ["[fd00::4]:7415", "[fd00::4]:7416"]
+    for owners in View(config, 0).preference:
+        assert len({config.nodes[index].host for index in owners[:3]}) == 3
+
+
+@pytest.mark.parametrize(("hosts", "nodes"), [((), 3), (("--hosts", "db1,db2"), 4), (("--hosts", "a,b,c,d"), 4)])
+def test_auto_creates_a_node_per_replica_even_with_few_cores(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hosts: tuple[str, ...], nodes: int
+) -> None:
+    monkeypatch.setattr(plan, "cores", lambda: 1)
+    assert len(written(tmp_path / "new.toml", *hosts, "--nodes", "auto").nodes) == nodes
+
+
+def test_an_invalid_cluster_is_rejected_and_no_file_is_written(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"replicas = 3 is more than the 2 nodes"):
+        written(tmp_path / "new.toml", "--hosts", "db1,db2", "--nodes", "1")
+    assert not (tmp_path / "new.toml").exists()
+
+
+def test_hosts_can_be_grouped_by_zone(tmp_path: Path) -> None:
+    config = written(tmp_path / "new.toml", "--zone", "east=db1, db2", "--zone", "west=db3,db4", "--nodes", "2")
+    assert [(node.host, node.zone) for node in config.nodes[::2]] == [
+        ("db1", "east"), ("db2", "east"), ("db3", "west"), ("db4", "west"),
+    ]  # fmt: skip
+    for owners in View(config, 0).preference:
+        assert len({config.nodes[index].host for index in owners[:3]}) == 3
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        (("--zone", "db1,db2"), "not a zone name followed by its hosts"),
+        (("--zone", "a=db1,"), "not a zone name followed by its hosts"),
+        (("--zone", "a=db1", "--zone", "b=db1"), "'db1' is listed twice"),
+        (("--zone", "a=db1", "--hosts", "db2"), "cannot be combined"),
+    ],
+)
+def test_a_wrong_grouping_is_rejected(tmp_path: Path, options: tuple[str, ...], message: str) -> None:
+    assert message in CliRunner().invoke(init, [str(tmp_path / "new.toml"), *options]).output
+    assert not (tmp_path / "new.toml").exists()

@@ -1,0 +1,250 @@
+"""The health summary, problem messages and notes of `kvnode status`."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from kvclient.net.routing import Table
+from kvnode.tools.admin import diagnosis
+from kvnode.tools.cli import status
+
+MIB = 1 << 20
+
+
+def table(nodes: int = 3, replicas: int = 3) -> Table:
+    majority = replicas // 2 + 1
+    store = {"replicas": replicas, "q1": majority, "q2": majority}
+    return Table(
+        {
+            "cluster": "c",
+            "name": "n1",
+            "epoch": 1,
+            "partitions": nodes,
+            "preference": [[(first + step) % nodes for step in range(nodes)] for first in range(nodes)],
+            "nodes": [[f"n{index}", "127.0.0.1", 7400 + index] for index in range(1, nodes + 1)],
+            "stores": {"default": store},
+            "limits": {"value_bytes_max": 1, "timeout_s": 1, "timeout_s_max": 1, "scan_page_max": 1},
+        }
+    )
+
+
+def cluster(count: int = 3, **states: str) -> list[dict[str, Any]]:
+    """Return the STATUS replies of a cluster in which the nodes named in `states` are not serving."""
+    names = [f"n{index}" for index in range(1, count + 1)]
+    nodes: list[dict[str, Any]] = []
+    for name in names:
+        node = {"node": name, "state": states.get(name, "serving"), "address": f"127.0.0.1:740{name[1:]}"}
+        if name not in states:
+            links = {other: {"offset_ms": 0} for other in names if other != name}
+            peers = {other: "down" if other in states else "up" for other in links}
+            node |= {"epoch": 1, "peers": peers, "links": links, "version": "1"}
+        nodes.append(node)
+    return nodes
+
+
+def problems(nodes: list[dict[str, Any]], made: Table | None = None, *, is_local: bool = True) -> list[str]:
+    return diagnosis.problems(made or table(len(nodes)), nodes, is_local=is_local)
+
+
+def test_a_healthy_cluster_reports_its_fault_tolerance() -> None:
+    assert problems(cluster()) == []
+    assert (
+        diagnosis.healthy_summary(table(), cluster())
+        == "all is well: all 3 nodes are serving, and the cluster can tolerate the failure of any one node"
+    )
+    for count in (1, 2):
+        made = table(count, count)
+        assert problems(cluster(count), made) == []
+        assert "too few replicas to tolerate a node failure" in diagnosis.healthy_summary(made, cluster(count))
+
+
+@pytest.mark.parametrize("change", [{"hints": 1}, {"peers": {"n2": "down", "n3": "up"}}, {"state": "joining"}])
+def test_a_cluster_is_settled_only_when_all_nodes_are_connected_and_caught_up(change: dict[str, Any]) -> None:
+    first, *others = cluster()
+    assert diagnosis.is_settled(table(), [first, *others])
+    assert not diagnosis.is_settled(table(), [first | change, *others])
+
+
+def test_a_down_node_is_reported_with_a_remedy_and_the_lost_fault_tolerance() -> None:
+    first, second = problems(cluster(n2="down"))
+    assert first.startswith("n2 is down: check its log, and start it with `kvnode restart n2`")
+    assert second == "without n2, no further failure can be tolerated: strong operations now need n1 and n3"
+    assert "`kvnode node n2`" in problems(cluster(n2="down"), is_local=False)[0]
+    assert diagnosis.is_up(table(), cluster())
+    assert not diagnosis.is_up(table(), cluster(n2="down"))
+
+
+@pytest.mark.parametrize(("state", "cause"), [("serving", "slow-disk"), ("unreachable", "unresponsive")])
+def test_a_degraded_node_is_named_with_its_cause_and_keeps_the_cluster_from_settling(state, cause) -> None:
+    """R101: a node reports the cause itself, and its peers report a node that is too slow to reply."""
+    nodes = cluster()
+    if state == "serving":
+        nodes[2]["degraded"] = cause
+    else:
+        nodes[2] = cluster(n3=state)[2]
+        nodes[0]["links"]["n3"]["is_slow"] = True
+    found = status.ClusterStatus("c", nodes, table(), None)
+    document = json.loads(found.as_json())
+    assert document["degraded"] == {"n3": cause}
+    assert any(line.startswith("n3 is degraded, because ") for line in document["problems"])
+    assert (found.is_up, found.is_settled) == (state == "serving", False)
+
+
+def test_a_lost_quorum_is_reported_first() -> None:
+    first, *others = problems(cluster(n2="down", n3="paused"))
+    assert first == (
+        "no quorum for 3 of 3 partitions: strong operations on all keys are rejected while n2 and n3 cannot be reached"
+    )
+    assert [message.split(":")[0] for message in others] == ["n2 is down", "n3 is paused"]
+
+
+@pytest.mark.parametrize(
+    ("stats", "expected"),
+    [
+        (
+            {"disk": {"free_bytes": MIB, "reserve_bytes": 64 * MIB, "is_full": True}},
+            "the disk of n1 is full: 1.0 MiB free",
+        ),
+        ({"disk": {"free_bytes": 100 * MIB, "reserve_bytes": 64 * MIB, "is_full": False}}, "is nearly full: 100.0 MiB"),
+        ({"connections": 1000, "connections_max": 1024}, "n1 is using 1,000 of 1,024 connections"),
+        (
+            {"connections": 70, "connections_max": 64, "slots": {"clients": 64}},
+            "64 of 64 connections, and rejects further clients: close unused clients, or raise connections_max",
+        ),
+        (
+            {"slots": {"user_clients": 99, "user_clients_max": 100, "files_needed": 21_640}},
+            "that one user may have: raise its limit on open files to the 21,640 that connections_max needs",
+        ),
+        ({"time_ahead_ms": 90_000}, "cluster time is 90 s ahead of them"),
+        ({"defects": 2}, "2 requests failed on n1 with an internal error"),
+        ({"version": "2"}, "different versions (1 on n2, n3; 2 on n1)"),
+        ({"peers": {"n2": "up", "n3": "silent"}}, "n1 and n3 are serving but cannot reach each other"),
+    ],
+)
+def test_a_problem_on_one_node_is_reported_with_its_name(stats: dict[str, Any], expected: str) -> None:
+    nodes = cluster()
+    nodes[0] |= stats
+    (message,) = problems(nodes)
+    assert expected in message
+
+
+@pytest.mark.parametrize(("ahead_ms", "expected"), [(5000, "5 s ahead"), (-60_000, "60 s behind"), (200, None)])
+def test_clock_skew_is_reported(ahead_ms: int, expected: str | None) -> None:
+    nodes = cluster()
+    nodes[2]["clock_offset_ms"] = ahead_ms
+    result = problems(nodes)
+    assert len(result) == (expected is not None)
+    assert all(f"the clock of n3 is {expected}" in message for message in result)
+
+
+def test_an_unreachable_node_has_only_its_name_state_and_address() -> None:
+    silent, answers = {"node": "n1", "state": "down", "address": "a:1"}, {"node": "n2", "state": "joining", "epoch": 1}
+    columns = (*status.COLUMNS, *status.WIDE)
+    assert [status._cell(silent, column) for column in columns] == ["n1", "down", "a:1", *["-"] * (len(columns) - 3)]
+    assert all(status._cell({**answers, "address": "a:2"}, column) is not None for column in columns)
+
+
+def test_status_names_the_nodes_that_block_a_tombstone_purge() -> None:
+    """R35"""
+    quiet = {"node": "n2", "tombstones": {"waits_for": {}}, "proposals": {"undecided": 3}}
+    waiting = {"node": "n1", "tombstones": {"waits_for": {"n3": 1200, "n2": 1}}, "proposals": {"undecided": 5000}}
+    assert status.status_notes([quiet, {"node": "n4", "state": "down"}]) == []
+    assert status.status_notes([waiting]) == [
+        "n1: 1 tombstone cannot be purged until n2 is available",
+        "n1: 1,200 tombstones cannot be purged until n3 is available",
+        "n1: 5,000 proposals still undecided; background Paxos rounds will resolve them",
+    ]
+
+
+def test_status_reports_stuck_transactions() -> None:
+    """R55"""
+    busy = {"node": "n1", "transactions": {"open": 300, "oldest_s": 0.4}}
+    stuck = {"node": "n2", "transactions": {"open": 2, "oldest_s": 42.0}}
+    assert status.status_notes([busy, stuck]) == [
+        "n2: 2 keys locked by transactions whose primary key has no quorum; restart the failed nodes"
+    ]
+
+
+def test_status_reports_pending_hints_dropped_hints_and_unresponsive_peers() -> None:
+    stats = {
+        "node": "n1",
+        "hints_owed": {"n3": 1200},
+        "hints_dropped": {"full": 5, "expired": 0, "stale": 1},
+        "peers": {"n2": "up", "n3": "silent"},
+    }
+    assert status.hint_lines(stats) == [
+        "n1 has 1,200 writes queued for n3",
+        "n1 has dropped hints since startup: 5 full, 1 stale; anti-entropy will repair those keys",
+        "n1 is connected to n3 but gets no heartbeat replies",
+    ]
+    assert (
+        status.hint_lines({"node": "n1", "hints_owed": {}, "hints_dropped": {"full": 0}, "peers": {"n2": "up"}}) == []
+    )
+    assert status.hint_lines({"node": "n1", "state": "down"}) == []
+
+
+def test_status_reports_busy_peers_and_peers_at_another_epoch() -> None:
+    """R40"""
+    load = {"in_flight": 1200, "loop_ms": 31.25, "commit_ms": 2.0}
+    links = {
+        "n2": {"epoch": 2, "busy": False, "load": None},
+        "n3": {"epoch": 1, "busy": True, "load": load},
+        "n4": {"epoch": None, "busy": False, "load": None},
+    }
+    assert status.status_notes([{"node": "n1", "epoch": 1, "links": links}]) == [
+        "n1: n2 is at ring epoch 2, not 1",
+        "n1: reads avoid n3, whose event loop lags by 31.2 ms (1,200 requests in flight)",
+    ]
+
+
+def test_sessions_watchers_and_crdts_are_reported_only_when_in_use() -> None:
+    assert status.usage_lines({"node": "n1", "ops": {"strong put": 5}, "watchers": 0}) == []
+    node = {
+        "node": "n1",
+        "ops": {"session get": 1200, "session get, sent on": 3, "merge": 7},
+        "rates": {"merge": 2.4},
+        "watchers": 1,
+        "merging": {"joined_by_reads": 1, "bytes_max": 2048, "siblings_max": 3},
+    }
+    assert status.usage_lines(node) == [
+        "n1 has served 1,200 session reads locally and forwarded 3",
+        "n1 has 1 watcher",
+        "n1 CRDTs: 2 operations/s, largest value 2.0 KiB, up to 3 siblings; 1 read merged states",
+    ]
+
+
+def test_status_says_what_the_cluster_survives_now() -> None:
+    """R125."""
+    made = table()
+    made.zones = {"n1": "a", "n2": "b", "n3": "c"}
+    healthy, reduced = (status.ClusterStatus("c", nodes, made, None) for nodes in (cluster(), cluster(n3="down")))
+    assert "survives the loss of any one zone or node, but not of host 127.0.0.1" in healthy.text(wide=False)
+    assert json.loads(healthy.as_json())["survives"] == {"zone": True, "host": False, "node": True}
+    assert json.loads(reduced.as_json())["critical"]["zone"] == ["a", "b"]
+
+
+@pytest.mark.parametrize(
+    ("builds", "expected"),
+    [
+        ((True, True, True), ["build: compiled"]),
+        ((False, False, False), ["build: pure Python (slower)"]),
+        ((True, False, True), ["build: compiled on n1, n3; pure Python (slower) on n2"]),
+        ((True,), ["build: compiled on n1"]),
+        ((), []),
+    ],
+)
+def test_status_names_the_build_of_the_nodes_that_report_it(builds, expected) -> None:
+    nodes = cluster()
+    for node, is_compiled in zip(nodes, builds, strict=False):
+        node["compiled"] = is_compiled
+    lines = status.ClusterStatus("c", nodes, table(), None).text(wide=False).splitlines()
+    assert lines[0].startswith("all is well")
+    assert [line for line in lines if line.startswith("build")] == expected
+
+
+def test_a_dead_node_does_not_count_as_another_build() -> None:
+    nodes = [node | {"compiled": True} if "version" in node else node for node in cluster(n2="down")]
+    assert status.build_lines(nodes) == ["build: compiled"]
