@@ -22,10 +22,10 @@ from processes import RealCluster, run_cluster
 import kvclient
 import kvclient.sync
 from kvclient.net.tls import make_context
-from kvclient.ops.lock_keys import queue_key
 from kvclient.wire import codes
 from kvclient.wire import messages as m
 from kvclient.wire.frames import Decoder, encode
+from kvclient.wire.lock_keys import queue_key
 from kvnode import config as configuration
 from kvnode.config import Config
 from kvnode.config.security import Rule, UserConfig

@@ -11,8 +11,8 @@ import pytest
 
 import kvclient
 from kvclient import InvalidRequest, Kv, OperationRefused, Put
-from kvclient.ops.lock_keys import TOKENS, queue_key
 from kvclient.testing import Simulation, Simulator
+from kvclient.wire.lock_keys import TOKENS, queue_key
 from kvnode.config import local
 
 simulator = Simulator(local(3))

@@ -10,7 +10,7 @@ import pytest
 
 import kvclient
 from kvclient import Add, Delete, Put
-from kvclient.ops.lock_keys import TOKENS
+from kvclient.wire.lock_keys import TOKENS
 from kvnode.testing.simulation.world import SimWorld
 from scripts.harness.simulator.run import make_config
 from scripts.harness.simulator.scenario import Cluster

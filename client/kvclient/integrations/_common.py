@@ -16,8 +16,8 @@ from kvclient.client import CONNECT_TIMEOUT_S_MAX
 from kvclient.errors import InvalidRequest, KvError
 from kvclient.item import Item
 from kvclient.net.url import DEFAULT_ADDRESS, FORM, from_environment, is_url, parse_url
-from kvclient.ops.lock_keys import is_queue_key
 from kvclient.options import Ttl
+from kvclient.wire.lock_keys import is_queue_key
 from kvclient.wire.values import TTL_MS_MAX
 
 CLIENTS_MAX: Final = 64

@@ -18,8 +18,8 @@ from kvclient.errors import DeadlineExceeded, EtagMismatch, KvError, LockNotAcqu
 from kvclient.item import Item
 from kvclient.net.pool import task_failure
 from kvclient.ops.context import ClientContext
-from kvclient.ops.lock_keys import TOKENS as TOKENS  # noqa: PLC0414
 from kvclient.ops.lock_queue import RETRY_PAUSE_S, LockQueue, LockStore, Waiter, is_transient
+from kvclient.wire.lock_keys import TOKENS as TOKENS  # noqa: PLC0414
 
 SLEEP_S: Final = 0.1
 HOLDER_READ_S: Final = 1.0

@@ -34,8 +34,8 @@ from kvclient.errors import EtagMismatch, InternalError, KvError, NotConnected, 
 from kvclient.item import Item
 from kvclient.net.pool import task_failure
 from kvclient.ops.context import ClientContext
-from kvclient.ops.lock_keys import presence_key, queue_key
 from kvclient.options import Concurrency, Consistency, Ttl
+from kvclient.wire.lock_keys import presence_key, queue_key
 
 PRESENCE_S_MIN: Final = 0.1
 PRESENCE_S_MAX: Final = 30.0

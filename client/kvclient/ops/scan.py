@@ -29,7 +29,6 @@ from kvclient.item import Item, item_from_body
 from kvclient.net.connection import NodeConnection
 from kvclient.net.pool import ConnectionPool
 from kvclient.net.replies import LOST, Reply
-from kvclient.ops.lock_keys import TOKENS, is_queue_key
 from kvclient.ops.own_writes import OwnWrites, Row
 from kvclient.ops.retry import DEATHS_MAX, PAUSE_S, REFUSALS_MAX, make_error
 from kvclient.options import check_prefix
@@ -48,6 +47,7 @@ from kvclient.wire.client_messages import (
     Page,
     Scan,
 )
+from kvclient.wire.lock_keys import TOKENS, is_queue_key
 from kvclient.wire.status import NO_QUORUM
 from kvclient.wire.values import NO_VERSION
 

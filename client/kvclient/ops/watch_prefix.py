@@ -25,9 +25,9 @@ from kvclient.errors import KvError, NotConnected
 from kvclient.item import Item
 from kvclient.net.pool import ConnectionPool
 from kvclient.ops.confirm import read_confirmed
-from kvclient.ops.lock_keys import TOKENS, is_queue_key
 from kvclient.ops.scan import read_quorum
 from kvclient.ops.subscriptions import Subscriptions
+from kvclient.wire.lock_keys import TOKENS, is_queue_key
 from kvclient.wire.values import NO_VERSION, Version, version_stamp_ms
 
 BATCH_KEYS: Final = 256

@@ -12,7 +12,6 @@ from typing import Any, Generic, NoReturn
 from kvclient.errors import DeadlineExceeded, InvalidRequest
 from kvclient.item import V
 from kvclient.ops.context import ClientContext
-from kvclient.ops.lock_keys import TOKENS, is_queue_key
 from kvclient.ops.update_queue import UpdateQueue
 from kvclient.options import (
     Options,
@@ -22,6 +21,7 @@ from kvclient.options import (
 from kvclient.state.session import SessionVersions
 from kvclient.store.defaults import StoreDefaults
 from kvclient.tracing import Tracer
+from kvclient.wire.lock_keys import TOKENS, is_queue_key
 
 TOTAL_TIMEOUT_S_MAX = 86_400.0
 NOT_PICKLED = "a client cannot be copied or pickled: connect separately in each process"

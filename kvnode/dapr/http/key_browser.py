@@ -21,7 +21,7 @@ from starlette.types import Scope
 import kvclient
 from kvclient.content import checked_json
 from kvclient.ops.batch import each
-from kvclient.ops.lock_keys import TOKENS
+from kvclient.wire.lock_keys import TOKENS
 from kvnode.dapr import errors
 from kvnode.dapr.admission import Admission, Reservation
 from kvnode.dapr.http import request as api

@@ -22,7 +22,7 @@ from xxhash import xxh3_64_intdigest
 
 from kvclient import Item
 from kvclient.errors import ConfigError, InvalidRequest
-from kvclient.ops.lock_keys import TOKENS
+from kvclient.wire.lock_keys import TOKENS
 from kvnode.tools.admin import output
 from kvnode.tools.bulk import archive_limits, exporter, jsonl
 from kvnode.util import destination

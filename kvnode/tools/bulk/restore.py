@@ -21,7 +21,7 @@ from kvclient.content import encode
 from kvclient.errors import EtagMismatch, InvalidRequest, KvError
 from kvclient.item import item_content
 from kvclient.ops.batch import IN_FLIGHT_MAX, each
-from kvclient.ops.lock_keys import TOKENS
+from kvclient.wire.lock_keys import TOKENS
 from kvnode.tools.admin import output
 from kvnode.tools.admin.target import Target
 from kvnode.tools.bulk import archive, checkpoint, declare, importer

@@ -22,7 +22,7 @@ from xxhash import xxh3_64_hexdigest
 from kvclient import Item, Kv, Store
 from kvclient.client import Partitions
 from kvclient.errors import EtagMismatch, InvalidRequest
-from kvclient.ops.lock_keys import TOKENS
+from kvclient.wire.lock_keys import TOKENS
 from kvnode.tools.admin import output
 from kvnode.tools.admin.target import Target
 from kvnode.tools.bulk import archive, checkpoint, declare, exporter, formats, importer, restore

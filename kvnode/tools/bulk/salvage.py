@@ -19,8 +19,8 @@ from typing import IO, Any
 
 from kvclient.errors import ConfigError
 from kvclient.item import item_from_body
-from kvclient.ops.lock_keys import is_queue_key
 from kvclient.wire.crdt import TYPES
+from kvclient.wire.lock_keys import is_queue_key
 from kvclient.wire.values import body_tag
 from kvnode.core.model.record import Entry, KeyState
 from kvnode.server.coordinator.hints.store import PREFIX, parse_hint

@@ -15,7 +15,7 @@ from typing import Any, Final, Literal
 
 import kvclient
 from kvclient.errors import EtagMismatch, KvError, OperationRefused, OutcomeUnknown
-from kvclient.ops.lock_keys import TOKENS
+from kvclient.wire.lock_keys import TOKENS
 from kvclient.wire.values import NO_VERSION, VERSION_BYTES, Version
 from kvnode.core.model.version import version_text
 from kvnode.server.coordinator.hints.store import PREFIX

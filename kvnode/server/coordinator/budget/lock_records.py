@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from kvclient.ops.lock_keys import is_queue_key
+from kvclient.wire.lock_keys import is_queue_key
 from kvnode.core.acl import LOCK_TOKENS
 
 _RECORD: Final = re.compile(rb'\x01\{"token": ?[0-9]+, ?"holder":')

@@ -18,8 +18,8 @@ from world import World
 import kvclient
 from kvclient.errors import ConfigError
 from kvclient.net.addresses import parse_seeds
-from kvclient.ops.lock_keys import queue_key
 from kvclient.wire import messages as m
+from kvclient.wire.lock_keys import queue_key
 from kvclient.wire.values import NO_BALLOT, body_pack
 from kvnode.core.model import dedup
 from kvnode.core.model.intents import make_commit_record
