@@ -16,7 +16,7 @@ import msgpack  # type: ignore[import-untyped]
 from msgspec import inspect
 from msgspec.structs import replace
 
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 
 NUMBERS = (-(1 << 63), -1, *range(8), *((1 << bits) - less for bits in (8, 16, 31, 32, 48, 63) for less in (0, 1)))
 NUMBERS += ((1 << 64) - 1,)

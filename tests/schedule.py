@@ -18,9 +18,9 @@ from typing import Any
 import pytest
 from world import Call, World
 
-from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
 from kvnode.core.paxos.register import InvariantViolation
+from kvnode.server import messages as m
 
 
 class Broken(AssertionError):

@@ -20,9 +20,9 @@ from world import Call, World, received
 
 import kvclient
 from kvclient.wire import frames
-from kvclient.wire import messages as m
 from kvclient.wire.values import Version, body_version
 from kvnode.config import Limits
+from kvnode.server import messages as m
 
 HOLD = "hold"
 DROP = "drop"

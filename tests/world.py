@@ -24,13 +24,13 @@ from typing import Any
 import msgpack  # type: ignore[import-untyped]
 from world_time import Scheduler, WorldClock, WorldTimers
 
-from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
 from kvclient.wire.status import NodeStatus
 from kvclient.wire.values import body_content, body_pack, body_version, format_etag
 from kvnode.config import Config, Limits, NodeConfig, StoreConfig, local
 from kvnode.core.membership import Epoch
 from kvnode.core.paxos.register import Register
+from kvnode.server import messages as m
 from kvnode.server.cluster.identity import ProcessIdentity
 from kvnode.server.cluster.view import EPOCH, initial_epoch
 from kvnode.server.node.node import Node, ProcessHooks

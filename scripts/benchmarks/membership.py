@@ -30,9 +30,9 @@ from typing import Any, Final
 
 import kvclient
 from kvclient.errors import KvError
-from kvclient.wire import messages as m
 from kvclient.wire.status import NodeStatus
 from kvnode.local import statefile
+from kvnode.server import messages as m
 from kvnode.tools.admin import probe
 from scripts.benchmarks.common import closed_loop, quantile_ms
 from scripts.benchmarks.repair import BenchCluster, LatencyRecorder, OpenLoad, offered, put_all, running

@@ -23,9 +23,9 @@ from collections import Counter
 from typing import Any, cast
 
 from kvclient.net.routing import Table
-from kvclient.wire import messages as m
 from kvclient.wire.frames import Decoder, encode
 from kvnode.local.statefile import State
+from kvnode.server import messages as m
 from scripts.benchmarks.common import quantile_ms
 
 TIMES = 10

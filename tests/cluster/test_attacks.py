@@ -21,8 +21,8 @@ from gateways import Http, make_settings, run_gateway
 from processes import RealCluster, kvnode, run_cluster
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
 from kvclient.wire.frames import Decoder, encode
+from kvnode.server import messages as m
 
 MIB = 1 << 20
 HELLO = {"protocol": m.PROTOCOL_VERSION, "cluster": "", "role": "client", "version": m.VERSION, "token": ""}

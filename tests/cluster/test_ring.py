@@ -15,8 +15,8 @@ import pytest
 from processes import kvnode
 
 import kvclient.sync
-from kvclient.wire import messages as m
 from kvnode.local import daemon, plan, statefile
+from kvnode.server import messages as m
 from kvnode.tools.admin import probe, target
 
 KEYS = 40

@@ -23,12 +23,12 @@ import kvclient
 import kvclient.sync
 from kvclient.net.tls import make_context
 from kvclient.wire import codes
-from kvclient.wire import messages as m
 from kvclient.wire.frames import Decoder, encode
 from kvclient.wire.lock_keys import queue_key
 from kvnode import config as configuration
 from kvnode.config import Config
 from kvnode.config.security import Rule, UserConfig
+from kvnode.server import messages as m
 from kvnode.server.security import certificates
 from kvnode.server.security.authentication import hash_token
 from kvnode.tools.admin import probe

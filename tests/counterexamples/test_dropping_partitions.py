@@ -10,9 +10,9 @@ from membership_changes import STREAMING, MembershipWorld, four, neighbour, show
 from reaping import removed_at
 from schedule import Case, both_ways, catch, claim, finished, isolated, put, read_local, settle, write
 
-from kvclient.wire import messages as m
 from kvnode.config import StoreConfig
 from kvnode.core import membership
+from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import membership as mutants
 
 # -- Rows

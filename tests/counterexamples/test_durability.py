@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from schedule import Case, both_ways, catch, claim, put, restart_all, settle, trio
 
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import durability
 
 # -- R19: cached promises after a restart

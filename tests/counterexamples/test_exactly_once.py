@@ -9,7 +9,7 @@ import msgpack
 from schedule import Case, both_ways, catch, claim, finished, propose_and_die, put, settle, trio
 from world import World
 
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import retries
 
 RIVAL = b"rival..."

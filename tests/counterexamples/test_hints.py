@@ -10,10 +10,10 @@ import pytest
 from schedule import Case, both_ways, catch, claim, isolated, propose_and_die, read_local, settle, trio
 from world import EPOCH, World, WorldLink, body
 
-from kvclient.wire import messages as m
 from kvnode.config import StoreConfig
 from kvnode.core.model.record import entry_make
 from kvnode.core.model.version import version_eventual
+from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import eventual_writes, hints, purge
 
 

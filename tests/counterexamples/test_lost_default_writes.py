@@ -23,8 +23,8 @@ from schedule import (
 )
 from world import World
 
-from kvclient.wire import messages as m
 from kvclient.wire.integers import INTEGER_MIN, operand_pack
+from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import lost_writes
 
 

@@ -9,8 +9,8 @@ import pytest
 from schedule import Case, both_ways, catch, claim, isolated, propose_and_die, put, read_local, settle, trio
 from world import World
 
-from kvclient.wire import messages as m
 from kvnode.config import StoreConfig
+from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import rounds
 
 # -- R12: a commit atomically records the ballot and drops the accepted record

@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 from schedule import Case, both_ways, catch, claim, finished, isolated, put, settle, trio
 
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import outcomes
 
 RIVAL = b"rival..."

@@ -9,10 +9,10 @@ import pytest
 from schedule import Case, both_ways, catch, claim, isolated, propose_and_die, put, read_local, settle, trio, write
 from world import Call
 
-from kvclient.wire import messages as m
 from kvclient.wire.values import BALLOT_BYTES, parse_etag
 from kvnode.core.model.record import EMPTY_KEY_STATE
 from kvnode.core.paxos import quorum_read, register
+from kvnode.server import messages as m
 from kvnode.server.coordinator.strong.recovery import STARTUP_GRACE_S
 from scripts.harness.simulator.mutants import overlay
 

@@ -10,7 +10,7 @@ from reaping import GRACE_S, absent_everywhere, delete_and_purge, purge_world, p
 from schedule import Case, Caught, both_ways, catch, claim, finished, isolated, read_local, restart_all, settle, write
 from world import World, name_of
 
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 from kvnode.server.repair.anti_entropy.responder import Delivery
 from scripts.harness.simulator.mutants import purge, rounds
 

@@ -10,8 +10,8 @@ from reaping import GRACE_S, WINDOW_S, absent_everywhere, purge_world, purge_wor
 from schedule import Case, applied, both_ways, catch, claim, finished, isolated, put, read_local, settle, write
 from world import World, name_of
 
-from kvclient.wire import messages as m
 from kvclient.wire.values import body_version
+from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import recreated_keys as mutants
 
 pytestmark = pytest.mark.slow

@@ -12,11 +12,11 @@ from membership_changes import STREAMING, MembershipWorld, delay, four, shows, s
 from schedule import Case, both_ways, catch, claim, finished, isolated, put, read_local, settle, write
 from world import Call, World, name_of
 
-from kvclient.wire import messages as m
 from kvnode.config import StoreConfig
 from kvnode.core import membership
 from kvnode.core.load import Load
 from kvnode.core.quorum import Quorums
+from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import membership as mutants
 
 # -- R39: each ring has exactly one successor, even if nodes are down

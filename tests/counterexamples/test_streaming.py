@@ -21,10 +21,10 @@ from membership_changes import (
 from reaping import removed_at
 from schedule import Case, applied, both_ways, catch, claim, finished, isolated, propose_and_die, put, settle
 
-from kvclient.wire import messages as m
 from kvnode.config import Limits, StoreConfig
 from kvnode.core import membership
 from kvnode.core.quorum import Quorums
+from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import membership as mutants
 
 pytestmark = pytest.mark.slow

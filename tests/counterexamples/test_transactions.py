@@ -16,9 +16,9 @@ from reaping import GRACE_S, WINDOW_S, absent_everywhere
 from schedule import Case, Caught, both_ways, catch, claim, finished, isolated, put, settle, watch
 from world import Call, World, keep, put_over
 
-from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
 from kvnode.config import Limits, StoreConfig
+from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import purge, transactions
 
 pytestmark = pytest.mark.slow

@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 from unit.core.builders import ballot
 
 from kvclient.wire.crdt import TAG_COUNTER, TAG_SET, TAG_SIBLINGS, decode
-from kvclient.wire.messages import ADD, PUT, REMOVE
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, body_content, body_is_absent
 from kvnode.core.model import crdt
 from kvnode.core.model.crdt import DELETES, CrdtOp, Origin
@@ -27,6 +26,7 @@ from kvnode.core.model.version import ABSENT_VERSION, ballot_ms, version_timesta
 from kvnode.core.paxos.proposer import CachedPromise, Next, ReplicaState, Round
 from kvnode.core.paxos.register import Register, Verdict, remaining_overlay, visible_body
 from kvnode.core.quorum import Quorums, Voters
+from kvnode.server.messages import ADD, PUT, REMOVE
 
 MS = 1_000_000
 GRACE_MS = 1000

@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvclient.wire.crdt import TAG_COUNTER, TAG_SET, TAG_SIBLINGS, decode, encode
-from kvclient.wire.messages import ADD, PUT, REMOVE
 from kvclient.wire.values import body_content, body_is_absent, body_version
 from kvnode.core.model.crdt import DELETES, CrdtOp, Origin, apply_op, join, merge_overlay
+from kvnode.server.messages import ADD, PUT, REMOVE
 
 NODES = 3
 ELEMENTS = st.lists(st.sampled_from("abc"), min_size=1, max_size=2, unique=True).map(tuple)

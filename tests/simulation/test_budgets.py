@@ -10,11 +10,11 @@ from simulation.small import CONFIG, inside, serving
 
 import kvclient
 from kvclient import Delete, InvalidRequest, Put, StoreFull
-from kvclient.wire import messages as m
 from kvnode.config import Limits, StoreConfig, local, store_tables
 from kvnode.core import membership
 from kvnode.core.quorum import Quorums
 from kvnode.dapr import errors as dapr_errors
+from kvnode.server import messages as m
 from kvnode.server.coordinator.budget import gate
 from kvnode.tools.admin import store_settings
 

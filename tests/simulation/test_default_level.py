@@ -12,9 +12,9 @@ from simulation.small import CONFIG, inside, run, serving
 
 import kvclient
 from kvclient.ops import read_check
-from kvclient.wire import messages as m
 from kvclient.wire.status import CATCHING_UP, NO_QUORUM
 from kvnode.config import Limits, StoreConfig, local
+from kvnode.server import messages as m
 from kvnode.testing.simulation.world import SimHost, SimWorld
 from scripts.harness.simulator.mutants import lost_writes
 

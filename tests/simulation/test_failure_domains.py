@@ -8,10 +8,10 @@ from dataclasses import replace
 from simulation.small import CONFIG, inside, start_world
 
 import kvclient
-from kvclient.wire import messages as m
 from kvnode.config import NodeConfig
 from kvnode.core.membership import pack_ring
 from kvnode.core.placement import without_hosts
+from kvnode.server import messages as m
 from kvnode.server.cluster.view import initial_epoch, ring_record
 from kvnode.testing.simulation.world import SimWorld
 from kvnode.tools.admin import survival

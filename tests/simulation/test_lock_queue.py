@@ -16,8 +16,8 @@ import kvclient
 from kvclient import runtime
 from kvclient.net.connection import NodeConnection
 from kvclient.ops import lock_queue, scan
-from kvclient.wire import messages as m
 from kvclient.wire.lock_keys import is_queue_key
+from kvnode.server import messages as m
 from kvnode.testing.simulation.world import SimWorld
 from kvnode.tools.cli.outage import watch_through_outages
 from scripts.harness.simulator.run import make_config

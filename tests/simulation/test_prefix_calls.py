@@ -13,8 +13,8 @@ from kvclient.ops import delete_listing
 from kvclient.ops.own_writes import OwnWrites
 from kvclient.store.prefixes import PrefixCalls
 from kvclient.testing import Simulator
-from kvclient.wire import messages as m
 from kvnode.config import local
+from kvnode.server import messages as m
 
 KEYS = [f"k{number:02}" for number in range(20)]
 INCOMPLETE = "is not complete and may miss acknowledged writes"

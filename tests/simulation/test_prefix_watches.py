@@ -12,8 +12,8 @@ import pytest
 
 import kvclient
 from kvclient.ops import subscriptions
-from kvclient.wire import messages as m
 from kvnode import config as configuration
+from kvnode.server import messages as m
 from kvnode.server.coordinator.prefix_watches import LEASE_S
 from kvnode.testing.simulated import Simulation, Simulator
 

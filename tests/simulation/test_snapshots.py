@@ -16,10 +16,10 @@ from simulation.small import CONFIG, inside, serving
 import kvclient
 from kvclient.client import Partitions
 from kvclient.errors import QuorumUnreachable
-from kvclient.wire import messages as m
 from kvnode.config import local
 from kvnode.core import membership
 from kvnode.core.quorum import Quorums
+from kvnode.server import messages as m
 from kvnode.server.coordinator.snapshots import SNAPSHOTS_MAX
 from kvnode.testing.simulation.world import MAIN, SimWorld
 from kvnode.tools.bulk import archive, backup, snapshot

@@ -11,11 +11,11 @@ from simulation.small import CONFIG, inside, serving
 
 import kvclient
 from kvclient.client import Partitions
-from kvclient.wire import messages as m
 from kvnode.config import StoreConfig, local, store_tables
 from kvnode.core import membership
 from kvnode.core.acl import make_user
 from kvnode.core.quorum import Quorums
+from kvnode.server import messages as m
 from kvnode.server.coordinator import usage_report
 from kvnode.server.monitoring import exposition
 from kvnode.server.replica import usage as counting

@@ -64,7 +64,7 @@ class NodeConnection(FramedProtocol):
         self.address = address
         self.name = str(address)
         self.version = 1
-        """The node's feature version; see `messages.VERSION`."""
+        """The node's feature version; see `client_messages.VERSION`."""
         self.zone = ""
         """The zone in the node's cluster file."""
         self.on_contended: Callable[[bytes], None] | None = None

@@ -34,7 +34,7 @@ class Router:
         self.links: dict[str, NodeConnection] = {}
         """Open connections by node name."""
         self.version = 1
-        """The lowest feature version (`messages.VERSION`) among the connected nodes."""
+        """The lowest feature version (`client_messages.VERSION`) among the connected nodes."""
         self.hedging = Hedging()
         self._best: list[NodeConnection | None] = [None] * table.partitions
         self._pins: dict[bytes, tuple[NodeConnection, int]] = {}

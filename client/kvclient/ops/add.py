@@ -9,7 +9,7 @@ from kvclient.item import Item, item_content
 from kvclient.wire.integers import INTEGER_MAX, INTEGER_MIN, operand_pack, parse_integer
 
 VERSION: Final = 2
-"""Minimum node version (`messages.VERSION`) that supports ADD."""
+"""Minimum node version (`client_messages.VERSION`) that supports ADD."""
 
 
 def make_operand(amount: object, least: int | None, most: int | None = None, *, least_name: str = "least") -> bytes:

@@ -27,7 +27,7 @@ from kvclient.wire.values import Version, body_expires_ms, body_is_absent, body_
 Note = Callable[[bytes, Version], None]
 
 VERSION: Final = 2
-"""Minimum node version (`messages.VERSION`) that supports `Watch`."""
+"""Minimum node version (`client_messages.VERSION`) that supports `Watch`."""
 WAIT_S: Final = 30.0
 """Duration of one poll, and therefore the longest that a replica can hide a change without being avoided."""
 WAIT_S_MIN: Final = 0.1

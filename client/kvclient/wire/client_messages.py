@@ -1,4 +1,4 @@
-"""The wire messages that clients send or receive. `messages` adds those that only nodes exchange.
+"""The wire messages that clients send or receive. `kvnode.server.messages` has those between nodes.
 
 A message is encoded as an array: its tag, then its fields in the order of declaration. Shapes, types and list lengths
 are checked while a frame is decoded (`reader`). Each message type has exactly one shape; an absent field has its type's
@@ -149,7 +149,7 @@ HELLO_FIELDS: Final = {"protocol": int, "cluster": str, "role": str}
 """Required fields of `Hello`. `role` is "client" or "node".
 
 A client may send "" as `cluster` to accept any, and may add a `token` string. A node adds
-`messages.NODE_FIELDS`.
+`kvnode.server.messages.NODE_FIELDS`.
 """
 IDENTITY_FIELDS: Final = {"name": str, "node_id": int, "incarnation": int, "process": int, "epoch": int}
 WELCOME_FIELDS: Final = {"protocol": int, "cluster": str, "time_ms": int, **IDENTITY_FIELDS}

@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
+from kvclient.wire.client_messages import ADD, DELETE, PUT, REMOVE
 from kvclient.wire.crdt import (
     AMOUNT_MAX,
     TAG_COUNTER,
@@ -33,7 +34,6 @@ from kvclient.wire.crdt import (
     encode,
     parse_operand,
 )
-from kvclient.wire.messages import ADD, DELETE, PUT, REMOVE
 from kvclient.wire.values import (
     EMPTY_CRDT,
     ENTRY_ABSENT,

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, ClassVar, Final, Protocol
 
+from kvclient.wire.client_messages import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, CHECK_PRESENT
 from kvclient.wire.integers import INTEGER_MAX
-from kvclient.wire.messages import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, CHECK_PRESENT
 from kvclient.wire.values import NO_BALLOT, Ballot, Version
 from kvnode.core.model.crdt import CrdtOp
 from kvnode.core.model.value_object import ValueObject

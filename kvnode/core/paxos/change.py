@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 from kvclient.wire import codes
-from kvclient.wire.messages import PUT
+from kvclient.wire.client_messages import PUT
 from kvclient.wire.values import (
     TOMBSTONE,
     Ballot,

@@ -7,8 +7,8 @@ operation's steps are applied all or nothing. Deduplication, deadlines and locks
 
 from __future__ import annotations
 
+from kvclient.wire.client_messages import PUT
 from kvclient.wire.integers import integer_content, parse_integer, with_sum
-from kvclient.wire.messages import PUT
 from kvclient.wire.values import Ballot, Version, body_content, body_is_absent, body_pack, body_version
 from kvnode.core.model import crdt, dedup
 from kvnode.core.model.dedup import NO_VERSION_PADDED, DedupTable

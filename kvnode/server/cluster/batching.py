@@ -30,7 +30,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 from kvnode.server.cluster.error_boundary import ErrorBoundary
 from kvnode.server.cluster.no_reply import LOST, UNSENT, NoReply
 from kvnode.server.cluster.peers import Link, Peers

@@ -13,10 +13,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from kvclient.wire import messages as m
 from kvclient.wire.values import body_content, content_payload
 from kvnode.core.membership import Epoch, describe, unpack
 from kvnode.core.model.record import KeyState
+from kvnode.server import messages as m
 from kvnode.server.cluster.identity import ProcessIdentity
 from kvnode.server.cluster.peers import Link, Peers
 from kvnode.server.cluster.view import RING_PREFIX

@@ -24,8 +24,8 @@ from collections.abc import Callable
 from traceback import walk_tb
 from typing import Final, Protocol
 
-from kvclient.wire.messages import MessageError
 from kvnode.core.paxos.register import InvariantViolation
+from kvnode.server.messages import MessageError
 from kvnode.server.storage.errors import StorageError
 
 _FATAL: Final = (InvariantViolation, StorageError, AssertionError, MessageError)

@@ -15,9 +15,9 @@ import logging
 from collections.abc import Callable
 from typing import Any, Final
 
-from kvclient.wire import messages as m
 from kvclient.wire.status import DEGRADED_CAUSES, SLOW_DISK, SLOW_LOOP, SLOW_NETWORK, NodeStatus
 from kvnode.core.health import LIMITS_S, SLOT_S, Baseline, Slowness
+from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link, Peers
 from kvnode.server.cluster.timings import TICK_S
 from kvnode.server.metrics import Statistics

@@ -26,7 +26,6 @@ from typing import Any, Final, NamedTuple
 import msgpack  # type: ignore[import-untyped]
 
 from kvclient.wire import codes
-from kvclient.wire.messages import MIN_VERSION_HOSTS, MIN_VERSION_PEER, MIN_VERSION_STORES
 from kvnode.config import Config
 from kvnode.core.membership import Candidate
 from kvnode.core.ring import RingNode
@@ -34,6 +33,7 @@ from kvnode.core.store_record import NO_RECORD
 from kvnode.server.cluster.generation import DirectoryGeneration
 from kvnode.server.cluster.timings import candidate_gone_s
 from kvnode.server.cluster.view import View
+from kvnode.server.messages import MIN_VERSION_HOSTS, MIN_VERSION_PEER, MIN_VERSION_STORES
 from kvnode.server.storage.engine import Engine
 from kvnode.server.storage.errors import REPLACE_NODE_ADVICE
 

@@ -14,7 +14,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, Protocol
 
-from kvclient.wire.messages import VERSION, Message
 from kvclient.wire.status import LinkStatus, LoadStatus, NodeStatus
 from kvnode.config import Limits
 from kvnode.core.acl import User
@@ -25,6 +24,7 @@ from kvnode.core.load import Load, busy_nodes
 from kvnode.server.cluster.generation import DirectoryGeneration
 from kvnode.server.cluster.timings import TICK_S
 from kvnode.server.cluster.view import View
+from kvnode.server.messages import VERSION, Message
 from kvnode.server.metrics import Statistics
 
 _SMOOTHING: Final = 0.05

@@ -27,7 +27,7 @@ from collections.abc import Callable, Generator, Iterable
 from typing import Final, Generic, TypeVar, TypeVarTuple
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 from kvnode.server.cluster.batching import Batcher
 from kvnode.server.cluster.error_boundary import ErrorBoundary, ErrorOwner
 from kvnode.server.cluster.no_reply import EXPIRED as EXPIRED  # noqa: PLC0414

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from kvclient.wire import messages as m
 from kvclient.wire.crdt import decode
 from kvclient.wire.values import (
     ENTRY_ABSENT,
@@ -23,6 +22,7 @@ from kvnode.core.model.dedup import check_txn_state, has_txn_state
 from kvnode.core.model.record import ENTRY_BODY_AT, NO_ENTRY, NO_RECORD, Entry, KeyState, Record, entry_flags
 from kvnode.core.model.version import is_ballot, is_body
 from kvnode.core.paxos.proposer import ReplicaState
+from kvnode.server import messages as m
 
 KEY_BYTES_MIN: Final = 5
 """Size of the shortest row key: 2 bytes of partition, a 1-byte store name, a zero byte and a 1-byte key."""

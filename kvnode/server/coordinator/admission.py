@@ -16,9 +16,7 @@ from typing import Any, Final, Protocol, cast
 from msgspec.structs import astuple
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
 from kvclient.wire.crdt import TAG_COUNTER
-from kvclient.wire.messages import Message
 from kvclient.wire.status import HotKey, NodeStatus
 from kvclient.wire.values import NO_VERSION, STAMP_BYTES, VERSION_BYTES, Version
 from kvnode.config import Limits, StoreConfig
@@ -26,6 +24,7 @@ from kvnode.core.acl import READ, User
 from kvnode.core.model.hlc import is_plausible
 from kvnode.core.model.operation import CHECK_NONE, Edit, Operation, Result, read_operation
 from kvnode.core.model.version import version_timestamp
+from kvnode.server import messages as m
 from kvnode.server.cluster.peers import ClientLink, Link
 from kvnode.server.cluster.rpc import EXPIRED, NEXT_REPLY, UNSENT, Rpc, RpcTable, Steps
 from kvnode.server.cluster.view import BadName, Placement
@@ -44,6 +43,7 @@ from kvnode.server.coordinator.snapshots import Snapshots
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.coordinator.txn.two_phase_commit import Transactions
 from kvnode.server.coordinator.validation import BadField, Edits, is_token_counter
+from kvnode.server.messages import Message
 from kvnode.server.metrics import STATUS, Statistics
 from kvnode.server.net.connection import SocketLink
 from kvnode.server.runtime import Runtime

@@ -9,10 +9,10 @@ from __future__ import annotations
 from typing import Any, Final
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
 from kvclient.wire.integers import INTEGER_MIN, operand_pack
 from kvclient.wire.values import KEY_BYTES_MAX, STORE_BYTES_MAX
 from kvnode.core.acl import ADMIN, COUNT, READ, WRITE, User
+from kvnode.server import messages as m
 from kvnode.server.cluster.peers import ClientLink
 from kvnode.server.coordinator.validation import BadField, parse_steps, parse_transaction
 from kvnode.server.security.audit import Audit

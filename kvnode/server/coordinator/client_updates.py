@@ -6,9 +6,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from kvclient.wire import messages as m
 from kvnode.config import DEFAULT_STORE, Config
 from kvnode.core.acl import User
+from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link, Peers
 from kvnode.server.cluster.timings import CLIENTS_FOLLOW_S, RING_UPDATE_JITTER_S
 from kvnode.server.cluster.view import table_for_clients

@@ -13,8 +13,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from kvclient.wire import messages as m
 from kvnode.core.model.operation import Result
+from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link, Peers
 from kvnode.server.cluster.view import BadName
 from kvnode.server.runtime import Clock

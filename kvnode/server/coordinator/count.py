@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvclient.wire import messages as m
 from kvclient.wire.lock_keys import TOKENS, is_queue_key
 from kvclient.wire.values import body_without_payload
+from kvnode.server import messages as m
 from kvnode.server.replica.live_rows import LiveRows
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.replica.row_traits import held_bytes

@@ -16,7 +16,6 @@ import msgspec
 from xxhash import xxh3_64_intdigest
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
 from kvclient.wire.crdt import TAG_SIBLINGS, decode
 from kvclient.wire.values import (
     NO_BALLOT,
@@ -40,6 +39,7 @@ from kvnode.core.paxos.proposer import ReplicaState
 from kvnode.core.paxos.quorum_read import Evidence, FastRead
 from kvnode.core.paxos.register import make_digest, visible_body
 from kvnode.core.quorum import Quorums
+from kvnode.server import messages as m
 from kvnode.server.cluster.peers import ClientLink
 from kvnode.server.cluster.rpc import EXPIRED, NEXT_REPLY, NoReply, Rpc, RpcTable, Steps
 from kvnode.server.cluster.validation import parse_promise, to_key_state

@@ -27,9 +27,9 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from kvclient.wire import codes
-from kvclient.wire.messages import Message
 from kvnode.server.cluster.peers import Link
 from kvnode.server.coordinator.request import Request, tenant_of
+from kvnode.server.messages import Message
 from kvnode.server.runtime import Runtime
 
 SHARE_S: Final = 0.004

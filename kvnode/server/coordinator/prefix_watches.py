@@ -17,12 +17,12 @@ from math import inf
 from typing import Final
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
 from kvclient.wire.values import KEY_BYTES_MAX, NO_VERSION, STORE_BYTES_MAX, Version, body_is_absent, body_version
 from kvnode.config import Limits
 from kvnode.core.model.record import KeyState
 from kvnode.core.paxos.register import visible_body
 from kvnode.core.quorum import Voters
+from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link
 from kvnode.server.cluster.rpc import RpcTable
 from kvnode.server.coordinator.request import Request

@@ -8,15 +8,15 @@ from __future__ import annotations
 from typing import Any, Final, cast
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
-from kvclient.wire.messages import Message
 from kvclient.wire.values import body_is_absent, body_without_payload
 from kvnode.core.model import operation as op
 from kvnode.core.model.operation import Result
+from kvnode.server import messages as m
 from kvnode.server.cluster.peers import ClientLink, Link, Peers
 from kvnode.server.cluster.view import Placement
 from kvnode.server.cluster.write_fence import OpenWrites
+from kvnode.server.messages import Message
 from kvnode.server.metrics import NO_STORE, STATUS, Statistics, StoreTraffic
 from kvnode.server.net.connection import SocketLink
 

@@ -19,10 +19,10 @@ from itertools import islice
 from typing import Final
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
 from kvclient.wire.values import NO_VERSION, body_without_payload
 from kvnode.config import Limits
 from kvnode.core.merkle import FRAMING_BYTES
+from kvnode.server import messages as m
 from kvnode.server.cluster.error_boundary import ErrorBoundary
 from kvnode.server.cluster.peers import Link
 from kvnode.server.cluster.rpc import MOVED_S, NEXT_REPLY, Rpc, RpcTable, Steps, sleep

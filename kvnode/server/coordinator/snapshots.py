@@ -14,9 +14,9 @@ from functools import partial
 from typing import Final
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
 from kvnode.core.model.dedup import has_txn_state
 from kvnode.core.model.record import KeyState
+from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link
 from kvnode.server.cluster.view import RING_PREFIX, View
 from kvnode.server.coordinator.request import Request

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from kvclient.wire import messages as m
 from kvnode.core.acl import READ, User
+from kvnode.server import messages as m
 from kvnode.server.cluster.view import View
 from kvnode.server.replica.usage import OTHERS, Counts, StoreUsage
 

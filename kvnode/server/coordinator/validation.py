@@ -9,7 +9,6 @@ from typing import Any, Final
 
 import msgpack  # type: ignore[import-untyped]
 
-from kvclient.wire import messages as m
 from kvclient.wire.crdt import TYPES
 from kvclient.wire.integers import BOUNDED_OPERAND_BYTES, OPERAND_BYTES, operand_most, operand_unpack
 from kvclient.wire.values import NO_VERSION, TAG_JSON, TTL_MS_MAX, Version, content_tag, parse_etag
@@ -17,6 +16,7 @@ from kvnode.config import Limits
 from kvnode.core.acl import LOCK_TOKENS
 from kvnode.core.model.crdt import CrdtOp, parse_op
 from kvnode.core.model.operation import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, CHECK_PRESENT, Edit
+from kvnode.server import messages as m
 from kvnode.server.cluster.view import Placement
 
 STEPS_MAX: Final = 4096

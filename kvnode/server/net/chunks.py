@@ -18,8 +18,8 @@ from typing import Any, Final, NamedTuple
 
 from msgspec import DecodeError
 
-from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
+from kvnode.server import messages as m
 
 CHUNK_BYTES: Final = 64 * 1024
 LARGE_BYTES: Final = 4 * CHUNK_BYTES

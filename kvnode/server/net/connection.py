@@ -27,7 +27,6 @@ from typing import Any, Final, NamedTuple, Protocol, cast
 
 from kvclient.net.tls import TlsError
 from kvclient.wire import codes
-from kvclient.wire import messages as m
 from kvclient.wire.frames import (
     BATCH_BYTES,
     HANDSHAKE_BYTES_MAX,
@@ -38,8 +37,9 @@ from kvclient.wire.frames import (
     join,
     pack,
 )
-from kvclient.wire.messages import Message, MessageError
 from kvnode.config import Limits
+from kvnode.server import messages as m
+from kvnode.server.messages import Message, MessageError
 from kvnode.server.net.chunks import LARGE_BYTES, ChunkReceiver, ChunkSender
 
 WRITE_HIGH_WATER_BYTES: Final = 256 * 1024

@@ -31,8 +31,8 @@ from statistics import median
 from typing import Any, Final, NamedTuple
 
 from kvclient.wire import codes
-from kvclient.wire.messages import WELCOME_FIELDS, HeartbeatReply, Hello, Message, MessageError, Ping, Pong
 from kvnode.config import Limits
+from kvnode.server.messages import WELCOME_FIELDS, HeartbeatReply, Hello, Message, MessageError, Ping, Pong
 from kvnode.server.net.connection import PeerHandler, SocketLink
 from kvnode.server.net.listener import greeting_check, node_fields_check
 from kvnode.server.net.timeouts import LinkTicker

@@ -17,7 +17,8 @@ from typing import Any, Final
 
 from kvclient.wire import codes
 from kvclient.wire.frames import client_frame_bytes_max
-from kvclient.wire.messages import (
+from kvnode.config import Limits
+from kvnode.server.messages import (
     HELLO_FIELDS,
     NODE_FIELDS,
     PROTOCOL_VERSION,
@@ -29,7 +30,6 @@ from kvclient.wire.messages import (
     check_fields,
     short_repr,
 )
-from kvnode.config import Limits
 from kvnode.server.net.buffer_budget import BufferBudget
 from kvnode.server.net.connection import Handler, Refusal, SocketLink
 from kvnode.server.net.connection_slots import ConnectionSlots

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvclient.wire import messages as m
 from kvclient.wire.status import NodeStatus
 from kvnode.config import Config
 from kvnode.core.acl import User
+from kvnode.server import messages as m
 from kvnode.server.cluster.epochs import Epochs
 from kvnode.server.cluster.identity import Identities
 from kvnode.server.cluster.repair_budget import RepairBudget

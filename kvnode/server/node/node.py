@@ -22,8 +22,6 @@ from functools import partial
 from typing import Any, Final, get_args
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
-from kvclient.wire.messages import Message
 from kvclient.wire.status import DEGRADED_CAUSES, NodeStatus
 from kvnode.config import Config, store_tables
 from kvnode.core.load import Load
@@ -31,6 +29,7 @@ from kvnode.core.membership import Epoch
 from kvnode.core.model.hlc import HybridClock, writer_id
 from kvnode.core.model.intents import Intent
 from kvnode.core.model.version import BallotIssuer
+from kvnode.server import messages as m
 from kvnode.server.cluster import peers
 from kvnode.server.cluster.cluster_time import ClusterClock
 from kvnode.server.cluster.epochs import Epochs, load_epoch
@@ -66,6 +65,7 @@ from kvnode.server.coordinator.strong.recovery import Recovery
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.coordinator.txn.intent_resolver import IntentResolver
 from kvnode.server.coordinator.txn.two_phase_commit import Transactions
+from kvnode.server.messages import Message
 from kvnode.server.metrics import Statistics
 from kvnode.server.net.connection import Refusal, SocketLink
 from kvnode.server.net.dialer import Dialer

@@ -16,7 +16,6 @@ from itertools import chain
 from math import inf
 from typing import Any, Final
 
-from kvclient.wire import messages as m
 from kvclient.wire.values import NO_VERSION, TAG_BYTES, Ballot, content_pack
 from kvnode.core import membership, placement
 from kvnode.core.failure_domains import Location, critical_domains, host_name
@@ -24,6 +23,7 @@ from kvnode.core.membership import Candidate, ChangeRejected, Epoch, NothingToCh
 from kvnode.core.model.operation import APPLIED, CHECK_ABSENT, CONFLICT, Edit, Operation, Result
 from kvnode.core.model.version import is_ballot
 from kvnode.core.ring import RingNode, RingRecord, get_ring
+from kvnode.server import messages as m
 from kvnode.server.cluster.epochs import Epochs, parse_decision
 from kvnode.server.cluster.identity import Identities
 from kvnode.server.cluster.peers import Link

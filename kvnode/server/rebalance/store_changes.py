@@ -22,11 +22,11 @@ from typing import Any, Final, NamedTuple
 import msgpack  # type: ignore[import-untyped]
 
 from kvclient.errors import ConfigError
-from kvclient.wire import messages as m
 from kvnode.config import Limits, store_tables
 from kvnode.core import membership, store_record
 from kvnode.core.membership import ChangeRejected, Epoch
 from kvnode.core.store_record import Change, StoreRecord, Tables
+from kvnode.server import messages as m
 from kvnode.server.cluster.identity import Identities
 from kvnode.server.cluster.peers import Link
 from kvnode.server.cluster.rpc import NEXT_REPLY, Inbox, Rpc, RpcTable, Steps, Waiting, sleep

@@ -22,12 +22,12 @@ from typing import Any, Final
 
 import msgpack  # type: ignore[import-untyped]
 
-from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.core.model.operation import ACCEPT_AGAIN, Result
 from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, KeyState
 from kvnode.core.model.version import is_ballot
 from kvnode.core.quorum import Voters
+from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link
 from kvnode.server.cluster.rpc import NEXT_REPLY, Inbox, Rpc, RpcTable, Steps, Waiting, sleep
 from kvnode.server.cluster.view import EPOCH, RING_PREFIX, Placement

@@ -14,8 +14,8 @@ from collections.abc import Callable
 from math import inf
 from typing import Any, Final
 
-from kvclient.wire import messages as m
 from kvnode.config import Limits
+from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link, Peers
 from kvnode.server.cluster.timings import freeze_s, reconnection_s
 from kvnode.server.coordinator.hints.handoff import Hints

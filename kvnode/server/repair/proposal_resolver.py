@@ -16,11 +16,11 @@ import heapq
 from functools import partial
 from itertools import islice
 
-from kvclient.wire import messages as m
 from kvclient.wire.status import ProposalStatus
 from kvnode.config import Limits
 from kvnode.core.model.operation import ACCEPT_AGAIN, RESOLVE, Result
 from kvnode.core.model.record import KeyState
+from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link
 from kvnode.server.cluster.repair_budget import RepairBudget
 from kvnode.server.cluster.timings import undecided_query_s

@@ -32,7 +32,6 @@ import heapq
 from functools import partial
 from typing import Final
 
-from kvclient.wire import messages as m
 from kvclient.wire.status import TombstoneStatus
 from kvclient.wire.values import Ballot, body_expires_ms, body_is_absent
 from kvnode.config import Limits, StoreConfig
@@ -40,6 +39,7 @@ from kvnode.core.model.dedup import DedupTable
 from kvnode.core.model.operation import ANCHOR, RESOLVE, Result
 from kvnode.core.model.record import ENTRY_BODY_AT, KeyState
 from kvnode.core.paxos.register import visible_body
+from kvnode.server import messages as m
 from kvnode.server.cluster.repair_budget import RepairBudget
 from kvnode.server.cluster.rpc import NEXT_REPLY, Rpc, RpcTable, Steps, Waiting
 from kvnode.server.cluster.view import Placement

@@ -16,8 +16,6 @@ from typing import Any, Final
 from msgspec.structs import astuple
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
-from kvclient.wire.messages import Message
 from kvclient.wire.values import (
     BALLOT_BYTES,
     NO_BALLOT,
@@ -36,6 +34,7 @@ from kvnode.core.model.version import (
     version_timestamp,
 )
 from kvnode.core.paxos.register import Register, Verdict, make_digest, remaining_overlay
+from kvnode.server import messages as m
 from kvnode.server.cluster.generation import DirectoryGeneration
 from kvnode.server.cluster.peers import Link
 from kvnode.server.cluster.promise_ceiling import Ceiling
@@ -51,6 +50,7 @@ from kvnode.server.cluster.validation import (
     promise_message,
 )
 from kvnode.server.cluster.view import View, store_of
+from kvnode.server.messages import Message
 from kvnode.server.replica.batch_acks import BatchAcks
 from kvnode.server.replica.cached_register import LARGE_ROW_BYTES, CachedRegister
 from kvnode.server.replica.disk_space import DiskSpace

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvclient.wire import messages as m
 from kvnode.core.model.record import KeyState
 from kvnode.core.paxos.register import Register
+from kvnode.server import messages as m
 from kvnode.server.cluster.batching import item_number
 from kvnode.server.cluster.peers import Link
 

@@ -19,7 +19,6 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Final
 
-from kvclient.wire.messages import MessageError
 from kvclient.wire.values import (
     NO_BALLOT,
     Ballot,
@@ -27,6 +26,7 @@ from kvclient.wire.values import (
 from kvnode.config import Limits
 from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, Record
 from kvnode.core.paxos.register import Register, Verdict, make_digest
+from kvnode.server.messages import MessageError
 from kvnode.server.replica.cached_register import MISSED, CachedRegister, memory_bytes
 from kvnode.server.replica.deltas import Deltas
 from kvnode.server.replica.gaps import Gaps

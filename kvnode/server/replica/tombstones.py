@@ -11,11 +11,11 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from kvclient.wire import messages as m
 from kvnode.core.model.hlc import timestamp_from_ms
 from kvnode.core.model.record import NO_RECORD, KeyState
 from kvnode.core.model.version import ballot_greatest_at, ballot_ms
 from kvnode.core.paxos.register import Verdict
+from kvnode.server import messages as m
 from kvnode.server.cluster.generation import DirectoryGeneration
 from kvnode.server.cluster.peers import Link
 from kvnode.server.cluster.repair_budget import RepairBudget

@@ -16,9 +16,9 @@ from typing import Any
 
 from kvclient.net.tls import certificate_uri, make_uri
 from kvclient.wire.codes import DENIED
-from kvclient.wire.messages import check_fields
 from kvnode.config import Config
 from kvnode.core.acl import User, make_user
+from kvnode.server.messages import check_fields
 from kvnode.server.net.connection import SocketLink
 from kvnode.server.security.audit import Anonymous, Audit
 

@@ -17,8 +17,8 @@ from kvclient.errors import AccessDenied
 from kvclient.net import credentials
 from kvclient.net.routing import Table
 from kvclient.net.tls import certificate_uri, describe_error
+from kvclient.wire import client_messages as m
 from kvclient.wire import codes
-from kvclient.wire import messages as m
 from kvclient.wire.frames import Decoder, FrameError, encode
 from kvclient.wire.status import NodeStatus
 

@@ -10,7 +10,7 @@ from kvclient import Item
 from kvclient.errors import InvalidRequest
 from kvclient.item import item_from_body
 from kvclient.options import key_bytes, store_prefix
-from kvclient.wire.messages import Get
+from kvclient.wire.client_messages import Get
 from kvnode.tools.admin import probe
 from kvnode.tools.admin.target import Target
 

@@ -14,7 +14,7 @@ from typing import Any
 from kvclient import Kv
 from kvclient.client import Partitions
 from kvclient.errors import AccessDenied, InvalidRequest, NotConnected
-from kvclient.wire import messages as m
+from kvclient.wire import client_messages as m
 from kvnode.config import DEFAULT_STORE, store_tables
 from kvnode.core.store_record import NO_BUDGET, Tables, differences
 from kvnode.tools.admin import output, probe, store_settings

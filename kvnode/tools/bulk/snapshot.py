@@ -20,8 +20,8 @@ from kvclient import Kv
 from kvclient.client import Partitions
 from kvclient.errors import AccessDenied, Overloaded
 from kvclient.net.replies import EXPIRED, UNSENT, ClientRequest, Reply
+from kvclient.wire import client_messages as m
 from kvclient.wire import codes
-from kvclient.wire import messages as m
 
 PAUSES_MS = (70, 70, 70, 70, 200, m.SNAPSHOT_PAUSE_MS_MAX)
 """The time limit of the pause in each attempt. The longer ones are for distant or overloaded nodes."""

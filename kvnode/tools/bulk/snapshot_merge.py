@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from kvclient import Item
 from kvclient.item import item_expires_ms, item_from_body
+from kvclient.wire.client_messages import SnapshotPage, SnapshotRow
 from kvclient.wire.lock_keys import is_queue_key
-from kvclient.wire.messages import SnapshotPage, SnapshotRow
 from kvclient.wire.values import NO_BALLOT
 from kvnode.core.model.intents import Intent
 from kvnode.core.model.record import NO_RECORD, Entry, KeyState, Record, entry_body, entry_is_absent_based

@@ -16,7 +16,7 @@ from typing import cast
 import kvclient
 from kvclient.health import degraded_nodes, describe_cause
 from kvclient.net.routing import Table
-from kvclient.wire.messages import ChangeMembership
+from kvclient.wire.client_messages import ChangeMembership
 from kvclient.wire.status import NodeStatus
 from kvnode.config import Config, is_loopback
 from kvnode.local import partition, statefile

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
-from kvclient.wire import messages as m
+from kvclient.wire import client_messages as m
 from kvnode import config as configuration
 from kvnode.local import statefile
 from kvnode.local.plan import DEFAULT_CONFIG, DEFAULT_DATA_DIR

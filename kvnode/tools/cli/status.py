@@ -377,7 +377,7 @@ async def _table(found: target.Target, nodes: Sequence[NodeStatus]) -> Table | N
 
 async def _ring(found: target.Target, nodes: Sequence[NodeStatus]) -> Stats | None:
     """Return the ring and how the cluster file differs from it, or None if no node provides it."""
-    from kvclient.wire.messages import ChangeMembership
+    from kvclient.wire.client_messages import ChangeMembership
     from kvnode.tools.admin import probe
 
     reachable = [address for address, node in zip(found.addresses, nodes, strict=True) if "epoch" in node]

@@ -22,7 +22,7 @@ from kvclient.net.addresses import Address, parse_seeds
 from kvclient.net.credentials import Credentials
 from kvclient.net.pool import ConnectionPool
 from kvclient.options import Options
-from kvclient.wire.messages import Kinds
+from kvclient.wire.client_messages import Kinds
 from kvnode import config as configuration
 from kvnode.config import StoreConfig
 from kvnode.local import fault_cluster, plan

@@ -11,9 +11,9 @@ import msgpack  # type: ignore[import-untyped]
 
 from kvclient import content
 from kvclient.item import item_from_body
-from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
 from kvclient.wire.integers import OPERAND_BYTES, operand_unpack
+from kvnode.server import messages as m
 from kvnode.server.cluster.batching import item_number
 from kvnode.server.process.message_trace import TraceRecord
 

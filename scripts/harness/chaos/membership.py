@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import count
 from typing import Any, Final, NamedTuple
 
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 from kvnode.tools.admin import probe
 from kvnode.tools.admin.probe import ProbeError
 from scripts.harness.chaos.cluster import ChaosCluster, LocalError

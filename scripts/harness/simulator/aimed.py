@@ -18,12 +18,12 @@ from math import inf
 from typing import Any, Final, NamedTuple
 
 from kvclient import Kv, KvError
-from kvclient.wire import messages as m
 from kvclient.wire.values import Version, body_content
 from kvnode.config import Limits
 from kvnode.core.model.record import KeyState
 from kvnode.core.model.version import version_successor, version_text
 from kvnode.core.rate_limiter import RateLimiter
+from kvnode.server import messages as m
 from kvnode.testing.simulation.loop import EPOCH_S
 from kvnode.testing.simulation.world import SimHost, SimWorld
 from scripts.harness.aimed_workload import AimedWorkload, Start

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 from kvnode.server.cluster.batching import Batch, KeyRpc
 from kvnode.server.cluster.no_reply import EXPIRED, LOST, UNSENT
 from kvnode.testing.simulation.world import SimHost

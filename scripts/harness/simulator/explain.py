@@ -13,11 +13,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
-from kvclient.wire import messages as m
 from kvclient.wire.frames import Decoder
 from kvclient.wire.values import BODY_HEADER_BYTES, body_content, body_version
 from kvnode.core.model.record import KeyState
 from kvnode.core.paxos.register import digest_parse
+from kvnode.server import messages as m
 from kvnode.server.cluster.batching import item_number
 from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
 from kvnode.testing.simulation.loop import EPOCH_S

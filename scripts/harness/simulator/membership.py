@@ -11,9 +11,9 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 import kvclient
-from kvclient.wire import messages as m
 from kvnode.core.membership import Epoch, pack_ring
 from kvnode.core.quorum import Quorums
+from kvnode.server import messages as m
 from kvnode.server.cluster.view import EPOCH
 from kvnode.testing.simulation.world import SimHost, SimWorld
 from scripts.harness.simulator.nemesis import Nemesis

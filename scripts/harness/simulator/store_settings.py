@@ -16,11 +16,11 @@ from functools import partial
 from typing import Any, Final
 
 import kvclient
-from kvclient.wire import messages as m
 from kvclient.wire.values import body_content
 from kvnode.core.model.crdt import is_crdt
 from kvnode.core.model.record import ENTRY_BODY_AT
 from kvnode.core.store_record import Tables
+from kvnode.server import messages as m
 from kvnode.server.cluster.view import View
 from kvnode.testing.simulation.world import SimHost, SimWorld
 from kvnode.tools.admin.store_settings import message

@@ -11,13 +11,13 @@ from typing import Any
 
 from msgspec.structs import astuple
 
-from kvclient.wire import messages as m
 from kvclient.wire.integers import with_sum
 from kvclient.wire.values import NO_BALLOT, Ballot, body_version
 from kvnode.core.membership import Epoch
 from kvnode.core.model.operation import APPLIED
 from kvnode.core.model.record import Entry, Record, entry_version
 from kvnode.core.paxos.register import visible_body
+from kvnode.server import messages as m
 from kvnode.server.cluster.batching import item_number
 from kvnode.testing.simulation.world import SimHost
 from scripts.harness.simulator.oracle import AcceptQuorums, Oracle

@@ -14,7 +14,7 @@ from scripted import DROP, ScriptedCluster
 import kvclient
 from kvclient import InvalidRequest, OperationRefused, OutcomeUnknown, runtime
 from kvclient.net.router import HOT_ADDS
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 
 
 @pytest.fixture

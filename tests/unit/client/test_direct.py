@@ -16,7 +16,7 @@ import kvclient
 import kvclient.sync
 from kvclient.net import direct
 from kvclient.net.direct_connection import DirectConnection
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 
 
 def idle(kv: kvclient.sync.Kv) -> list[DirectConnection]:

@@ -11,7 +11,7 @@ import pytest
 import kvclient
 from kvclient.health import Health, evaluate
 from kvclient.net.routing import Table
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 
 NAMES = ["n1", "n2", "n3", "n4", "n5"]
 LIMITS = {"value_bytes_max": 1, "timeout_s": 1, "timeout_s_max": 1, "scan_page_max": 1}

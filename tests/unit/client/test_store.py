@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import kvclient
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 
 
 @pytest.mark.parametrize("consistency", ["eventual", "quorum", "strong"])

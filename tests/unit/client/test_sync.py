@@ -19,7 +19,7 @@ import pytest
 
 import kvclient
 import kvclient.sync
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 
 
 def test_every_call_has_a_working_blocking_form(served: Any) -> None:

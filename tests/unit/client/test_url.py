@@ -15,7 +15,7 @@ import kvclient.sync
 from kvclient.lazy import LazyKv, LazyStore
 from kvclient.net.addresses import Address
 from kvclient.net.url import parse_url
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 
 SECRET = "s3cr3t"
 

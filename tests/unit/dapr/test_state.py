@@ -10,13 +10,13 @@ import pytest
 
 import kvclient
 from kvclient import RawJson
-from kvclient.wire import messages as m
 from kvnode.dapr import errors
 from kvnode.dapr import state as states
 from kvnode.dapr.errors import Call, Kind, StateError
 from kvnode.dapr.options import Delete, Save
 from kvnode.dapr.settings import DaprStore, GatewaySettings
 from kvnode.dapr.state import Entry, States, StateStore
+from kvnode.server import messages as m
 
 
 def settings(stores: Mapping[str, DaprStore]) -> GatewaySettings:

@@ -15,9 +15,9 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
 from kvnode.config import StoreConfig
 from kvnode.core.model.record import KeyState
+from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import RpcTable
 from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.budget.eviction import Evictor

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from kvclient.wire import messages as m
 from kvnode.core.merkle import live_size
+from kvnode.server import messages as m
 from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.budget.lock_records import is_lock_internal, is_lock_record
 from kvnode.server.coordinator.validation import parse_steps, parse_transaction

@@ -10,7 +10,6 @@ outcome uses a strong operation.
 from __future__ import annotations
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
 from kvclient.wire.crdt import TAG_SIBLINGS, decode
 from kvclient.wire.values import body_content, body_expires_ms, body_is_absent, body_version
 from kvnode.core.model.crdt import CrdtOp, LimitExceeded, Origin, apply_op, make_overlay_entry
@@ -19,6 +18,7 @@ from kvnode.core.model.hlc import HybridClock
 from kvnode.core.model.record import entry_body, entry_version
 from kvnode.core.model.version import version_timestamp
 from kvnode.core.paxos.register import visible_body
+from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import NEXT_REPLY, Rpc, RpcTable, Steps
 from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.eventual.replication import Batch, PendingWrite, Replication

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 from kvnode.server.cluster.batching import KeyRpc
 from kvnode.server.cluster.no_reply import NoReply
 from kvnode.server.cluster.view import Placement

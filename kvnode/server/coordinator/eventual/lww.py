@@ -18,7 +18,6 @@ from functools import partial, reduce
 from typing import Final
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
 from kvclient.wire.values import (
     NO_BALLOT,
     NO_BASE_BALLOT,
@@ -45,6 +44,7 @@ from kvnode.core.model.version import (
 from kvnode.core.paxos.proposer import ReplicaState
 from kvnode.core.paxos.quorum_read import local_read_obstacle
 from kvnode.core.paxos.register import exposed_body
+from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import EXPIRED, MOVED_S, NEXT_REPLY, Inbox, Rpc, RpcTable, Steps, sleep
 from kvnode.server.cluster.timings import RECOVERY_S, undecided_wait_s
 from kvnode.server.cluster.validation import parse_promise, to_key_state

@@ -15,11 +15,11 @@ from __future__ import annotations
 from typing import Final
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
 from kvclient.wire.values import body_is_absent
 from kvnode.core.model.record import ENTRY_BODY_AT, NO_ENTRY, entry_version
 from kvnode.core.quorum import Voters
 from kvnode.core.write_quorum import WriteAcks
+from kvnode.server import messages as m
 from kvnode.server.cluster.batching import BATCH_BYTES_MAX
 from kvnode.server.cluster.peers import Link
 from kvnode.server.cluster.rpc import EXPIRED, MOVED_S, NEXT_REPLY, UNSENT, NoReply, Rpc, RpcTable, Steps, sleep

@@ -20,9 +20,9 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
 from kvclient.wire.values import Version, body_version
 from kvnode.core.paxos.register import exposed_body
+from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import NEXT_REPLY, UNSENT, Rpc, RpcTable, Steps, sleep
 from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.request import Request

@@ -15,10 +15,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
-from kvclient.wire import messages as m
 from kvclient.wire.values import Version, body_is_absent, body_version
 from kvnode.core.model.record import KeyState
 from kvnode.core.paxos.register import exposed_body
+from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link
 from kvnode.server.coordinator.request import Request
 from kvnode.server.replica.register_cache import Registers

@@ -27,12 +27,12 @@ from itertools import islice
 from typing import Final
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
 from kvclient.wire.status import NodeStatus
 from kvnode.config import Limits
 from kvnode.core.hint_queue import HINT_BYTES, EnqueueResult, Hint, HintQueue, HintQueues
 from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, entry_version
 from kvnode.core.rate_limiter import DEFICIT_MAX_S
+from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link
 from kvnode.server.cluster.repair_budget import RepairBudget
 from kvnode.server.cluster.rpc import NEXT_REPLY, NoReply, Rpc, RpcTable, Steps, sleep

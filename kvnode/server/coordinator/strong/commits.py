@@ -12,10 +12,10 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final
 
-from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.config import Limits
 from kvnode.core.model.record import Record
+from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link, Peers
 from kvnode.server.cluster.repair_budget import RepairBudget
 from kvnode.server.cluster.view import Placement

@@ -13,12 +13,12 @@ from math import inf
 from typing import Final
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.core.model.intents import Intent, TxnId
 from kvnode.core.model.operation import FENCED, NOT_APPLIED, UNKNOWN, Operation, Result
 from kvnode.core.paxos.proposer import ReplicaState, Round
 from kvnode.core.txn.participant import CheckTxnStatus, CommitPrimary, Prewrite, ResolveIntent
+from kvnode.server import messages as m
 from kvnode.server.cluster.batching import KeyRpc
 from kvnode.server.cluster.no_reply import NoReply
 from kvnode.server.cluster.view import Placement

@@ -17,7 +17,6 @@ from itertools import islice
 from typing import Any, Final
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, body_is_absent
 from kvnode.config import Limits
 from kvnode.core.model.operation import VALUE, Operation, Result
@@ -25,6 +24,7 @@ from kvnode.core.model.record import expiry_ms
 from kvnode.core.paxos.proposer import ReplicaState
 from kvnode.core.paxos.quorum_read import Evidence, FastRead
 from kvnode.core.paxos.register import Verdict, digest_greatest, digest_is_committed, digests_agree
+from kvnode.server import messages as m
 from kvnode.server.cluster.batching import KeyRpc, RequestKind
 from kvnode.server.cluster.no_reply import EXPIRED, UNSENT, NoReply
 from kvnode.server.cluster.rpc import RpcTable

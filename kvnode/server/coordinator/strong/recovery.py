@@ -24,13 +24,13 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final
 
-from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.core.model.operation import ACCEPT_AGAIN, Result, read_operation
 from kvnode.core.model.record import NO_RECORD
 from kvnode.core.paxos.quorum_read import latest_chosen
 from kvnode.core.paxos.register import Digest, digest_parse, make_digest
 from kvnode.core.quorum import Voters
+from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import NEXT_REPLY, Inbox, Rpc, RpcTable, Steps
 from kvnode.server.cluster.timings import RECOVERY_QUERY_S, RECOVERY_S
 from kvnode.server.cluster.view import Placement

@@ -22,7 +22,6 @@ from math import inf
 from typing import Final
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
 from kvclient.wire.status import RoundStatus
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, Version
 from kvnode.config import Limits
@@ -47,6 +46,7 @@ from kvnode.core.model.record import NO_ENTRY, Entry
 from kvnode.core.model.version import ballot_ms
 from kvnode.core.paxos.proposer import Next, Round
 from kvnode.core.paxos.register import Verdict
+from kvnode.server import messages as m
 from kvnode.server.cluster.batching import RequestKind
 from kvnode.server.cluster.no_reply import EXPIRED, NoReply
 from kvnode.server.cluster.promise_ceiling import Ceiling

@@ -18,13 +18,12 @@ from functools import partial
 from typing import Any, Final
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
-from kvclient.wire.messages import Message
 from kvnode.config import Limits
 from kvnode.core.model.dedup import latest_intent
 from kvnode.core.model.intents import Intent, TxnId
 from kvnode.core.model.operation import APPLIED, FENCED, NOT_APPLIED, Operation, Result, TxnStep
 from kvnode.core.txn.participant import CheckTxnStatus, Prewrite, ResolveIntent, restarts
+from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link
 from kvnode.server.cluster.rpc import EXPIRED, MOVED_S, NEXT_REPLY, Inbox, Rpc, RpcTable, Steps, Waiting, sleep
 from kvnode.server.cluster.timings import INTENT_DOUBLINGS_MAX, INTENT_GRACE_S, TXN_REPLY_S, TXN_STATUS_S
@@ -33,6 +32,7 @@ from kvnode.server.coordinator.request import describe_no_quorum, make_reply, no
 from kvnode.server.coordinator.strong.key_queue import NO_DEADLINE_MS
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.coordinator.validation import BadField, Edits
+from kvnode.server.messages import Message
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Runtime
 

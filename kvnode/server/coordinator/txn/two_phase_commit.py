@@ -23,7 +23,6 @@ from msgspec import msgpack
 from xxhash import xxh3_64_digest
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
 from kvclient.wire.values import VERSION_BYTES, Version, body_version
 from kvnode.config import Limits
 from kvnode.core.model.intents import CommitRecord, TxnId
@@ -42,6 +41,7 @@ from kvnode.core.paxos.key_state import precondition_fails
 from kvnode.core.paxos.register import visible_body
 from kvnode.core.txn.coordinator import Next, TxnStateMachine
 from kvnode.core.txn.participant import ATTEMPT_MAX, CheckTxnStatus, CommitPrimary, DropCommitRecords, restarts
+from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import Inbox, Rpc, RpcTable, Steps, Waiting, sleep
 from kvnode.server.cluster.timings import TXN_LAST_QUERY_MS
 from kvnode.server.coordinator.request import Request, make_reply

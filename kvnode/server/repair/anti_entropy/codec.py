@@ -18,9 +18,9 @@ import struct
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from kvclient.wire.messages import MessageError
 from kvnode.core.model.record import KeyState, entry_version
 from kvnode.core.model.version import ballot_timestamp, version_base_ballot, version_timestamp
+from kvnode.server.messages import MessageError
 
 _ROOT = struct.Struct(">BHQ")
 _KEY = struct.Struct(">QIQQ")

@@ -19,10 +19,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from kvclient.wire import messages as m
 from kvclient.wire.status import AntiEntropyStatus
 from kvnode.config import Limits
 from kvnode.core.merkle import BITS_MAX, LEVELS, children, comparison_levels, item_hash, shorten
+from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import RpcTable, Steps, Waiting, sleep
 from kvnode.server.coordinator.hints.handoff import Hints
 from kvnode.server.coordinator.strong.recovery import Recovery

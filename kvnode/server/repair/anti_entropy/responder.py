@@ -22,13 +22,13 @@ from math import inf
 from typing import Any
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
 from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.core.merkle import children, item_hash, key_position, shorten
 from kvnode.core.model.crdt import is_crdt
 from kvnode.core.model.record import NO_RECORD, KeyState
 from kvnode.core.paxos.register import Verdict, visible_body
+from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link
 from kvnode.server.cluster.repair_budget import RepairBudget
 from kvnode.server.cluster.rpc import NEXT_REPLY, Fields, NoReply, Rpc, RpcTable, Steps, Waiting, sleep

@@ -4,7 +4,7 @@ import asyncio
 import json
 import sys
 
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 from kvnode.tools.lab import merkle_cost
 from kvnode.tools.lab.harness import Lab, Setup
 

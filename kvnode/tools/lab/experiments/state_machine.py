@@ -2,7 +2,7 @@
 
 import asyncio
 
-from kvclient.wire.messages import Accept, Mutate
+from kvnode.server.messages import Accept, Mutate
 from kvnode.tools.lab.harness import Lab
 
 TICKETS = 30

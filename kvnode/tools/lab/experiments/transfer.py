@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, suppress
 from itertools import permutations
 
 from kvclient import Kv
-from kvclient.wire.messages import Mutate, Prewrite, ResolveIntent
+from kvnode.server.messages import Mutate, Prewrite, ResolveIntent
 from kvnode.tools.lab import bank
 from kvnode.tools.lab.harness import WAIT_TIMEOUT_S, Lab
 from kvnode.tools.lab.message_flow import CLIENT_REQUESTS

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 from kvnode.server.cluster.batching import Batch
 from kvnode.server.cluster.validation import holds_only
 from kvnode.server.repair.anti_entropy import trees

@@ -6,9 +6,9 @@ from typing import Any
 
 from kvclient.ops import pop, scan
 from kvclient.ops.write import Mutation
-from kvclient.wire.messages import CHECK_NONE
 from kvnode.core.paxos import key_state
 from kvnode.core.paxos.key_state import WorkingState
+from kvnode.server.messages import CHECK_NONE
 from scripts.harness.simulator.patching import Patcher
 
 

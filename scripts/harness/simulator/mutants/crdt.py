@@ -8,7 +8,6 @@ from typing import Any
 from kvclient.net.replies import UNSENT
 from kvclient.ops import retry, write
 from kvclient.wire.crdt import Actor, decode, encode
-from kvclient.wire.messages import REMOVE, Conflict, ItemReply
 from kvclient.wire.values import ENTRY_CRDT, body_content, body_times, body_version
 from kvnode.core.model import crdt
 from kvnode.core.model.record import NO_ENTRY, entry_version
@@ -17,6 +16,7 @@ from kvnode.core.paxos import proposer
 from kvnode.core.paxos.register import Register
 from kvnode.server.coordinator.eventual import crdt as crdt_writes
 from kvnode.server.coordinator.eventual.crdt import CrdtWrites
+from kvnode.server.messages import REMOVE, Conflict, ItemReply
 from scripts.harness.simulator.patching import Patcher
 
 

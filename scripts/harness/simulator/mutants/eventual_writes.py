@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvclient.wire import messages as m
 from kvnode.core.write_quorum import WriteAcks
+from kvnode.server import messages as m
 from kvnode.server.coordinator.eventual.replication import Replication
 from kvnode.server.coordinator.eventual.unsynced import UnsyncedWrites
 from kvnode.server.replica.acceptor import Acceptor

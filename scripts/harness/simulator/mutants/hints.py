@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvclient.wire import messages as m
 from kvnode.core.hint_queue import HintQueue
 from kvnode.core.model.record import NO_ENTRY
+from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import UNSENT, NoReply
 from kvnode.server.coordinator.hints.handoff import Hints
 from kvnode.server.coordinator.hints.store import HintStore

@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT
 from kvnode.core import membership
 from kvnode.core.model.record import EMPTY_KEY_STATE
 from kvnode.core.model.version import version_is_absent
 from kvnode.core.paxos.proposer import Round
 from kvnode.core.quorum import Quorums, Tally, Voters
+from kvnode.server import messages as m
 from kvnode.server.cluster.epochs import Epochs
 from kvnode.server.cluster.identity import Identities
 from kvnode.server.cluster.view import View, ring_key

@@ -7,7 +7,7 @@ from typing import Any
 
 from kvclient import runtime
 from kvclient.ops import watch
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 from scripts.harness.simulator.patching import Patcher
 
 

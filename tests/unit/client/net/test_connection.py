@@ -14,7 +14,7 @@ from kvclient.net import connection, liveness
 from kvclient.net.addresses import Address
 from kvclient.ops import watch
 from kvclient.wire import codes, frames
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 
 
 async def fake_server(greeting: bytes) -> asyncio.Server:

@@ -11,8 +11,8 @@ from kvclient.errors import ConfigError, InvalidRequest
 from kvclient.net import credentials
 from kvclient.net.direct_connection import DirectConnection
 from kvclient.net.tls import FIRST_BYTE, make_uri
-from kvclient.wire import messages as m
 from kvnode.config import Config, local
+from kvnode.server import messages as m
 from kvnode.server.security import certificates
 
 

@@ -18,7 +18,7 @@ from kvclient.net.direct_connection import DirectConnection
 from kvclient.net.replies import LOST
 from kvclient.ops import keep_alive, lock, lock_queue
 from kvclient.wire import frames
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 
 
 async def until(condition: Any) -> None:

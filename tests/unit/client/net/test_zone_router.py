@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import kvclient
 import kvclient.sync
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 
 KEYS = [f"k{number}" for number in range(20)]
 

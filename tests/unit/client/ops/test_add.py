@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 import kvclient
-from kvclient.wire import messages as m
 from kvclient.wire.integers import INTEGER_MAX
+from kvnode.server import messages as m
 
 
 async def test_add_returns_the_same_item_as_a_later_get(kv: kvclient.Kv) -> None:

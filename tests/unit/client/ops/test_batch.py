@@ -7,7 +7,7 @@ from typing import Any
 
 import kvclient
 from kvclient.ops import batch
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 
 
 async def held(cluster: Any, kv: kvclient.Kv, call: Any) -> asyncio.Future[Any]:

@@ -7,7 +7,7 @@ from typing import Any
 
 import kvclient
 from kvclient.ops import explain
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 
 OWNERS = ["n1", "n2", "n3"]
 REFUSED, AT_ONCE = "is refused: too few replicas answer", "answers at once"

@@ -9,7 +9,7 @@ import pytest
 
 import kvclient
 from kvclient.net import connection, hedging
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import pytest
 import kvclient
 from kvclient.ops import keys
 from kvclient.wire import codes, frames
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 
 VALUE = b"precious" * 100
 

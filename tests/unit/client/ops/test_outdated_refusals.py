@@ -13,7 +13,7 @@ import pytest
 import kvclient
 from kvclient import EtagMismatch, OperationRefused, Put
 from kvclient.ops import refusal
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import retries as mutants
 
 NAME = b"default\0k"

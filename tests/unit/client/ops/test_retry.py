@@ -11,7 +11,7 @@ from msgspec.structs import astuple
 import kvclient
 from kvclient.net import node_health
 from kvclient.ops import retry
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 
 OLD = "0011223344556677/1/1700000000000/1700000005000"
 

@@ -9,7 +9,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 import kvclient
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 
 
 async def fill(kv: kvclient.Store, count: int) -> list[str]:

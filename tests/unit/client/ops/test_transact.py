@@ -10,7 +10,7 @@ import pytest
 
 import kvclient
 from kvclient import Add, Check, Delete, Put, Transaction
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 
 
 def parts(request: m.Mutate) -> dict[str, list[Any]]:

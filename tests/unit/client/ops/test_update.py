@@ -12,7 +12,7 @@ import pytest
 import kvclient
 from kvclient import runtime
 from kvclient.ops import update, update_queue
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 
 
 @pytest.fixture(autouse=True)

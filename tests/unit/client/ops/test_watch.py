@@ -9,7 +9,7 @@ import pytest
 
 import kvclient
 from kvclient.ops import watch
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 
 
 def only_watches(message: Any) -> Any:

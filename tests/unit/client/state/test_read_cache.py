@@ -9,7 +9,7 @@ import pytest
 
 import kvclient
 from kvclient.errors import DeadlineExceeded, InvalidRequest, QuorumUnreachable
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 
 LONG = 1000.0
 

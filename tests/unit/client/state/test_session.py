@@ -10,8 +10,8 @@ from scripted import DROP
 
 import kvclient
 from kvclient.state.session import SEEN_KEYS_MAX, TOKEN_KEYS_MAX, SessionVersions
-from kvclient.wire import messages as m
 from kvclient.wire.values import VERSION_BYTES, Version
+from kvnode.server import messages as m
 
 
 def version(number: int) -> Version:

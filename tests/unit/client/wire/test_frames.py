@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvclient.wire import frames
-from kvclient.wire import messages as m
 from kvclient.wire.frames import BATCH_MESSAGES_MAX, Decoder, FrameError, encode
+from kvnode.server import messages as m
 
 LIMIT = 32 * 1024 * 1024
 READ = m.reader(m.HANDSHAKES, m.HEARTBEATS, m.CLIENT_REQUESTS, m.CLIENT_REPLIES, m.BETWEEN_NODES)

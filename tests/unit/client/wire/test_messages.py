@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvclient.wire import messages as m
 from kvclient.wire.frames import Decoder, FrameError, encode
-from kvclient.wire.messages import HELLO_FIELDS, MessageError, check_fields
 from kvclient.wire.values import Version
+from kvnode.server import messages as m
+from kvnode.server.messages import HELLO_FIELDS, MessageError, check_fields
 
 LIMIT = 1 << 20
 KINDS = (*m.HANDSHAKES, *m.HEARTBEATS, *m.CLIENT_REQUESTS, *m.CLIENT_REPLIES, *m.BETWEEN_NODES)

@@ -21,12 +21,12 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 import kvclient
 from kvclient import ConfigError
-from kvclient.wire import messages as m
 from kvnode.dapr.component import service as component
 from kvnode.dapr.component.instances import Instances
 from kvnode.dapr.protos import components_pb2
 from kvnode.dapr.protos.components_pb2 import BulkSetRequest, DeleteRequest, GetRequest, SetRequest, StateOptions
 from kvnode.dapr.settings import ComponentSettings
+from kvnode.server import messages as m
 
 
 class Process:

@@ -12,9 +12,9 @@ import pytest
 from grpc_client import Client
 from unit.dapr.component.test_service import Process, get, init, set_request, workflow
 
-from kvclient.wire import messages as m
 from kvnode.dapr.component import service as component
 from kvnode.dapr.protos.components_pb2 import BulkSetRequest, DeleteRequest
+from kvnode.server import messages as m
 
 JSON = {"contentType": "application/json"}
 

@@ -15,7 +15,6 @@ import pytest
 from grpc_client import Client, RpcFailure
 
 import kvclient
-from kvclient.wire import messages as m
 from kvnode.dapr import errors
 from kvnode.dapr.admission import Admission
 from kvnode.dapr.grpc import server
@@ -24,6 +23,7 @@ from kvnode.dapr.metadata import CAPABILITIES, GatewayMetadata
 from kvnode.dapr.protos import common_pb2, runtime_pb2
 from kvnode.dapr.settings import Bounds, DaprStore, GatewaySettings
 from kvnode.dapr.state import States
+from kvnode.server import messages as m
 
 STORES = {"s": DaprStore("s", "users"), "app": DaprStore("app", "apps", "app||", ttl_s=60)}
 SETTINGS = GatewaySettings(

@@ -12,12 +12,12 @@ import httpx
 import pytest
 from grpc_client import Client
 
-from kvclient.wire import messages as m
 from kvnode.dapr import gateway as process
 from kvnode.dapr.grpc import service as runtime
 from kvnode.dapr.protos import runtime_pb2
 from kvnode.dapr.settings import DaprStore, GatewaySettings
 from kvnode.dapr.state import StateStore
+from kvnode.server import messages as m
 
 
 @asynccontextmanager

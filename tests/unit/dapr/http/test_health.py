@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 import kvclient
-from kvclient.wire import messages as m
 from kvnode.dapr.http import health
 from kvnode.dapr.http.health import QuorumHealth
+from kvnode.server import messages as m
 
 
 @pytest.fixture

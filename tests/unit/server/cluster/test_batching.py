@@ -9,8 +9,8 @@ import pytest
 from schedule import catch, watch
 from world import SERIES, Call, World, name_of
 
-from kvclient.wire import messages as m
 from kvnode.core.model.version import ballot_make
+from kvnode.server import messages as m
 from kvnode.server.cluster.batching import BATCH_BYTES_MAX
 
 KEYS = [f"k{number}" for number in range(12)]

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 from world import Call, World, name_of
 
-from kvclient.wire import messages as m
 from kvnode.core.model.operation import Operation
 from kvnode.core.paxos import change
 from kvnode.core.paxos.register import InvariantViolation, Register
+from kvnode.server import messages as m
 from kvnode.server.coordinator import explain
 from kvnode.server.coordinator.eventual.replication import Replication
 from kvnode.server.storage.errors import DamagedRow

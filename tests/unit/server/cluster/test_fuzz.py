@@ -17,9 +17,9 @@ from fuzzing import Fuzzer
 from reaping import start_anti_entropy
 from world import Call, World, name_of, put_over
 
-from kvclient.wire import messages as m
 from kvclient.wire.integers import operand_pack
 from kvnode.core.paxos.register import ConflictingRecords
+from kvnode.server import messages as m
 
 SEEDS = range(20)
 STEPS = 150

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 from unit.fakes import ManualClock
 
-from kvclient.wire.messages import VERSION
 from kvnode.config import local
 from kvnode.server.cluster.generation import DirectoryGeneration
 from kvnode.server.cluster.identity import Identities, ProcessIdentity
 from kvnode.server.cluster.view import View
+from kvnode.server.messages import VERSION
 from kvnode.server.storage.memory import MemoryDisk, MemoryEngine
 
 

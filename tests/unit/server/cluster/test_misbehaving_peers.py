@@ -13,10 +13,10 @@ from reaping import start_anti_entropy
 from schedule import isolated, put, read_local
 from world import EPOCH, World, WorldLink
 
-from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT, body_pack
 from kvnode.core.model.record import EMPTY_KEY_STATE, entry_make
 from kvnode.core.model.version import ballot_make, version_eventual, version_strong
+from kvnode.server import messages as m
 from kvnode.server.cluster.batching import item_number
 from kvnode.server.cluster.validation import promise_message
 

@@ -7,9 +7,9 @@ from schedule import put, settle, trio
 from unit.fakes import ManualClock
 from world import World
 
-from kvclient.wire import messages as m
 from kvnode.config import local
 from kvnode.core.load import Load
+from kvnode.server import messages as m
 from kvnode.server.cluster.generation import DirectoryGeneration
 from kvnode.server.cluster.peers import Peers
 from kvnode.server.cluster.view import View

@@ -9,10 +9,10 @@ import pytest
 from schedule import catch, put, settle, trio, watch
 from world import SERIES, Call, World, name_of
 
-from kvclient.wire import messages as m
 from kvclient.wire.values import TTL_MS_MAX
 from kvnode.config import Limits, StoreConfig
 from kvnode.core.acl import make_user
+from kvnode.server import messages as m
 
 NAME = name_of("k")
 KIB = 1024

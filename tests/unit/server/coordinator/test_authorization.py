@@ -9,9 +9,9 @@ import pytest
 from world import Call, World
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
 from kvclient.wire.integers import INTEGER_MIN, operand_pack
 from kvnode.core.acl import User, make_user
+from kvnode.server import messages as m
 from kvnode.server.coordinator.authorization import Authorizer
 from kvnode.server.security.audit import Audit
 

@@ -9,9 +9,9 @@ import pytest
 from schedule import catch, isolated, propose_and_die, put, settle, trio
 from world import Call, World, name_of
 
-from kvclient.wire import messages as m
 from kvclient.wire.values import body_content
 from kvnode.config import StoreConfig
+from kvnode.server import messages as m
 from kvnode.server.cluster.generation import PERIOD_S
 from kvnode.server.coordinator import scan
 from kvnode.server.coordinator.strong.recovery import STARTUP_GRACE_S

@@ -7,8 +7,8 @@ from schedule import catch, finished, isolated, propose_and_die, put, read_local
 from world import Call, World, name_of
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
 from kvnode.config import StoreConfig
+from kvnode.server import messages as m
 
 
 @pytest.mark.reaches("confirming-read-fails")

@@ -10,8 +10,8 @@ import pytest
 from unit.fakes import ManualClock
 from world import Call
 
-from kvclient.wire import messages as m
 from kvnode.core.acl import make_user
+from kvnode.server import messages as m
 from kvnode.server.coordinator.load_shedding import SHARE_MIN, Backlog
 from kvnode.server.coordinator.request import Request, Statistics
 from kvnode.server.runtime import Runtime

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from world import Call, World, name_of
 
-from kvclient.wire import messages as m
 from kvnode.config import StoreConfig
+from kvnode.server import messages as m
 
 
 def fill_links(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,9 +8,9 @@ from schedule import catch, finished, isolated, put, read_local, settle, write
 from world import name_of
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
 from kvnode.config import Limits, StoreConfig
 from kvnode.core import membership
+from kvnode.server import messages as m
 from kvnode.server.replica.cached_register import MISSED
 
 

@@ -8,8 +8,8 @@ import pytest
 from schedule import applied, catch, isolated, settle
 from world import World
 
-from kvclient.wire import messages as m
 from kvnode.core.range_set import RangeSet
+from kvnode.server import messages as m
 from kvnode.server.replica import gaps
 
 JOBS = [f"job/{number:04}" for number in range(400)]

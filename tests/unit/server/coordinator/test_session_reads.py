@@ -8,8 +8,8 @@ import pytest
 from schedule import catch, finished, put, restart_all, settle, trio, watch, write
 from world import Call, World, name_of
 
-from kvclient.wire import messages as m
 from kvclient.wire.values import NO_VERSION, Version, body_version
+from kvnode.server import messages as m
 
 
 def session_get(world: World, at: int, seen: bytes = NO_VERSION, key: str = "k") -> Call:

@@ -6,7 +6,7 @@ import pytest
 from schedule import settle
 from world import World
 
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 from kvnode.server.coordinator import scan
 
 NAMES = ["a", "a\x01", "ab", "default", "statestore", "é"]

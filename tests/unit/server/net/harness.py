@@ -12,10 +12,10 @@ from typing import Any
 from unit.fakes import ManualClock, ManualTimers, manual_runtime
 
 from kvclient.net.tls import Channel
-from kvclient.wire import messages as m
 from kvclient.wire.frames import Decoder, encode
-from kvclient.wire.messages import PROTOCOL_VERSION, Hello, MessageError, Welcome
 from kvnode.config import Limits, local
+from kvnode.server import messages as m
+from kvnode.server.messages import PROTOCOL_VERSION, Hello, MessageError, Welcome
 from kvnode.server.net.connection import Refusal, SocketLink
 from kvnode.server.net.listener import Listener
 from kvnode.server.security.credentials import Credentials

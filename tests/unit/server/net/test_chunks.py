@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
+from kvnode.server import messages as m
 from kvnode.server.net.chunks import CHUNK_BYTES, WINDOW_MIN, ChunkReceiver, ChunkSender
 
 READ = m.reader(m.BETWEEN_NODES)

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from unit.server.net.harness import CLIENT_HELLO, NODE_HELLO, ListenerFixture, open_listener, run_until
 
-from kvclient.wire.messages import Goodbye, Hello, Ping, Pong, Status
 from kvnode.config.cluster import SPARE_CONNECTIONS, FileLimit
 from kvnode.core.acl import ADMIN, READ, make_user
+from kvnode.server.messages import Goodbye, Hello, Ping, Pong, Status
 from kvnode.server.net import connection_slots
 from kvnode.server.net.connection_slots import SILENT_S
 

@@ -23,7 +23,8 @@ from unit.server.net.harness import (
     run_until,
 )
 
-from kvclient.wire.messages import (
+from kvnode.config import Limits
+from kvnode.server.messages import (
     PROTOCOL_VERSION,
     Accepted,
     Goodbye,
@@ -33,7 +34,6 @@ from kvclient.wire.messages import (
     Status,
     Welcome,
 )
-from kvnode.config import Limits
 from kvnode.server.net.connection import Refusal, SocketLink
 from kvnode.server.net.dialer import Dialer
 

@@ -21,7 +21,8 @@ from unit.server.net.harness import (
 )
 
 from kvclient.wire.frames import encode
-from kvclient.wire.messages import (
+from kvnode.config import Limits
+from kvnode.server.messages import (
     Forward,
     Get,
     Goodbye,
@@ -36,7 +37,6 @@ from kvclient.wire.messages import (
     Welcome,
     Write,
 )
-from kvnode.config import Limits
 from kvnode.server.net.connection import LINGER_S, Refusal, SocketLink
 from kvnode.server.net.listener import AddressError, Listener
 from kvnode.testing.simulation.plaintext import PlaintextCredentials

@@ -14,7 +14,7 @@ from unit.server.net import harness
 from unit.server.net.harness import ListenerFixture, RawPeer, Tls, run_until
 
 from kvclient.wire.frames import encode
-from kvclient.wire.messages import ItemReply, Status
+from kvnode.server.messages import ItemReply, Status
 from kvnode.server.net.tls_detection import HandshakeLimiter
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 from world import World
 
-from kvclient.wire import messages as m
 from kvclient.wire.status import NodeStatus
+from kvnode.server import messages as m
 from kvnode.server.process.process import process_stats
 
 ADDED_ELSEWHERE = {"clients", "certificate_ends_s", "certificate_days", "cluster", "error", "writable"}

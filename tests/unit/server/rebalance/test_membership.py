@@ -8,10 +8,10 @@ from dataclasses import replace
 from simulation.small import CONFIG, inside, serving
 
 import kvclient
-from kvclient.wire import messages as m
 from kvnode.config import StoreConfig, local
 from kvnode.core import membership
 from kvnode.core.quorum import Quorums
+from kvnode.server import messages as m
 from kvnode.server.cluster.view import RING_PREFIX
 from kvnode.testing.simulation.world import SimHost, SimWorld
 from kvnode.tools.bulk.backup import scan_all

@@ -10,13 +10,13 @@ import pytest
 from simulation.small import CONFIG, inside, serving
 
 import kvclient
-from kvclient.wire import messages as m
 from kvnode.config import Limits, StoreConfig, UserConfig, store_tables
 from kvnode.core.membership import pack_ring
 from kvnode.core.store_record import NO_RECORD
 from kvnode.dapr.served_stores import ServedStores
 from kvnode.dapr.settings import DaprStore, GatewaySettings
 from kvnode.dapr.state import States
+from kvnode.server import messages as m
 from kvnode.server.cluster.view import ring_record
 from kvnode.server.rebalance.store_changes import StoreChanges
 from kvnode.testing.simulation.world import SimWorld

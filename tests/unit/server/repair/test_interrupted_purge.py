@@ -6,7 +6,7 @@ import pytest
 from reaping import WINDOW_S, absent_everywhere, purge_world, purge_world_at_step, removed_at
 from schedule import catch, finished, put, settle, trio, watch, write
 
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 
 
 @pytest.mark.reaches("purge-finds-proposal")

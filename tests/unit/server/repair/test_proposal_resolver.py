@@ -9,8 +9,8 @@ from membership_changes import four, step_disk
 from schedule import catch, propose_and_die, put, settle, trio, watch
 from world import World
 
-from kvclient.wire import messages as m
 from kvnode.config import Limits, StoreConfig
+from kvnode.server import messages as m
 from kvnode.server.replica.undecided import Undecided
 
 

@@ -19,11 +19,11 @@ from reaping import (
 from schedule import catch, finished, isolated, propose_and_die, put, read_local, restart_all, settle
 from world import World, name_of
 
-from kvclient.wire import messages as m
 from kvclient.wire.values import BALLOT_BYTES
 from kvnode.config import Limits, StoreConfig
 from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState
 from kvnode.core.model.version import ballot_make, ballot_ms
+from kvnode.server import messages as m
 from kvnode.server.repair import proposal_resolver
 
 STEPS = [m.Anchor, m.Settle, m.Remove]

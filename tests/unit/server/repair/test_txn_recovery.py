@@ -8,8 +8,8 @@ from contextlib import contextmanager
 import pytest
 from world import Call, World
 
-from kvclient.wire import messages as m
 from kvnode.core.model.dedup import DedupTable
+from kvnode.server import messages as m
 
 PRIMARY, SECONDARY = 0, 1
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from schedule import catch, isolated, put, settle, trio
 from world import World
 
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 
 
 def test_every_message_type_that_a_link_accepts_has_a_handler() -> None:

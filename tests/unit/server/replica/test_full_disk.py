@@ -6,8 +6,8 @@ import pytest
 from schedule import applied, catch, finished, isolated, put, read_local, restart_all, settle, trio
 from world import Call, World, name_of
 
-from kvclient.wire import messages as m
 from kvnode.config import Limits
+from kvnode.server import messages as m
 from kvnode.server.storage import row_codec, row_delta
 from kvnode.server.storage.engine import Footprint
 

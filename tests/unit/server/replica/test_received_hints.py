@@ -8,11 +8,11 @@ import pytest
 from schedule import put, read_local, settle, trio
 from world import EPOCH, World, body
 
-from kvclient.wire import messages as m
 from kvnode.config import StoreConfig
 from kvnode.core.model.hlc import timestamp_to_ms
 from kvnode.core.model.record import entry_make
 from kvnode.core.model.version import ballot_make, version_eventual, version_strong
+from kvnode.server import messages as m
 
 
 class Sender:

@@ -10,12 +10,12 @@ import pytest
 from schedule import put, settle
 from world import World
 
-from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT, NO_BASE_BALLOT, NO_VERSION, Ballot, Version, body_pack
 from kvnode.config import Limits
 from kvnode.core.model.record import NO_RECORD, Record
 from kvnode.core.model.version import ballot_make
 from kvnode.core.paxos.register import Verdict
+from kvnode.server import messages as m
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.storage.memory import MemoryEngine
 

@@ -10,7 +10,7 @@ from simulation.small import VOLATILE, inside, put, read, run, serving
 from world import Call
 
 import kvclient
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 from kvnode.server.storage.errors import DamagedRow, StorageError
 from kvnode.server.storage.row_codec import meta_key
 from kvnode.testing.simulation.loop import SimUnhandledError

@@ -17,7 +17,7 @@ from world import Call
 import kvclient
 from kvclient.errors import ConfigError, InvalidRequest
 from kvclient.net.addresses import parse_seeds
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 from kvnode.tools.admin.target import Target
 from kvnode.tools.bulk import archive, backup, importer, jsonl, restore
 

@@ -16,7 +16,7 @@ from scripted import ScriptedCluster
 
 import kvclient
 from kvclient.errors import ConfigError, InvalidRequest
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 from kvnode.tools.bulk import archive, backup, exporter
 from kvnode.tools.cli.app import cli
 

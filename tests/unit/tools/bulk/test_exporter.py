@@ -12,7 +12,7 @@ import pytest
 
 import kvclient
 from kvclient.errors import ConfigError, InvalidRequest
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 from kvnode.tools.bulk import exporter, jsonl
 
 LINES = [b'{"key":"a","value":1}', b'{"key":"b","value":1}', b'{"key":"c","value":1}']

@@ -13,7 +13,7 @@ from unit.tools.bulk.test_backup import file, new, reject, running, take_backup 
 import kvclient
 from kvclient.errors import InvalidRequest
 from kvclient.net.addresses import parse_seeds
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 from kvnode.tools.admin.store_settings import Outcome
 from kvnode.tools.admin.target import Target
 from kvnode.tools.bulk import archive, declare, importer, jsonl

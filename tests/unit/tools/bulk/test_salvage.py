@@ -18,13 +18,13 @@ from world import World
 import kvclient
 from kvclient.errors import ConfigError
 from kvclient.net.addresses import parse_seeds
-from kvclient.wire import messages as m
 from kvclient.wire.lock_keys import queue_key
 from kvclient.wire.values import NO_BALLOT, body_pack
 from kvnode.core.model import dedup
 from kvnode.core.model.intents import make_commit_record
 from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, Record, entry_make
 from kvnode.core.model.version import ballot_make, version_eventual, version_strong
+from kvnode.server import messages as m
 from kvnode.server.cluster.view import ring_key
 from kvnode.server.storage import row_codec
 from kvnode.server.storage.data_dir import DataDirectory

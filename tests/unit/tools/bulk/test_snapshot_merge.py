@@ -5,11 +5,11 @@ from __future__ import annotations
 from itertools import product
 
 from kvclient.item import item_from_body
-from kvclient.wire.messages import SnapshotPage
 from kvclient.wire.values import NO_BALLOT, NO_BASE_BALLOT, body_pack
 from kvnode.core.model.record import NO_ENTRY, NO_RECORD, KeyState, Record, entry_make
 from kvnode.core.model.version import ballot_make, version_eventual, version_strong
 from kvnode.server.coordinator.snapshots import snapshot_row
+from kvnode.server.messages import SnapshotPage
 from kvnode.tools.bulk.salvage_merge import Survivors
 from kvnode.tools.bulk.snapshot_merge import Merge
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 from kvnode.tools.cli import ring
 from kvnode.tools.cli.ring import ChangeRequest
 from kvnode.tools.cli.status import new_candidates, with_role

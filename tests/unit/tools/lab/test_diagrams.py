@@ -5,8 +5,8 @@ from xml.etree import ElementTree
 
 import pytest
 
-from kvclient.wire import messages as m
 from kvclient.wire.frames import HEADER_BYTES, encode
+from kvnode.server import messages as m
 from kvnode.server.process import message_trace
 from kvnode.tools.cli.lab import _Terminal
 from kvnode.tools.lab import diagrams

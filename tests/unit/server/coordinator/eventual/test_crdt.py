@@ -10,10 +10,10 @@ from reaping import GRACE_S, WINDOW_S, absent_everywhere
 from schedule import catch
 from world import Call, World, name_of
 
-from kvclient.wire import messages as m
 from kvclient.wire.crdt import TAG_SIBLINGS, Actor, State, decode, encode
 from kvclient.wire.values import body_content
 from kvnode.config import Limits, StoreConfig
+from kvnode.server import messages as m
 from scripts.harness.simulator.mutants.crdt import accept_ignores_unmerged_crdt_overlay
 
 

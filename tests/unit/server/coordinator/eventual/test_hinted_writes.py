@@ -8,9 +8,9 @@ import pytest
 from schedule import isolated, put, read_local, settle
 from world import Call, World
 
-from kvclient.wire import messages as m
 from kvclient.wire.values import parse_etag
 from kvnode.config import Limits, StoreConfig
+from kvnode.server import messages as m
 
 ANY = 0
 

@@ -8,10 +8,10 @@ import pytest
 from schedule import catch, isolated, put, read_local, restart_all, settle, trio, write
 from world import Call, World, name_of
 
-from kvclient.wire import messages as m
 from kvclient.wire.values import parse_etag
 from kvnode.config import StoreConfig
 from kvnode.core.model.hlc import TIMESTAMP_MAX, timestamp_to_ms
+from kvnode.server import messages as m
 from kvnode.server.coordinator.eventual import lww
 
 

@@ -7,8 +7,8 @@ from schedule import catch, read_local, trio, watch
 from world import Call, World, name_of, received
 
 from kvclient.item import item_from_body
-from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
+from kvnode.server import messages as m
 from kvnode.server.coordinator.eventual import unsynced
 from kvnode.server.net.chunks import LARGE_BYTES
 from kvnode.server.storage.engine import BACKLOG_BYTES_MAX

@@ -8,9 +8,9 @@ import pytest
 from schedule import put, settle, trio
 from world import Call, World, name_of
 
-from kvclient.wire import messages as m
 from kvclient.wire.values import NO_VERSION, VERSION_BYTES, body_version
 from kvnode.config import Limits
+from kvnode.server import messages as m
 
 
 def watch(world: World, at: int, after: Call | None = None, timeout_ms: int = 30_000, key: str = "k") -> Call:

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from schedule import catch, isolated, propose_and_die, put, read_local, settle, trio, watch, write
 from world import World, WorldLink
 
-from kvclient.wire import messages as m
 from kvnode.config import Limits, StoreConfig
 from kvnode.core.hint_queue import HINT_BYTES, HintQueues
+from kvnode.server import messages as m
 from kvnode.server.coordinator.hints import handoff, store
 from kvnode.server.storage.memory import MemoryEngine
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from schedule import catch, isolated, put, settle, trio
 from world import WorldLink
 
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 from kvnode.server.coordinator.strong import commits
 
 

@@ -6,8 +6,8 @@ import pytest
 from schedule import catch, isolated, propose_and_die, put, settle, trio, watch
 from world import World
 
-from kvclient.wire import messages as m
 from kvnode.config import Limits, StoreConfig
+from kvnode.server import messages as m
 
 
 def test_reads_that_wait_together_share_one_quorum_read() -> None:

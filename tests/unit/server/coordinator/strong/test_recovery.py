@@ -6,9 +6,9 @@ import pytest
 from schedule import catch, finished, isolated, propose_and_die, put, read_local, settle, trio, watch
 from world import World
 
-from kvclient.wire import messages as m
 from kvclient.wire.values import body_content
 from kvnode.config import StoreConfig
+from kvnode.server import messages as m
 
 KEYS = [f"k{number}" for number in range(300)]
 

@@ -8,10 +8,10 @@ import pytest
 from schedule import catch, isolated, put, read_local, settle, trio, watch, write
 from world import Call, World
 
-from kvclient.wire import messages as m
 from kvclient.wire.values import parse_etag
 from kvnode.config import Limits, StoreConfig
 from kvnode.core.model.dedup import ENTRIES_MAX
+from kvnode.server import messages as m
 
 
 def test_operations_that_wait_for_a_key_share_a_round() -> None:

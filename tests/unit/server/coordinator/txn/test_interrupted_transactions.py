@@ -8,7 +8,7 @@ from schedule import catch, finished, watch
 from world import World
 
 from kvclient.wire import codes
-from kvclient.wire import messages as m
+from kvnode.server import messages as m
 
 
 def key_at(world: World, first: int, without: int = -1) -> str:

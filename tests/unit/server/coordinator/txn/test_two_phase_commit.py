@@ -11,10 +11,10 @@ from schedule import finished
 from world import Call, World, keep, name_of, put_over
 
 from kvclient.item import item_from_body
-from kvclient.wire import messages as m
 from kvclient.wire.frames import pack
 from kvnode.core.acl import make_user
 from kvnode.core.model.dedup import DedupTable, latest_intent
+from kvnode.server import messages as m
 
 
 def key_at(world: World, primary: int, number: int = 0) -> str:

@@ -9,11 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from world import World
 
-from kvclient.wire import messages as m
 from kvclient.wire.values import NO_BALLOT, body_pack
 from kvnode.core.merkle import item_hash, shorten
 from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, Record, entry_make
 from kvnode.core.model.version import ballot_make, version_eventual, version_strong
+from kvnode.server import messages as m
 from kvnode.server.repair.anti_entropy import codec, responder
 from kvnode.server.replica.acceptor import make_repair_record
 

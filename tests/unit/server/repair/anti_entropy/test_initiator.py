@@ -16,10 +16,10 @@ from reaping import purge_world_at_step, start_anti_entropy, trees_are_right
 from schedule import catch, isolated, propose_and_die, read_local, watch
 from world import World, name_of
 
-from kvclient.wire import messages as m
 from kvclient.wire.values import Ballot
 from kvnode.config import Limits
 from kvnode.core.model.record import EMPTY_KEY_STATE, Record
+from kvnode.server import messages as m
 from kvnode.server.repair.anti_entropy import initiator, trees
 from kvnode.server.storage.errors import DamagedRow
 

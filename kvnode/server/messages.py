@@ -1,6 +1,6 @@
-"""The wire messages that only nodes exchange. The conventions of `client_messages` apply.
+"""The wire messages that only nodes exchange. The conventions of `kvclient.wire.client_messages` apply.
 
-A node uses both kinds, so this module also exports everything in `client_messages`. The client never imports it.
+A node uses both kinds, so this module also exports everything in `client_messages`.
 """
 
 from __future__ import annotations
