@@ -33,7 +33,8 @@ from kvnode.core.paxos.register import Register
 from kvnode.server import messages as m
 from kvnode.server.cluster.identity import ProcessIdentity
 from kvnode.server.cluster.view import EPOCH, initial_epoch
-from kvnode.server.node.node import Node, ProcessHooks
+from kvnode.server.node.lifecycle import NodeState, ProcessHooks
+from kvnode.server.node.node import Node
 from kvnode.server.runtime import Runtime
 from kvnode.server.storage.memory import MemoryDisk, MemoryEngine
 from kvnode.testing.simulation.plaintext import PlaintextCredentials
@@ -210,7 +211,7 @@ class World:
         node.rpcs.errors.on_internal_error = raise_again
         host = _Host(node, engine, clock, timers, incarnation=incarnation)
 
-        node.state, node.admission.is_serving = "serving", True
+        node.lifecycle.state, node.admission.is_serving = NodeState.SERVING, True
         node.background.streaming.enter(node.background.streaming.start)
         node._tick()
         return host

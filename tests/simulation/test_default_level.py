@@ -261,7 +261,7 @@ async def returning_node_shows_no_old_value(world: SimWorld, outage: str) -> Non
         reply = await writer._context.router.links[away.name].send_request(request, world.loop.time() + 5)
         assert reply.body[60:] == b""
         assert cause(away) in (CATCHING_UP, NO_QUORUM)
-        assert [host.node.why_not_ready() for host in world.hosts[1:]] == ["", ""]
+        assert [host.node.lifecycle.why_not_ready() for host in world.hosts[1:]] == ["", ""]
         await until(lambda: not cause(away))
         assert not any(host.node.hints.has_pending_for(away.index) for host in world.hosts)
 
@@ -290,7 +290,7 @@ async def test_catching_up_ends_under_constant_writes_and_with_a_dead_peer(world
         world.crash(dead.index)
         heal(world)
         await until(lambda: cause(away) == CATCHING_UP)
-        assert "missed" in away.node.why_not_ready()
+        assert "missed" in away.node.lifecycle.why_not_ready()
         await until(lambda: not cause(away), within_s=5)
         assert writer.cancel()
 

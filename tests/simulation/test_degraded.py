@@ -58,7 +58,7 @@ async def test_a_slow_node_is_named_avoided_and_not_ready_until_it_recovers(worl
         await write_for(kv, 1.9)
         assert causes(world) == ["", "", cause]
         assert [host.node.peers.health_table.order((2, 1, 0)) for host in world.hosts] == [(1, 0, 2)] * 3
-        assert [bool(host.node.why_not_ready()) for host in world.hosts] == [False, False, True]
+        assert [bool(host.node.lifecycle.why_not_ready()) for host in world.hosts] == [False, False, True]
         health = await kv.health()
         assert (health.ok, health.degraded) == (True, {"n3": cause})
         sick.disk.is_stalled = False
@@ -67,9 +67,9 @@ async def test_a_slow_node_is_named_avoided_and_not_ready_until_it_recovers(worl
         await asyncio.sleep(1.0)
         assert causes(world) == ["", "", cause]
         await asyncio.sleep(4.0)
-        assert [(host.node.peers.health_table.avoided, host.node.why_not_ready()) for host in world.hosts] == [
-            (0, "")
-        ] * 3
+        assert [
+            (host.node.peers.health_table.avoided, host.node.lifecycle.why_not_ready()) for host in world.hosts
+        ] == [(0, "")] * 3
 
     await world.run_client("c", work)
 

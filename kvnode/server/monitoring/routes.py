@@ -12,6 +12,7 @@ from http import HTTPStatus
 from typing import Final
 
 from kvnode.server.monitoring.server import Request, Response
+from kvnode.server.node.lifecycle import NodeState
 from kvnode.server.node.node import Node
 
 FRESH_S: Final = 0.5
@@ -34,7 +35,7 @@ class Routes:
             case "/livez":
                 return Response(HTTPStatus.OK, "ok\n")
             case "/readyz":
-                why_not = self._node.why_not_ready()
+                why_not = self._node.lifecycle.why_not_ready()
                 return Response(HTTPStatus.SERVICE_UNAVAILABLE if why_not else HTTPStatus.OK, f"{why_not or 'ok'}\n")
             case "/metrics":
                 return self._check_access(request) or self._metrics()
@@ -58,7 +59,7 @@ class Routes:
     def _metrics(self) -> Response:
         from kvnode.server.monitoring import exposition  # imported late to keep `prometheus_client` out of startup
 
-        if self._node.state == "stopped":  # the storage engine is closing
+        if self._node.lifecycle.state is NodeState.STOPPED:  # the storage engine is closing
             return Response(HTTPStatus.SERVICE_UNAVAILABLE, "this node is stopped\n")
         if time.monotonic() - self._made_s > FRESH_S:
             self._text, self._made_s = exposition.render(self._node), time.monotonic()

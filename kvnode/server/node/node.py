@@ -1,28 +1,19 @@
-"""The composition root, which builds a node from its components, routes messages to them, and starts and stops them.
+"""The composition root, which builds a node from its components and routes messages and events to them.
 
-To start, the node listens and dials its peers. With a new data directory it waits until enough peers have recorded its
-identity; with a known one, until no reachable peer rejects it (R1). Once all connected peers have also reported their
-time (R4), it votes and serves.
-
-To stop, the node rejects new requests, finishes those in flight, flushes pending commits and writes, closes its links,
-and syncs.
-
-`kvnode.server.node.handshakes` decides which links to accept. `kvnode.server.process.process` runs a node as an
-operating-system process.
+`lifecycle` decides when the node serves and how it stops, and `handshakes` which links it accepts.
+`kvnode.server.process` runs a node as an operating-system process.
 """
 
 from __future__ import annotations
 
-import asyncio
 import logging
-import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, get_args
 
 from kvclient.wire import codes
-from kvclient.wire.status import DEGRADED_CAUSES, NodeStatus
+from kvclient.wire.status import NodeStatus
 from kvnode.config import Config, store_tables
 from kvnode.core.load import Load
 from kvnode.core.membership import Epoch
@@ -72,6 +63,7 @@ from kvnode.server.net.dialer import Dialer
 from kvnode.server.net.listener import Listener
 from kvnode.server.node.background import BackgroundTasks
 from kvnode.server.node.handshakes import Handshakes
+from kvnode.server.node.lifecycle import Lifecycle, NodeState, ProcessHooks
 from kvnode.server.node.status import StatusReport
 from kvnode.server.rebalance.store_file import StoreFile, load_saved
 from kvnode.server.repair.catch_up import CatchUp
@@ -87,33 +79,8 @@ from kvnode.server.security.credentials import Credentials
 from kvnode.server.storage.engine import Engine
 
 _TIME: Final = "time"
-_VOTES: Final[m.Kinds] = (
-    m.Prepare, m.Accept, m.Read, m.ReadMany, m.Anchor, m.Settle, m.Remove, m.Prewrite, m.CheckTxnStatus,
-    m.ResolveIntent, m.PrepareBatch, m.AcceptBatch, m.ReadBatch, m.PrepareInReserve,
-)  # fmt: skip
-"""Message types that count as votes. A node must not handle them if its data directory may have lost state."""
 
 _log: Final = logging.getLogger("kvnode")
-
-
-@dataclass(frozen=True, kw_only=True)
-class ProcessHooks:
-    """The callbacks through which a node reports to the process that runs it."""
-
-    on_serving: Callable[[], None]
-    """Called when the node starts to serve."""
-    on_ring: Callable[[], None]
-    """Called when the node adopts a new ring or new store settings, before it uses them for any write."""
-    on_waiting: Callable[[str], None]
-    """Called with the peer's explanation when the node is rejected until an operator admits it."""
-    on_refusal: Callable[[str], None]
-    """Called with the peer's explanation when the node's identity is rejected. The process must stop (R1)."""
-    on_left: Callable[[str], None]
-    """Called with a log message once the node has left the cluster and transferred all its data."""
-    stats: Callable[[], NodeStatus]
-    """Returns the process's fields of STATUS."""
-    read_file: Callable[[], Config] | None = None
-    """Returns the current content of the cluster file; see `FileWatch`."""
 
 
 class Node:
@@ -175,11 +142,11 @@ class Node:
             self.acceptor, self.background,
         )  # fmt: skip
         self._table.update(self._handlers())
-        self.state = "joining"
-        self._waiting_reason = ""
-        """The latest reason that a peer gave for not admitting this node."""
-        self._votes: dict[type[Message], Callable[[Any, Any], None]] = {}
-        """The handlers for `_VOTES`, withheld while peers may still reject this node (R1)."""
+        self.lifecycle = Lifecycle(
+            self.identities, self.listener, self.dialer, self.rpcs, self._table, self.admission, self.strong,
+            self.commits, self.hints, self.registers, engine, self.background, self.store_file, self.statistics,
+            runtime.timers, limits, hooks, self._addresses, self._tick,
+        )  # fmt: skip
 
     def _build_network(self, dialled: Callable[[], Mapping[str, tuple[str, int]]]) -> None:
         """Create the listener, the dialer, the loopback link and the RPC layer."""
@@ -212,18 +179,6 @@ class Node:
             on_epoch=self.on_epoch,
         )
         self.unreachable_log = UnreachableLog(view, self._outage)
-
-    def _on_not_member(self) -> None:
-        """Handle a ring that does not contain this node.
-
-        A former member starts leaving, and exits once its data is transferred. Any other node asks to join again.
-        """
-        was_member = self.identities.own.node_id in self.view.membership.former
-        self.state = "leaving" if was_member else "joining"
-        if not was_member:
-            self.admission.is_serving = False
-            self.identities.reset()
-            self.dialer.follow({})  # reconnect, so that the peers decide again whether to admit this node
 
     def _addresses(self) -> dict[int, tuple[str, int]]:
         """Return the address to dial for each peer, by node index."""
@@ -323,31 +278,14 @@ class Node:
             m.Ring: self.epochs.on_ring,
         }
 
-    # -- start and stop
-
-    async def start(self) -> None:
-        """Listen and dial, and start serving as soon as that is safe. Raises AddressError if the address is in use."""
-        self._hold_votes()
-        if self.view.membership.member(self.identities.own.name) is None:
-            self._on_not_member()
-            self.dialer.follow(self._addresses())
-        # Clear stale rows before streamed data and hints arrive.
-        self.background.streaming.enter(self.background.streaming.start)
-        await self.listener.start()
-        await self.dialer.start()
-        self.runtime.timers.call_later(self.config.limits.heartbeat_s, self._stop_waiting)
-        self._tick()
-        self.background.anti_entropy.start()
-        self._serve_if_allowed()
+    # -- changes of the ring and of the cluster file
 
     def on_nodes(self) -> None:
         """Update the peers, hints, identities and outbound links for the nodes of a new ring."""
         self.peers.on_epoch()
         self.hints.on_epoch()
         self.identities.on_epoch()
-        if self.view.membership.member(self.identities.own.name) is None:
-            self._on_not_member()
-        self.dialer.follow(self._addresses())
+        self.lifecycle.check_membership()
 
     def _enter_ring(self, callback: Callable[[], None]) -> None:
         self.background.streaming.enter(callback)
@@ -356,7 +294,7 @@ class Node:
         """Start participating in a new ring, effective from this loop iteration."""
         self.registers.promise_all(self.view.membership.base)
         self.strong.on_epoch()
-        self._waiting_reason = ""
+        self.lifecycle.waiting_reason = ""
         self.clients.update()
         if not self.view.membership.is_joint:
             self.eventual.watches.leave(lambda key: self.view.of_key(key).is_local)
@@ -365,7 +303,7 @@ class Node:
         self._hooks.on_ring()
         self._file.check()
         self._observe_file()
-        self._serve_if_allowed()  # peers may have recorded its identity before it learned that it is a member
+        self.lifecycle.serve_if_allowed()  # peers may have recorded its identity before it learned that it is a member
 
     def _on_own_stores(self) -> None:
         self.usage.on_epoch()
@@ -381,70 +319,16 @@ class Node:
         self._file.on_reload(config)
         self.store_file.load(store_tables.to_tables(config.stores))
 
-    def _serve_if_allowed(self) -> None:
-        if self.state == "joining" and self.identities.may_serve:
-            self.state = "serving"
-            self._table.update(self._votes)
-            self.admission.is_serving = True
-            self.store_file.when_decided(self._hooks.on_serving)
-
-    def _hold_votes(self) -> None:
-        """Reject vote requests until this node serves.
-
-        Its data directory may have been restored from a backup, which only its peers can detect.
-        """
-        self._votes = {kind: self._table[kind] for kind in _VOTES}
-
-        def refuse(link: Any, message: Any) -> None:
-            text = "this node has just started and is not voting yet"
-            link.send(m.Refused(message.number, codes.NOT_CONNECTED, text))
-
-        self._table.update(dict.fromkeys(_VOTES, refuse))
-
-    def _stop_waiting(self) -> None:
-        """Stop waiting for peers that have not confirmed this node's identity yet, because they may be down."""
-        self.identities.stop_waiting()
-        self._serve_if_allowed()
-
-    async def stop(self) -> None:
-        """Drain and stop the node: finish requests, flush pending commits and writes, and send GOODBYE
-        on every link.
-        """
-        self.state = "draining"
-        self.admission.is_serving = False
-        self.listener.stop_accepting()
-        await self._until_idle(self.config.limits.drain_timeout_s)
-        self.strong.fail_all()
-        self.rpcs.stop()
-        self.commits.flush()
-        self.registers.flush()
-        await self.listener.drain()
-        await self.listener.close()
-        await self.dialer.close()
-        self.identities.tick(math.inf)
-        self.state = "stopped"  # set first, so that no tick reads from the closing engine
-        await self.engine.close()
-
-    async def _until_idle(self, timeout_s: float) -> None:
-        idle: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-
-        def finish() -> None:
-            if not idle.done():
-                idle.set_result(None)
-
-        self.statistics.on_idle = finish
-        timer = self.runtime.timers.call_later(timeout_s if self.statistics.in_flight else 0.0, finish)
-        await idle
-        timer.cancel()
+    # -- periodic work
 
     def _tick(self) -> None:
         """Run the periodic work of all components. One shared timer checks all deadlines."""
-        if self.state == "stopped":
+        if self.lifecycle.state is NodeState.STOPPED:
             return
         now_s = self.runtime.clock.monotonic_s()
         self.peers.tick(now_s)
         self.catch_up.tick(now_s)
-        self.health.tick(now_s, self.state == "serving")
+        self.health.tick(now_s, self.lifecycle.state is NodeState.SERVING)
         self.replication.tick(self.peers.health.sync_overdue)
         self.unreachable_log.tick(now_s, serves=self.admission.is_serving)
         self.generation.tick(now_s)
@@ -462,12 +346,7 @@ class Node:
         if self.admission.is_serving:
             self.store_file.tick(now_s)
             self.budgets.tick(now_s)
-        if self.state == "leaving" and not (self.background.streaming.leaving or self.hints.has_pending):
-            self.state = "left"
-            number = self.view.membership.number
-            self._hooks.on_left(
-                f"this node has left with ring {number}; its data is transferred and its directory can be deleted"
-            )
+        self.lifecycle.check_left()
         self.clock.on_offsets(self.peers.offsets_ms(), 1 + len(self.view.others))
         self.runtime.timers.call_later(TICK_S, self._tick)
 
@@ -489,7 +368,7 @@ class Node:
         elif hello["role"] == "client":
             self._handshakes.admit_client(link, hello, callback)
         else:
-            if self.state == "joining" and self._handshakes.follow_older_placement(hello):
+            if self.lifecycle.state is NodeState.JOINING and self._handshakes.follow_older_placement(hello):
                 self.on_epoch()
             self._handshakes.admit_node(link, hello, lambda refusal: callback(refusal or self.welcome()))
 
@@ -587,7 +466,7 @@ class Node:
         self.background.anti_entropy.on_peer_up(index)
         link.send(m.GenerationUpdate(self.identities.own.process, self.generation.durable))
         _log.log(logging.WARNING if self.peers.nodes[index].losses else logging.INFO, "node %s is up", name)
-        self._serve_if_allowed()
+        self.lifecycle.serve_if_allowed()
 
     def _broadcast_generation(self, generation: int) -> None:
         for link in self.dialer.links:
@@ -600,7 +479,7 @@ class Node:
     def on_unreachable(self, index: int) -> None:
         """Stop waiting for an unreachable peer to accept or reject this node's identity."""
         self.identities.on_unreachable(self.view.names[index])
-        self._serve_if_allowed()
+        self.lifecycle.serve_if_allowed()
 
     def on_peer_lost(self, index: int, link: SocketLink) -> None:
         """Mark a peer as down, and notify the RPCs that are waiting for it."""
@@ -626,44 +505,23 @@ class Node:
         self.clock.learn(reply.majority_time_ms)
         if reply.epoch != self.view.membership.number and (link := self.dialer.links[index]) is not None:
             self.epochs.send_ring(link)
-        self._serve_if_allowed()
+        self.lifecycle.serve_if_allowed()
 
     def heartbeat_fields(self) -> tuple[int, int, int, int, int]:
         """Return the fields of a heartbeat reply: this node's epoch, its load and the majority-confirmed time."""
         return (self.view.membership.number, *self.peers.load(), self.clock.majority_time_ms())
 
     def on_refused(self, index: int, code: str, text: str) -> None:
-        """Handle a peer rejecting this node. A rejection of its identity is fatal (R1)."""
-        if code == codes.CANDIDATE:
-            self.identities.is_new = True  # whatever its own ring says, a majority must admit it before it serves
-            if text != self._waiting_reason:
-                self._waiting_reason = text
-                self._hooks.on_waiting(text)
-            return
-        _log.error("node %s rejected this node: %s", self.view.names[index], text)
-        if code == codes.IDENTITY_REJECTED:
-            self._hooks.on_refusal(text)
+        """Handle a peer rejecting this node."""
+        self.lifecycle.on_refused(index, code, text)
 
     # -- status
-
-    @property
-    def _reported_state(self) -> str:
-        return "waiting" if self.state == "joining" and self._waiting_reason else self.state
-
-    def why_not_ready(self) -> str:
-        """Return why this node is degraded or cannot serve strong operations on all its keys, or "" if it is ready."""
-        if self.state != "serving":
-            return f"this node is {self._reported_state}"
-        if short := self.peers.without_quorum():
-            return f"{short} of this node's partitions have no quorum"
-        cause = self.peers.health.degraded
-        return f"this node is degraded: {DEGRADED_CAUSES[cause]}" if cause else ""
 
     def stats(self) -> NodeStatus:
         """Return the fields of the STATUS reply."""
         self._file.check()
         return {
-            **self._status.stats(self._reported_state),
+            **self._status.stats(self.lifecycle.reported_state),
             **self.health.stats(),
             **self.hints.stats(),
             "settings": {**self.store_file.stats(), **self._file.stats()},

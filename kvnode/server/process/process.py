@@ -35,7 +35,8 @@ from kvnode.server.cluster.identity import ProcessIdentity
 from kvnode.server.monitoring.routes import Routes
 from kvnode.server.monitoring.server import Server
 from kvnode.server.net.listener import AddressError
-from kvnode.server.node.node import Node, ProcessHooks
+from kvnode.server.node.lifecycle import NodeState, ProcessHooks
+from kvnode.server.node.node import Node
 from kvnode.server.process import bootstrap, systemd
 from kvnode.server.process.fd_limits import fit_limits
 from kvnode.server.runtime import RealClock, Runtime, real_runtime
@@ -146,7 +147,7 @@ async def run(config: Config, node_id: str, reread: Callable[[], Config], *, acc
             await _serve(node, loop, stopped, partial(_reload, node, credentials), reread)
         directory.mark_clean()
     except (AddressError, ConfigError, StorageError) as error:
-        if not isinstance(error, DamagedRow) and (node is None or node.state != "stopped"):
+        if not isinstance(error, DamagedRow) and (node is None or node.lifecycle.state is not NodeState.STOPPED):
             await _close_unused(directory, engine, node)
         raise
     finally:
@@ -156,7 +157,7 @@ async def run(config: Config, node_id: str, reread: Callable[[], Config], *, acc
 async def _close_unused(directory: DataDirectory, engine: Engine, node: Node | None) -> None:
     """Close the storage of a node that failed to start, and leave it in a format that older releases open (R93)."""
     if node is not None:
-        await node.stop()
+        await node.lifecycle.stop()
     else:
         # Only a node can merge the deltas that a crash has left, and older releases would ignore them (R95).
         has_deltas = any(engine.scan_meta(row_delta.PREFIX))
@@ -286,7 +287,7 @@ async def _serve(
         loop.add_signal_handler(number, stopped.set)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     systemd.notify(STATUS="waiting for the other nodes")
-    await node.start()
+    await node.lifecycle.start()
     loop.add_signal_handler(signal.SIGHUP, reload, reread)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])  # the CLI has blocked it until now
     node.audit.note("started", clients=node.config.security.clients, listens_on=node.listener.addresses)
@@ -302,7 +303,7 @@ async def _serve(
             reload()
     _log.info("draining")
     systemd.notify(STOPPING=1, STATUS="draining")
-    await node.stop()
+    await node.lifecycle.stop()
 
 
 def _warn_of_exposure(node: Node) -> None:

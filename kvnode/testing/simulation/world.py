@@ -45,7 +45,8 @@ from kvnode.core.membership import Epoch
 from kvnode.server.cluster.identity import ProcessIdentity
 from kvnode.server.cluster.view import EPOCH
 from kvnode.server.coordinator.hints.handoff import Hints
-from kvnode.server.node.node import Node, ProcessHooks
+from kvnode.server.node.lifecycle import NodeState, ProcessHooks
+from kvnode.server.node.node import Node
 from kvnode.server.security.credentials import Credentials
 from kvnode.server.storage.errors import StorageError
 from kvnode.testing.simulation.clocks import SimClock, sim_runtime
@@ -134,7 +135,7 @@ class SimHost:
     @property
     def is_serving(self) -> bool:
         """Whether a node process is running and serving requests."""
-        return self.process is not None and self.node.state == "serving"
+        return self.process is not None and self.node.lifecycle.state is NodeState.SERVING
 
     def start(self, *, accept_data_loss: bool) -> None:
         """Start a node process from the data on the disk.
@@ -217,9 +218,9 @@ class SimHost:
         self._is_volatile |= bool(self.node.view.unsynced)
 
     async def _serve_until_stopped(self, node: Node) -> None:
-        await node.start()
+        await node.lifecycle.start()
         await self._stopping
-        await node.stop()
+        await node.lifecycle.stop()
         self.is_clean = True
 
     def _on_serving(self, process: SimProcess) -> None:

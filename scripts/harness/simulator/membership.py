@@ -63,7 +63,7 @@ class Operator:
         if any(node.view.membership.is_joint for node in nodes):
             return "the ring is still joint"
         if going := [
-            host.name for host in self._world.members if host.is_up and host.node.state in ("leaving", "left")
+            host.name for host in self._world.members if host.is_up and host.node.lifecycle.state in ("leaving", "left")
         ]:
             return f"{going} have not shut down"
         leaving = [node.identities.own.name for node in nodes if node.background.streaming.leaving]

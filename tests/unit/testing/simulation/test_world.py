@@ -32,7 +32,7 @@ async def test_node_shuts_down_gracefully_and_the_cluster_keeps_serving(world: S
     await put(world, "k", "v")
     await world.stop(0)
     assert not world.hosts[0].is_up
-    assert world.hosts[0].node.state == "stopped"
+    assert world.hosts[0].node.lifecycle.state == "stopped"
     assert world.hosts[0].death is None
     assert await read(world, "k") == "v"
 

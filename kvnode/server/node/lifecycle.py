@@ -1,0 +1,271 @@
+"""A node's life cycle: when it starts to serve, and how it leaves the cluster or stops.
+
+    JOINING --> SERVING --> LEAVING --> LEFT        any state --> DRAINING --> STOPPED
+
+To start, the node listens and dials its peers. With a new data directory it waits until enough peers have recorded its
+identity; with a known one, until no reachable peer rejects it (R1). Once all connected peers have also reported their
+time (R4), it votes and serves. A node that is in no ring, and was in none before, returns to JOINING.
+
+To stop, the node rejects new requests, finishes those in flight, flushes pending commits and writes, closes its links,
+and syncs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Any, Final
+
+from kvclient.wire import codes
+from kvclient.wire.status import DEGRADED_CAUSES, NodeStatus
+from kvnode.config import Config, Limits
+from kvnode.server import messages as m
+from kvnode.server.cluster.identity import Identities
+from kvnode.server.cluster.rpc import RpcTable
+from kvnode.server.coordinator.admission import Admission
+from kvnode.server.coordinator.hints.handoff import Hints
+from kvnode.server.coordinator.strong.commits import Commits
+from kvnode.server.coordinator.strong.rounds import Strong
+from kvnode.server.messages import Message
+from kvnode.server.metrics import Statistics
+from kvnode.server.net.dialer import Dialer
+from kvnode.server.net.listener import Listener
+from kvnode.server.node.background import BackgroundTasks
+from kvnode.server.rebalance.store_file import StoreFile
+from kvnode.server.replica.register_cache import Registers
+from kvnode.server.runtime import Timers
+from kvnode.server.storage.engine import Engine
+
+_VOTES: Final[m.Kinds] = (
+    m.Prepare, m.Accept, m.Read, m.ReadMany, m.Anchor, m.Settle, m.Remove, m.Prewrite, m.CheckTxnStatus,
+    m.ResolveIntent, m.PrepareBatch, m.AcceptBatch, m.ReadBatch, m.PrepareInReserve,
+)  # fmt: skip
+"""Message types that count as votes. A node must not handle them if its data directory may have lost state."""
+
+_log: Final = logging.getLogger("kvnode")
+
+
+class NodeState(StrEnum):
+    """The states of a node. STATUS reports their values."""
+
+    JOINING = "joining"
+    """The node waits until its peers have accepted its identity (R1)."""
+    SERVING = "serving"
+    LEAVING = "leaving"
+    """The ring no longer contains the node, which is transferring its data (R43)."""
+    LEFT = "left"
+    DRAINING = "draining"
+    """The node is stopping, and finishes the requests in flight."""
+    STOPPED = "stopped"
+
+
+@dataclass(frozen=True, kw_only=True)
+class ProcessHooks:
+    """The callbacks through which a node reports to the process that runs it."""
+
+    on_serving: Callable[[], None]
+    """Called when the node starts to serve."""
+    on_ring: Callable[[], None]
+    """Called when the node adopts a new ring or new store settings, before it uses them for any write."""
+    on_waiting: Callable[[str], None]
+    """Called with the peer's explanation when the node is rejected until an operator admits it."""
+    on_refusal: Callable[[str], None]
+    """Called with the peer's explanation when the node's identity is rejected. The process must stop (R1)."""
+    on_left: Callable[[str], None]
+    """Called with a log message once the node has left the cluster and transferred all its data."""
+    stats: Callable[[], NodeStatus]
+    """Returns the process's fields of STATUS."""
+    read_file: Callable[[], Config] | None = None
+    """Returns the current content of the cluster file; see `FileWatch`."""
+
+
+class Lifecycle:
+    """Holds a node's state, and makes every transition."""
+
+    def __init__(
+        self,
+        identities: Identities,
+        listener: Listener,
+        dialer: Dialer,
+        rpcs: RpcTable,
+        handlers: dict[type[Message], Callable[[Any, Any], None]],
+        admission: Admission,
+        strong: Strong,
+        commits: Commits,
+        hints: Hints,
+        registers: Registers,
+        engine: Engine,
+        background: BackgroundTasks,
+        store_file: StoreFile,
+        statistics: Statistics,
+        timers: Timers,
+        limits: Limits,
+        hooks: ProcessHooks,
+        addresses: Callable[[], dict[int, tuple[str, int]]],
+        start_ticking: Callable[[], None],
+    ) -> None:
+        """Connect the collaborators.
+
+        `handlers` is the node's dispatch table. `addresses` returns the address to dial for each peer, by node index,
+        and `start_ticking` begins the node's periodic work.
+        """
+        self._identities = identities
+        self._listener = listener
+        self._dialer = dialer
+        self._rpcs = rpcs
+        self._handlers = handlers
+        self._admission = admission
+        self._strong = strong
+        self._commits = commits
+        self._hints = hints
+        self._registers = registers
+        self._engine = engine
+        self._background = background
+        self._store_file = store_file
+        self._statistics = statistics
+        self._timers = timers
+        self._limits = limits
+        self._hooks = hooks
+        self._addresses = addresses
+        self._start_ticking = start_ticking
+        self._peers = rpcs.peers
+        self._view = rpcs.peers.view
+        self.state = NodeState.JOINING
+        self.waiting_reason = ""
+        """The latest reason that a peer gave for not admitting this node."""
+        self._votes: dict[type[Message], Callable[[Any, Any], None]] = {}
+        """The handlers for `_VOTES`, withheld while peers may still reject this node (R1)."""
+
+    # -- starting
+
+    async def start(self) -> None:
+        """Listen and dial, and start serving as soon as that is safe. Raises AddressError if the address is in use."""
+        self._hold_votes()
+        if not self._is_member:
+            self.check_membership()
+        # Clear stale rows before streamed data and hints arrive.
+        self._background.streaming.enter(self._background.streaming.start)
+        await self._listener.start()
+        await self._dialer.start()
+        self._timers.call_later(self._limits.heartbeat_s, self._stop_waiting)
+        self._start_ticking()
+        self._background.anti_entropy.start()
+        self.serve_if_allowed()
+
+    def serve_if_allowed(self) -> None:
+        """Start to vote and to serve, if the node is joining and its peers have accepted its identity (R1)."""
+        if self.state is NodeState.JOINING and self._identities.may_serve:
+            self.state = NodeState.SERVING
+            self._handlers.update(self._votes)
+            self._admission.is_serving = True
+            self._store_file.when_decided(self._hooks.on_serving)
+
+    def _hold_votes(self) -> None:
+        """Reject vote requests until this node serves.
+
+        Its data directory may have been restored from a backup, which only its peers can detect.
+        """
+        self._votes = {kind: self._handlers[kind] for kind in _VOTES}
+
+        def refuse(link: Any, message: Any) -> None:
+            text = "this node has just started and is not voting yet"
+            link.send(m.Refused(message.number, codes.NOT_CONNECTED, text))
+
+        self._handlers.update(dict.fromkeys(_VOTES, refuse))
+
+    def _stop_waiting(self) -> None:
+        """Stop waiting for peers that have not confirmed this node's identity yet, because they may be down."""
+        self._identities.stop_waiting()
+        self.serve_if_allowed()
+
+    def on_refused(self, index: int, code: str, text: str) -> None:
+        """Handle the peer `index` rejecting this node. A rejection of its identity is fatal (R1)."""
+        if code == codes.CANDIDATE:
+            self._identities.is_new = True  # whatever its own ring says, a majority must admit it before it serves
+            if text != self.waiting_reason:
+                self.waiting_reason = text
+                self._hooks.on_waiting(text)
+            return
+        _log.error("node %s rejected this node: %s", self._view.names[index], text)
+        if code == codes.IDENTITY_REJECTED:
+            self._hooks.on_refusal(text)
+
+    # -- leaving
+
+    @property
+    def _is_member(self) -> bool:
+        return self._view.membership.member(self._identities.own.name) is not None
+
+    def check_membership(self) -> None:
+        """Dial the nodes of the current ring, and handle a ring that does not contain this node.
+
+        A former member starts leaving, and exits once its data is transferred. Any other node asks to join again.
+        """
+        if not self._is_member:
+            was_member = self._identities.own.node_id in self._view.membership.former
+            self.state = NodeState.LEAVING if was_member else NodeState.JOINING
+            if not was_member:
+                self._admission.is_serving = False
+                self._identities.reset()
+                self._dialer.follow({})  # reconnect, so that the peers decide again whether to admit this node
+        self._dialer.follow(self._addresses())
+
+    def check_left(self) -> None:
+        """Notify the process if this node is leaving and has transferred all its data (R43)."""
+        if self.state is NodeState.LEAVING and not (self._background.streaming.leaving or self._hints.has_pending):
+            self.state = NodeState.LEFT
+            number = self._view.membership.number
+            self._hooks.on_left(
+                f"this node has left with ring {number}; its data is transferred and its directory can be deleted"
+            )
+
+    # -- stopping
+
+    async def stop(self) -> None:
+        """Finish the requests in flight, flush pending commits and writes, and send GOODBYE on every link."""
+        self.state = NodeState.DRAINING
+        self._admission.is_serving = False
+        self._listener.stop_accepting()
+        await self._until_idle(self._limits.drain_timeout_s)
+        self._strong.fail_all()
+        self._rpcs.stop()
+        self._commits.flush()
+        self._registers.flush()
+        await self._listener.drain()
+        await self._listener.close()
+        await self._dialer.close()
+        self._identities.tick(math.inf)
+        self.state = NodeState.STOPPED  # set first, so that no tick reads from the closing engine
+        await self._engine.close()
+
+    async def _until_idle(self, timeout_s: float) -> None:
+        idle: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+        def finish() -> None:
+            if not idle.done():
+                idle.set_result(None)
+
+        self._statistics.on_idle = finish
+        timer = self._timers.call_later(timeout_s if self._statistics.in_flight else 0.0, finish)
+        await idle
+        timer.cancel()
+
+    # -- reporting
+
+    @property
+    def reported_state(self) -> str:
+        """The state in STATUS, which is "waiting" for a joining node that an operator must admit."""
+        return "waiting" if self.state is NodeState.JOINING and self.waiting_reason else self.state.value
+
+    def why_not_ready(self) -> str:
+        """Return why this node is degraded or cannot serve strong operations on all its keys, or "" if it is ready."""
+        if self.state is not NodeState.SERVING:
+            return f"this node is {self.reported_state}"
+        if short := self._peers.without_quorum():
+            return f"{short} of this node's partitions have no quorum"
+        cause = self._peers.health.degraded
+        return f"this node is degraded: {DEGRADED_CAUSES[cause]}" if cause else ""
