@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import Literal, NamedTuple
 
 from kvclient import Concurrency, Consistency, InvalidRequest, RawJson, Ttl
-from kvclient.options import key_bytes
+from kvclient.internal import key_bytes
 from kvclient.wire.integers import INTEGER_MAX, INTEGER_MIN
 from kvclient.wire.values import KEY_BYTES_MAX
 from kvnode.dapr import errors

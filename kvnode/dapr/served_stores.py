@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 import kvclient
-from kvclient.client import Partitions
-from kvclient.net.routing import Table
+from kvclient.internal import Partitions, Table
 from kvnode.dapr import component_files
 from kvnode.dapr.settings import DaprStore
 

@@ -28,8 +28,7 @@ from typing import NamedTuple, TypeVar
 import kvclient
 from kvclient import Consistency, Item, KvError, RawJson
 from kvclient.content import checked_json, encode
-from kvclient.ops.batch import IN_FLIGHT_MAX, each
-from kvclient.transaction import OPERATIONS_MAX
+from kvclient.internal import IN_FLIGHT_MAX, OPERATIONS_MAX, each
 from kvclient.wire.values import KEY_BYTES_MAX
 from kvnode.dapr import errors
 from kvnode.dapr.errors import Call, StateError

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import grpc
 from cryptography import x509
 
-from kvclient.errors import ConfigError
+from kvclient import ConfigError
 from kvclient.net.files import read_bytes
 from kvclient.net.tls import FIRST_BYTE, Channel, refuse_password
 from kvnode.server.security.diagnosis import pair_problem

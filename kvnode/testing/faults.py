@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from itertools import permutations
 from typing import Literal
 
-from kvclient.errors import InvalidRequest
+from kvclient import InvalidRequest
 from kvnode.local.partition import Pair, links_to_cut, parse_sides
 
 Action = Literal["kill", "restart", "pause", "resume"]

@@ -22,7 +22,7 @@ from grpc_reflection.v1alpha import reflection
 
 import kvclient
 from kvclient import ConfigError, InvalidRequest
-from kvclient.transaction import OPERATIONS_MAX
+from kvclient.internal import OPERATIONS_MAX
 from kvnode.dapr import errors, options
 from kvnode.dapr.admission import Admission
 from kvnode.dapr.component import unix_socket

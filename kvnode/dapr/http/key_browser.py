@@ -20,7 +20,7 @@ from starlette.types import Scope
 
 import kvclient
 from kvclient.content import checked_json
-from kvclient.ops.batch import each
+from kvclient.internal import each
 from kvclient.wire.lock_keys import TOKENS
 from kvnode.dapr import errors
 from kvnode.dapr.admission import Admission, Reservation

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Literal, NamedTuple
 
-from kvclient.health import degraded_nodes, describe_cause
+from kvclient.internal import degraded_nodes, describe_cause
 
 Statuses = Mapping[str, Any]
 

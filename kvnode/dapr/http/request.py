@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from starlette.types import Receive, Scope
 
-from kvclient.options import MAX_AGE_S_MAX
+from kvclient.internal import MAX_AGE_S_MAX
 from kvnode.dapr import errors, field_names
 from kvnode.dapr.admission import Admission, Reservation
 from kvnode.dapr.errors import Call

@@ -38,7 +38,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 from unittest.mock import patch
 
 import kvclient
-from kvclient import runtime as client_runtime
+from kvclient.internal import runtime as client_runtime
 from kvclient.wire.status import NodeStatus
 from kvnode.config import Config
 from kvnode.core.membership import Epoch

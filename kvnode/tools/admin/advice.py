@@ -5,8 +5,8 @@ from __future__ import annotations
 import difflib
 from typing import TYPE_CHECKING
 
-from kvclient.errors import KvError
-from kvclient.net.store_names import closest
+from kvclient import KvError
+from kvclient.internal import closest
 from kvnode.tools.admin import output
 
 if TYPE_CHECKING:

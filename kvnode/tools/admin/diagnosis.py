@@ -9,8 +9,7 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 
 from kvclient import Health
-from kvclient.health import SERVING, UNRESPONSIVE, UP, degraded_nodes, describe_cause, evaluate
-from kvclient.net.routing import Table
+from kvclient.internal import SERVING, UNRESPONSIVE, UP, Table, degraded_nodes, describe_cause, evaluate
 from kvclient.wire.status import CATCHING_UP, NO_QUORUM, SLOW_DISK, SLOW_LOOP, SLOW_NETWORK, NodeStatus
 from kvnode.config import is_loopback
 from kvnode.tools.admin import file_differences

@@ -13,9 +13,9 @@ import ssl
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple, cast
 
-from kvclient.errors import AccessDenied
+from kvclient import AccessDenied
+from kvclient.internal import Table
 from kvclient.net import credentials
-from kvclient.net.routing import Table
 from kvclient.net.tls import certificate_uri, describe_error
 from kvclient.wire import client_messages as m
 from kvclient.wire import codes

@@ -6,10 +6,8 @@ the read, so such a node is rejected.
 
 from __future__ import annotations
 
-from kvclient import Item
-from kvclient.errors import InvalidRequest
-from kvclient.item import item_from_body
-from kvclient.options import key_bytes, store_prefix
+from kvclient import InvalidRequest, Item
+from kvclient.internal import item_from_body, key_bytes, store_prefix
 from kvclient.wire.client_messages import Get
 from kvnode.tools.admin import probe
 from kvnode.tools.admin.target import Target

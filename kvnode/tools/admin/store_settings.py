@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import msgpack  # type: ignore[import-untyped]
 
-from kvclient.net.routing import Table
+from kvclient.internal import Table
 from kvclient.wire import client_messages as m
 from kvnode.config import store_tables
 from kvnode.core.store_record import Change, Tables, differences

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from kvclient.health import SERVING
-from kvclient.net.routing import Table
+from kvclient.internal import SERVING, Table
 from kvclient.wire.status import NodeStatus
 from kvnode.core.failure_domains import Location, critical_domains, host_name
 from kvnode.core.quorum import Quorums

@@ -13,10 +13,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from kvclient.errors import InvalidRequest
-from kvclient.net.addresses import Address, parse_seeds
+from kvclient import InvalidRequest
+from kvclient.internal import Address, Url, from_environment, is_url, parse_seeds, parse_url
 from kvclient.net.credentials import VARIABLES
-from kvclient.net.url import Url, from_environment, is_url, parse_url
 from kvnode import config as configuration
 from kvnode.config import Config
 from kvnode.local import plan, saved_config, statefile

@@ -20,8 +20,7 @@ from typing import IO, Any, cast
 import msgspec
 from xxhash import xxh3_64_intdigest
 
-from kvclient import Item
-from kvclient.errors import ConfigError, InvalidRequest
+from kvclient import ConfigError, InvalidRequest, Item
 from kvclient.wire.lock_keys import TOKENS
 from kvnode.tools.admin import output
 from kvnode.tools.bulk import archive_limits, exporter, jsonl

@@ -15,9 +15,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import IO
 
-from kvclient import Item, Kv
-from kvclient.client import Partitions
-from kvclient.errors import QuorumUnreachable
+from kvclient import Item, Kv, QuorumUnreachable
+from kvclient.internal import Partitions
 from kvnode.config import DEFAULT_STORE
 from kvnode.tools.admin import output
 from kvnode.tools.bulk import archive, snapshot

@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import IO, Any
 
-from kvclient.errors import ConfigError
+from kvclient import ConfigError
 from kvnode.util import files
 
 FORMAT = 2

@@ -11,9 +11,8 @@ import asyncio
 from collections.abc import Iterable
 from typing import Any
 
-from kvclient import Kv
-from kvclient.client import Partitions
-from kvclient.errors import AccessDenied, InvalidRequest, NotConnected
+from kvclient import AccessDenied, InvalidRequest, Kv, NotConnected
+from kvclient.internal import Partitions
 from kvclient.wire import client_messages as m
 from kvnode.config import DEFAULT_STORE, store_tables
 from kvnode.core.store_record import NO_BUDGET, Tables, differences

@@ -17,9 +17,8 @@ from importlib import import_module
 
 import msgpack  # type: ignore[import-untyped]
 
-from kvclient import RawJson
+from kvclient import InvalidRequest, RawJson
 from kvclient.content import checked_json
-from kvclient.errors import InvalidRequest
 from kvclient.integrations._common import DJANGO_NAMESPACE, fit_key
 
 _DECOMPRESSORS: dict[bytes, tuple[str, str, tuple[int, ...]]] = {

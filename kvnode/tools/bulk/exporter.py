@@ -18,9 +18,8 @@ from typing import IO, NamedTuple
 
 import xxhash
 
-from kvclient import Kv
-from kvclient.client import Partitions
-from kvclient.errors import ConfigError
+from kvclient import ConfigError, Kv
+from kvclient.internal import Partitions
 from kvnode.tools.admin import output
 from kvnode.tools.bulk import jsonl
 from kvnode.util import destination

@@ -14,7 +14,7 @@ from functools import cache, partial
 from pathlib import PurePath
 from typing import IO, NamedTuple
 
-from kvclient.errors import InvalidRequest
+from kvclient import InvalidRequest
 from kvnode.tools.bulk import jsonl, streams, tables
 from kvnode.tools.bulk.json_formats import JsonReader
 from kvnode.tools.bulk.json_stream import JsonStream

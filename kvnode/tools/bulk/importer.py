@@ -29,10 +29,18 @@ import uvloop
 import xxhash
 
 import kvclient
-from kvclient import Consistency, Kv, OperationId, Store, Ttl
-from kvclient.client import CONNECT_TIMEOUT_S
-from kvclient.errors import InvalidRequest, KvError, OutcomeUnknown, QuorumUnreachable
-from kvclient.ops.batch import BYTES_IN_FLIGHT_MAX
+from kvclient import (
+    Consistency,
+    InvalidRequest,
+    Kv,
+    KvError,
+    OperationId,
+    OutcomeUnknown,
+    QuorumUnreachable,
+    Store,
+    Ttl,
+)
+from kvclient.internal import BYTES_IN_FLIGHT_MAX, CONNECT_TIMEOUT_S
 from kvnode.tools.admin import error_text, output, probe
 from kvnode.tools.admin.advice import warn_if_unknown_store
 from kvnode.tools.admin.target import Target

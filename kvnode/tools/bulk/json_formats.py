@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import IO, Any
 
+from kvclient import InvalidRequest
 from kvclient.content import raw_json_at
-from kvclient.errors import InvalidRequest
 from kvnode.tools.bulk import json_stream, jsonl, streams
 from kvnode.tools.bulk.json_stream import JsonStream
 from kvnode.tools.bulk.jsonl import Line

@@ -11,8 +11,8 @@ import re
 from collections.abc import Iterator
 from typing import IO
 
+from kvclient import InvalidRequest
 from kvclient.content import NESTING_MAX
-from kvclient.errors import InvalidRequest
 from kvnode.tools.bulk import streams
 
 _WRAPPER_BYTES_MAX = 16 << 10

@@ -22,9 +22,8 @@ from datetime import UTC, datetime, timedelta
 from itertools import islice
 from typing import IO, Any, NamedTuple
 
-from kvclient import Item, RawJson
+from kvclient import InvalidRequest, Item, RawJson
 from kvclient.content import NESTING_MAX, checked_json, raw_json_at
-from kvclient.errors import InvalidRequest
 from kvclient.net.files import marked_encoding
 from kvnode.tools.admin.output import as_json
 

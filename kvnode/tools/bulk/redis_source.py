@@ -23,7 +23,7 @@ from itertools import count
 from typing import Any
 from urllib.parse import urlsplit
 
-from kvclient.errors import ConfigError, InvalidRequest
+from kvclient import ConfigError, InvalidRequest
 from kvclient.wire.values import TTL_MS_MAX
 from kvnode.tools.bulk import django_entries, jsonl
 from kvnode.tools.bulk.formats import Input, ReadOptions

@@ -15,12 +15,9 @@ from pathlib import Path
 from tempfile import gettempdir
 from typing import IO, Any
 
-from kvclient import Item, Kv, Store
-from kvclient.client import Partitions
+from kvclient import EtagMismatch, InvalidRequest, Item, Kv, KvError, Store
 from kvclient.content import encode
-from kvclient.errors import EtagMismatch, InvalidRequest, KvError
-from kvclient.item import item_content
-from kvclient.ops.batch import IN_FLIGHT_MAX, each
+from kvclient.internal import IN_FLIGHT_MAX, Partitions, each, item_content
 from kvclient.wire.lock_keys import TOKENS
 from kvnode.tools.admin import output
 from kvnode.tools.admin.target import Target

@@ -19,9 +19,8 @@ from typing import IO, Any, NamedTuple
 import msgspec
 from xxhash import xxh3_64_hexdigest
 
-from kvclient import Item, Kv, Store
-from kvclient.client import Partitions
-from kvclient.errors import EtagMismatch, InvalidRequest
+from kvclient import EtagMismatch, InvalidRequest, Item, Kv, Store
+from kvclient.internal import Partitions
 from kvclient.wire.lock_keys import TOKENS
 from kvnode.tools.admin import output
 from kvnode.tools.admin.target import Target

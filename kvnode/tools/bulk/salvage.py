@@ -17,8 +17,8 @@ from operator import itemgetter
 from pathlib import Path
 from typing import IO, Any
 
-from kvclient.errors import ConfigError
-from kvclient.item import item_from_body
+from kvclient import ConfigError
+from kvclient.internal import item_from_body
 from kvclient.wire.crdt import TYPES
 from kvclient.wire.lock_keys import is_queue_key
 from kvclient.wire.values import body_tag

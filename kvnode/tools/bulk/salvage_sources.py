@@ -13,7 +13,7 @@ from pathlib import Path
 import msgpack  # type: ignore[import-untyped]
 import msgspec
 
-from kvclient.errors import ConfigError
+from kvclient import ConfigError
 from kvclient.net.files import read_json
 from kvnode.core.membership import unpack
 from kvnode.server.cluster.identity import ProcessIdentity

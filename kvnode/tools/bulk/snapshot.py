@@ -16,10 +16,8 @@ from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
 from statistics import median_low
 
-from kvclient import Kv
-from kvclient.client import Partitions
-from kvclient.errors import AccessDenied, Overloaded
-from kvclient.net.replies import EXPIRED, UNSENT, ClientRequest, Reply
+from kvclient import AccessDenied, Kv, Overloaded
+from kvclient.internal import EXPIRED, UNSENT, ClientRequest, Partitions, Reply
 from kvclient.wire import client_messages as m
 from kvclient.wire import codes
 

@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from kvclient import Item
-from kvclient.item import item_expires_ms, item_from_body
+from kvclient.internal import item_expires_ms, item_from_body
 from kvclient.wire.client_messages import SnapshotPage, SnapshotRow
 from kvclient.wire.lock_keys import is_queue_key
 from kvclient.wire.values import NO_BALLOT

@@ -16,7 +16,7 @@ from functools import partial
 from itertools import chain
 from typing import IO, Any, NamedTuple
 
-from kvclient.errors import InvalidRequest
+from kvclient import InvalidRequest
 from kvclient.net.files import marked_encoding
 from kvnode.tools.bulk.jsonl import Line
 

@@ -15,8 +15,7 @@ from functools import partial
 from itertools import islice
 from typing import IO, Any, NamedTuple
 
-from kvclient import RawJson
-from kvclient.errors import InvalidRequest
+from kvclient import InvalidRequest, RawJson
 from kvclient.wire.values import KEY_BYTES_MAX
 from kvnode.tools.admin.output import as_json
 from kvnode.tools.bulk import jsonl, streams

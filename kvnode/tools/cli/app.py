@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
-from kvclient.errors import ConfigError, EtagMismatch, InvalidRequest, KvError, OperationRefused
+from kvclient import ConfigError, EtagMismatch, InvalidRequest, KvError, OperationRefused
 from kvnode import __version__, is_compiled
 from kvnode.local import statefile
 from kvnode.local.statefile import LocalError

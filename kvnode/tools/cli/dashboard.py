@@ -14,8 +14,7 @@ from collections.abc import Sequence
 from typing import cast
 
 import kvclient
-from kvclient.health import degraded_nodes, describe_cause
-from kvclient.net.routing import Table
+from kvclient.internal import Table, degraded_nodes, describe_cause
 from kvclient.wire.client_messages import ChangeMembership
 from kvclient.wire.status import NodeStatus
 from kvnode.config import Config, is_loopback

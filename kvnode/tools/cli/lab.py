@@ -14,7 +14,7 @@ from typing import Any
 
 import click
 
-from kvclient.errors import ConfigError
+from kvclient import ConfigError
 from kvclient.net import credentials
 from kvnode.tools.admin import output
 from kvnode.tools.cli.base import command

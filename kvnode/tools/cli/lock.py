@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from kvclient.errors import InvalidRequest, KvError
+from kvclient import InvalidRequest, KvError
 from kvnode.tools.admin import output
 from kvnode.tools.cli import base
 from kvnode.tools.cli.options import ClusterOptions, store_options

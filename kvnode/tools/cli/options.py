@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 from click.core import ParameterSource
 
-from kvclient import options
-from kvclient.errors import NotConnected
+from kvclient import NotConnected
+from kvclient.internal import seconds
 from kvnode.config import is_loopback
 from kvnode.tools.admin import target
 from kvnode.tools.admin.advice import START_HINT, warn_if_unknown_store
@@ -133,7 +133,7 @@ def _options(*options: Callable[[Decorated], Decorated]) -> Callable[[Decorated]
 
 def _checked_timeout(context: click.Context, parameter: click.Parameter, timeout: float | None) -> float | None:
     if timeout is not None:
-        options.seconds("timeout", timeout, TIMEOUT_S_MAX)
+        seconds("timeout", timeout, TIMEOUT_S_MAX)
     return timeout
 
 

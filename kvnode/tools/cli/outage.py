@@ -6,8 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Final
 
-from kvclient import Item, KeyChange, PrefixWatch, Store
-from kvclient.errors import InternalError, KvError
+from kvclient import InternalError, Item, KeyChange, KvError, PrefixWatch, Store
 from kvnode.tools.admin import output
 
 PAUSE_S: Final = 0.5

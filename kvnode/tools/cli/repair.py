@@ -15,8 +15,8 @@ from typing import Any
 
 import click
 
-from kvclient import options
-from kvclient.errors import KvError
+from kvclient import KvError
+from kvclient.internal import store_prefix
 from kvnode.tools.admin import output, target
 from kvnode.tools.admin.advice import LIST_STORES_TIMEOUT_S, warn_if_unknown_store
 from kvnode.tools.cli.base import command
@@ -46,7 +46,7 @@ def repair(cluster: ClusterOptions, as_json: bool) -> None:
     """
     found, store = cluster.target, cluster.store
     if store:
-        options.store_prefix(store)
+        store_prefix(store)
         with suppress(KvError):  # unreachable nodes are reported below
             replace(cluster, timeout=LIST_STORES_TIMEOUT_S).run(lambda kv: warn_if_unknown_store(kv, store))
     started = time.monotonic()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from kvclient.errors import ConfigError
+from kvclient import ConfigError
 from kvnode import config as configuration
 from kvnode.config import Config
 from kvnode.config.security import check_user_name

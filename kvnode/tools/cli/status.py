@@ -22,7 +22,7 @@ from kvnode.tools.cli.base import command
 from kvnode.tools.cli.options import ClusterOptions, json_option, target_options
 
 if TYPE_CHECKING:
-    from kvclient.net.routing import Table
+    from kvclient.internal import Table
     from kvnode.config import Config
     from kvnode.tools.admin import probe
 
@@ -109,7 +109,7 @@ class ClusterStatus:
         `state` is the supervisor's state file if the cluster is running under `kvnode up` on this machine. `ring` is
         any node's reply to a membership query.
         """
-        from kvclient.health import degraded_nodes
+        from kvclient.internal import degraded_nodes
         from kvnode.tools.admin import diagnosis, survival
 
         self._cluster, self._ring = cluster, ring

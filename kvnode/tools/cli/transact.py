@@ -6,13 +6,13 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
-from kvclient.errors import InvalidRequest
+from kvclient import InvalidRequest
 from kvnode.tools.admin import output
 from kvnode.tools.cli.base import command
 from kvnode.tools.cli.options import ClusterOptions, json_option, store_options
 
 if TYPE_CHECKING:
-    from kvclient.transaction import Operation
+    from kvclient.internal import Operation
 
 INPUT_BYTES_MAX = 48 << 20
 """Room for the largest transaction that any cluster allows (32 MiB), in base64."""
@@ -50,7 +50,7 @@ def transact(file: IO[bytes], cluster: ClusterOptions, as_json: bool) -> None:
 
 def read_lines(file: IO[bytes]) -> list[tuple[int, bytes]]:
     """Return the numbered lines of the input, within the limits of any cluster. Raises InvalidRequest."""
-    from kvclient.transaction import OPERATIONS_MAX
+    from kvclient.internal import OPERATIONS_MAX
     from kvnode.tools.bulk import streams
 
     lines, size = [], 0

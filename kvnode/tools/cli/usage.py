@@ -69,7 +69,7 @@ async def _report(kv: Kv, cluster: ClusterOptions, name: str | None, limit: int,
 
 
 async def _scan(kv: Kv, store: str, keys: int | None, limit: int) -> Stats:
-    from kvclient.client import Partitions
+    from kvclient.internal import Partitions
 
     largest, done, done_bytes = Largest(limit), 0, 0
     with output.progress("scan", keys) as advance:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from kvclient.errors import InvalidRequest
+from kvclient import InvalidRequest
 from kvnode.tools.admin import output
 from kvnode.tools.admin.output import JsonText
 from kvnode.tools.cli.base import command

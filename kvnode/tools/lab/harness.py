@@ -17,11 +17,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from kvclient import DeadlineExceeded, Kv, KvError, OutcomeUnknown, QuorumUnreachable, Store
-from kvclient.client import Partitions
-from kvclient.net.addresses import Address, parse_seeds
+from kvclient.internal import Address, ConnectionPool, Options, Partitions, parse_seeds
 from kvclient.net.credentials import Credentials
-from kvclient.net.pool import ConnectionPool
-from kvclient.options import Options
 from kvclient.wire.client_messages import Kinds
 from kvnode import config as configuration
 from kvnode.config import StoreConfig

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import msgpack  # type: ignore[import-untyped]
 
 from kvclient import content
-from kvclient.item import item_from_body
+from kvclient.internal import item_from_body
 from kvclient.wire.frames import pack
 from kvclient.wire.integers import OPERAND_BYTES, operand_unpack
 from kvnode.server import messages as m

@@ -1,0 +1,41 @@
+"""The parts of the client that kvnode's own tools, gateway and test clusters need beyond the public API.
+
+**Nothing here is promised to users.** Any release may change or remove a name, together with its callers in `kvnode`.
+
+The tools import these names from here, so the client's modules can be rearranged without touching them. Before adding
+a name, check whether the public API can do the job. This module defines nothing, and imports only modules that
+`import kvclient` has already loaded, because the command line imports it at every start.
+"""
+
+from kvclient import runtime
+from kvclient.client import CONNECT_TIMEOUT_S, Partitions
+from kvclient.health import SERVING, UNRESPONSIVE, UP, degraded_nodes, describe_cause, evaluate
+from kvclient.item import item_content, item_expires_ms, item_from_body
+from kvclient.net.addresses import Address, parse_seeds
+from kvclient.net.pool import ConnectionPool
+from kvclient.net.replies import EXPIRED, UNSENT, ClientRequest, Reply
+from kvclient.net.routing import Table
+from kvclient.net.store_names import closest
+from kvclient.net.url import Url, from_environment, is_url, parse_url
+from kvclient.ops.batch import BYTES_IN_FLIGHT_MAX, IN_FLIGHT_MAX, each
+from kvclient.options import MAX_AGE_S_MAX, Options, key_bytes, seconds, store_prefix
+from kvclient.transaction import OPERATIONS_MAX, Operation
+
+# fmt: off
+__all__ = [  # noqa: RUF022
+    # Find a cluster as `connect` does.
+    "Address", "CONNECT_TIMEOUT_S", "Url", "from_environment", "is_url", "parse_seeds", "parse_url",
+    # Validate input by the client's rules, and suggest a name for a misspelled one.
+    "MAX_AGE_S_MAX", "OPERATIONS_MAX", "Operation", "closest", "key_bytes", "seconds", "store_prefix",
+    # Read the routing table, and judge the nodes' status as `Kv.health` does.
+    "SERVING", "Table", "UNRESPONSIVE", "UP", "degraded_nodes", "describe_cause", "evaluate",
+    # Work on a whole cluster's data with bounded concurrency.
+    "BYTES_IN_FLIGHT_MAX", "IN_FLIGHT_MAX", "Partitions", "each",
+    # Convert between items and their stored form.
+    "item_content", "item_expires_ms", "item_from_body",
+    # Send a request to one chosen node.
+    "ClientRequest", "ConnectionPool", "EXPIRED", "Options", "Reply", "UNSENT",
+    # Replace the client's clock and randomness in a simulation.
+    "runtime",
+]
+# fmt: on
