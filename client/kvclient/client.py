@@ -16,7 +16,7 @@ from kvclient.crdt_store import MergingStore
 from kvclient.errors import InvalidRequest, NotConnected
 from kvclient.health import Health, evaluate
 from kvclient.item import Item
-from kvclient.lazy import LazyKv, LazyStore, forward, lazy_client
+from kvclient.lazy import LazyKv, LazySession, LazyStore, forward, lazy_client
 from kvclient.model import Model
 from kvclient.model_store import ModelStore
 from kvclient.net import credentials, url
@@ -517,6 +517,7 @@ class Kv(Session):
 
 
 forward(Store, LazyStore)
+forward(Session, LazySession)
 forward(Kv, LazyKv)
 
 

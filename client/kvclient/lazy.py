@@ -20,7 +20,7 @@ from kvclient.first_connection import CLOSED, FirstConnection, Open, limit_s, re
 from kvclient.ops.lock_handle import Lock
 from kvclient.options import store_prefix
 from kvclient.store import Store
-from kvclient.store.base import NOT_PICKLED
+from kvclient.store.base import NOT_PICKLED, name_methods_after
 
 
 class _Clients:
@@ -202,7 +202,8 @@ class _LazyResumed(LazySession):
 
 
 def forward(real: type, proxy: type) -> None:
-    """Give `proxy` each public coroutine and async iterator of `real` that it lacks."""
+    """Give `proxy` each public coroutine and async iterator of `real` that it lacks, and name its own after `real`."""
+    name_methods_after(real, proxy)
     for name, method in inspect.getmembers(real, inspect.isfunction):
         if name.startswith("_") or hasattr(proxy, name):
             continue

@@ -18,6 +18,7 @@ from kvclient.ops.update_queue import UpdateQueue
 from kvclient.options import Options
 from kvclient.state.session import SessionVersions
 from kvclient.store import Store
+from kvclient.store.base import name_methods_after
 from kvclient.transaction import Operations, Put
 
 
@@ -112,3 +113,6 @@ class ModelStore(Store):
             for each in (operations if isinstance(operations, Sequence) else (operations,))
         ]
         return super()._part(label, plain)._replace(model=self._model)
+
+
+name_methods_after(Store, ModelStore)

@@ -107,7 +107,7 @@ def _class(cls: griffe.Class, documented: list[str]) -> Iterator[str]:
     """Yield a class with its members, except those of a base class that has its own section."""
     bases = [base for base in cls.mro() if base.name in documented]
     inherited = {name for base in bases for name in base.all_members} - set(cls.members)
-    members = {name: one for name, one in cls.all_members.items() if name[0] != "_" and name not in inherited}
+    members = {name: one for name, one in cls.all_members.items() if _is_for_users(one) and name not in inherited}
     wrapped = {name: method for name, one in members.items() if (method := _wrapped_method(cls, one))}
     members |= wrapped
     if "dataclass" in cls.labels:
@@ -126,6 +126,11 @@ def _class(cls: griffe.Class, documented: list[str]) -> Iterator[str]:
         if isinstance(one, griffe.Function | griffe.Alias) and one.is_function:
             yield f"### {cls.name}.{name}"
             yield from _function(one, is_blocking=name in wrapped)
+
+
+def _is_for_users(member: griffe.Object | griffe.Alias) -> bool:
+    """Return whether users may use a member. "Internal:" marks one that was released without an underscore."""
+    return member.name[0] != "_" and not (member.docstring and member.docstring.value.startswith("Internal:"))
 
 
 def _wrapped_method(cls: griffe.Class, member: griffe.Object | griffe.Alias) -> griffe.Function | None:

@@ -39,7 +39,7 @@ class Loss:
         self._event = asyncio.Event()
 
     def notify(self) -> None:
-        """Mark the lock as permanently lost and wake all waiters. The client calls this; do not call it yourself."""
+        """Internal: mark the lock as permanently lost and wake all waiters."""
         self._is_over = True
         self._event.set()
 
@@ -83,9 +83,9 @@ class Lease:
         self._released.set()
 
     async def keep(self) -> None:
-        """Acquire the lock, renew it until it is lost or released, and then delete its key.
+        """Internal: acquire the lock, renew it until it is lost or released, and then delete its key.
 
-        The client runs this as a background task; do not call it yourself.
+        The client runs this as a background task.
         """
         error: KvError = NotConnected("the client is closed: connect again")
         try:

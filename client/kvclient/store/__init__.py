@@ -7,6 +7,7 @@ validates its arguments and leaves the protocol to a module of `ops`.
 from __future__ import annotations
 
 from kvclient.item import V
+from kvclient.store.base import name_methods_after
 from kvclient.store.increments import IncrementCalls
 from kvclient.store.leases import LeaseCalls
 from kvclient.store.released_bases import StoreWrites
@@ -52,3 +53,6 @@ class Store(LeaseCalls[V], TransactionCalls[V], IncrementCalls[V], WatchCalls[V]
 
     def _other_store(self, name: str) -> Store:
         return Store(self._context, self._updates, name, self._context.options, self._seen)
+
+
+name_methods_after(Store, *Store.__mro__)

@@ -7,6 +7,7 @@ from contextlib import (
     AbstractContextManager,
     nullcontext,
 )
+from types import FunctionType
 from typing import Any, Generic, NoReturn
 
 from kvclient.errors import DeadlineExceeded, InvalidRequest
@@ -113,3 +114,15 @@ class StoreBase(Generic[V]):
             return min(each_s, left_s)
 
         return next_timeout
+
+
+def name_methods_after(public: type, *internal: type) -> None:
+    """Name the public methods that the `internal` classes define as methods of `public`.
+
+    Python takes the name in a TypeError, or in the warning about a coroutine that was never awaited, from the function.
+    Renaming it costs a call nothing, unlike a wrapper. The module changes too, so that `pickle` still finds it.
+    """
+    for cls in internal:
+        for name, method in vars(cls).items():
+            if isinstance(method, FunctionType) and not name.startswith("_"):
+                method.__module__, method.__qualname__ = public.__module__, f"{public.__name__}.{name}"

@@ -1,0 +1,35 @@
+"""Users see the names of public classes only, although internal classes define many of the methods."""
+
+import inspect
+import pickle
+from pathlib import Path
+
+import pytest
+
+import kvclient
+import kvclient.sync
+from kvclient.lazy import LazyKv
+from kvclient.model_store import ModelStore
+
+STORES = (kvclient.Kv, kvclient.MergingStore, kvclient.sync.Kv, LazyKv, ModelStore)
+
+
+@pytest.mark.parametrize("cls", STORES, ids=lambda cls: f"{cls.__module__}.{cls.__name__}")
+def test_every_method_of_a_store_is_named_after_a_public_class(cls):
+    methods = [method for name, method in inspect.getmembers(cls, inspect.isfunction) if name[0] != "_"]
+    assert {method.__qualname__.partition(".")[0] for method in methods} <= set(kvclient.__all__)
+
+
+def test_the_error_for_a_wrong_keyword_names_store():
+    with pytest.raises(TypeError, match=r"^Store\.put\(\) got an unexpected keyword argument 'expires'"):
+        kvclient.Store.put(None, "key", 1, expires=5)
+
+
+def test_a_renamed_method_can_be_pickled():
+    assert pickle.loads(pickle.dumps(kvclient.Store.get)) is kvclient.Store.get
+
+
+def test_the_reference_omits_the_members_that_only_the_client_may_use():
+    reference = (Path(__file__).parents[3] / "docs/reference/python.md").read_text("utf-8")
+    assert "### Lock.acquire" in reference
+    assert [text for text in ("Lease.keep", "Loss.notify", "`taken`", "Internal:") if text in reference] == []
