@@ -22,7 +22,7 @@ from kvclient.options import Concurrency, Consistency, Copies, Options, PutTtl, 
 from kvclient.state.session import SessionVersions
 from kvclient.store import Store
 from kvclient.wire.client_messages import ADD, CHECK_NONE, DELETE, PUT, REMOVE, Applied, Conflict, Merge
-from kvclient.wire.crdt import TAG_SIBLINGS, State, decode, encode
+from kvclient.wire.crdt import AMOUNT_MAX, TAG_SIBLINGS, State, decode, encode
 from kvclient.wire.values import NO_VERSION, body_content
 
 READ_AGE_S_MAX: Final = 30.0
@@ -36,6 +36,10 @@ _SUPPORTED_ACTIONS: Final = {
     "siblings": (PUT, DELETE),
 }
 _ACTION_NAMES: Final = {PUT: "put", DELETE: "delete", ADD: "add", REMOVE: "remove"}
+
+
+class _AmountTooLarge(InvalidRequest, OperationRefused):
+    """An amount exceeds a counter's limit by itself. Programs written for 0.4 catch this as an `InvalidRequest`."""
 
 
 class MergingStore(Store):
@@ -52,7 +56,8 @@ class MergingStore(Store):
     `consistency="strong"`, `operation_id`, `etag` or `create`, it goes through a majority and is applied exactly once.
 
     A counter at 0 and an empty set read as missing keys. An operation raises `OperationRefused` if the value would
-    exceed `merge_bytes_max`, or a counter would exceed 56 bits.
+    exceed `merge_bytes_max`, or a counter would exceed 56 bits. If the amount alone does, the error is also an
+    `InvalidRequest`, and has no `current`.
 
     `touch`, `pop`, `keep_alive`, `lock`, `ttl="keep"` and the conditions of `incr` raise `InvalidRequest`, because they
     need one order of all writes.
@@ -146,6 +151,7 @@ class MergingStore(Store):
             OutcomeUnknown: The write may or may not have been applied.
             KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
         """
+        self._check_amount(key, value)
         if beside:
             read = encode(State(TAG_SIBLINGS, {}, {}))
             consistency = "quorum" if options.get("consistency") == "quorum" else "eventual"
@@ -210,6 +216,7 @@ class MergingStore(Store):
             raise InvalidRequest(
                 "least= is not supported in a CRDT store, where replicas add independently: use a store of type 'value'"
             )
+        self._check_amount(key, amount)
         what = amount if isinstance(amount, int) else _elements(amount)
         return await self._operate(
             key, ADD, what, consistency=consistency, w=w, ttl=ttl, timeout=timeout, operation_id=operation_id
@@ -301,6 +308,13 @@ class MergingStore(Store):
         return await self._operate(key, PUT, value, ttl=ttl, timeout=timeout, read=encode(state))
 
     # -- helpers
+
+    def _check_amount(self, key: str, amount: object) -> None:
+        if isinstance(amount, int) and abs(amount) > AMOUNT_MAX and self.type == "counter":
+            raise _AmountTooLarge(
+                f"the amount for {key!r:.80} has {amount.bit_length()} bits, but a counter holds at most"
+                f" {AMOUNT_MAX.bit_length()} bits: use a store of type 'value', where `add` has 64"
+            )
 
     async def _operate(
         self,

@@ -234,11 +234,11 @@ def classify(error: KvError) -> Kind:
     """Return the error kind that corresponds to an error of the kvnode client."""
     if error.outcome == "unknown":
         return Kind.UNKNOWN
+    if isinstance(error, InvalidRequest):
+        return Kind.MALFORMED
     # This is the only kind that every sidecar reports as HTTP 409.
     if isinstance(error, EtagMismatch | OperationRefused):
         return Kind.ETAG_MISMATCH
-    if isinstance(error, InvalidRequest):
-        return Kind.MALFORMED
     if isinstance(error, AccessDenied):
         return Kind.DENIED
     return Kind.UNAVAILABLE if error.retryable else Kind.FAILED

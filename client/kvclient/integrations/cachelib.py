@@ -22,8 +22,9 @@ Timeout = int | timedelta | None
 class KvnodeCache(BaseCache):
     """A cache at a connection URL. Any process reads a value as soon as it is set.
 
-    Unlike Redis, kvnode evicts nothing, so a key with the timeout 0 stays until it is deleted. `clear` deletes the
-    cachelib keys with this `key_prefix`, and no others. A failure raises a `KvError`, also in `delete_many`.
+    A key with the timeout 0 stays until it is deleted, or evicted by a store with `when_full = "evict"`. `clear`
+    deletes the cachelib keys with this `key_prefix`, and no others. A failure raises a `KvError`, also in
+    `delete_many`.
     """
 
     serializer: Any = pickle

@@ -81,8 +81,9 @@ def _codec(options: Mapping[str, Any]) -> Codec:
 class KvnodeCache(BaseCache):
     """A cache whose `LOCATION` is a connection URL. Any process reads a value as soon as it is set.
 
-    Unlike Redis, kvnode evicts nothing, so a key without a timeout stays until it is deleted. `set_many`, `delete_many`
-    and `clear` are not atomic. `clear` deletes the keys of all Django caches in the URL's store, and no others.
+    A key without a timeout stays until it is deleted, or evicted by a store with `when_full = "evict"`. `set_many`,
+    `delete_many` and `clear` are not atomic. `clear` deletes the keys of all Django caches in the URL's store, and no
+    others.
     """
 
     def __init__(self, location: str, params: dict[str, Any]) -> None:
