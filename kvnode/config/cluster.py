@@ -556,7 +556,7 @@ def _stores(raw: Mapping[str, Any]) -> dict[str, StoreConfig]:
     stores = {DEFAULT_STORE: StoreConfig(**shared)}
     shared = {key: value for key, value in shared.items() if key not in BUDGET_KEYS}
     for name, table in raw.items():
-        own = read_table(StoreConfig, table, f"[stores.{name}]")
+        own = read_table(StoreConfig, table, _store_heading(name))
         if own.get("when_full") == "evict" and name != DEFAULT_STORE:  # undeclared stores share the default's gc_grace
             own.setdefault("gc_grace_s", shared.get("gc_grace_s", GC_GRACE_MIN_S))
         stores[name] = StoreConfig(**{**shared, **own, "name": name})
@@ -623,7 +623,7 @@ def _address(host: str, port: int) -> str:
 
 def check_store_name_and_type(store: StoreConfig) -> None:
     """Raise ConfigError if the store's name is invalid, or if it is the default store and holds CRDTs."""
-    where = f"[stores.{store.name}]"
+    where = _store_heading(store.name)
     if not is_store(store.name):
         raise ConfigError(f"{where}: a store name must be 1 to {STORE_BYTES_MAX} bytes of UTF-8 without NUL")
     if store.name == DEFAULT_STORE and store.type != StoreConfig.type:
@@ -634,7 +634,7 @@ def check_store_name_and_type(store: StoreConfig) -> None:
 
 def check_budget(store: StoreConfig) -> None:
     """Raise ConfigError if the store is set to evict, but cannot."""
-    where = f'[stores.{store.name}] when_full = "evict"'
+    where = f'{_store_heading(store.name)} when_full = "evict"'
     if store.when_full == "evict" and not store.bytes_max:
         raise ConfigError(f"{where} needs a budget; set bytes_max in the same table, or remove when_full")
     if store.when_full == "evict" and store.type != StoreConfig.type:
@@ -647,7 +647,7 @@ def check_budget(store: StoreConfig) -> None:
 def _check_store(store: StoreConfig, nodes: int) -> None:
     check_store_name_and_type(store)
     check_budget(store)
-    where, n = f"[stores.{store.name}]", store.replicas
+    where, n = _store_heading(store.name), store.replicas
     if n > nodes:
         raise ConfigError(f"{where} replicas = {n} is more than the {nodes} nodes; add nodes or lower replicas")
     for key in ("q1", "q2", "r", "w"):
@@ -667,7 +667,7 @@ def check_grace(store: StoreConfig, limits: Limits) -> None:
     """
     if limits.link_silence_s > store.gc_grace_s / 2:
         raise ConfigError(
-            f"[stores.{store.name}] gc_grace = {store.gc_grace_s} is less than twice [limits] link_silence_s ="
+            f"{_store_heading(store.name)} gc_grace = {store.gc_grace_s} is less than twice [limits] link_silence_s ="
             f" {limits.link_silence_s:g}: a write delayed on a stalled link could resurrect a purged key;"
             " raise gc_grace or lower link_silence_s"
         )
@@ -743,6 +743,11 @@ def _file_keys(table: object) -> dict[str, Any]:
 def _store_keys(store: StoreConfig) -> dict[str, Any]:
     """Return the keys of a store's table. A budget is omitted unless it is set, because release 0.3 rejects it."""
     return {key: value for key, value in _file_keys(store).items() if store.bytes_max or key not in BUDGET_KEYS}
+
+
+def _store_heading(name: str) -> str:
+    """Return the heading of a store's table for a message. A name with control characters is quoted as in the file."""
+    return f"[stores.{name if name.isprintable() else _toml(name)}]"
 
 
 def _toml(value: object) -> str:

@@ -97,9 +97,14 @@ def echo(text: str = "", *, err: bool = False) -> None:
     click.echo(text, stream if err and hasattr(stream, "rich_proxied_file") else None, err=err, color=True)
 
 
+def line(text: str) -> None:
+    """Print a sentence to stdout as one sanitized line, also in a pipe. Use this for text that contains names."""
+    echo(sanitize_line(text))
+
+
 def notice(message: str) -> None:
-    """Print a warning, error or other notice to stderr, prefixed with "kvnode: "."""
-    echo(f"kvnode: {message}", err=True)
+    """Print a warning or other notice to stderr as one line, prefixed with "kvnode: "."""
+    echo(f"kvnode: {sanitize_line(message)}", err=True)
 
 
 def confirm(question: str, *, abort: bool = False) -> bool:
@@ -108,8 +113,8 @@ def confirm(question: str, *, abort: bool = False) -> bool:
 
 
 def paragraphs(parts: Iterable[str]) -> SafeText:
-    """Join texts with newlines for `echo`, sanitizing those that are not sanitized yet."""
-    return SafeText("\n".join(part if isinstance(part, SafeText) else sanitize(part) for part in parts))
+    """Join texts for `echo`. Each becomes one sanitized line, so that a name cannot start another; a table is kept."""
+    return SafeText("\n".join(part if isinstance(part, SafeText) else sanitize_line(part) for part in parts))
 
 
 _to_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
@@ -134,11 +139,11 @@ def plain_table(headers: Sequence[str], rows: Rows) -> str:
     """Format a table as aligned columns, two spaces apart. Numeric columns are right-aligned."""
     headers = [sanitize_line(header) for header in headers]
     cells = [[sanitize_line(str(cell)) for cell in row] for row in rows]
-    widths = [max(len(line[i]) for line in (headers, *cells)) for i in range(len(headers))]
+    widths = [max(len(row[i]) for row in (headers, *cells)) for i in range(len(headers))]
     right = [_is_numeric(cells, i) for i in range(len(headers))]
     lines = []
-    for line in (headers, *cells):
-        padded = (c.rjust(w) if r else c.ljust(w) for c, w, r in zip(line, widths, right, strict=True))
+    for row in (headers, *cells):
+        padded = (c.rjust(w) if r else c.ljust(w) for c, w, r in zip(row, widths, right, strict=True))
         lines.append("  ".join(padded).rstrip())
     return "\n".join(lines)
 

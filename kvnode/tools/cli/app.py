@@ -224,7 +224,7 @@ def _fail(message: str, code: int) -> int:
     if logs.is_kept() and not output.is_terminal(sys.stderr):
         logging.getLogger("kvnode").critical("%s", message)
     else:
-        output.notice(message)
+        output.echo(f"kvnode: {message}", err=True)  # it may have several lines, such as the end of a log
     return code
 
 

@@ -278,10 +278,12 @@ class ChangeRunner:
         if not all(are_running):
             return
         planned = self._send(m.CHANGE_DRY_RUN)
-        if self._dry_run or not self._as_json:
-            output.echo(output.as_json({**planned, **self._extra}) if self._as_json else plan_text(planned))
-        if not self._as_json and "critical" in planned:
-            output.echo(survival.describe(planned["critical"], "the planned ring"))
+        if not self._as_json:
+            output.line(plan_text(planned))
+            if "critical" in planned:
+                output.line(survival.describe(planned["critical"], "the planned ring"))
+        elif self._dry_run:
+            output.echo(output.as_json({**planned, **self._extra}))
         if warning := loss_warning(self._request, planned):
             output.notice(warning)
         if self._dry_run:
@@ -327,7 +329,7 @@ class ChangeRunner:
         assert self._supervised is not None
         children = statefile.running(self._supervised).nodes
         if self._dry_run and not any(child.id == name and child.is_alive for child in children):
-            output.echo(f"{name} is not running; without --dry-run it would be started here first")
+            output.line(f"{name} is not running; without --dry-run it would be started here first")
             return False
         like = self._request.node if self._request.what == "replace" else ""
         reply = statefile.send_request(self._supervised, START_S, do="start", node=name, like=like)
@@ -374,7 +376,7 @@ class ChangeRunner:
             output.echo(output.as_json({"done": is_done, **ended, **self._extra}))
         else:
             names = ", ".join(node["name"] for node in ended["nodes"])
-            output.echo(f"{self._request.done if is_done else 'aborted'}: ring {ended['epoch']} has {names}")
+            output.line(f"{self._request.done if is_done else 'aborted'}: ring {ended['epoch']} has {names}")
         if not is_done:
             sys.exit(ABORTED)
 
@@ -418,7 +420,7 @@ class ApplyRunner(ChangeRunner):
             done = {} if self._dry_run else {"done": True}
             output.echo(output.as_json({**done, **send_change(self._found, QUERY), **self._extra}))
         elif not self._dry_run:
-            output.echo(f"the store settings now match {self._request.node}")
+            output.line(f"the store settings now match {self._request.node}")
 
     def _begin(self) -> Stats:
         if self._tables is not None:

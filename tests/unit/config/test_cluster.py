@@ -435,3 +435,9 @@ def test_gc_grace_below_twice_the_link_timeout_is_rejected(tmp_path: Path) -> No
 )
 def test_conflicting_gateway_settings_are_rejected(tmp_path: Path, text: str, expected: str) -> None:
     assert expected in refusal(tmp_path, text)
+
+
+@pytest.mark.parametrize("setting", ["foo = 1", "q1 = 1", "replicas = 5"])
+def test_an_error_quotes_a_store_name_that_has_a_line_feed(tmp_path: Path, setting: str) -> None:
+    text = (ROOT / "cluster.toml").read_text("utf-8") + f'[stores."a\\nb"]\n{setting}\n'
+    assert refusal(tmp_path, text).startswith(r'[stores."a\nb"]')

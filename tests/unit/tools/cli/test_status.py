@@ -10,6 +10,7 @@ import pytest
 from kvclient.net.routing import Table
 from kvnode.tools.admin import diagnosis
 from kvnode.tools.cli import status
+from kvnode.tools.cli.status import ClusterStatus
 
 MIB = 1 << 20
 
@@ -248,3 +249,12 @@ def test_status_names_the_build_of_the_nodes_that_report_it(builds, expected) ->
 def test_a_dead_node_does_not_count_as_another_build() -> None:
     nodes = [node | {"compiled": True} if "version" in node else node for node in cluster(n2="down")]
     assert status.build_lines(nodes) == ["build: compiled"]
+
+
+def test_a_line_feed_in_a_name_does_not_start_a_line() -> None:
+    made, nodes = table(), cluster()
+    made.zones = {"n1": "a\nb", "n2": "a\nb", "n3": "c"}
+    ring = {"epoch": 1, "is_joint": False, "nodes": [], "candidates": {}, "differs": "[stores.a\nb] is declared"}
+    lines = ClusterStatus("c", nodes, made, None, ring).text(wide=False).splitlines()
+    assert r"but not of zone a\nb, or of host" in lines[1]
+    assert lines[2] == r"[stores.a\nb] is declared"
