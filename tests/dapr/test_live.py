@@ -254,7 +254,7 @@ async def test_a_hot_key_links_to_its_replicas_and_markup_is_escaped(page: Page,
                 *(kv.get(name) for name in [f"app||{key}"] * 50 + ["other||k"] * 99), asyncio.sleep(0.1)
             )
     await hot.press("Enter")
-    await expect(hot.locator("bdi")).to_have_text(key)
+    await expect(hot.locator("bdi").first).to_have_text(key)
     await expect(page.locator("#hot")).not_to_contain_text("other")
     await expect(page.locator("#usage tr", has_text="default").locator("td").nth(1)).to_have_text(re.compile("^[1-9]"))
     await expect(page.locator("#copies table")).to_contain_text(MARKUP[:20])
@@ -334,7 +334,7 @@ async def test_a_key_can_be_created_in_a_folder_and_opened_by_its_link(page: Pag
 
     await page.goto("about:blank")
     await page.goto(link)
-    await expect(page.locator("#open-key bdi")).to_have_text(sanitize_line(key))
+    await expect(page.locator("#open-key > bdi")).to_have_text(sanitize_line(key))
     await expect(value).to_have_value(json.dumps(json.loads(stored), indent=2))
     await page.get_by_label("Formatted").uncheck()
     await expect(value).to_have_value(stored)
@@ -344,6 +344,8 @@ async def test_a_key_can_be_created_in_a_folder_and_opened_by_its_link(page: Pag
 
     denied = {
         "key": "k",
+        "preview": "1",
+        "ttl_s": None,
         "etag": "e",
         "value": "1",
         "kind": "json",
@@ -358,6 +360,33 @@ async def test_a_key_can_be_created_in_a_folder_and_opened_by_its_link(page: Pag
     characters = "".join(map(chr, (*range(0x2100), 0xFEFF, 0x1F600)))
     escape = "async (text) => (await import('/live/common.js')).escaped(text)"
     assert await page.evaluate(escape, characters) == sanitize_line(characters)
+
+
+@pytest.mark.extras
+async def test_spaces_are_shown_exactly_and_links_show_their_keys(page: Page, playground: RealCluster) -> None:
+    names, rows = ["  a", "a", "a  b", "a b  "], page.locator("#keys tbody button")
+    async with kvclient.connect(playground.addresses) as kv:
+        await kv.put_many({f"app||spaces/{name}": 1 for name in names}, w=3)
+    await page.set_viewport_size({"width": 500, "height": 600})
+    await page.goto("about:blank")
+    await page.goto(f"{playground.config.gateway.url}/#store=default&prefix=spaces%2F")
+    await expect(rows).to_have_count(len(names))
+    await expect(rows.last).to_be_in_viewport()
+    assert await rows.all_inner_texts() == names
+    assert await page.locator("#keys .spaces").all_inner_texts() == ["  ", "  "]
+
+    await rows.last.click()
+    await expect(page.locator("#value")).to_have_value("1")
+    assert await page.locator("#open-key > bdi").inner_text() == "spaces/a b  "
+    link = await page.get_by_role("link", name="Link").evaluate("link => link.href")
+    await page.goto("about:blank")
+    await page.goto(link)
+    await expect(page.locator('#keys [aria-current="true"] button')).to_have_text("a b")
+    await expect(page.locator("#value")).to_be_in_viewport()
+
+    await page.locator("#usage a", has_text="default").click()
+    await expect(page.locator("#path a")).to_have_count(1)
+    await expect(rows.first).to_be_in_viewport()
 
 
 @pytest.mark.extras

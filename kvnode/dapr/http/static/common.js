@@ -20,6 +20,14 @@ export function fill(element, attributes, ...children) {
   return element;
 }
 
+/** Return an element that shows a key, a name or a value exactly. Spaces at its ends are marked, to make them visible. */
+export function exact(text) {
+  const start = text.length - text.trimStart().length;
+  const end = Math.max(start, text.trimEnd().length);
+  const marked = (spaces) => (spaces ? [html("span", { class: "spaces" }, spaces)] : []);
+  return html("bdi", {}, ...marked(text.slice(0, start)), text.slice(start, end), ...marked(text.slice(end)));
+}
+
 /** Replace the children only if they changed, which preserves a selection and avoids screen reader repeats. */
 export function show(element, ...children) {
   const next = fill(element.cloneNode(), {}, ...children);

@@ -1,7 +1,7 @@
 // The key browser: a page of keys by prefix, and the value and replicas of the open key. See key_browser.py.
 // The URL's fragment names the store, the prefix and the open key, so links and the Back button work.
 
-import { $, escaped, fill, html, request, show, showEach, size } from "./common.js";
+import { $, escaped, exact, fill, html, request, show, showEach, size } from "./common.js";
 
 const INDENT_MAX = 20; // levels; without a limit, formatted text grows with the square of the depth
 const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|\[\s*\]|\{\s*\}|[[\]{},:]|\s+/g;
@@ -37,6 +37,8 @@ function layOut(text, isIndented) {
 }
 
 const abridged = (etag) => etag.replace(/A{12,}/, "…"); // a run of zeros would push the distinctive part out of view
+const folderOf = (key) => key.match(/^.*(?:[/:]|\|\|)/s)?.[0] ?? "";
+const reveal = (id) => $(id).scrollIntoView({ block: "nearest" });
 const report = (id, kind, text) => show(fill($(id), { class: kind }), text);
 const json = async (...call) => (await request(...call)).json();
 
@@ -53,12 +55,14 @@ function go(place) {
 /** Show what the address names. `again` is the part to read even if it has not changed. A search keeps the editor. */
 function follow(again) {
   const { store = stores[0], prefix = "", key } = Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
+  let listed = Promise.resolve();
   if (again === "list" || store !== listing.store || prefix !== listing.prefix) {
     $("key").value = prefix;
-    list({ store, prefix, tokens: [""] });
+    listed = list({ store, prefix, tokens: [""] });
     offerStores([]);
     json("stores").then(offerStores, () => {}); // the list reports an outage
   }
+  if (location.hash && !again) listed.then(() => reveal(key ? "key-card" : "keys-card")); // the user followed a link
   if (key && (again === "key" || store !== opened?.store || key !== opened.key)) read(store, key);
 }
 
@@ -69,7 +73,7 @@ export function offerStores(names) {
   const isFirst = !stores.length;
   stores = [...new Set([...stores, ...names])];
   const offered = [...new Set([...stores, listing.store])].filter(Boolean);
-  showEach($("store"), offered, () => html("option", {}), (option, name) => show(fill(option, { value: name }), name));
+  showEach($("store"), offered, () => html("option", {}), (option, name) => show(fill(option, { value: name }), name.replaceAll(" ", "\u00a0"))); // a menu trims ordinary spaces
   if ($("store").value !== listing.store) $("store").value = listing.store;
   if (isFirst && stores.length) follow();
 }
@@ -77,13 +81,13 @@ export function offerStores(names) {
 // -- the list
 
 function drawRows() {
-  const cell = (name, text, title = "") => html("td", { class: name, title }, html("bdi", {}, text));
+  const cell = (name, text, title = "") => html("td", { class: name, title }, exact(text));
   const make = () => html("tr", {}, html("td", {}, html("button", {})));
   const { store, prefix, tokens, page } = listing;
-  const parent = $("folders").checked ? (prefix.match(/^.*(?:[/:]|\|\|)/s)?.[0] ?? "") : "";
+  const parent = $("folders").checked ? folderOf(prefix) : "";
   $("keys").hidden = !rows.length;
   showEach($("keys").tBodies[0], rows, make, (line, { folder, key = folder, ...row }) => {
-    show(fill(line.querySelector("button"), { title: key }), html("bdi", {}, (key.startsWith(parent) && key.slice(parent.length)) || key));
+    show(fill(line.querySelector("button"), { title: key }), exact((key.startsWith(parent) && key.slice(parent.length)) || key));
     fill(line, { class: folder ? "folder" : "", "aria-current": !folder && opened?.store === store && opened.key === key });
     while (line.cells.length > 1) line.deleteCell(1);
     if (folder) line.append(cell("value", "folder"), cell("ttl", ""), cell("etag", ""));
@@ -97,7 +101,7 @@ function drawRows() {
 
 function drawPath({ store, prefix }) {
   const parts = prefix.match(FOLDER) ?? [];
-  const link = (text, count) => html("a", { href: fragment({ store, prefix: parts.slice(0, count).join("") }) }, html("bdi", {}, text));
+  const link = (text, count) => html("a", { href: fragment({ store, prefix: parts.slice(0, count).join("") }) }, exact(text));
   show($("path"), ...[store, ...parts].map(link));
 }
 
@@ -123,12 +127,12 @@ const search = () => go({ store: $("store").value, prefix: $("key").value });
 /** Empty the key's card for `next`: a key, or a store alone for a new key. */
 function begin(next, note) {
   opened = next;
-  show($("open-key"), next.key ? html("bdi", {}, next.key) : "New key", html("small", {}, next.store));
-  fill($("link"), { href: fragment({ store: next.store, key: next.key }) }).hidden = !next.key;
+  show($("open-key"), next.key ? exact(next.key) : "New key", html("small", {}, exact(next.store)));
+  fill($("link"), { href: fragment({ store: next.store, prefix: folderOf(next.key ?? ""), key: next.key }) }).hidden = !next.key;
   $("editor").hidden = !next.etag; // hiding it after a save would take the keyboard focus from its button
   $("copies").replaceChildren();
   report("key-note", "quiet", note);
-  $("key-card").scrollIntoView({ block: "nearest" });
+  reveal("key-card");
   if (listing.page) drawRows();
 }
 
@@ -159,6 +163,7 @@ function drawItem(store, key, item, note) {
   if (store === listing.store) rows = rows.flatMap((row) => (row.key === key ? (item ?? []) : row));
   begin({ store, key, ...item }, note);
   if (item) drawEditor();
+  reveal("key-card"); // it has grown
 }
 
 async function read(store, key) {

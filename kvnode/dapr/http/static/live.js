@@ -1,7 +1,7 @@
 // Renders the events from dashboard.py.
 // Buttons are updated in place, so that keyboard focus survives an update.
 
-import { $, fill, html, number, request, show, showEach, size, svg, url } from "./common.js";
+import { $, exact, fill, html, number, request, show, showEach, size, svg, url } from "./common.js";
 import { fragment, offerStores, openKey } from "./keys.js";
 
 const HISTORY_MIN = 5;
@@ -173,7 +173,7 @@ function drawUsage({ usage }) {
     const reads = row.hits + row.misses;
     const counts = [number(row.keys), size(row.bytes), number(row.tombstones)].map((text) => mark + text);
     const activity = [number(row.evictions), number(row.requests), reads ? `${number((100 * row.hits) / reads)}%` : "–"];
-    show(fill(name.firstChild, { href: fragment({ store: row.store }) }), html("bdi", {}, row.store));
+    show(fill(name.firstChild, { href: fragment({ store: row.store }) }), exact(row.store));
     [...counts, budget(row), ...activity].forEach((content, at) => show(cells[at], ...[content].flat()));
   });
   show($("usage-note"), ...(usage.note ? [listItem(usage.note)] : []));
@@ -185,7 +185,7 @@ function drawHot({ hot, stores }) {
   $("no-hot").hidden = hot.length > 0;
   showEach($("hot"), hot, () => html("li", {}, html("button", {})), ({ firstChild: button }, { store, key, per_s }) => {
     fill(button, { title: key, "--share": `${(100 * per_s) / hot[0].per_s}%` });
-    show(button, html("bdi", {}, key), html("span", { class: "quiet" }, store), html("b", {}, number(per_s)));
+    show(button, exact(key), html("span", { class: "quiet" }, exact(store)), html("b", {}, number(per_s)));
     button.onclick = () => openKey(store, key);
   });
 }
