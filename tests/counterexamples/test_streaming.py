@@ -67,6 +67,38 @@ def a_new_replica_streams_from_enough_old_replicas() -> None:
         claim(shows(finished(world, world.get("k", b)), b"new"), "a write was lost")
 
 
+def a_replacement_receives_an_abandoned_value() -> None:
+    """C12: a and b accept a value, and its coordinator crashes. Then d replaces a, and two quorums read the key."""
+    world, a, b, c, d = four()
+    with isolated(world, c):
+        replies = catch(world, m.Accepted, target=a)
+        call = world.put("k", b"new", a)
+        world.run()
+        assert call.reply is None, "the proposal was decided"
+        world.crash(a)
+        replies.stop()
+        world.restart(a)
+    for source in (a, b):
+        catch(world, *STREAMING, m.Hints, m.Commit, source=source, optional=True)
+    world.exchange(a, d, a, b, c, d)
+    world.end()
+    with isolated(world, a, b):
+        claim(shows(finished(world, world.get("k", c)), b"new"), "a chosen value was lost")
+
+
+def a_value_survives_the_replacement_of_every_replica() -> None:
+    """C13: the three replicas are replaced in turn, and no client uses the key in between."""
+    world, a, b, c, d = four()
+    put(world, b"new", a)
+    settle(world)
+    catch(world, m.TreeRoots, optional=True)
+    for old, new in ((c, d), (b, c), (a, b)):
+        world.exchange(old, new, a, b, c, d)
+        world.end()
+    assert set(world.owners("k")) == {b, c, d}
+    claim(world.read("k", d) == b"new", "a write was lost")
+
+
 def no_read_quorum_is_left_in_the_old_ring() -> None:
     """R42: two of four replicas are not a Paxos quorum, but they are a read quorum."""
     world = MembershipWorld(5, store=StoreConfig("default", replicas=4))
@@ -265,6 +297,8 @@ CASES = [
     Case("R42", promises_of_the_old_ring_hold_in_the_new_one, mutants.old_ring_promises_are_lost),
     Case("R42", promises_of_the_old_ring_hold_in_the_new_one, mutants.ring_change_does_not_raise_promises),
     Case("R42", a_new_replica_streams_from_enough_old_replicas, mutants.streaming_completes_with_too_few_sources),
+    Case("R42", a_replacement_receives_an_abandoned_value, mutants.streaming_completes_with_too_few_sources),
+    Case("R42", a_value_survives_the_replacement_of_every_replica, mutants.streaming_sends_no_records),
     Case("R42", no_read_quorum_is_left_in_the_old_ring, mutants.streaming_completes_with_too_few_sources),
     Case("R42", existing_replicas_receive_streamed_data_too, mutants.only_joining_nodes_must_finish_streaming),
     Case("R42", an_undecided_proposal_is_resolved_before_streaming, mutants.streaming_skips_undecided_proposals),

@@ -69,7 +69,7 @@ def claim_atomic(world: World, *keys: str) -> None:
 
 
 def a_fenced_run_does_not_commit() -> None:
-    """R55: a coordinator pauses before the commit, and a request that waits for its secondary fences the run."""
+    """K1, R55: a coordinator pauses before the commit, and a request that waits for its secondary fences the run."""
     world, primary, secondary = pair()
     call, replies = paused(world, {primary: b"new", secondary: b"new"})
     assert finished(world, older(world, secondary), 0.1).kind is m.Committed
@@ -79,7 +79,7 @@ def a_fenced_run_does_not_commit() -> None:
 
 
 def a_retry_takes_over_an_existing_intent() -> None:
-    """R54: a retry's prewrite finds the first attempt's intent and succeeds. Then a waiting request
+    """K2, R54: a retry's prewrite finds the first attempt's intent and succeeds. Then a waiting request
     aborts the intent.
     """
     world, primary, secondary = pair()
@@ -93,7 +93,7 @@ def a_retry_takes_over_an_existing_intent() -> None:
 
 
 def a_late_abort_spares_a_later_run() -> None:
-    """R55: the first attempt is fenced. Before its intent is removed, the retry takes the intent over and commits."""
+    """K3, R55: the first attempt is fenced. Before its intent is removed, the retry takes it over and commits."""
     world, primary, secondary = pair()
     steps, name = {primary: b"new", secondary: b"new"}, shared_id(world)
     etag = finished(world, world.get(secondary)).etag
@@ -112,7 +112,7 @@ def a_late_abort_spares_a_later_run() -> None:
 
 
 def a_duplicate_prewrite_changes_nothing() -> None:
-    """R55: a duplicate Prewrite arrives after the transaction has finished and its secondary has been overwritten."""
+    """K4, R55: a duplicate Prewrite arrives after the transaction has finished and its secondary is overwritten."""
     world, primary, secondary = pair()
     prewrites = watch(world, m.Prewrite)
     assert finished(world, world.transact({primary: b"new", secondary: b"new"})).kind is m.Committed
@@ -163,7 +163,7 @@ def disjoint_pair(**options: Any) -> tuple[World, str, str]:
 
 
 def a_commit_record_outlives_the_dedup_entry() -> None:
-    """R55: two replicas of the secondary are down until the outcome has expired from the deduplication table."""
+    """K5, R55: two replicas of the secondary are down until the outcome has expired from the deduplication table."""
     world, primary, secondary = disjoint_pair()
     away = world.owners(secondary)[:2]
     resolves = catch(world, m.ResolveIntent)
@@ -180,7 +180,7 @@ def a_commit_record_outlives_the_dedup_entry() -> None:
 
 
 def a_commit_record_stays_until_resolution_is_chosen() -> None:
-    """R17, R55: only one replica of the secondary accepts ResolveIntent. A second one reads that, and
+    """K6, R17, R55: only one replica of the secondary accepts ResolveIntent. A second one reads that, and
     both lose power.
     """
     world, primary, secondary = disjoint_pair()
@@ -263,7 +263,7 @@ def a_fence_ends_with_its_transaction() -> None:
 
 
 def a_refused_retry_ends_the_first_attempt() -> None:
-    """R55: the first attempt is slow. The second cannot reach a quorum for the secondary, and reports "not applied"."""
+    """K7, R55: the first attempt is slow. The second lacks a quorum for the secondary, and reports "not applied"."""
     world, primary, secondary = disjoint_pair()
     steps, name = {primary: b"new", secondary: b"new"}, shared_id(world)
     first, second, _ = world.owners(primary)
@@ -322,7 +322,7 @@ def a_waiting_commit_may_already_be_chosen() -> None:
 
 
 def a_write_does_not_bypass_an_intent() -> None:
-    """R54: a write goes through a node that missed the intent, while the transaction depends on the previous value."""
+    """K8, R54: a write goes through a node that missed the intent, while the transaction depends on the old value."""
     world, primary, secondary = pair()
     etag = finished(world, world.get(secondary)).etag
     missed = catch(world, m.Accept, source=1, target=2)
@@ -357,7 +357,7 @@ def claim_unseen(world: World, secondary: str, call: Call, replies: Caught) -> N
 
 
 def a_locked_key_folds_no_eventual_write() -> None:
-    """R54: a round on a locked key finds an eventual write, and leaves it in the overlay."""
+    """K8, R54: a round on a locked key finds an eventual write, and leaves it in the overlay."""
     world, secondary, call, replies = paused_check()
     world.write(secondary, b"eventual", 2)
     world.run()
@@ -365,14 +365,14 @@ def a_locked_key_folds_no_eventual_write() -> None:
 
 
 def a_locked_key_does_not_expire() -> None:
-    """R54, R63."""
+    """K8, R54, R63."""
     world, secondary, call, replies = paused_check(ttl_ms=100)
     world.run(0.1)
     claim_unseen(world, secondary, call, replies)
 
 
 def a_locked_key_is_not_purged() -> None:
-    """R35, R54: the secondary was deleted, and the primary's replicas are down until the tombstone is
+    """K8, R35, R54: the secondary was deleted, and the primary's replicas are down until the tombstone is
     due for purging.
     """
     store = StoreConfig("default", replicas=3, gc_grace_s=GRACE_S)
@@ -393,7 +393,7 @@ def a_locked_key_is_not_purged() -> None:
 
 
 def write_skew_is_prevented() -> None:
-    """R54: write skew."""
+    """K9, R54: write skew."""
     world, one, other = pair()
     etags = {key: finished(world, world.get(key)).etag for key in (one, other)}
     calls = [world.transact({one: b"new", other: keep(etags[other])}),
@@ -403,7 +403,7 @@ def write_skew_is_prevented() -> None:
 
 
 def the_older_transaction_wins_a_deadlock() -> None:
-    """R54: each transaction locks the other's primary."""
+    """K10, R54: each transaction locks the other's primary."""
     world, one, other = pair()
     calls = [world.transact({one: b"new", other: b"new"}), world.transact({other: b"later", one: b"later"})]
     world.run(0.1)
@@ -411,7 +411,7 @@ def the_older_transaction_wins_a_deadlock() -> None:
 
 
 def the_lock_holder_goes_before_its_waiters() -> None:
-    """R54: a transaction is aborted at one secondary and restarts. By then the other secondary's queue is full."""
+    """K13, R54: a transaction is aborted at one secondary and restarts. By then the other one's queue is full."""
     world, primary, secondary = pair(limits=Limits(key_queue_max=4))
     contested = key_at(world, 1, 1)
     call, replies = paused(world, {primary: b"new", secondary: b"new", contested: b"new"})
@@ -426,7 +426,7 @@ def the_lock_holder_goes_before_its_waiters() -> None:
 
 
 def an_aborted_waiter_does_not_take_the_lock() -> None:
-    """R54: a transaction waits for a locked key while one of its preconditions fails on another key."""
+    """K14, R54: a transaction waits for a locked key while one of its preconditions fails on another key."""
     world, primary, secondary = pair()
     holder, replies = paused(world, {primary: b"new", secondary: b"new"})
     refused = world.transact({key_at(world, 2): b"x", secondary: b"x", key_at(world, 1, 1): keep("AAAA")})
@@ -456,7 +456,7 @@ def a_strong_read_sees_an_acknowledged_commit() -> None:
 
 
 def an_eventual_write_beats_an_earlier_commit() -> None:
-    """R56: a write based on the secondary's old value would lose to the transaction."""
+    """K11, R56: a write based on the secondary's old value would lose to the transaction."""
     world, secondary = acknowledged_but_unresolved()
     assert finished(world, world.write(secondary, b"later")).kind is m.Applied
     world.run(0.1)
@@ -464,7 +464,7 @@ def an_eventual_write_beats_an_earlier_commit() -> None:
 
 
 def an_eventual_read_sees_an_acknowledged_commit() -> None:
-    """R56: Dapr clients expect to read their own writes through the same node."""
+    """K12, R56: Dapr clients expect to read their own writes through the same node."""
     world, secondary = acknowledged_but_unresolved()
     claim(finished(world, world.get(secondary, strong=False)).value == b"new", "a client does not see its own write")
 

@@ -167,6 +167,12 @@ def streaming_skips_records_without_value(patch: Patcher) -> None:
     patch.setattr("kvnode.server.rebalance.streaming._record_to_stream", whole)
 
 
+def streaming_sends_no_records(patch: Patcher) -> None:
+    patch.setattr(
+        "kvnode.server.rebalance.streaming._record_to_stream", lambda key, _: make_repair_record(key, EMPTY_KEY_STATE)
+    )
+
+
 def streaming_skips_pending_writes(patch: Patcher) -> None:
     patch.setattr(Registers, "when_written", lambda registers, callback: callback())
 
