@@ -10,8 +10,10 @@ import os
 import sys
 from collections import defaultdict
 from collections.abc import Generator
+from pathlib import Path
 
 import pytest
+import skips
 from hypothesis import is_hypothesis_test, settings
 
 from kvnode import is_compiled
@@ -33,7 +35,9 @@ def _is_quick(config: pytest.Config) -> bool:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Set the number of examples for property tests that do not set their own."""
+    """Set the number of examples for property tests that do not set their own, and record outcomes for CI."""
+    if (outcomes := os.environ.pop(skips.VARIABLE, "")) and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(skips.Recorder(Path(outcomes)))
     settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "sample" if _is_quick(config) else "ci"))
 
 
