@@ -171,6 +171,16 @@ def rows(stores: Mapping[str, Mapping[str, Any]]) -> list[tuple[str, ...]]:
 
 
 HEADERS = ("store (server, client)", *MEASURES.values(), "an acknowledged put is", "a get returns")
+_RATES = tuple(header for measure, header in MEASURES.items() if measure.endswith("_per_s"))
+_PARTS = (_RATES, tuple(header for header in MEASURES.values() if header not in _RATES), HEADERS[-2:])
+
+
+def tables(lines: Sequence[Sequence[str]]) -> list[tuple[tuple[str, ...], list[tuple[str, ...]]]]:
+    """Split the result of `rows` into the headers and rows of three tables: throughput, latency and guarantees."""
+    return [
+        ((HEADERS[0], *part), [(line[0], *(line[HEADERS.index(header)] for header in part)) for line in lines])
+        for part in _PARTS
+    ]
 
 
 def spread(figures: Sequence[float]) -> str:
@@ -193,8 +203,8 @@ def conditions(figures: Mapping[str, Any]) -> str:
 
 
 def as_markdown(figures: Mapping[str, Any]) -> str:
-    """Return the benchmark conditions and the result table as Markdown."""
-    return f"{conditions(figures)}.\n\n{markdown(HEADERS, rows(figures['stores']))}"
+    """Return the benchmark conditions and the results as Markdown."""
+    return "\n\n".join([f"{conditions(figures)}.", *(markdown(*table) for table in tables(rows(figures["stores"])))])
 
 
 def parse() -> argparse.Namespace:
@@ -242,7 +252,8 @@ def main() -> None:
         arguments.svg.write_text(chart.draw(figures["stores"], conditions(figures)), encoding="utf-8")
     if arguments.page:
         write_into(arguments.page, "compare.py", as_markdown(figures))
-    print(output.as_json(figures) if arguments.json else output.table(HEADERS, rows(figures["stores"])))
+    printed = "\n\n".join(output.table(*table) for table in tables(rows(figures["stores"])))
+    print(output.as_json(figures) if arguments.json else printed)
 
 
 if __name__ == "__main__":

@@ -46,6 +46,10 @@ VARIABLES = {
 _TABLE = re.compile(r"(?:# )?\[+(\w+)")
 _SETTING = re.compile(r"(?:# )?(\w+) = .*?(?:\s+# (.*))?")
 
+_BOUND = r"[\d.]+(?: [KMGTP]iB)?"
+_RANGE = re.compile(rf"; {_BOUND}(?: \((?P<meaning>[^)]*)\))? to {_BOUND}(?: characters| names)?\.?(?=;|$)")
+_CHOICES = re.compile(r': "[\w-]+"(?: \| "[\w-]+")+$')
+
 
 def page() -> Iterator[str]:
     """Yield the page. Raises ValueError for a setting or an environment variable without a description."""
@@ -88,4 +92,10 @@ def _rows(name: str, fields: type, descriptions: dict[tuple[str, str], str]) -> 
             default = "see description"
         else:
             default = f"`{json.dumps(field.default)}`"
-        yield f"`{key}`", default, spec.expected(), descriptions[name, key]
+        yield f"`{key}`", default, spec.expected(), _without_range(descriptions[name, key])
+
+
+def _without_range(description: str) -> str:
+    """Remove the range or the bare list of choices from a comment, because the table has a column for them."""
+    description = _RANGE.sub(lambda found: f"; 0: {found['meaning']}" if found["meaning"] else "", description)
+    return _CHOICES.sub("", description)

@@ -13,7 +13,7 @@ def page() -> Iterator[str]:
     yield "# Metrics"
     yield (
         "Each node serves these at `/metrics` in the Prometheus text format. "
-        "[Monitoring a cluster](../how-to/monitor.md) explains scraping, probes and alerts."
+        "[Monitoring a cluster](../how-to/monitor.md) explains scraping and probes."
     )
     yield table(("Metric", "Type", "Labels", "Description"), sorted(_rows()))
 

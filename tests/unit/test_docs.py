@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import re
 from functools import cache
 from itertools import pairwise
@@ -74,11 +75,43 @@ def test_every_page_that_code_or_configuration_mentions_exists() -> None:
     assert missing == []
 
 
+def test_every_counterexample_is_cited_by_a_scenario_with_a_fixed_schedule() -> None:
+    page = (ROOT / "docs/explanation/correctness.md").read_text()
+    listed = set(re.findall(r"^- \*\*([CJK]\d+)\b", page, re.MULTILINE))
+    cited = {
+        tag
+        for path in ROOT.glob("tests/counterexamples/test_*.py")
+        for node in ast.parse(path.read_text()).body
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        for tag in re.findall(r"\b[CJK]\d+\b", ast.get_docstring(node) or "")
+    }
+    assert {"C1", "J1", "K1"} <= listed
+    assert cited == listed
+
+
+def test_the_configuration_page_states_each_range_once() -> None:
+    descriptions = re.findall(
+        r"^\| `\w+` \|.* \| (.*) \|$", (ROOT / "docs/reference/configuration.md").read_text(), re.M
+    )
+    assert len(descriptions) > 50
+    assert [text for text in descriptions if re.search(r"(\d|iB|\)) to \d", text)] == []
+
+
+def test_the_troubleshooting_page_quotes_only_messages_that_exist() -> None:
+    """A message is the code span that starts a row. Capitals, numbers, `n2` and `...` stand for its variable parts."""
+    source = "".join(path.read_text() for root in SOURCES[:2] for path in (ROOT / root).rglob("*.py"))
+    source = re.sub(r"""["']\s*\n\s*f?["']""", "", source)  # joins the lines of a string
+    messages = re.findall(r"^\| `([^`]+)`", (ROOT / "docs/how-to/troubleshoot.md").read_text(), re.MULTILINE)
+    assert len(messages) > 30
+    parts = [part.strip() for text in messages for part in re.split(r"\.\.\.|\b(?:[A-Z]+|n?\d+)\b", text)]
+    assert [part for part in parts if part not in source] == []
+
+
 def test_the_readme_figures_match_the_performance_page() -> None:
     headlines = re.findall(r"^\| (\w+)[^|]* \| ((?:[\d,.]+ \| ){5})", (ROOT / "README.md").read_text(), re.MULTILINE)
     assert headlines
     page = (ROOT / "docs/explanation/performance.md").read_text()
     for store, figures in headlines:
-        puts, *others = map(re.escape, figures.replace("|", "").split())
-        cells = (store, puts, r"[\d,]+", *others)  # the third: new keys
-        assert re.search(r"[^|]*".join(rf"\| {cell}\b" for cell in cells), page), store
+        puts, *rates, latency = map(re.escape, figures.replace("|", "").split())
+        for cells in ((store, puts, r"[\d,]+", *rates), (store, latency)):  # the third: new keys
+            assert re.search(r"[^|]*".join(rf"\| {cell}\b" for cell in cells), page), store

@@ -37,6 +37,12 @@ def test_measurement_that_a_store_lacks_is_shown_as_a_dash() -> None:
     assert row[compare.MEASURES["blocking_get_ms"]] == "-"
 
 
+def test_the_tables_are_narrow_and_together_have_every_column() -> None:
+    headers = [headers[1:] for headers, _ in compare.tables(compare.rows(STORES))]
+    assert max(map(len, headers)) <= 5
+    assert sorted(header for part in headers for header in part) == sorted(compare.HEADERS[1:])
+
+
 def test_bars_are_proportional_to_medians_and_titles_are_escaped() -> None:
     drawn = ElementTree.fromstring(chart.draw(STORES, "how it was measured"))
     background, ours, theirs, *_ = (float(bar.attrib["width"]) for bar in drawn.iter(f"{SVG}rect"))
