@@ -56,7 +56,7 @@ def test_a_dead_link_is_found(tmp_path: Path) -> None:
 
 
 def test_the_index_lists_every_page() -> None:
-    """Decision records and specifications are listed by their directory."""
+    """Decision records, specifications and the protocol's rules are listed by their directory."""
     listed = {(INDEX.parent / link.partition("#")[0]).resolve() for link in local_links(INDEX)}
     pages = {page.resolve() for page in INDEX.parent.rglob("*.md") if page != INDEX}
     assert sorted(page for page in pages if page not in listed and listed.isdisjoint(page.parents)) == []
@@ -105,6 +105,23 @@ def test_the_troubleshooting_page_quotes_only_messages_that_exist() -> None:
     assert len(messages) > 30
     parts = [part.strip() for text in messages for part in re.split(r"\.\.\.|\b(?:[A-Z]+|n?\d+)\b", text)]
     assert [part for part in parts if part not in source] == []
+
+
+def test_the_protocol_index_lists_each_rule_once_with_its_page() -> None:
+    entry = ROOT / "docs/reference/protocol.md"
+    listed = [
+        (f"{letter}{number}", page)
+        for rules, page in re.findall(r"^\| ([RS].*?) \| \[.*?\]\(protocol/([\w-]+)", entry.read_text(), re.MULTILINE)
+        for letter, first, last in re.findall(r"([RS])(\d+)(?:-[RS](\d+))?", rules)
+        for number in range(int(first), int(last or first) + 1)
+    ]
+    defined = [
+        (rule, page.stem)
+        for page in entry.with_suffix("").glob("*.md")
+        for rule in re.findall(r"^- \*\*([RS]\d+)\b", page.read_text(), re.MULTILINE)
+    ]
+    assert set(listed) == set(defined)
+    assert len(listed) == len(defined) == len(dict(defined)) > 100
 
 
 def test_the_readme_figures_match_the_performance_page() -> None:
