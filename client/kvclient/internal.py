@@ -16,6 +16,7 @@ from kvclient.net.pool import ConnectionPool
 from kvclient.net.replies import EXPIRED, UNSENT, ClientRequest, Reply
 from kvclient.net.routing import Table
 from kvclient.net.store_names import closest
+from kvclient.net.units import parse_seconds
 from kvclient.net.url import Url, from_environment, is_url, parse_url
 from kvclient.ops.batch import BYTES_IN_FLIGHT_MAX, IN_FLIGHT_MAX, each
 from kvclient.options import MAX_AGE_S_MAX, Options, key_bytes, seconds, store_prefix
@@ -24,7 +25,7 @@ from kvclient.transaction import OPERATIONS_MAX, Operation
 # fmt: off
 __all__ = [  # noqa: RUF022
     # Find a cluster as `connect` does.
-    "Address", "CONNECT_TIMEOUT_S", "Url", "from_environment", "is_url", "parse_seeds", "parse_url",
+    "Address", "CONNECT_TIMEOUT_S", "Url", "from_environment", "is_url", "parse_seconds", "parse_seeds", "parse_url",
     # Validate input by the client's rules, and suggest a name for a misspelled one.
     "MAX_AGE_S_MAX", "OPERATIONS_MAX", "Operation", "closest", "key_bytes", "seconds", "store_prefix",
     # Read the routing table, and judge the nodes' status as `Kv.health` does.

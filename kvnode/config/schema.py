@@ -10,16 +10,23 @@ from __future__ import annotations
 import difflib
 import re
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import MISSING, Field, dataclass, field, fields
 from typing import Any
 
 from kvclient.errors import ConfigError
+from kvclient.net import units
 from kvclient.wire.values import STORE_BYTES_MAX
 
 _SPEC = "spec"
 NAME = re.compile(r"[A-Za-z0-9._-]+")
 """Pattern for node and user names."""
+_UNITS: dict[str, tuple[Callable[[str], float | None], str]] = {
+    "bytes": (units.parse_bytes, 'a size such as "512 MiB" or "100MB"'),
+    "seconds": (units.parse_seconds, 'a duration such as "30s" or "12h"'),
+    "milliseconds": (units.parse_milliseconds, 'a duration such as "500ms"'),
+}
+"""For each unit of a field, the function that converts a string to that unit, and a description of such strings."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +52,12 @@ class Spec:
             return f"a string of {bounds} characters"
         what = {int: "an integer", float: "a number"}[self.kind]
         return f"{what} from {bounds} {self.unit}".rstrip()
+
+    def convert(self, value: object) -> object:
+        """Return the number that a string with a unit or a whole float stands for, and any other value unchanged."""
+        if isinstance(value, str) and self.unit in _UNITS and (number := _UNITS[self.unit][0](value)) is not None:
+            value = number
+        return int(value) if self.kind is int and isinstance(value, float) and value.is_integer() else value
 
     def accepts_type(self, value: object) -> bool:
         """Return whether `value` has the field's type. A boolean is not an integer, but an integer is a valid float."""
@@ -133,12 +146,14 @@ def read_table(table: type, raw: object, where: str) -> dict[str, Any]:
     return values
 
 
-def _checked(value: Any, spec: Spec, where: str) -> Any:
+def _checked(given: object, spec: Spec, where: str) -> Any:
+    value = spec.convert(given)
     if not spec.accepts_type(value):
-        raise ConfigError(f"{where} = {_describe_value(value)}; expected {spec.expected()}")
+        other = f", or {_UNITS[spec.unit][1]}" if spec.unit in _UNITS else ""
+        raise ConfigError(f"{where} = {_describe_value(given)}; expected {spec.expected()}{other}")
     if not spec.accepts(value):
         verb = "is not one of the choices" if spec.choices else "is out of bounds"
-        raise ConfigError(f"{where} = {_describe_value(value)} {verb}; expected {spec.expected()}")
+        raise ConfigError(f"{where} = {_describe_value(given)} {verb}; expected {spec.expected()}")
     return spec.kind(value)
 
 

@@ -15,6 +15,7 @@ from urllib.parse import unquote
 
 from kvclient.errors import InvalidRequest
 from kvclient.net.addresses import Address
+from kvclient.net.units import parse_bytes, parse_seconds
 from kvclient.options import Concurrency, Consistency
 
 VARIABLE: Final = "KVNODE_URL"
@@ -112,8 +113,12 @@ _TEXT: Final[_Option] = (lambda text: text or None), "given a value"
 _FLAG: Final[_Option] = (lambda text: _FLAGS.get(text.lower())), "true or false"
 _INTEGER: Final[_Option] = (lambda text: int(text) if re.fullmatch("[0-9]{1,18}", text) else None), "an integer"
 _SECONDS: Final[_Option] = (
-    (lambda text: float(text) if re.fullmatch(r"[0-9]*\.?[0-9]+", text) else None),
-    "a number of seconds",
+    (lambda text: float(text) if re.fullmatch(r"[0-9]*\.?[0-9]+", text) else parse_seconds(text)),
+    "a number of seconds or a duration such as 12h",
+)
+_BYTES: Final[_Option] = (
+    (lambda text: parse_bytes(f"{text}B" if text.isdigit() else text)),
+    "an integer or a size such as 16MiB",
 )
 _OPTIONS: Final[dict[str, _Option]] = {
     "cluster": _TEXT,
@@ -130,7 +135,7 @@ _OPTIONS: Final[dict[str, _Option]] = {
     "timeout": _SECONDS,
     "exactly_once": _FLAG,
     "max_age": _SECONDS,
-    "cache_bytes_max": _INTEGER,
+    "cache_bytes_max": _BYTES,
     "connect_timeout": _SECONDS,
     "fail_fast_after": _or_word(_SECONDS, "off"),
     "tracing": _or_word(_FLAG, "keys"),

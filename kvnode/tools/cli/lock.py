@@ -21,7 +21,7 @@ import click
 from kvclient import InvalidRequest, KvError
 from kvnode.tools.admin import output
 from kvnode.tools.cli import base
-from kvnode.tools.cli.options import ClusterOptions, store_options
+from kvnode.tools.cli.options import ClusterOptions, Duration, store_options
 
 if TYPE_CHECKING:
     from kvclient import Lease, Store
@@ -48,14 +48,14 @@ Each lock is identified by its `_describe` text.
 @store_options
 @click.option(
     "--ttl",
-    type=float,
+    type=Duration(),
     metavar="SECONDS",
     default=TTL_S,
     show_default=True,
     help="Lease duration: a holder that cannot renew the lock loses it after this time.",
 )
 @click.option(
-    "--wait", type=float, metavar="SECONDS", help="How long to wait for the lock; 0 tries once. Default: no limit."
+    "--wait", type=Duration(), metavar="SECONDS", help="How long to wait for the lock; 0 tries once. Default: no limit."
 )
 @click.option("--value", help="Holder name shown by `kvnode watch NAME`. Default: host name and pid.")
 def lock(

@@ -13,7 +13,7 @@ import click
 from click.core import ParameterSource
 
 from kvclient import NotConnected
-from kvclient.internal import seconds
+from kvclient.internal import parse_seconds, seconds
 from kvnode.config import is_loopback
 from kvnode.tools.admin import target
 from kvnode.tools.admin.advice import START_HINT, warn_if_unknown_store
@@ -46,22 +46,35 @@ address_option = click.option(
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 
 
-class TtlType(click.ParamType):  # type: ignore[type-arg]
-    """A number of seconds, or one of some words."""
+class Duration(click.ParamType):  # type: ignore[type-arg]
+    """A number of seconds, a duration with a unit such as "12h", or one of some words."""
 
-    name = "ttl"
+    name = "duration"
 
     def __init__(self, *words: str) -> None:
         self._words = words
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float | str:
-        """Return the word or the number."""
+        """Return the word or the number of seconds."""
         if value in self._words:
             return str(value)
         try:
             return float(value)
         except ValueError:
-            self.fail(f"expected a number of seconds or {' or '.join(self._words)}, not {value!r:.80}", param, ctx)
+            seconds = parse_seconds(value)
+        if seconds is None:
+            expected = " or ".join(("a number of seconds", "a duration such as 90s or 12h", *self._words))
+            self.fail(f"expected {expected}, not {value!r:.80}", param, ctx)
+        return seconds
+
+
+class WholeSeconds(click.IntRange):
+    """A whole number of seconds within a range, or a duration with a unit that amounts to one."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return the number of seconds."""
+        seconds = float(Duration().convert(value, param, ctx))
+        return super().convert(int(seconds) if seconds.is_integer() else value, param, ctx)
 
 
 @dataclass
@@ -158,7 +171,7 @@ def target_options(command: Callable[..., None]) -> Callable[..., None]:
 
 timeout_option = click.option(
     "--timeout",
-    type=float,
+    type=Duration(),
     metavar="SECONDS",
     callback=_checked_timeout,
     help="How long to keep trying. Default: the cluster's setting.",

@@ -19,7 +19,7 @@ from kvnode.local import statefile
 from kvnode.tools.admin import output, target
 from kvnode.tools.admin.output import counted, duration, size
 from kvnode.tools.cli.base import command
-from kvnode.tools.cli.options import ClusterOptions, json_option, target_options
+from kvnode.tools.cli.options import ClusterOptions, WholeSeconds, json_option, target_options
 
 if TYPE_CHECKING:
     from kvclient.internal import Table
@@ -46,7 +46,7 @@ Stats = Mapping[str, Any]
 @click.option(
     "--wait",
     "wait_s",
-    type=click.IntRange(1, 86_400),
+    type=WholeSeconds(1, 86_400),
     metavar="SECONDS",
     help="First wait up to SECONDS until all nodes are serving, connected, not degraded and caught up.",
 )

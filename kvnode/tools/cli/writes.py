@@ -19,7 +19,7 @@ from kvnode.tools.cli.item_output import print_updated, print_value
 from kvnode.tools.cli.options import (
     NOT_FOUND,
     ClusterOptions,
-    TtlType,
+    Duration,
     json_option,
     specified,
     store_options,
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 @click.option("--create", is_flag=True, help="Write only if the key does not exist; otherwise exit with code 3.")
 @click.option(
     "--ttl",
-    type=TtlType("never", "keep"),
+    type=Duration("never", "keep"),
     metavar="SECONDS|never|keep",
     help="Time to live; keep leaves the key's current expiry. Default: the store's setting.",
 )
@@ -102,7 +102,10 @@ def _parse_w(text: str | None) -> int | str | None:
     "--least", type=int, metavar="N", help="Add only if the result is at least N; otherwise exit with code 3."
 )
 @click.option(
-    "--ttl", type=float, metavar="SECONDS", help="Time to live if the key is created. Default: the store's setting."
+    "--ttl",
+    type=Duration(),
+    metavar="SECONDS",
+    help="Time to live if the key is created. Default: the store's setting.",
 )
 @json_option
 def add(key: str, what: tuple[str, ...], cluster: ClusterOptions, as_json: bool, **bounds: Any) -> None:
@@ -142,7 +145,7 @@ def _operand(type_: str, what: tuple[str, ...]) -> int | list[str]:
 @click.option("--no-create", is_flag=True, help="Exit with code 3 if the key does not exist.")
 @click.option(
     "--ttl",
-    type=TtlType("never"),
+    type=Duration("never"),
     metavar="SECONDS|never",
     help="Time to live if the key is created. Default: the store's setting.",
 )
@@ -165,7 +168,7 @@ def remove(key: str, elements: tuple[str, ...], cluster: ClusterOptions, as_json
 
 @command(short_help="Set or remove a key's expiry.")
 @click.argument("key")
-@click.argument("ttl", type=TtlType("never"), metavar="SECONDS|never")
+@click.argument("ttl", type=Duration("never"), metavar="SECONDS|never")
 @store_options
 @json_option
 def touch(key: str, ttl: Ttl, cluster: ClusterOptions, as_json: bool) -> None:

@@ -238,7 +238,8 @@ def test_unknown_key_is_rejected_with_a_suggestion(tmp_path: Path, text: str, ex
         ),
         (
             GOOD + "[limits]\ntimeout_s = '5'\n",
-            '[limits] timeout_s = "5" (a string); expected a number from 0.01 to 3600 seconds',
+            '[limits] timeout_s = "5" (a string); expected a number from 0.01 to 3600 seconds, or a duration such as'
+            ' "30s" or "12h"',
         ),
         (
             GOOD + "[limits]\nscan_page_max = 1.5\n",

@@ -1,0 +1,57 @@
+"""Parse sizes and durations with units, such as "512 MiB", "100MB", "12h" and "1h30m".
+
+Case is ignored. "MB" is a power of 1,000 and "MiB" of 1,024. A lone "M" is not accepted, because programs disagree on
+its meaning.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+_TERM: Final = re.compile(r"([0-9]{1,18}(?:\.[0-9]{1,9})?) ?([a-z]+) ?")
+_LENGTH_MAX: Final = 64
+_BYTES: Final = {
+    **dict.fromkeys(("b", "byte", "bytes"), 1),
+    **{f"{prefix}b": 1000**power for power, prefix in enumerate("kmgtp", 1)},
+    **{prefix + suffix: 1024**power for power, prefix in enumerate("kmgtp", 1) for suffix in ("ib", "i")},
+}
+_MILLISECONDS: Final = {
+    "ms": 1,
+    **dict.fromkeys(("s", "sec", "second", "seconds"), 1000),
+    **dict.fromkeys(("m", "min", "minute", "minutes"), 60_000),
+    **dict.fromkeys(("h", "hour", "hours"), 3_600_000),
+    **dict.fromkeys(("d", "day", "days"), 86_400_000),
+    **dict.fromkeys(("w", "week", "weeks"), 604_800_000),
+}
+
+
+def parse_bytes(text: str) -> int | None:
+    """Return a size with a unit in whole bytes, or None if `text` is not one.
+
+    A size that is not 0 is at least one byte, because 0 turns some limits off.
+    """
+    terms = _terms(text, _BYTES)
+    return max(round(terms[0]), int(terms[0] > 0)) if len(terms) == 1 else None
+
+
+def parse_milliseconds(text: str) -> float | None:
+    """Return a duration with one or more units in milliseconds, or None if `text` is not one."""
+    terms = _terms(text, _MILLISECONDS)
+    return sum(terms) if terms else None
+
+
+def parse_seconds(text: str) -> float | None:
+    """Like `parse_milliseconds`, in seconds."""
+    milliseconds = parse_milliseconds(text)
+    return None if milliseconds is None else milliseconds / 1000
+
+
+def _terms(text: str, units: dict[str, int]) -> list[float]:
+    """Return each number in `text` times its unit, or nothing unless the whole text consists of such terms."""
+    text = " ".join(text.lower().split())
+    found = _TERM.findall(text) if len(text) <= _LENGTH_MAX and not _TERM.sub("", text) else []
+    if any(unit not in units for _, unit in found):
+        return []
+    # Integer arithmetic keeps "1.1h" a whole number of seconds.
+    return [int(number.replace(".", "")) * units[unit] / 10 ** len(number.partition(".")[2]) for number, unit in found]

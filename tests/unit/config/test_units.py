@@ -1,0 +1,74 @@
+"""Sizes and durations with units, in the cluster file, in options and in URLs."""
+
+from pathlib import Path
+
+import click
+import pytest
+
+from kvclient.errors import ConfigError
+from kvclient.net import url
+from kvnode import config
+from kvnode.tools.cli.options import Duration, WholeSeconds
+
+HEAD = '[cluster]\nname = "c"\n[[nodes]]\nid = "n1"\nhost = "127.0.0.1"\nport = 1\n[stores.default]\nreplicas = 1\n'
+
+
+def parse(text):
+    return config.parse(HEAD + text, Path("/data"))
+
+
+@pytest.mark.parametrize(
+    ("text", "size"),
+    [
+        ('"100MB"', 10**8),
+        ('"512 MiB"', 512 << 20),
+        ('"1.5 gib"', 3 << 29),
+        ('" 2\u00a0Gi "', 2 << 30),
+        ('"0.1 B"', 1),
+        ('"0 B"', 0),
+        ("1e9", 10**9),
+        ("512", 512),
+    ],
+)
+def test_a_size_is_read_in_bytes(text, size):
+    read = parse(f"bytes_max = {text}").stores["default"].bytes_max
+    assert (read, type(read)) == (size, int)
+
+
+def test_a_duration_is_read_in_the_unit_of_its_key():
+    parsed = parse('ttl = "1.1h"\ngc_grace = "1h 30m"\n[limits]\ntimeout_s = "250ms"\nmax_offset_ms = "1s"')
+    store, limits = parsed.stores["default"], parsed.limits
+    assert (store.ttl_s, store.gc_grace_s, limits.timeout_s, limits.max_offset_ms) == (3960, 5400, 0.25, 1000)
+    assert "ttl = 3960\n" in parsed.to_toml()  # which release 0.4 can read
+
+
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        *[
+            (f'bytes_max = "{size}"', "a size such as")
+            for size in ("512", "5M", "1,5 GB", "-1 MB", "1 h", "1GB 1MB", "")
+        ],
+        *[(f"bytes_max = {number}", "expected an integer") for number in ("1.5", "inf", "nan", "true")],
+        ('bytes_max = "2 PiB"', '"2 PiB" .* is out of bounds'),
+        ('ttl = "1500ms"', "expected an integer .* seconds, or a duration"),
+        ('ttl = "1 MB"', "a duration such as"),
+        ('r = "1s"', "expected an integer from 1 to 7$"),
+    ],
+)
+def test_a_wrong_quantity_is_rejected_with_the_accepted_forms(text, reason):
+    with pytest.raises(ConfigError, match=reason):
+        parse(text)
+
+
+def test_options_take_durations():
+    assert [Duration("never")(text) for text in ("1.5", "12h", "never")] == [1.5, 43_200, "never"]
+    assert [WholeSeconds(1, 600)(text) for text in ("5", "2m")] == [5, 120]
+    for kind, text in ((Duration(), "never"), (WholeSeconds(1, 600), "1h"), (WholeSeconds(1, 600), "1500ms")):
+        with pytest.raises(click.BadParameter):
+            kind(text)
+
+
+def test_urls_take_sizes_and_durations():
+    options = url.parse_url("kvnode://h?ttl=12h&timeout=2&cache_bytes_max=16MiB").options
+    assert options == {"ttl": 43_200, "timeout": 2, "cache_bytes_max": 16 << 20}
