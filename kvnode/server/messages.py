@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Final
 
-from msgspec import Meta
+from msgspec import Meta, defstruct
+from msgspec.structs import astuple
 
 from kvclient.wire.client_messages import *  # noqa: F403
 from kvclient.wire.client_messages import (
@@ -38,6 +39,8 @@ MIN_VERSION_PEER: Final = 6
 """The oldest version with which a node links: that of release 0.3 (R137)."""
 MIN_VERSION_CATCH_UP: Final = 7
 """First version in which nodes answer `BacklogQuery` (R113)."""
+MIN_VERSION_TRANSFER: Final = 8
+"""First version in which nodes accept the fields that have a default; see `shaped`."""
 
 BATCH_ITEMS_MAX: Final = 255
 """Maximum number of keys in one batch of requests between nodes."""
@@ -590,6 +593,8 @@ class Records(Message, tag=85):
     number: int
     epoch: int
     fields: Annotated[list[bytes], Meta(max_length=RECORDS_MAX * RECORD_FIELDS)]
+    settled: bytes = b""
+    """The packed indexes of the records that are settled tombstones. Only streaming sends those (R42)."""
 
 
 class RecordsReply(Message, tag=86):
@@ -667,3 +672,24 @@ BETWEEN_NODES: Final[Kinds] = (
     PrepareInReserve,
 )  # fmt: skip
 """Message types that nodes exchange. Client requests and replies travel only inside `Forward` and `ForwardReply`."""
+
+EARLIER_SHAPES: Final[dict[type[Message], type[Any]]] = {
+    kind: defstruct(
+        kind.__name__,
+        kind.__struct_fields__[: -len(kind.__struct_defaults__)],
+        bases=(Message,),
+        tag=kind.__struct_config__.tag,
+    )
+    for kind in BETWEEN_NODES
+    if kind.__struct_defaults__
+}
+"""For each type that has fields with a default, a type with the same tag and without those fields."""
+
+
+def shaped(message: Message, version: int) -> Message:
+    """Return `message` as a node of `version` can read it. Release 0.4 rejects the fields that have a default."""
+    earlier = EARLIER_SHAPES.get(type(message)) if version < MIN_VERSION_TRANSFER else None
+    if earlier is None:
+        return message
+    shortened: Message = earlier(*astuple(message)[: len(earlier.__struct_fields__)])
+    return shortened

@@ -19,10 +19,24 @@ from membership_changes import (
     step_disk,
 )
 from reaping import removed_at
-from schedule import Case, applied, both_ways, catch, claim, finished, isolated, propose_and_die, put, settle
+from schedule import (
+    Case,
+    applied,
+    both_ways,
+    catch,
+    claim,
+    finished,
+    isolated,
+    propose_and_die,
+    put,
+    read_local,
+    settle,
+    write,
+)
 
 from kvnode.config import Limits, StoreConfig
 from kvnode.core import membership
+from kvnode.core.eventual_write import is_past
 from kvnode.core.quorum import Quorums
 from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import membership as mutants
@@ -267,13 +281,15 @@ def an_old_floor_does_not_reject_streamed_data() -> None:
         claim(shows(finished(world, world.get("k", b)), b"new"), "a write was lost")
 
 
-def an_interrupted_purge_ends_in_the_new_ring(*, is_primary_new: bool) -> None:
+def an_interrupted_purge_ends_in_the_new_ring(*, is_primary_new: bool, version: int = 7) -> None:
     """R42: the ring changes after all replicas have settled a tombstone, and before any has removed it."""
     world, a, b, c, d = four(store=StoreConfig("default", replicas=3, gc_grace_s=60), limits=Limits(scan_pause_s=20.0))
     applied(world, world.delete("k", a, timeout_ms=100))
     removals = catch(world, m.Remove)
     while not removals.messages:
         world.run(1.0)
+    for host in world.hosts:
+        host.node.peers.nodes[d].version = version
     world.exchange(a if is_primary_new else c, d, a, b, c, d)
     removals.stop()
     world.run(1.0)
@@ -293,6 +309,57 @@ def a_new_primary_ends_a_purge() -> None:
     an_interrupted_purge_ends_in_the_new_ring(is_primary_new=True)
 
 
+@pytest.mark.parametrize("is_primary_new", [False, True])
+def test_the_purge_of_a_tombstone_that_was_streamed_as_settled_ends(is_primary_new: bool) -> None:
+    an_interrupted_purge_ends_in_the_new_ring(is_primary_new=is_primary_new, version=m.VERSION)
+
+
+def a_write_after_a_partial_removal_survives(*, is_entry_first: bool) -> None:
+    """R42: one replica has removed a tombstone and takes a write, which is below the tombstone's version."""
+    world, a, b, c, d = four(store=StoreConfig("default", replicas=3, gc_grace_s=60), limits=Limits(scan_pause_s=20.0))
+    applied(world, world.delete("k", a, timeout_ms=100))
+    removals = catch(world, m.Remove)
+    while not removals.messages:
+        world.run(1.0)
+    removals.release(target=b)
+    world.run()
+    assert removed_at(world, b)
+    late = catch(world, *STREAMING, target=d) if is_entry_first else catch(world, m.Entry, m.Hints, source=b)
+    world.exchange(a, d, a, b, c, d)
+    world.run(1.0)
+    write(world, b"new", b)
+    if is_entry_first:
+        late.release()
+        world.run(1.0)
+        claim(world.register(d, "k").latest.overlay, "the new replica dropped the write")
+    world.end()
+    late.release()
+    world.run(5.0)
+    claim(all(read_local(world, index) == b"new" for index in (b, c, d)), "a write was lost")
+
+
+@pytest.mark.reaches("settled-tombstone-streamed")
+def a_streamed_tombstone_does_not_supersede_a_late_write() -> None:
+    a_write_after_a_partial_removal_survives(is_entry_first=False)
+
+
+def a_streamed_tombstone_does_not_drop_an_earlier_write() -> None:
+    a_write_after_a_partial_removal_survives(is_entry_first=True)
+
+
+def a_purged_base_is_past_on_a_new_replica() -> None:
+    """R7, R42: only the floors still cover the purged change, because the old replicas have no promise in memory."""
+    world, a, b, c, d = four(store=StoreConfig("default", replicas=3, gc_grace_s=60))
+    seen = applied(world, world.delete("k", a, timeout_ms=100)).reply.version
+    world.run(300.0)
+    for index in (a, b, c):
+        assert removed_at(world, index)
+        world.hosts[index].node.registers.drop(world.row_key("k"))
+    world.exchange(c, d, a, b, c, d)
+    world.end()
+    claim(is_past(seen, world.register(d, "k")), "a client's version would be rejected")
+
+
 CASES = [
     Case("R42", promises_of_the_old_ring_hold_in_the_new_one, mutants.old_ring_promises_are_lost),
     Case("R42", promises_of_the_old_ring_hold_in_the_new_one, mutants.ring_change_does_not_raise_promises),
@@ -309,6 +376,15 @@ CASES = [
     Case("R42", nothing_is_purged_while_a_ring_is_joint, mutants.purge_runs_during_joint_ring),
     Case("R42", a_new_replica_ends_a_purge, mutants.settled_tombstones_are_never_anchored_again),
     Case("R42", a_new_primary_ends_a_purge, mutants.settled_tombstones_are_never_anchored_again),
+    Case(
+        "R42",
+        a_streamed_tombstone_does_not_supersede_a_late_write,
+        mutants.settled_tombstones_are_streamed_as_unsettled,
+    ),
+    Case(
+        "R42", a_streamed_tombstone_does_not_drop_an_earlier_write, mutants.settled_tombstones_are_streamed_as_unsettled
+    ),
+    Case("R42", a_purged_base_is_past_on_a_new_replica, mutants.streamed_bound_omits_floors),
     Case("R42", an_old_floor_does_not_reject_streamed_data, mutants.old_floors_reject_streamed_records),
 ]
 

@@ -221,6 +221,20 @@ class Register:
         self.digest = b""
         return Verdict.DONE
 
+    def commit_settled(self, ballot: Ballot, record: Record, now_ms: int) -> Verdict:
+        """Commit a tombstone that another replica has settled, and settle it in the same step (R42).
+
+        The eventual write stays. It may come from a replica that has removed the tombstone, and is then below it.
+        """
+        state, durable = self.latest, self.durable
+        verdict = self.commit(ballot, record)
+        if self.latest.committed_ballot != ballot or self.latest.settled:
+            return verdict
+        self.latest = self.latest._replace(overlay=state.overlay, settled=True, anchored_ms=now_ms)
+        self.durable = self.durable._replace(overlay=durable.overlay, settled=True, anchored_ms=now_ms)
+        self.digest = b""
+        return Verdict.DONE
+
     def _may_be_purged(self) -> bool:
         """Return whether the key may have been purged here: it has no record from the time of the floor or before."""
         state = self.latest

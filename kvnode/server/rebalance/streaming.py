@@ -230,10 +230,11 @@ class Streaming:
             promised = max([promised, *[key_state.promised for _, key_state in rows]])
             if undecided and not (yield from self._decide(delivery.rpc, undecided)):
                 return False
-            records = [
-                _record_to_stream(key, self._registers.durable(key) if key in undecided else key_state)
-                for key, key_state in outgoing
-            ]
+            outgoing = [(key, self._registers.durable(key) if key in undecided else state) for key, state in outgoing]
+            settled = [_record_to_stream(key, key_state) for key, key_state in outgoing if key_state.settled]
+            if not (yield from self._responder.send_settled(delivery, settled)):
+                return False
+            records = [_record_to_stream(key, key_state) for key, key_state in outgoing if not key_state.settled]
             if not (yield from self._responder.send(delivery, [record for record in records if any(record[1:])])):
                 return False
             if not is_last:
@@ -408,8 +409,5 @@ class Streaming:
 
 
 def _record_to_stream(key: bytes, key_state: KeyState) -> list[bytes]:
-    """Return the record to stream for a key, even if it is a settled (ready to purge) tombstone.
-
-    The new replica goes through the purge steps for that tombstone itself (R35).
-    """
+    """Return the record to stream for a key, even if it is a settled (ready to purge) tombstone."""
     return make_repair_record(key, key_state._replace(settled=False))

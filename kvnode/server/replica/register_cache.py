@@ -216,6 +216,15 @@ class Registers:
             register.needs_recovery = max(register.needs_recovery, ballot)
         return register, verdict
 
+    def commit_settled(self, key: bytes, ballot: Ballot, record: Record, now_ms: int) -> None:
+        """Store a settled tombstone that was streamed to this new replica, without a sync (R42)."""
+        register = self.get(key)
+        before = register.latest
+        if register.commit_settled(ballot, record, now_ms) is Verdict.DONE:
+            # mark: settled-tombstone-streamed
+            self.notify(key, before, register.latest)
+            self._write(register)
+
     def notify(self, key: bytes, before: KeyState, after: KeyState) -> None:
         """Call the change listeners."""
         for listener in self.listeners:
@@ -287,9 +296,9 @@ class Registers:
             register.promised = max(register.promised, base)
 
     def promised(self) -> Ballot:
-        """Return an upper bound on all promises that exist only in memory."""
+        """Return an upper bound on all promises that no row holds: those in memory, and the purge floors."""
         cached = max([register.promised for register in self._cache.values()], default=NO_BALLOT)
-        return max(self._restart_promise, cached, *self.promise_base.values())
+        return max(self._restart_promise, cached, *self.promise_base.values(), *self.floors.values())
 
     def drop(self, key: bytes) -> None:
         """Remove a key that this node no longer replicates from the cache and from disk."""

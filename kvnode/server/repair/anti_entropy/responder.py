@@ -26,7 +26,7 @@ from kvclient.wire.frames import pack
 from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.core.merkle import children, item_hash, key_position, shorten
 from kvnode.core.model.crdt import is_crdt
-from kvnode.core.model.record import NO_RECORD, KeyState
+from kvnode.core.model.record import NO_RECORD, KeyState, Record
 from kvnode.core.paxos.register import Verdict, visible_body
 from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link
@@ -253,6 +253,15 @@ class Responder:
                 batch, batch_bytes = [], 0
         return not batch or (yield from self._send_batch(delivery, batch, read_s))
 
+    def send_settled(self, delivery: Delivery, records: list[list[bytes]]) -> Waiting[bool]:
+        """Stream settled tombstones to a new replica (R42). Returns False if it does not reply."""
+        for record in records:
+            yield from self._pace(_size_bytes(record), 1)
+            reply = yield from self.request(delivery, m.Records, record, codec.pack_numbers([0]))
+            if not isinstance(reply, m.RecordsReply):
+                return False
+        return True
+
     def read_records(self, keys: list[bytes]) -> Iterator[list[bytes]]:
         """Yield the current record of each key, reading it lazily."""
         for key in keys:
@@ -329,6 +338,7 @@ class Responder:
         owned = [record for record in records if self._is_owned(record[0])]
         if self._view.membership.is_joint:
             self._lift_floors(owned)
+            self._take_settled([records[at] for at in codec.unpack_numbers(message.settled, len(records))])
         _, changed = self._acceptor.take(link, owned, is_hint=False)
         self.repaired += changed
         self._reply(link, m.RecordsReply(message.number, changed), _size_bytes(message.fields), len(records))
@@ -340,8 +350,20 @@ class Responder:
         to these keys, because nothing is purged during a membership change (R42).
         """
         for key, ballot, *_ in records:
-            if ballot and self._view.of_key(key).voters.joining_only & self._view.local_bit:
+            if ballot and self._is_new_replica(key):
                 self._registers.get(key).floor = NO_BALLOT
+
+    def _take_settled(self, records: list[list[bytes]]) -> None:
+        """Store streamed tombstones as settled, if this node is a new replica of their keys (R42)."""
+        for key, ballot, body, dedup_table, _ in records:
+            record = Record(body, dedup_table)
+            if not ballot or dedup_table or not record.is_tombstone:
+                raise m.MessageError("a record that is marked as settled is not a tombstone")
+            if self._is_owned(key) and self._is_new_replica(key):
+                self._registers.commit_settled(key, Ballot(ballot), record, self._clock.wall_ms())
+
+    def _is_new_replica(self, key: bytes) -> bool:
+        return bool(self._view.of_key(key).voters.joining_only & self._view.local_bit)
 
     def on_check_commits(self, link: Link, message: m.CheckCommits) -> None:
         """Commit the listed ballots that this node has accepted (R12), and report which records it lacks.
@@ -392,8 +414,13 @@ class Responder:
         self, delivery: Delivery, kind: Callable[[int, int, *Fields], m.Message], *fields: *Fields
     ) -> Waiting[m.Message | NoReply]:
         """Send a request to the transfer's peer, count it as anti-entropy traffic, and return the reply."""
-        if delivery.rpc.send((delivery.index,), self._clock.monotonic_s() + REPLY_TIMEOUT_S, kind, *fields):
-            self._count(kind(0, 0, *fields))
+        version = self._rpcs.peers.nodes[delivery.index].version
+
+        def make(number: int, epoch: int) -> m.Message:
+            return m.shaped(kind(number, epoch, *fields), version)
+
+        if delivery.rpc.send((delivery.index,), self._clock.monotonic_s() + REPLY_TIMEOUT_S, make):
+            self._count(make(0, 0))
         _, reply = yield NEXT_REPLY
         return reply
 

@@ -198,6 +198,21 @@ def settled_tombstones_are_never_anchored_again(patch: Patcher) -> None:
     patch.setattr(Purge, "_on_round", without_anchor)
 
 
+def settled_tombstones_are_streamed_as_unsettled(patch: Patcher) -> None:
+    patch.setattr(Registers, "commit_settled", lambda *arguments: None)
+
+
+def streamed_bound_omits_floors(patch: Patcher) -> None:
+    promised = Registers.promised
+
+    def mutated(registers: Any) -> Any:
+        with Patcher() as now:
+            now.setattr(registers, "floors", {})
+            return promised(registers)
+
+    patch.setattr(Registers, "promised", mutated)
+
+
 def old_floors_reject_streamed_records(patch: Patcher) -> None:
     patch.setattr(Responder, "_lift_floors", lambda records, fields: None)
 

@@ -69,7 +69,7 @@ def test_every_message_is_encoded_as_an_array_of_its_tag_and_fields(kind: type[m
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
 def test_every_message_rejects_missing_extra_and_mistyped_fields(kind: type[m.Message]) -> None:
     good = sample(kind)
-    bad = [good[:-1], [*good, 1], [*good, None]]
+    bad = [good[: -1 - len(kind.__struct_defaults__)], [*good, 1], [*good, None]]
     for at in range(1, len(good)):
         bad += [[*good[:at], wrong, *good[at + 1 :]] for wrong in WRONG if type(wrong) is not type(good[at])]
         if isinstance(good[at], list):
@@ -77,6 +77,14 @@ def test_every_message_rejects_missing_extra_and_mistyped_fields(kind: type[m.Me
     for message in bad:
         with pytest.raises(FrameError):
             list(Decoder(LIMIT, READ).feed(framed([message])))
+
+
+@pytest.mark.parametrize("kind", m.EARLIER_SHAPES, ids=lambda kind: kind.__name__)
+def test_a_node_of_release_0_4_gets_and_sends_no_field_that_has_a_default(kind: type[m.Message]) -> None:
+    message, earlier = received(sample(kind)), sample(kind)[: -len(kind.__struct_defaults__)]
+    assert m.shaped(message, m.VERSION) is message
+    assert encode([m.shaped(message, 7)], LIMIT)[4:] == msgpack.packb([earlier])
+    assert received(earlier) == kind(*earlier[1:])
 
 
 def framed(batch: Any) -> bytes:
