@@ -13,6 +13,8 @@ import pytest
 from markdown_it import MarkdownIt
 from markdown_it.token import Token
 
+from scripts.website import navigation
+
 ROOT = Path(__file__).parents[2]
 INDEX = ROOT / "docs" / "README.md"
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("client/*.md"), *ROOT.glob("docs/**/*.md")])
@@ -60,6 +62,16 @@ def test_the_index_lists_every_page() -> None:
     listed = {(INDEX.parent / link.partition("#")[0]).resolve() for link in local_links(INDEX)}
     pages = {page.resolve() for page in INDEX.parent.rglob("*.md") if page != INDEX}
     assert sorted(page for page in pages if page not in listed and listed.isdisjoint(page.parents)) == []
+
+
+def test_the_navigation_of_the_site_reaches_every_page() -> None:
+    """A page must be the first link in a row of the index, or be in a folder that is."""
+
+    def below(page: Path) -> set[Path]:
+        names = re.findall(r"(?:^|<)/([\w./-]+)", navigation.contents(page), re.MULTILINE)
+        return {page}.union(*(below(ROOT.resolve() / f"{name}.md") for name in names))
+
+    assert {page.resolve() for page in INDEX.parent.rglob("*.md")} - below(INDEX.resolve()) == set()
 
 
 def test_every_page_that_code_or_configuration_mentions_exists() -> None:

@@ -1,0 +1,1 @@
+"""The settings and the Sphinx extensions of the documentation site, which scripts/build_site.py builds."""

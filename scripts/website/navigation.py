@@ -1,0 +1,78 @@
+"""Derives the site's navigation from docs/README.md, so that there is no second list of pages.
+
+Each section of that page is a group, and the first link in each row of its table is an entry. A folder's pages are
+listed under its README.md, or else under the page with the folder's name, or else as a group of their own.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+ROOT = Path(__file__).resolve().parents[2]
+INDEX = ROOT / "docs/README.md"
+_ROW = re.compile(r"^\| \[([^\]]+)\]\(([^)#]+)\)", re.MULTILINE)
+_LINK = re.compile(r"\]\(([^)#]+)")
+
+
+def page_of(path: Path) -> Path | None:
+    """Return the Markdown page that stands for a file or folder, or None if there is none."""
+    candidates = (path / "README.md", path.with_suffix(".md")) if path.is_dir() else (path,)
+    return next((page for page in candidates if page.suffix == ".md" and page.is_file()), None)
+
+
+def name_of(page: Path) -> str:
+    """Return Sphinx's name for a page."""
+    return page.relative_to(ROOT).with_suffix("").as_posix()
+
+
+def _toctree(entries: list[str], caption: str = "") -> str:
+    options = [":hidden:", f":caption: {caption}"] if caption else [":hidden:"]
+    return "\n".join(["\n\n```{toctree}", *options, "", *entries, "```\n"]) if entries else ""
+
+
+def _groups(index: str) -> Iterator[str]:
+    """Yield a table of contents for each group of the index. The project's README comes first."""
+    yield _toctree(["Overview </README>"])
+    for section in index.split("\n## ")[1:]:
+        entries, folders = [], []
+        for title, link in _ROW.findall(section):
+            target = (INDEX.parent / link).resolve()
+            if page := page_of(target):
+                entries.append(f"{title} </{name_of(page)}>")
+            else:
+                folders.append(_toctree([f"/{name_of(each)}" for each in sorted(target.glob("*.md"))], title))
+        yield _toctree(entries, section.partition("\n")[0])
+        yield from folders
+
+
+def _children(page: Path, text: str) -> list[Path]:
+    """Return the pages in the folder that `page` stands for, first those that it links to, in that order."""
+    folder = page.parent if page.name == "README.md" else page.with_suffix("")
+    if INDEX.parent not in folder.parents:
+        return []
+    linked = [(page.parent / link).resolve() for link in _LINK.findall(text)]
+    pages = sorted(set(folder.glob("*.md")) - {page})
+    return sorted(pages, key=lambda each: linked.index(each) if each in linked else len(linked))
+
+
+def contents(page: Path) -> str:
+    """Return the directives that list the pages below `page` in the navigation."""
+    text = page.read_text("utf-8")
+    if page == INDEX:
+        return "".join(_groups(text))
+    return _toctree([f"/{name_of(child)}" for child in _children(page, text)])
+
+
+def _add_navigation(app: Any, name: str, source: list[str]) -> None:
+    page = ROOT / f"{name}.md"
+    source[0] += contents(page)
+    if INDEX.parent not in page.parents:
+        app.env.metadata[name]["orphan"] = True  # the index need not list it
+
+
+def setup(app: Any) -> None:
+    """Register the extension with Sphinx."""
+    app.connect("source-read", _add_navigation)
