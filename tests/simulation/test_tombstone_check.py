@@ -97,6 +97,17 @@ def test_settling_requires_gc_grace_to_have_passed() -> None:
         replicas.anchor_and_settle(after_ms=1999)
 
 
+def test_removal_does_not_wait_for_the_copy_of_a_node_whose_join_was_aborted() -> None:
+    replicas = Replicas()
+    replicas.write(3, replicas.tombstone)
+    replicas.anchor_and_settle()
+    with pytest.raises(Violation, match="before all replicas settled it"):
+        replicas.write(0, EMPTY_KEY_STATE)
+    replicas.oracle.is_replica = lambda replica, key: replica in REPLICAS
+    replicas.write(0, EMPTY_KEY_STATE)
+    assert replicas.oracle.tombstones.count == 1
+
+
 def test_removal_requires_all_replicas_to_have_settled() -> None:
     replicas = Replicas()
     replicas.anchor_and_settle(settled=2)

@@ -183,6 +183,8 @@ class Oracle:
         self._timestamps: dict[bytes, tuple[bytes, Entry]] = {}
         self.live_replica_count: Callable[[bytes], int] = lambda key: _MANY
         """Returns how many replicas of a key are not declared dead. Writes do not wait for dead replicas (R41)."""
+        self.is_replica: Callable[[int, bytes], bool] = lambda replica, key: True
+        """Returns whether a disk belongs to a replica of a key in the newest ring."""
         self._lost = 0
         """Bitmask of the replicas whose disks are permanently lost."""
         self._sides: dict[int, int] = {}
@@ -209,7 +211,10 @@ class Oracle:
                 before = EMPTY_KEY_STATE
             if key_state != EMPTY_KEY_STATE:
                 self._check_kept(replica, key, before, key_state)
-            self.tombstones.on_row(replica, key, _name(key), known.disks, key_state, self._now_ms())
+            disks = known.disks
+            if key_state == EMPTY_KEY_STATE:  # after an aborted join, a node holds a copy until it drops it (R43)
+                disks = {other: row for other, row in disks.items() if other == replica or self.is_replica(other, key)}
+            self.tombstones.on_row(replica, key, _name(key), disks, key_state, self._now_ms())
             known.disks[replica] = key_state
         if key_state.accepted_ballot:
             self._check_promise(replica, key, known, key_state.accepted_ballot)

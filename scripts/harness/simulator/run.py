@@ -193,6 +193,7 @@ class Trial:
             self.context.locks.queue = QueueChecker(self.nemesis.dead_clients)
         self.world.on_disk_lost = self.oracle.on_disk_lost
         self.oracle.live_replica_count = self.world.live_replica_count
+        self.oracle.is_replica = lambda replica, key: replica in [host.replica for host in self.world.owners(key[2:])]
         self.operator = Operator(self.world, scenario, self.nemesis)
         self.settings = SettingsOperator(self.world, scenario)
         self.oracle.on_last_copy = self.nemesis.on_last_copy
