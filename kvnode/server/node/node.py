@@ -79,6 +79,8 @@ from kvnode.server.security.credentials import Credentials
 from kvnode.server.storage.engine import Engine
 
 _TIME: Final = "time"
+_SERVING: Final = NodeState.SERVING
+_STOPPED: Final = NodeState.STOPPED
 
 _log: Final = logging.getLogger("kvnode")
 
@@ -323,12 +325,13 @@ class Node:
 
     def _tick(self) -> None:
         """Run the periodic work of all components. One shared timer checks all deadlines."""
-        if self.lifecycle.state is NodeState.STOPPED:
+        state = self.lifecycle.state
+        if state is _STOPPED:
             return
         now_s = self.runtime.clock.monotonic_s()
         self.peers.tick(now_s)
         self.catch_up.tick(now_s)
-        self.health.tick(now_s, self.lifecycle.state is NodeState.SERVING)
+        self.health.tick(now_s, state is _SERVING)
         self.replication.tick(self.peers.health.sync_overdue)
         self.unreachable_log.tick(now_s, serves=self.admission.is_serving)
         self.generation.tick(now_s)
@@ -346,7 +349,8 @@ class Node:
         if self.admission.is_serving:
             self.store_file.tick(now_s)
             self.budgets.tick(now_s)
-        self.lifecycle.check_left()
+        if state is not _SERVING:
+            self.lifecycle.check_left()
         self.clock.on_offsets(self.peers.offsets_ms(), 1 + len(self.view.others))
         self.runtime.timers.call_later(TICK_S, self._tick)
 
