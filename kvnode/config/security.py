@@ -46,10 +46,10 @@ class SecurityConfig:
 class Rule:
     """An access rule that grants `do` on the keys of `store` that start with `prefix`.
 
-    An admin rule grants everything, and has no store or prefix.
+    An admin rule grants everything, and a backup rule only `kvnode backup`. Neither has a store or prefix.
     """
 
-    do: str = choice("read", "write", "admin")
+    do: str = choice("read", "write", "admin", "backup")
     store: str = text(0, STORE_BYTES_MAX, "")
     prefix: str = text(0, KEY_BYTES_MAX, "")
 
@@ -117,9 +117,10 @@ def check_user_name(name: str) -> None:
 
 
 def _check_rule(user: str, rule: Rule) -> None:
-    if rule.do == "admin":
+    if rule.do in ("admin", "backup"):
         if rule.store or rule.prefix:
-            raise ConfigError(f"[users.{user}] may: an admin rule applies to all stores; remove store and prefix")
+            kind = "an admin" if rule.do == "admin" else "a backup"
+            raise ConfigError(f"[users.{user}] may: {kind} rule applies to all stores; remove store and prefix")
     elif not is_store(rule.store):
         raise ConfigError(
             f'[users.{user}] may: "{rule.store}" is not a valid store name; expected 1 to {STORE_BYTES_MAX} bytes of'

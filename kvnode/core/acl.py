@@ -12,6 +12,8 @@ from typing import Final, NamedTuple
 READ: Final = "read"
 WRITE: Final = "write"
 ADMIN: Final = "admin"
+BACKUP: Final = "backup"
+"""Permission to take and read snapshots of all stores, and to report a complete backup (S16)."""
 COUNT: Final = "count"
 """Permission to increment the counter that issues the fencing tokens of a store's locks.
 
@@ -28,19 +30,20 @@ class User(NamedTuple):
     writable: tuple[bytes, ...]
     counters: frozenset[bytes]
     is_admin: bool
+    may_back_up: bool
 
     def has_store_access(self, store: str) -> bool:
         """Return whether any of the user's rules covers keys in `store`."""
         return any(name_prefix.startswith(f"{store}\0".encode()) or not name_prefix for name_prefix in self.readable)
 
     def is_allowed(self, action: str, name: bytes = b"") -> bool:
-        """Return whether the user may perform an action (READ, WRITE, COUNT or ADMIN) on the wire name or prefix
-        `name`.
-        """
+        """Return whether the user may perform an action, such as READ, on the wire name or prefix `name`."""
         if action == READ:
             return name.startswith(self.readable)
         if action == ADMIN:
             return self.is_admin
+        if action == BACKUP:
+            return self.may_back_up
         return name.startswith(self.writable) or (action == COUNT and name in self.counters)
 
 
@@ -50,11 +53,12 @@ def make_user(name: str, rules: Iterable[tuple[str, str, str]]) -> User:
     Write access implies read access, because a failed ETag check returns the current value.
     """
     grants = [(action, b"" if action == ADMIN else f"{store}\0{prefix}".encode()) for action, store, prefix in rules]
-    writable = tuple(name_prefix for action, name_prefix in grants if action != READ)
+    writable = tuple(name_prefix for action, name_prefix in grants if action in (WRITE, ADMIN))
     return User(
         name,
-        tuple(name_prefix for _, name_prefix in grants),
+        tuple(name_prefix for action, name_prefix in grants if action != BACKUP),
         writable,
         frozenset(name_prefix.partition(b"\0")[0] + LOCK_TOKENS for name_prefix in writable),
         any(action == ADMIN for action, _ in grants),
+        any(action in (ADMIN, BACKUP) for action, _ in grants),
     )

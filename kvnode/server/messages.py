@@ -640,7 +640,7 @@ class PartitionStreamed(Message, tag=91):
 
 
 class Progress(Message, tag=92):
-    """Request a node's progress in the current membership change. Reply: `ProgressReply`."""
+    """Request a node's progress in a membership change, and its running peers (R152). Reply: `ProgressReply`."""
 
     number: int
 

@@ -92,3 +92,12 @@ groups:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanize }} days"
           description: Run `kvnode certs` on the machine that has the CA's key, and copy the new files to the node.
           runbook: docs/how-to/respond-to-alerts.md#kvnodecertificateexpiring
+      - alert: KvnodeBackupStale
+        # A node that was down has missed a backup, so the latest time of any node counts. 0 means none so far.
+        expr: time() - (max by (job) (kvnode_last_backup_timestamp_seconds) != 0) > 26 * 3600
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The last complete backup is {{ $value | humanizeDuration }} old"
+          description: Check the log of the job that runs `kvnode backup`, and run it again.
+          runbook: docs/how-to/respond-to-alerts.md#kvnodebackupstale

@@ -98,7 +98,7 @@ def test_usage_lists_the_stores_and_the_largest_keys_of_one(shared_cluster: Real
 
 def test_alerts_use_only_exported_metrics_and_labels(samples: list[Sample]) -> None:
     labels = {each.name: set(each.labels) for each in samples}
-    assert len(RULES) == 10
+    assert len(RULES) == 11
     for rule in RULES:
         used = re.findall(r"(kvnode_\w+)(?:\{(.*?)\})?", rule["expr"])
         assert used
@@ -130,6 +130,7 @@ TROUBLES = [
     ("KvnodeDiskFilling", "kvnode_disk_free_bytes", "9000000000-50000000x70"),
     ("KvnodeStoreNearBudget", "kvnode_store_budget_used_ratio.*counters", "0.95x70"),
     ("KvnodeHealingStuck", "kvnode_hints{", "5x70"),
+    ("KvnodeBackupStale", "kvnode_last_backup", "-100000x70"),
     ("KvnodeClockSkew", "kvnode_clock_offset_seconds", "-1x70"),
     ("KvnodeCertificateExpiring", "kvnode_certificate_expiry", "86400x70"),
 ]

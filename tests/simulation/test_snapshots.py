@@ -15,9 +15,10 @@ from simulation.small import CONFIG, inside, serving
 
 import kvclient
 from kvclient.client import Partitions
-from kvclient.errors import QuorumUnreachable
+from kvclient.errors import AccessDenied, QuorumUnreachable
 from kvnode.config import local
 from kvnode.core import membership
+from kvnode.core.acl import make_user
 from kvnode.core.quorum import Quorums
 from kvnode.server import messages as m
 from kvnode.server.coordinator.snapshots import SNAPSHOTS_MAX
@@ -356,3 +357,28 @@ def test_only_the_pause_makes_the_nodes_snapshots_one_instant(has_pause: bool, m
         assert (written == list(range(len(written)))) == has_pause
 
     scenario()
+
+
+@inside(serving)
+async def test_a_backup_user_needs_a_snapshot_and_only_a_complete_backup_is_recorded(world: SimWorld, tmp_path) -> None:
+    """R153, S16."""
+
+    def recorded() -> list[int]:
+        return [host.node.stats()["last_backup_ms"] for host in world.hosts]
+
+    async with await filled(world) as kv:
+        for link in (link for host in world.hosts for link in host.node.listener.clients):
+            link.user = make_user("cron", [("backup", "", "")])
+        for host in world.hosts:
+            fill_disk(world, host.index)
+        with pytest.raises(AccessDenied, match=r"its disk is full.*only an admin may back up without one"):
+            await backup.take(kv, tmp_path / "backup", 1.0)
+        assert recorded() == [0, 0, 0]
+        for host in world.hosts:
+            host.disk.is_full = False
+        assert (await backup.take(kv, tmp_path / "backup", 1.0)).keys == len(KEYS)
+    times_ms = recorded()
+    assert times_ms == pytest.approx([world.hosts[0].node.clock.wall_ms()] * 3, abs=1000, rel=0)
+    await world.stop(0)
+    world.start(0)
+    assert recorded() == times_ms

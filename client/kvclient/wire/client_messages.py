@@ -40,6 +40,8 @@ MIN_VERSION_UNDECIDED: Final = 5
 """First version in which nodes accept SCAN_UNDECIDED."""
 MIN_VERSION_SNAPSHOT: Final = 7
 """First version in which nodes accept `TakeSnapshot`, `KeepSnapshot` and `ReadSnapshot` (R115)."""
+MIN_VERSION_LAST_BACKUP: Final = 8
+"""First version in which nodes accept BACKUP_COMPLETE (R153)."""
 MIN_VERSION_SPACE: Final = 6
 """First version in which nodes accept `CompactionRequest`."""
 MIN_VERSION_EXPIRY: Final = 6
@@ -368,6 +370,11 @@ class KeepSnapshot(Message, tag=146):
     number: int
     snapshot: int
     keep: int
+    """1 to renew the lease, 0 to close the snapshot, or BACKUP_COMPLETE."""
+
+
+BACKUP_COMPLETE: Final = 2
+"""Makes `KeepSnapshot` report that a backup is complete, which needs no open snapshot (R153)."""
 
 
 class ReadSnapshot(Message, tag=147):

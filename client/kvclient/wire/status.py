@@ -199,6 +199,8 @@ class NodeStatus(TypedDict, total=False):
     state: str
     address: str
     is_ready: bool
+    why_not_ready: str
+    """The text with which `/readyz` fails (R152), or ""."""
     degraded: str
     """Why the node is degraded, as a key of `DEGRADED_CAUSES`, or "" if it is healthy."""
     times_degraded: int
@@ -226,6 +228,8 @@ class NodeStatus(TypedDict, total=False):
     disk: DiskStatus
     compaction: CompactionStatus
     syncs: int
+    last_backup_ms: int
+    """When a backup command last told this node that it had completed, in Unix time, or 0 (R153)."""
 
     # Clients and their requests
     connections: int

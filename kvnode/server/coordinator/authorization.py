@@ -11,7 +11,7 @@ from typing import Any, Final
 from kvclient.wire import codes
 from kvclient.wire.integers import INTEGER_MIN, operand_pack
 from kvclient.wire.values import KEY_BYTES_MAX, STORE_BYTES_MAX
-from kvnode.core.acl import ADMIN, COUNT, READ, WRITE, User
+from kvnode.core.acl import ADMIN, BACKUP, COUNT, READ, WRITE, User
 from kvnode.server import messages as m
 from kvnode.server.cluster.peers import ClientLink
 from kvnode.server.coordinator.validation import BadField, parse_steps, parse_transaction
@@ -72,6 +72,8 @@ class Authorizer:
             self._audit.note("repair", link, store=message.store)
         elif isinstance(message, m.TakeSnapshot):
             self._audit.note("snapshot", link)
+        elif isinstance(message, m.KeepSnapshot) and message.keep == m.BACKUP_COMPLETE:
+            self._audit.note("backup", link)
         elif isinstance(message, m.CompactionRequest):
             self._audit.note("compact", link)
         elif isinstance(message, m.ChangeMembership) and not message.options & m.CHANGE_DRY_RUN:
@@ -98,6 +100,8 @@ def _needs(message: Any) -> list[tuple[str, bytes]]:
     match message:
         case m.Status() | m.ChangeMembership(what="") | m.AntiEntropyRequest(begin=0) | m.CompactionRequest(begin=0):
             return []
+        case m.TakeSnapshot() | m.KeepSnapshot() | m.ReadSnapshot():
+            return [(BACKUP, b"")]
         case m.UsageRequest():  # without a store, the reply leaves out those that the user may not read
             return [(READ, f"{message.store}\0".encode())] if message.store else []
         case m.Scan():  # a scan without a store lists all stores, which requires permission to read everything
@@ -131,7 +135,8 @@ def refusal(user: User, permission: str, name: bytes) -> str:
     if user.is_allowed(permission, name):
         return ""
     if not name:
-        return f'user "{user.name}" may not do this: it requires a rule with do = "admin"'
+        other = ' or "backup"' if permission == BACKUP else ""
+        return f'user "{user.name}" may not do this: it requires a rule with do = "admin"{other}'
     store, _, key = name.decode("utf-8", "replace").partition("\0")
     keys = f'"{key:.80}" of' if key else "all of"
     return f'user "{user.name}" may not {"read" if permission == READ else "write"} {keys} store "{store:.80}"'

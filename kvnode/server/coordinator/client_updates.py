@@ -42,9 +42,9 @@ class ClientUpdates:
         """The store settings in that table."""
 
     def welcome(self, user: User | None) -> dict[str, Any]:
-        """Return the WELCOME fields for a client. A user sees only the stores for which it has a rule."""
+        """Return the WELCOME fields for a client. A user sees only the stores that it may read or back up."""
         welcome = self._welcome() | dict.fromkeys(_PRIVATE, 0) | self._table
-        if user is not None:
+        if user is not None and not user.may_back_up:
             welcome["stores"] = {
                 name: settings
                 for name, settings in welcome["stores"].items()

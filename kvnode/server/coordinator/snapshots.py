@@ -29,6 +29,7 @@ SNAPSHOTS_MAX: Final = 4
 """Further snapshots are refused. Each keeps up to two log segments in memory."""
 PAGE_ROWS_MAX: Final = 1000
 _PAGE_BYTES: Final = 512 * 1024
+_LAST_BACKUP: Final = "last-backup"
 
 _log: Final = logging.getLogger("kvnode")
 
@@ -52,6 +53,8 @@ class Snapshots:
         self._slow_requests = slow_requests
         self._clock, self._timers = runtime.clock, runtime.timers
         self._leases: dict[Link, _Lease] = {}
+        self.last_backup_ms = int.from_bytes(engine.load_meta(_LAST_BACKUP) or b"", "big")
+        """When a client last reported a complete backup, or 0 (R153)."""
 
     @property
     def count(self) -> int:
@@ -59,9 +62,11 @@ class Snapshots:
         return len(self._leases)
 
     def on_request(self, request: Request, message: m.TakeSnapshot | m.KeepSnapshot | m.ReadSnapshot) -> None:
-        """Handle a request of an admin. Only reads are queued, so that a pause is as short as possible."""
+        """Handle a backup's request. Only reads are queued, so that a pause is as short as possible."""
         if isinstance(message, m.TakeSnapshot):
             self._take(request, message)
+        elif isinstance(message, m.KeepSnapshot) and message.keep == m.BACKUP_COMPLETE:
+            self._note_backup(request)
         elif isinstance(message, m.KeepSnapshot):
             self._keep(request, message)
         else:
@@ -116,6 +121,12 @@ class Snapshots:
         if not message.keep:
             self._close(request.link)
         request.reply(m.SnapshotReply(request.number, lease.time_ms, int(was_paused)))
+
+    def _note_backup(self, request: Request) -> None:
+        self.last_backup_ms = self._clock.wall_ms()
+        if self._engine.has_reserve:
+            self._engine.put_meta(_LAST_BACKUP, self.last_backup_ms.to_bytes(8, "big"), sync=True, callback=None)
+        request.reply(m.SnapshotReply(request.number, self.last_backup_ms, 0))
 
     def _read(self, request: Request, message: m.ReadSnapshot) -> None:
         if (lease := self._renewed(request, message.snapshot)) is None:

@@ -21,7 +21,7 @@ from kvnode.server.metrics import BOUNDS_S, Histogram
 from kvnode.server.node.node import Node
 
 _METRICS: Final = (
-    ("kvnode_ready", "is_ready", "1 if the node is serving, is not degraded and has all its quorums, else 0."),
+    ("kvnode_ready", "is_ready", "1 if `/readyz` succeeds, so that the other nodes can rely on this one, else 0."),
     (
         "kvnode_partitions_without_quorum",
         "without_quorum",
@@ -116,6 +116,11 @@ _METRICS: Final = (
         "kvnode_certificate_expiry_timestamp_seconds",
         "certificate_ends_s",
         "Unix time at which the node's certificate or its CA expires, whichever is first.",
+    ),
+    (
+        "kvnode_last_backup_timestamp_seconds",
+        "last_backup_ms",
+        "Unix time at which the latest backup that this node knows of was complete; 0 if there was none.",
     ),
     ("kvnode_defects_total", "defects", "Requests that failed with an internal error (an unexpected exception)."),
     ("kvnode_uptime_seconds", "uptime_s", "Time since the node started, in seconds."),

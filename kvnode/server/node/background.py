@@ -91,7 +91,6 @@ class BackgroundTasks:
         return {
             **self.responder.handlers(),
             **self.streaming.handlers(),
-            **self.reconfiguration.handlers(),
             **self.store_changes.handlers(),
             m.BelowFloor: self.resolver.on_below_floor,
         }

@@ -21,7 +21,7 @@ from enum import StrEnum
 from typing import Any, Final
 
 from kvclient.wire import codes
-from kvclient.wire.status import DEGRADED_CAUSES, NodeStatus
+from kvclient.wire.status import NodeStatus
 from kvnode.config import Config, Limits
 from kvnode.server import messages as m
 from kvnode.server.cluster.identity import Identities
@@ -35,6 +35,7 @@ from kvnode.server.metrics import Statistics
 from kvnode.server.net.dialer import Dialer
 from kvnode.server.net.listener import Listener
 from kvnode.server.node.background import BackgroundTasks
+from kvnode.server.node.readiness import Readiness
 from kvnode.server.rebalance.store_file import StoreFile
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Timers
@@ -101,6 +102,7 @@ class Lifecycle:
         engine: Engine,
         background: BackgroundTasks,
         store_file: StoreFile,
+        readiness: Readiness,
         statistics: Statistics,
         timers: Timers,
         limits: Limits,
@@ -126,13 +128,13 @@ class Lifecycle:
         self._engine = engine
         self._background = background
         self._store_file = store_file
+        self._readiness = readiness
         self._statistics = statistics
         self._timers = timers
         self._limits = limits
         self._hooks = hooks
         self._addresses = addresses
         self._start_ticking = start_ticking
-        self._peers = rpcs.peers
         self._view = rpcs.peers.view
         self.state = NodeState.JOINING
         self.waiting_reason = ""
@@ -262,10 +264,7 @@ class Lifecycle:
         return "waiting" if self.state is NodeState.JOINING and self.waiting_reason else self.state.value
 
     def why_not_ready(self) -> str:
-        """Return why this node is degraded or cannot serve strong operations on all its keys, or "" if it is ready."""
+        """Return why the other nodes cannot rely on this one, or "" if it is ready (R152)."""
         if self.state is not NodeState.SERVING:
             return f"this node is {self.reported_state}"
-        if short := self._peers.without_quorum():
-            return f"{short} of this node's partitions have no quorum"
-        cause = self._peers.health.degraded
-        return f"this node is degraded: {DEGRADED_CAUSES[cause]}" if cause else ""
+        return self._readiness.why_not()

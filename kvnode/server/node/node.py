@@ -64,6 +64,7 @@ from kvnode.server.net.listener import Listener
 from kvnode.server.node.background import BackgroundTasks
 from kvnode.server.node.handshakes import Handshakes
 from kvnode.server.node.lifecycle import Lifecycle, NodeState, ProcessHooks
+from kvnode.server.node.readiness import Readiness
 from kvnode.server.node.status import StatusReport
 from kvnode.server.rebalance.store_file import StoreFile, load_saved
 from kvnode.server.repair.catch_up import CatchUp
@@ -143,11 +144,14 @@ class Node:
             config, self.rpcs, engine, clock, self.statistics, self.listener, self.dialer, self.strong, self.crdts,
             self.acceptor, self.background,
         )  # fmt: skip
+        self._readiness = Readiness(
+            self.rpcs, self.dialer, engine, clock, limits, self.background.reconfiguration.report
+        )
         self._table.update(self._handlers())
         self.lifecycle = Lifecycle(
             self.identities, self.listener, self.dialer, self.rpcs, self._table, self.admission, self.strong,
-            self.commits, self.hints, self.registers, engine, self.background, self.store_file, self.statistics,
-            runtime.timers, limits, hooks, self._addresses, self._tick,
+            self.commits, self.hints, self.registers, engine, self.background, self.store_file, self._readiness,
+            self.statistics, runtime.timers, limits, hooks, self._addresses, self._tick,
         )  # fmt: skip
 
     def _build_network(self, dialled: Callable[[], Mapping[str, tuple[str, int]]]) -> None:
@@ -256,6 +260,10 @@ class Node:
         self.catch_up.check_for_freeze()
         self.admission.on_forward(link, forward)
 
+    def _on_generation(self, link: peers.Link, update: m.GenerationUpdate) -> None:
+        self.identities.on_generation(self.view.names[link.index], update.process, update.generation)
+        self._readiness.on_linked(link)
+
     def _handlers(self) -> dict[type[Message], Callable[[Any, Any], None]]:
         return {
             **self.acceptor.handlers(),
@@ -266,6 +274,7 @@ class Node:
             **self.background.handlers(),
             **self.health.handlers(),
             **self.catch_up.handlers(),
+            **self._readiness.handlers(),
             m.Forward: self._on_forward,
             **dict.fromkeys((m.Chunk, m.ChunkAck), lambda link, message: self.peers.on_chunk(link.index)),
             **dict.fromkeys(get_args(ReplyMessage), self.rpcs.on_reply),
@@ -274,9 +283,7 @@ class Node:
             m.UnknownBallot: self.commits.on_unknown_ballot,
             m.Refused: self.hints.on_refused,
             m.PendingHints: lambda link, message: self.recovery.on_pending_hints(link.index, message.hints),
-            m.GenerationUpdate: lambda link, message: self.identities.on_generation(
-                self.view.names[link.index], message.process, message.generation
-            ),
+            m.GenerationUpdate: self._on_generation,
             m.Ring: self.epochs.on_ring,
         }
 
@@ -332,6 +339,7 @@ class Node:
         self.peers.tick(now_s)
         self.catch_up.tick(now_s)
         self.health.tick(now_s, state is _SERVING)
+        self._readiness.tick(now_s, is_serving=self.admission.is_serving)
         self.replication.tick(self.peers.health.sync_overdue)
         self.unreachable_log.tick(now_s, serves=self.admission.is_serving)
         self.generation.tick(now_s)
@@ -525,11 +533,12 @@ class Node:
         """Return the fields of the STATUS reply."""
         self._file.check()
         return {
-            **self._status.stats(self.lifecycle.reported_state),
+            **self._status.stats(self.lifecycle.reported_state, self.lifecycle.why_not_ready()),
             **self.health.stats(),
             **self.hints.stats(),
             "settings": {**self.store_file.stats(), **self._file.stats()},
             "watchers": self.eventual.watches.count + self.prefix_watches.count,
+            "last_backup_ms": self.snapshots.last_backup_ms,
             "incarnation": self.identities.own.incarnation,
             "age": self.generation.durable,
             **self._hooks.stats(),

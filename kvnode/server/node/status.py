@@ -66,8 +66,8 @@ class StatusReport:
                 stats["links"][self._view.names[index]]["rejection"] = reason
         return stats
 
-    def stats(self, state: str) -> NodeStatus:
-        """Return the fields for a node that is in `state`."""
+    def stats(self, state: str, why_not_ready: str) -> NodeStatus:
+        """Return the fields for a node that is in `state`. `why_not_ready` is empty if it is ready."""
         clock, statistics, config = self._clock, self._statistics, self._config
         node, own_ms = config.nodes[self._view.local], clock.machine_ms() - clock.wall_ms()
         rates, without_quorum = statistics.rates(), self._peers.without_quorum()
@@ -77,7 +77,8 @@ class StatusReport:
             "node": node.id,
             "state": state,
             "address": f"{node.host}:{node.port}",
-            "is_ready": state == "serving" and not (without_quorum or self._peers.health.degraded),
+            "is_ready": not why_not_ready,
+            "why_not_ready": why_not_ready,
             "without_quorum": without_quorum,
             "epoch": self._view.epoch,
             "change": {"is_joint": self._view.membership.is_joint, "have": received, "wanted": total},

@@ -26,7 +26,6 @@ from kvnode.core.ring import RingNode, RingRecord, get_ring
 from kvnode.server import messages as m
 from kvnode.server.cluster.epochs import Epochs, parse_decision
 from kvnode.server.cluster.identity import Identities
-from kvnode.server.cluster.peers import Link
 from kvnode.server.cluster.rpc import NEXT_REPLY, Inbox, Rpc, RpcTable, Steps, Waiting
 from kvnode.server.cluster.timings import HURRIED_REPORT_S, REPORT_S
 from kvnode.server.cluster.view import ring_key
@@ -68,15 +67,7 @@ class Reconfiguration:
         self._served_s = 0.0
         """The last monotonic time at which the membership change was not depriving any key of its quorum."""
 
-    def handlers(self) -> dict[type[m.Message], Any]:
-        """Return the handlers of this component, by message type."""
-        return {m.Progress: self.on_progress}
-
     # -- progress reports
-
-    def on_progress(self, link: Link, progress: m.Progress) -> None:
-        """Reply with this node's progress report."""
-        link.send(m.ProgressReply(progress.number, self.report()))
 
     def report(self) -> dict[str, Any]:
         """Return this node's epoch, its streaming and cleanup progress, and the nodes that have asked it to join."""

@@ -87,7 +87,7 @@ def has_quorums(table: Table, nodes: Sequence[NodeStatus]) -> bool:
 
 
 def is_settled(table: Table | None, nodes: Sequence[NodeStatus]) -> bool:
-    """Return whether it is safe to stop the next node: all nodes are healthy and connected, with no hints pending.
+    """Return whether it is safe to stop the next node: all nodes are ready and connected, with no hints pending.
 
     A node that is applying edits of its file may need the others for that, unless it has already found an obstacle.
     """
@@ -96,7 +96,8 @@ def is_settled(table: Table | None, nodes: Sequence[NodeStatus]) -> bool:
     ):
         return False
     return is_up(table, nodes) and all(
-        not (node.get("hints") or node.get("degraded")) and all(link == UP for link in node["peers"].values())
+        not (node.get("hints") or node.get("degraded") or node.get("why_not_ready"))
+        and all(link == UP for link in node["peers"].values())
         for node in nodes
     )
 

@@ -10,12 +10,13 @@ its load.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import IO
 
-from kvclient import Item, Kv, QuorumUnreachable
+from kvclient import AccessDenied, Item, Kv, QuorumUnreachable
 from kvclient.internal import Partitions
 from kvnode.config import DEFAULT_STORE
 from kvnode.tools.admin import output
@@ -55,7 +56,10 @@ async def take(kv: Kv, path: Path, pace: float, *, require_snapshot: bool = Fals
     """
     with archive.writing(path, "backup") as file:
         backup = Backup(kv, file, pace, can_restart=destination.regular_file(path) is not None)
-        return await backup.run(require_snapshot=require_snapshot)
+        summary = await backup.run(require_snapshot=require_snapshot)
+    if not await snapshot.report_complete(kv):
+        output.notice("warning: the backup is complete, but no node has recorded that for its metrics")
+    return summary
 
 
 class Backup:
@@ -88,8 +92,12 @@ class Backup:
                         f"no snapshot is possible ({reason}); try again later, or omit --require-snapshot"
                     ) from reason
                 else:
-                    stores = await scan_all(self._kv, "backup", self._pace, self._write)
-                    return self._end_without_snapshot(stores, reason)
+                    return await self._write_scan(reason)
+
+    async def _write_scan(self, reason: NoSnapshot) -> Summary:
+        with _needing_admin(reason):
+            stores = await scan_all(self._kv, "backup", self._pace, self._write)
+        return self._end_without_snapshot(stores, reason)
 
     async def _write_snapshot(self, reader: _SnapshotReader) -> Summary:
         stores = await scan_all(self._kv, "backup", self._pace, self._write, reader.pages)
@@ -148,8 +156,9 @@ class _SnapshotReader:
             if not self._may_scan:
                 raise
             self.lost = reason
-        async for store, found in Partitions(self._kv).pages(partition, keys_max):
-            yield store, [item for item in found if prefix + f"{store}\0{item.key}".encode() >= start]
+        with _needing_admin(self.lost):
+            async for store, found in Partitions(self._kv).pages(partition, keys_max):
+                yield store, [item for item in found if prefix + f"{store}\0{item.key}".encode() >= start]
 
     async def locked_items(self) -> Items:
         """Return the keys that transactions had locked. Call it after all partitions have been read."""
@@ -160,6 +169,17 @@ class _SnapshotReader:
             if (item := await self._kv.store(store).get(key, consistency="strong")) is not None:
                 items.setdefault(store, []).append(item)
         return items
+
+
+@contextmanager
+def _needing_admin(reason: NoSnapshot) -> Iterator[None]:
+    """Explain the denial of a scan that takes the place of a snapshot (S16)."""
+    try:
+        yield
+    except AccessDenied as denied:
+        raise AccessDenied(
+            f"no snapshot is possible ({reason}), and only an admin may back up without one; try again later"
+        ) from denied
 
 
 async def scan_all(

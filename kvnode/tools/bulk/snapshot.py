@@ -32,6 +32,8 @@ LATE_DEGRADED_S = 0.02
 """The same for a page from a degraded node (R101). Such a node may only have a slow disk, or lack its peers."""
 CLOCK_AHEAD_MS = 1000
 """A snapshot time that is further than this above the median of the nodes comes from a wrong clock."""
+_REPORT_S = 3.0
+"""How long a complete backup waits for the nodes to record it."""
 
 Replies = dict[str, "asyncio.Future[Reply]"]
 """The pending or completed request to each node, by name."""
@@ -59,6 +61,16 @@ async def taken(kv: Kv) -> AsyncIterator[ClusterSnapshot]:
         if attempt == len(PAUSES_MS):
             raise snapshot.failure()
         await asyncio.sleep(RETRY_S)
+
+
+async def report_complete(kv: Kv) -> bool:
+    """Tell the nodes that a backup is complete (R153). Return False if some could record that, but none has."""
+    links = [link for link in Partitions(kv).connections.values() if link.version >= m.MIN_VERSION_LAST_BACKUP]
+    deadline_s, replies = asyncio.get_running_loop().time() + _REPORT_S, []
+    for link in links:
+        with suppress(Overloaded):
+            replies.append(link.send_request(m.KeepSnapshot(0, 0, m.BACKUP_COMPLETE), deadline_s))
+    return not links or any(isinstance(reply, m.SnapshotReply) for reply in await asyncio.gather(*replies))
 
 
 class ClusterSnapshot:

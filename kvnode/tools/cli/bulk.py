@@ -100,7 +100,8 @@ def backup(file: Path, cluster: ClusterOptions, pace: int, require_snapshot: boo
     FILE is created or replaced only when the backup is complete. A symbolic link is followed. FILE may also be a pipe,
     or "-" for stdout; that output is complete only if the exit code is 0.
 
-    The command requires a quorum and an admin user.
+    The command requires a quorum, and a user with the permission "admin" or, for a snapshot only, "backup". The nodes
+    export the time of the last complete backup as a metric.
     """
     from kvnode.tools.bulk.backup import take
 

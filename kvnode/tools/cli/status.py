@@ -48,7 +48,7 @@ Stats = Mapping[str, Any]
     "wait_s",
     type=WholeSeconds(1, 86_400),
     metavar="SECONDS",
-    help="First wait up to SECONDS until all nodes are serving, connected, not degraded and caught up.",
+    help="First wait up to SECONDS until all nodes are ready, connected and caught up, so that one may stop.",
 )
 def status(cluster: ClusterOptions, as_json: bool, wide: bool, watch: bool, wait_s: int | None) -> None:
     """Show the cluster's health, any problems with their remedies, and a table of nodes.
@@ -87,9 +87,9 @@ def status(cluster: ClusterOptions, as_json: bool, wide: bool, watch: bool, wait
             return
         raise
     if wait_s and not current.is_settled:
-        raise click.ClickException(
-            f"the cluster did not settle within {wait_s} s; use --wide to see peer connections and pending hints"
-        )
+        unready = (f"{node['node']}: {why}" for node in current.nodes if (why := node.get("why_not_ready")))
+        reason = next(unready, "use --wide to see peer connections and pending hints")
+        raise click.ClickException(f"the cluster did not settle within {wait_s} s; {reason}")
     sys.exit(0 if current.is_up else 1)
 
 
@@ -121,7 +121,8 @@ class ClusterStatus:
             self._problems.append(f"the gateway is {self._gateway.state}: start it with `kvnode restart gateway`")
         self._degraded = degraded_nodes({str(node["node"]): node for node in nodes})
         self.is_up = diagnosis.is_up(table, nodes)
-        self.is_settled = diagnosis.is_settled(table, nodes)
+        is_rebuilding = bool(ring and ring["is_joint"] and {"joining", "dead"} & set(roles.values()))
+        self.is_settled = diagnosis.is_settled(table, nodes) and not is_rebuilding
         self._summary = [*self._problems] or ([diagnosis.healthy_summary(table, nodes)] if table else [])
         self._survival: dict[str, object] = {}
         if table is not None:

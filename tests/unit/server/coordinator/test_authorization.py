@@ -50,6 +50,13 @@ def error_code(world: World, user: User | None, request: Any) -> str:
     return call.code if call.reply else ""
 
 
+@pytest.mark.parametrize("request_", REQUESTS, ids=lambda request: type(request).__name__)
+def test_the_backup_permission_allows_only_snapshots(request_: Any) -> None:
+    """S16."""
+    is_denied = error_code(World(), make_user("cron", [("backup", "", "")]), request_) == codes.DENIED
+    assert is_denied != (type(request_) in (m.TakeSnapshot, m.KeepSnapshot, m.ReadSnapshot, m.Status))
+
+
 def test_the_sample_requests_cover_every_request_type() -> None:
     assert {type(request) for request in REQUESTS} == set(m.CLIENT_REQUESTS) - {m.CancelWatch}  # it names no key
 

@@ -1,0 +1,201 @@
+"""Decides whether a serving node is *ready*, which means that the others can rely on it when one more stops (R152).
+
+An orchestrator stops the next node once all are ready, so a node is not ready while a running node cannot use it. It
+never waits for a node that is down, or for the readiness of another node, because either would block every restart.
+
+A peer has *linked* to this node once it sends `GenerationUpdate`, the first message on a link that it uses. Whether a
+node without any link is running follows from the `Progress` reports of the other peers. Release 0.4 leaves the fields
+for that out of its reports.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+from typing import Any, Final, NamedTuple
+
+from kvclient.wire.status import DEGRADED_CAUSES, NO_QUORUM
+from kvnode.config import Limits
+from kvnode.core.health import SLOT_S
+from kvnode.server import messages as m
+from kvnode.server.cluster.peers import Link
+from kvnode.server.cluster.rpc import NEXT_REPLY, Rpc, RpcTable, Steps
+from kvnode.server.cluster.timings import REPORT_S, reconnection_s
+from kvnode.server.net.dialer import Dialer
+from kvnode.server.runtime import Clock
+from kvnode.server.storage.engine import Engine
+
+_ASKED_MAX: Final = 8
+"""The number of peers that one survey asks, so that its cost does not grow with the cluster."""
+
+
+class _Survey(NamedTuple):
+    """What the peers have reported. Sets of nodes are bitmasks."""
+
+    absent: int = 0
+    """The nodes that had no link with this one when the survey began."""
+    running: int = 0
+    """The nodes that some peer reaches, and that have their quorum."""
+    are_most_full: bool = False
+    """Whether most of the nodes that reported, counting this one as full, have a full disk."""
+
+
+class Readiness:
+    """Follows which peers can use this node, and explains why it is not ready."""
+
+    def __init__(
+        self,
+        rpcs: RpcTable,
+        dialer: Dialer,
+        engine: Engine,
+        clock: Clock,
+        limits: Limits,
+        progress: Callable[[], dict[str, Any]],
+    ) -> None:
+        """`progress` returns the fields of a `Progress` report that concern a membership change."""
+        self._rpcs = rpcs
+        self._peers = rpcs.peers
+        self._view = rpcs.peers.view
+        self._dialer = dialer
+        self._engine = engine
+        self._clock = clock
+        self._progress = progress
+        self._survey_interval_s = limits.heartbeat_s
+        self._grace_s = reconnection_s(limits)
+        self._inbound: set[Link] = set()
+        self._survey = _Survey()
+        self._next_check_s = self._next_survey_s = 0.0
+        self._usable_s = -inf
+        """The latest time at which every running node could use this one."""
+
+    def handlers(self) -> dict[type[m.Message], Callable[[Any, Any], None]]:
+        """Return the handler for requests of this node's report, by message type."""
+        return {m.Progress: self._on_progress}
+
+    def on_linked(self, link: Link) -> None:
+        """Record that a peer sends its requests to this node over `link`."""
+        self._inbound.add(link)
+
+    def tick(self, now_s: float, *, is_serving: bool) -> None:
+        """Note whether the peers can use this node, and survey them if the answer depends on their reports."""
+        if now_s < self._next_check_s:
+            return
+        self._next_check_s = now_s + SLOT_S
+        self._inbound = {link for link in self._inbound if link.is_open}
+        if not is_serving:
+            return
+        if not self._why_unusable():
+            self._usable_s = now_s
+        absent = self._absent()
+        if not absent and self._engine.writable:
+            self._survey = _Survey()
+        elif now_s >= self._next_survey_s and self._linked() & self._peers.responsive:
+            self._next_survey_s = inf
+            rpc = self._rpcs.begin()
+            rpc.run(self._ask_peers(rpc, absent))
+
+    # -- the verdict
+
+    def why_not(self) -> str:
+        """Return why this node, which must be serving, is not ready, or "" if it is."""
+        if short := self._peers.without_quorum():
+            return f"{short} of this node's partitions have no quorum"
+        if cause := self._peers.health.degraded:
+            return f"this node is degraded: {DEGRADED_CAUSES[cause]}"
+        if self._awaits_data():
+            return f"this node is receiving data for ring {self._view.membership.number}; see `kvnode ring`"
+        now_s, reason = self._clock.monotonic_s(), self._why_unusable()
+        if not reason:
+            self._usable_s = now_s
+        # Links open and close one at a time whenever another node starts or stops, which says nothing about this one.
+        return reason if now_s > self._usable_s + self._grace_s else ""
+
+    def _awaits_data(self) -> bool:
+        """Return whether this node is joining, or is the first of the members that take over a dead node's data.
+
+        One such member is enough to hold an orchestrator back. The others stay ready for those who route by the probe.
+        """
+        view, epoch = self._view, self._view.membership
+        if not epoch.is_joint:
+            return False
+        name = view.names[view.local]
+        members = {node.id for node in epoch.ring.nodes if node.node_id not in epoch.dead}
+        if name not in members:
+            return True
+        if len(members) == len(epoch.ring.nodes):
+            return False
+        receivers = 0
+        for voters in view.voters:
+            receivers |= voters.joining_only
+        names = self._names(receivers)
+        return members.issuperset(names) and names[:1] == [name]
+
+    def _why_unusable(self) -> str:
+        """Return why some running node cannot count on this node's vote, or ""."""
+        view, linked, absent = self._view, self._linked(), self._absent()
+        if unlinked := (self._running() | absent & self._survey.running) & ~linked:
+            return self._describe_unlinked(unlinked)
+        mutual = self._peers.responsive & (linked | view.local_bit)
+        if any(each.members & view.local_bit and not each.can_complete_round(mutual) for each in view.voters):
+            return self._describe_unlinked(self._others() & ~mutual)
+        if unknown := absent & (self._untried() | ~self._survey.absent):
+            return f"this node does not know yet whether {' or '.join(self._names(unknown))} is running"
+        if not view.is_active:
+            return f"this node is preparing for ring {view.membership.number}"
+        if not self._engine.writable and view.others and not self._survey.are_most_full:
+            return "the disk of this node is full, so it accepts no writes"
+        return ""
+
+    def _describe_unlinked(self, nodes: int) -> str:
+        return (
+            f"{' and '.join(self._names(nodes))} cannot connect to this node; check that its host name resolves to its"
+            " present address, and that its port is open"
+        )
+
+    # -- sets of nodes
+
+    def _others(self) -> int:
+        return sum(1 << index for index in self._view.others)
+
+    def _linked(self) -> int:
+        """Return the peers that use a link to this node."""
+        return sum({1 << link.index for link in self._inbound if link.is_open})
+
+    def _absent(self) -> int:
+        """Return the peers that have no working link with this node in either direction."""
+        return self._others() & ~self._peers.responsive & ~self._linked()
+
+    def _running(self) -> int:
+        """Return the peers that this node reaches, except those without a quorum, which are not ready themselves."""
+        responsive, rows = self._peers.responsive, self._peers.health_table.rows
+        return sum(1 << at for at in self._view.others if responsive >> at & 1 and rows[at].degraded != NO_QUORUM)
+
+    def _untried(self) -> int:
+        """Return the peers for which this node's first attempt to connect has not ended."""
+        outages = {index: self._dialer.outage(index) for index in self._view.others}
+        return sum(1 << index for index, outage in outages.items() if outage is not None and not outage.last_error)
+
+    def _names(self, nodes: int) -> list[str]:
+        return sorted(name for index, name in enumerate(self._view.names) if nodes >> index & 1)
+
+    # -- reports
+
+    def _on_progress(self, link: Link, progress: m.Progress) -> None:
+        own = {"running": self._names(self._running()), "is_full": not self._engine.writable}
+        link.send(m.ProgressReply(progress.number, {**self._progress(), **own}))
+
+    def _ask_peers(self, rpc: Rpc, absent: int) -> Steps:
+        view, responsive = self._view, self._peers.responsive
+        following = sorted(view.others, key=lambda index: index < view.local)
+        asked = tuple(index for index in following if responsive >> index & 1)[:_ASKED_MAX]
+        running, fullness = 0, [True]
+        try:
+            rpc.send(asked, self._clock.monotonic_s() + REPORT_S, lambda number, epoch: m.Progress(number))
+            for _ in asked:
+                _, reply = yield NEXT_REPLY
+                if isinstance(reply, m.ProgressReply) and isinstance(names := reply.stats.get("running"), list):
+                    running |= sum(1 << index for index in view.others if view.names[index] in names)
+                    fullness.append(reply.stats.get("is_full") is True)
+            self._survey = _Survey(absent, running, 2 * sum(fullness) > len(fullness) > 1)
+        finally:
+            self._next_survey_s = self._clock.monotonic_s() + self._survey_interval_s
