@@ -252,6 +252,9 @@ async def returning_node_shows_no_old_value(world: SimWorld, outage: str) -> Non
         cut(world, away) if outage == "cut" else world.pause(away.index)
         await asyncio.sleep(7 if outage == "cut" else 3.9)  # only the cut closes the links
         await writer.delete_many(keys)
+        inbound = [world.network.wire(host.name, away.name) for host in world.hosts[1:]]
+        for wire in inbound:
+            wire.is_refused = True  # after a cut, no hint arrives before the read
         heal(world)
         world.resume(away.index)
         if outage == "cut":
@@ -259,6 +262,8 @@ async def returning_node_shows_no_old_value(world: SimWorld, outage: str) -> Non
             await asyncio.sleep(0.06)
         request = m.Get(0, b"default\0k199", 0, 1, 5000, 0)
         reply = await writer._context.router.links[away.name].send_request(request, world.loop.time() + 5)
+        for wire in inbound:
+            wire.is_refused = False
         assert reply.body[60:] == b""
         assert cause(away) in (CATCHING_UP, NO_QUORUM)
         assert [host.node.lifecycle.why_not_ready() for host in world.hosts[1:]] == ["", ""]
