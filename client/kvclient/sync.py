@@ -281,6 +281,8 @@ class Store(Generic[V]):
         prefix: str = "",
         *,
         after: str = "",
+        before: str = "",
+        reverse: bool = False,
         values: bool = True,
         limit: int | None = None,
         complete: bool | None = None,
@@ -303,6 +305,9 @@ class Store(Generic[V]):
             prefix: Return only keys that start with this prefix.
             after: Return only keys greater than this one, which need not exist. Pass the last key of a page to get the
                 next page.
+            before: Return only keys less than this one, which need not exist. With `reverse`, pass the last key of a
+                page to get the next page.
+            reverse: Start with the greatest key. `after` and `before` still mean "greater than" and "less than".
             values: If False, only `Item.key` is filled in.
             limit: Maximum number of items. None means no limit.
             complete: Include every write that a quorum acknowledged before the scan started. None does so if the
@@ -323,7 +328,15 @@ class Store(Generic[V]):
 
         def scanned() -> AsyncIterator[Item]:
             return store.scan(
-                prefix, after=after, values=values, limit=limit, complete=complete, internal=internal, timeout=timeout
+                prefix,
+                after=after,
+                before=before,
+                reverse=reverse,
+                values=values,
+                limit=limit,
+                complete=complete,
+                internal=internal,
+                timeout=timeout,
             )
 
         return self._chunks(thread, thread.call(scanned))

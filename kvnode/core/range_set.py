@@ -23,6 +23,11 @@ class RangeSet:
         at = bisect_right(self._bounds, key)
         return self._bounds[at] if at & 1 else b""
 
+    def start_below(self, end: bytes) -> bytes:
+        """Return the start of the range that contains the keys just below `end`, or empty bytes if there is none."""
+        at = bisect_left(self._bounds, end)
+        return self._bounds[at - 1] if at & 1 else b""
+
     def touches(self, start: bytes, end: bytes) -> bool:
         """Return whether [start, end) overlaps or adjoins a range."""
         low = bisect_left(self._bounds, start)

@@ -39,7 +39,10 @@ class Location:
 ITEM = Location("an item", frozenset({"key", "value", "etag", "metadata", "options", "contentType"}), {"data": "value"})
 OPTIONS = Location("options", frozenset({"concurrency", "consistency"}))
 METADATA = Location("metadata", frozenset({TTL_NAME, "concurrency", "consistency"}), is_free_form=True)
-QUERY = Location("the query", frozenset({"concurrency", "consistency", "prefix", "page_limit", "page_token"}))
+QUERY = Location(
+    "the query",
+    frozenset({"concurrency", "consistency", "prefix", "after", "before", "reverse", "page_limit", "page_token"}),
+)
 HEADERS = Location("the headers", frozenset({"concurrency", "consistency"}))
 KEYS = Location("a bulk get", frozenset({"keys", "parallelism", "metadata"}))
 TRANSACTION = Location("a transaction", frozenset({"operations", "metadata"}))

@@ -201,27 +201,42 @@ class StateStore:
         return [self._convert_error(Call.GET, key, response_size.fit(found[key])) for key in keys]
 
     async def keys(
-        self, prefix: str = "", limit: int = PAGE_LIMIT, token: str = "", folder_of: Callable[[str], str] | None = None
+        self,
+        prefix: str = "",
+        limit: int = PAGE_LIMIT,
+        token: str = "",
+        folder_of: Callable[[str], str] | None = None,
+        *,
+        after: str = "",
+        before: str = "",
+        reverse: bool = False,
     ) -> tuple[list[str], str]:
         """Return one sorted page of the keys that start with `prefix`, and the next page's token ("" after the last
         page).
 
         The listing is eventually consistent unless the store is strong (R140). `token` comes from the previous page.
         Keys under another app's key prefix are omitted, because the caller could not read them. If `folder_of` returns
-        a prefix of a key, the page has that prefix once, instead of all keys that start with it.
+        a prefix of a key, the page has that prefix once, instead of all keys that start with it. `after`, `before` and
+        `reverse` are those of `Store.scan`, and must be the same for every page.
         """
         if limit < 1:
             raise errors.malformed(f"page_limit must be a positive integer, not {limit}")
         limit = min(limit, PAGE_LIMIT_MAX)
         last = _decode_page_token(token)
-        after = self._prefix + last if token else ""
+        if reverse and token:
+            before = min(before, last) if before else last
+        elif token:
+            after = max(after, last)
+        after, before = after and self._prefix + after, before and self._prefix + before
         keys: list[str] = []
         try:
             while len(keys) <= limit:
-                requested, scanned, skipped = limit + 1 - len(keys), 0, ""
-                async for item in self._store.scan(self._prefix + prefix, after=after, values=False, limit=requested):
-                    after, scanned = item.key, scanned + 1
-                    key = after[len(self._prefix) :]
+                requested, scanned, skipped, reached = limit + 1 - len(keys), 0, "", ""
+                async for item in self._store.scan(
+                    self._prefix + prefix, after=after, before=before, reverse=reverse, values=False, limit=requested
+                ):
+                    reached, scanned = item.key, scanned + 1
+                    key = reached[len(self._prefix) :]
                     if self._has_prefixed_keys or SEPARATOR not in key:
                         skipped = folder_of(key) if folder_of else ""
                         if (skipped or key) != last:
@@ -230,8 +245,11 @@ class StateStore:
                         skipped = key.partition(SEPARATOR)[0] + SEPARATOR
                 if scanned < requested:
                     return keys, ""
-                if skipped:  # Skip the rest of a folder or of another app's keys in one step: there may be millions.
-                    after = _end_of_prefix(after, self._prefix + skipped) or after
+                # Skip the rest of a folder or of another app's keys in one step: there may be millions.
+                if reverse:
+                    before = self._prefix + skipped if skipped else reached
+                else:
+                    after = (skipped and _end_of_prefix(reached, self._prefix + skipped)) or reached
         except KvError as error:
             raise errors.failed(Call.LIST, self.name, prefix, error) from error
         del keys[limit:]

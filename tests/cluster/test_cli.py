@@ -221,6 +221,8 @@ def test_scan_lists_a_prefix_in_order_up_to_its_limit(shared_cluster: Any) -> No
     shared_cluster.kvnode("put", "scam", "0", "-w", "3")
     assert shared_cluster.kvnode("scan", "scan/").stdout.split() == ["scan/01", "scan/02", "scan/03", "scan/10"]
     assert shared_cluster.kvnode("scan", "scan/", "--limit", "2").stdout.split() == ["scan/01", "scan/02"]
+    between = shared_cluster.kvnode("scan", "scan/", "--after", "scan/01", "--before", "scan/10", "--reverse")
+    assert between.stdout.split() == ["scan/03", "scan/02"]
     assert shared_cluster.kvnode("scan", "scan/", "--limit", "1", "--values").stdout == "scan/01\t1\n"
     lines = shared_cluster.kvnode("scan", "scan/", "--json").stdout.splitlines()
     assert [json.loads(line)["value"] for line in lines] == [1, 2, 3, 10]

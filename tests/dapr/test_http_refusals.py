@@ -175,6 +175,7 @@ def test_a_chunked_body_within_the_limit_is_accepted(http: Any, key: str) -> Non
 @pytest.mark.parametrize(
     ("params", "status"),
     [
+        ({"reverse": "yes"}, 400),
         ({"page_limit": "0"}, 400),
         ({"page_limit": "-1"}, 400),
         ({"page_limit": "x"}, 400),

@@ -86,7 +86,7 @@ ClientRequest = (
     | m.Write
     | m.GetTimestamp
     | m.Merge
-    | m.Scan
+    | m.ShortScan
     | m.Status
     | m.UsageRequest
     | m.Explain

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cached_property
 from itertools import chain
 from typing import Any
 
@@ -56,6 +57,19 @@ class Table:
     def stores(self) -> Iterable[str]:
         """The names of the stores in the cluster's configuration."""
         return self._stores.keys()
+
+    def grouped(self, partitions: Sequence[int] = ()) -> Mapping[int, Sequence[int]]:
+        """Return `partitions` (empty: all) in groups with the same preference list, by the first of each group."""
+        if not partitions:
+            return self._groups
+        groups: dict[tuple[int, ...], list[int]] = {}
+        for partition in partitions:
+            groups.setdefault(self.preference[partition], []).append(partition)
+        return {group[0]: group for group in groups.values()}
+
+    @cached_property
+    def _groups(self) -> Mapping[int, Sequence[int]]:
+        return self.grouped(range(self.partitions))
 
     def copies(self, name: bytes) -> int:
         """Return the number of replicas of the key with this wire name."""

@@ -84,10 +84,10 @@ def _newest(headers: set[bytes]) -> Version:
 def _holdings(pool: ConnectionPool, store: str) -> dict[str, list[int]]:
     """Return the partitions of `store` that each usable node replicates."""
     replicas = pool.table.settings(store).replicas
-    held = defaultdict(list)
-    for partition in range(pool.table.partitions):
-        for link in pool.router.owners(partition, replicas):
-            held[link.name].append(partition)
+    held: dict[str, list[int]] = defaultdict(list)
+    for first, group in pool.table.grouped().items():
+        for link in pool.router.owners(first, replicas):
+            held[link.name] += group
     return held
 
 

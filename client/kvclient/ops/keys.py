@@ -71,16 +71,16 @@ async def _count_on_nodes(
     """Have the best replica of each partition count it. Return None if a partition could not be counted."""
     replicas = context.router.table.settings(store).replicas
     shares: dict[NodeConnection, list[int]] = {}
-    for partition in range(context.router.table.partitions):
-        owners = context.router.owners(partition, replicas)
+    for first, group in context.router.table.grouped().items():
+        owners = context.router.owners(first, replicas)
         if not owners or owners[0].version < MIN_VERSION_NO_VALUES:
             return None
-        shares.setdefault(owners[0], []).append(partition)
+        shares.setdefault(owners[0], []).extend(group)
 
     async def count_share(link: NodeConnection, partitions: list[int]) -> int | None:
         total, after = 0, ""
         while partitions:
-            request = Scan(0, store, prefix, partitions, after, 1, SCAN_COUNT | SCAN_MARKS)
+            request = Scan(0, store, prefix, partitions, after, 1, SCAN_COUNT | SCAN_MARKS).for_version(link.version)
             try:
                 reply = await link.send_request(request, context.loop.time() + timeout_s)
             except KvError:

@@ -7,6 +7,8 @@ per stream is held in memory. Such a scan is eventually consistent; see `Store.s
 A complete scan reads each partition from a read quorum, and reads a key strongly if the replicas disagree on it. This
 is necessary because a node that was down lacks acknowledged writes until it is repaired (R71).
 
+A reverse scan works the same way. "After" and "last" then refer to the order of the scan, not to that of the keys.
+
 Invariant: a stream requests its next page only after all keys up to the end of its previous page have been yielded. The
 copies of a key therefore always come from different nodes, however often streams are reassigned.
 """
@@ -16,11 +18,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
+from itertools import chain
 from operator import itemgetter
 from typing import Any, Final, TypeVar
 
@@ -33,11 +36,13 @@ from kvclient.ops.own_writes import OwnWrites, Row
 from kvclient.ops.retry import DEATHS_MAX, PAUSE_S, REFUSALS_MAX, make_error
 from kvclient.options import check_prefix
 from kvclient.wire.client_messages import (
+    MIN_VERSION_RANGES,
     MIN_VERSION_UNDECIDED,
     MORE_AFTER_CURSOR,
     SCAN_COMPLETE,
     SCAN_HEADERS,
     SCAN_MARKS,
+    SCAN_REVERSE,
     SCAN_SIZES,
     SCAN_STEPS,
     SCAN_TIMESTAMPS,
@@ -68,6 +73,8 @@ def scan(
     prefix: str,
     *,
     after: str,
+    before: str,
+    reverse: bool,
     values: bool,
     limit: int | None,
     timeout_s: float,
@@ -85,15 +92,20 @@ def scan(
         raise InvalidRequest(f"limit must be a number of items, 0 or more, not {limit!r:.80}")
     check_prefix("a prefix", prefix)
     check_prefix("after", after)
-    options = SCAN_VALUES if values else SCAN_VALUES | SCAN_HEADERS
-    eventual = _Scan(pool, store, prefix, options | SCAN_MARKS, limit, timeout_s, with_tokens)
+    check_prefix("before", before)
+    if type(reverse) is not bool:
+        raise InvalidRequest(f"reverse must be True or False, not {reverse!r:.80}")
+    start, stop = (before, after) if reverse else (after, before)
+    options = SCAN_VALUES | SCAN_REVERSE if reverse else SCAN_VALUES
+    if read is not None and not may_fall_back:
+        complete = _Scan(pool, store, prefix, options | SCAN_COMPLETE, limit, timeout_s, with_tokens, stop)
+        return _first(limit, _complete_pages(complete, start, (), read, own))
+    options |= 0 if values else SCAN_HEADERS
+    eventual = _Scan(pool, store, prefix, options | SCAN_MARKS, limit, timeout_s, with_tokens, stop)
     if read is None:
-        return eventual.items(after, own)
-    if not may_fall_back:
-        found = pages(pool, store, read, timeout_s, prefix=prefix, after=after, with_tokens=with_tokens, own=own)
-        return _first(limit, found)
-    complete = _Scan(pool, store, prefix, options | SCAN_COMPLETE, limit, timeout_s, with_tokens, QUORUM_WAIT_S)
-    return _complete_if_possible(complete, eventual, after, read, own)
+        return eventual.items(start, own)
+    complete = _Scan(pool, store, prefix, options | SCAN_COMPLETE, limit, timeout_s, with_tokens, stop, QUORUM_WAIT_S)
+    return _complete_if_possible(complete, eventual, start, read, own)
 
 
 async def _complete_if_possible(
@@ -241,7 +253,8 @@ class _Stream:
     """A paged stream of rows from some partitions on one node."""
 
     link: NodeConnection
-    partitions: list[int]
+    groups: list[int]
+    """The first partition of each group; see `Table.grouped`."""
     after: str
     rows: list[Row] = field(default_factory=list)
     is_last: bool = False
@@ -257,9 +270,12 @@ class _Stream:
             rows.pop()
         self.rows, self.is_last = rows, not more
 
-    def give(self, last: str | None) -> list[Row]:
-        """Remove and return the buffered rows up to and including the key `last`; None means all."""
-        count = len(self.rows) if last is None else bisect_right(self.rows, last, key=itemgetter(0))
+    def give(self, last: str, *, reverse: bool) -> list[Row]:
+        """Remove and return the buffered rows up to and including the key `last`."""
+        if reverse:
+            count = bisect_left(self.rows, True, key=lambda row: row[0] < last)
+        else:
+            count = bisect_right(self.rows, last, key=itemgetter(0))
         given, self.rows = self.rows[:count], self.rows[count:]
         return given
 
@@ -277,6 +293,8 @@ class _Scan:
     limit: int | None
     timeout_s: float
     with_tokens: bool = True
+    stop: str = ""
+    """The key before which the scan ends, or "" for none."""
     wait_s: float = math.inf
     """How long to wait for a connection to a replica, if that is less than `timeout_s`."""
     node: str = ""
@@ -287,13 +305,15 @@ class _Scan:
         hidden = "" if self.with_tokens else TOKENS
         return [row for row in rows if row[0] != hidden and not is_queue_key(row[0])]
 
-    def _take_ring(self) -> None:
+    def _take_ring(self, partitions: Sequence[int]) -> None:
         self._epoch = self.pool.table.epoch
+        self._groups = self.pool.table.grouped(partitions)
+        """The partitions to read. Those with the same replicas are always read together, from the same nodes."""
         self.copies = read_quorum(self.pool, self.store) if self.options & SCAN_COMPLETE else 1
         """Number of replicas from which each partition is read."""
         self._replicas = self.pool.table.settings(self.store).replicas
         self._read_at: defaultdict[int, set[str]] = defaultdict(set)
-        """Names of the nodes from which each partition is currently being read."""
+        """Names of the nodes from which each group is currently being read."""
         self._refusals: dict[str, int] = {}
 
     def _check_ring(self) -> None:
@@ -301,7 +321,7 @@ class _Scan:
             raise _RingChanged
 
     async def items(self, after: str, own: OwnWrites) -> AsyncIterator[Item]:
-        """Yield the items with keys greater than `after`, in key order."""
+        """Yield the items that follow the key `after`."""
         self.pool.check_loop()
         if self.limit == 0:
             return
@@ -318,50 +338,59 @@ class _Scan:
                         return
 
     async def rows(self, after: str, partitions: Sequence[int] = ()) -> AsyncGenerator[list[Row], None]:
-        """Yield sorted batches of the rows with keys greater than `after`.
+        """Yield sorted batches of the rows that follow the key `after`.
 
         Each batch ends at the last key that all streams have reached. After a membership change, all streams restart
         from the last key yielded.
         """
+        reverse = bool(self.options & SCAN_REVERSE)
         while True:
-            self._take_ring()
+            self._take_ring(partitions)
             with suppress(_RingChanged):
-                streams = await self._read(after, [*(partitions or range(self.pool.table.partitions))] * self.copies)
+                streams = await self._read(after, [*self._groups] * self.copies)
                 while ends := [stream.after for stream in streams if not stream.is_last]:
-                    after = min(ends)
-                    yield self._merged([stream.give(after) for stream in streams])
+                    after = max(ends) if reverse else min(ends)
+                    yield self._merged([stream.give(after, reverse=reverse) for stream in streams])
                     spent = [stream for stream in streams if stream.after == after and not stream.is_last]
                     for stream in spent:
                         self._leave(stream)
                         streams.remove(stream)
-                    streams += await self._read(after, [number for stream in spent for number in stream.partitions])
-                yield self._merged([stream.give(None) for stream in streams])
+                    streams += await self._read(after, [group for stream in spent for group in stream.groups])
+                yield self._merged([stream.rows for stream in streams])
                 return
 
     def _merged(self, parts: list[list[Row]]) -> list[Row]:
         """Merge the streams' rows by key. If a key's copies differ or one is missing, its value is left empty."""
         if parts == parts[:1] * self.copies:
             return parts[0]
+        reverse = bool(self.options & SCAN_REVERSE)
+        rows = sorted(chain.from_iterable(parts), key=itemgetter(0), reverse=reverse)
+        if self.copies == 1:
+            return rows
+        first = rows[:: self.copies]
+        if all(rows[copy :: self.copies] == first for copy in range(1, self.copies)):
+            return first
         found = defaultdict(list)
-        for part in parts:
-            for key, body in part:
-                found[key].append(body)
-        return sorted((key, bodies[0] if bodies == bodies[:1] * self.copies else b"") for key, bodies in found.items())
+        for key, body in rows:
+            found[key].append(body)
+        return [(key, bodies[0] if bodies == bodies[:1] * self.copies else b"") for key, bodies in found.items()]
 
     def _leave(self, stream: _Stream) -> None:
         """Record that the stream's node is no longer being read for its partitions, so it can be chosen again."""
-        for partition in stream.partitions:
-            self._read_at[partition].discard(stream.link.name)
+        for group in stream.groups:
+            self._read_at[group].discard(stream.link.name)
 
     async def _read(self, after: str, todo: list[int]) -> list[_Stream]:
-        """Fetch the next page of the partitions in `todo` concurrently, with failover, and return the new streams."""
+        """Fetch the next page of the groups in `todo` concurrently, with failover, and return the new streams."""
         deadline_s = self.pool.loop.time() + self.timeout_s
         read = []
         deaths: Counter[int] = Counter()
         while todo:
             streams = await self._assign(after, todo, deadline_s)
-            if any(stream.link.name in self._refusals for stream in streams):
+            if self._refusals and any(stream.link.name in self._refusals for stream in streams):
                 await asyncio.sleep(PAUSE_S)  # the node may be about to adopt the new ring
+            if self.stop or self.options & SCAN_REVERSE:
+                self._check_ranges(streams)
             pending = [(stream, self._request_page(stream, deadline_s)) for stream in streams]
             todo, last = [], None
             for stream, future in pending:
@@ -374,15 +403,22 @@ class _Scan:
                 else:
                     self._leave(stream)
                     last = self._refused(stream, reply)
-                    todo += stream.partitions
+                    todo += stream.groups
                     if reply is LOST and stream.link.has_died:
-                        deaths.update(stream.partitions)
+                        deaths.update(stream.groups)
             if deaths and max(deaths.values()) >= DEATHS_MAX:
                 raise InternalError(f"{DEATHS_MAX} connections broke while this scan was pending: see the nodes' logs")
             self._check_ring()  # a node announces a new ring before it replies
             if last is not None and self._all_replicas_failed(todo):
                 raise last
         return read
+
+    def _check_ranges(self, streams: list[_Stream]) -> None:
+        if old := sorted(stream.link.name for stream in streams if stream.link.version < MIN_VERSION_RANGES):
+            raise NotConnected(
+                f"a scan with before or reverse needs release 0.5, but {' and '.join(old)} runs an older one: upgrade"
+                " all nodes"
+            )
 
     def _request_page(self, stream: _Stream, deadline_s: float) -> Any:
         limit = self.pool.table.scan_page_max
@@ -391,8 +427,10 @@ class _Scan:
         options = self.options | SCAN_STEPS
         if (options & SCAN_COMPLETE or self.node) and stream.link.version >= MIN_VERSION_UNDECIDED:
             options |= SCAN_UNDECIDED
-        message = Scan(0, self.store, self.prefix, stream.partitions, stream.after, limit, options)
-        return stream.link.send_request(message, deadline_s)
+        partitions = [partition for group in stream.groups for partition in self._groups[group]]
+        after, before = (self.stop, stream.after) if options & SCAN_REVERSE else (stream.after, self.stop)
+        message = Scan(0, self.store, self.prefix, partitions, after, limit, options, before)
+        return stream.link.send_request(message.for_version(stream.link.version), deadline_s)
 
     def _refused(self, stream: _Stream, reply: Reply) -> KvError:
         name = stream.link.name
@@ -413,14 +451,16 @@ class _Scan:
         links = self.pool.router.owners(partition, self._replicas)
         return [link for link in links if link.name not in self._read_at[partition] and self.node in ("", link.name)]
 
-    async def _assign(self, after: str, partitions: list[int], deadline_s: float) -> list[_Stream]:
-        """Assign each partition to the available replica with the fewest failures, and return one stream per node."""
+    async def _assign(self, after: str, groups: list[int], deadline_s: float) -> list[_Stream]:
+        """Assign each group to the available replica with the fewest failures, and return one stream per node."""
         shares: dict[str, _Stream] = {}
-        for partition in partitions:
+        for partition in groups:
             links = self._owners(partition) or await self._await_owner(partition, deadline_s)
-            link = min(links, key=lambda link: self._refusals.get(link.name, 0))
+            link = min(links, key=lambda link: self._refusals.get(link.name, 0)) if self._refusals else links[0]
             self._read_at[partition].add(link.name)
-            shares.setdefault(link.name, _Stream(link, [], after)).partitions.append(partition)
+            if link.name not in shares:
+                shares[link.name] = _Stream(link, [], after)
+            shares[link.name].groups.append(partition)
         return list(shares.values())
 
     async def _await_owner(self, partition: int, deadline_s: float) -> list[NodeConnection]:

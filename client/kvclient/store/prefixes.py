@@ -28,6 +28,8 @@ class PrefixCalls(BatchCalls[V]):
         prefix: str = "",
         *,
         after: str = "",
+        before: str = "",
+        reverse: bool = False,
         values: bool = True,
         limit: int | None = None,
         complete: bool | None = None,
@@ -50,6 +52,9 @@ class PrefixCalls(BatchCalls[V]):
             prefix: Return only keys that start with this prefix.
             after: Return only keys greater than this one, which need not exist. Pass the last key of a page to get the
                 next page.
+            before: Return only keys less than this one, which need not exist. With `reverse`, pass the last key of a
+                page to get the next page.
+            reverse: Start with the greatest key. `after` and `before` still mean "greater than" and "less than".
             values: If False, only `Item.key` is filled in.
             limit: Maximum number of items. None means no limit.
             complete: Include every write that a quorum acknowledged before the scan started. None does so if the
@@ -73,6 +78,8 @@ class PrefixCalls(BatchCalls[V]):
             self._name,
             prefix,
             after=after,
+            before=before,
+            reverse=reverse,
             values=values,
             limit=limit,
             timeout_s=timeout_s,

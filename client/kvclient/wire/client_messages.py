@@ -52,6 +52,8 @@ MIN_VERSION_NO_VALUES: Final = 6
 """First version in which nodes support GET_HEADER, SCAN_HEADERS, SCAN_TIMESTAMPS and SCAN_COUNT (R107)."""
 MIN_VERSION_USAGE: Final = 7
 """First version in which nodes accept `UsageRequest` and SCAN_SIZES (R134)."""
+MIN_VERSION_RANGES: Final = 8
+"""First version in which nodes accept SCAN_REVERSE, and the fields of `Scan` that `ShortScan` lacks (R161)."""
 MIN_VERSION_STORES: Final = 7
 """First version in which nodes accept `StoreQuery`, and can read an epoch with store settings (R120)."""
 MIN_VERSION_HOSTS: Final = 7
@@ -206,6 +208,8 @@ SCAN_MARKS: Final = 1024
 
 The visible body is empty if the key is absent. This overrides SCAN_UNDECIDED. Nodes before release 0.5 ignore it.
 """
+SCAN_REVERSE: Final = 2048
+"""Scan option: list the keys in descending order, so that the next page has the last key as `before` (R161)."""
 UNDECIDED_MARK: Final = b"\xff" * 16
 """No body starts with these bytes, because they would be a ballot from the end of time."""
 SCAN_COUNT: Final = 128
@@ -289,21 +293,36 @@ class GetTimestamp(Message, tag=13):
     token: Version
 
 
-class Scan(Message, tag=14):
-    """List the keys of a store. Reply: `Page`.
-
-    The reserved store name "" lists the names of the non-empty stores instead.
-    """
+class ShortScan(Message, tag=14):
+    """The part of a `Scan` that every node accepts. It is decoded as a `Scan` with the default of each other field."""
 
     number: int
     store: str
     prefix: str
     partitions: list[int]
     after: str
-    """Exclusive start key; "" starts at the beginning."""
+    """Exclusive lower bound of the keys, or "" for none."""
     limit: int
     options: int
     """Bitwise OR of SCAN_* flags."""
+
+
+class Scan(ShortScan, tag=14):
+    """List the keys of a store. Reply: `Page`.
+
+    The reserved store name "" lists the names of the non-empty stores instead.
+    """
+
+    before: str = ""
+    """Exclusive upper bound of the keys, or "" for none."""
+    epoch: int = 0
+    """The ring of which the client reads a quorum, or 0. A node with that ring need not confirm it (R164)."""
+
+    def for_version(self, version: int) -> ShortScan:
+        """Return this request for a node with feature version `version`, which must support its range and order."""
+        if version >= MIN_VERSION_RANGES:
+            return self
+        return ShortScan(self.number, self.store, self.prefix, self.partitions, self.after, self.limit, self.options)
 
 
 class Status(Message, tag=15):
@@ -596,7 +615,7 @@ class ConflictAt(Message, tag=28):
 
 
 class Page(Message, tag=26):
-    """One page of a scan, in key order."""
+    """One page of a scan, in the order of the scan."""
 
     number: int
     rows: list[tuple[str, bytes]]

@@ -235,7 +235,12 @@ class Api:
         if limit and not (limit.isascii() and limit.isdecimal() and len(limit) < 10):
             raise errors.malformed(f"page_limit must be a positive integer, not {limit!r:.80}")
         number = int(limit) if limit else PAGE_LIMIT
-        keys, token = await store.keys(query.get("prefix", ""), number, query.get("page_token", ""))
+        if (reverse := query.get("reverse", "false")) not in ("true", "false"):
+            raise errors.malformed(f"reverse must be true or false, not {reverse!r:.80}")
+        keys, token = await store.keys(
+            query.get("prefix", ""), number, query.get("page_token", ""),
+            after=query.get("after", ""), before=query.get("before", ""), reverse=reverse == "true",
+        )  # fmt: skip
         return responses.json_response(200, {"keys": keys, "next_page_token": token})
 
     async def _save(self, request: Request, store: StateStore, key: str) -> HttpResponse:

@@ -137,6 +137,9 @@ def _state_paths(stores: list[str]) -> Json:
     save["responses"]["204"]["headers"] = _headers("ETag", "The new ETag, if the request had one item")
     page = [
         _parameter("query", "prefix", {"type": "string"}),
+        _parameter("query", "after", {"type": "string", "description": "List only keys greater than this one"}),
+        _parameter("query", "before", {"type": "string", "description": "List only keys less than this one"}),
+        _parameter("query", "reverse", {"type": "boolean", "default": False}),
         _parameter(
             "query", "page_limit", {"type": "integer", "minimum": 1, "maximum": PAGE_LIMIT_MAX, "default": PAGE_LIMIT}
         ),

@@ -278,9 +278,13 @@ class View:
                 " the name, or add a [stores.NAME] table to the cluster file and run `kvnode apply`"
             )
 
+    def of_store(self, store: str) -> list[Placement]:
+        """Return the placement of each partition of a store."""
+        return self._tables.get(store.encode(), self._default)
+
     def of_partition(self, store: str, partition: int) -> Placement:
         """Return the placement of one partition of a store."""
-        return self._tables.get(store.encode(), self._default)[partition]
+        return self.of_store(store)[partition]
 
     def owns(self, key: bytes) -> bool:
         """Return whether this node is a current or future replica of a row key."""

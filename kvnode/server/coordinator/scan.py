@@ -13,36 +13,27 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from functools import partial
 from itertools import islice
 from typing import Final
 
 from kvclient.wire import codes
-from kvclient.wire.values import NO_VERSION, body_without_payload
+from kvclient.wire.values import NO_VERSION
 from kvnode.config import Limits
-from kvnode.core.merkle import FRAMING_BYTES
 from kvnode.server import messages as m
 from kvnode.server.cluster.error_boundary import ErrorBoundary
 from kvnode.server.cluster.peers import Link
 from kvnode.server.cluster.rpc import MOVED_S, NEXT_REPLY, Rpc, RpcTable, Steps, sleep
 from kvnode.server.coordinator.count import count_keys
 from kvnode.server.coordinator.eventual.lww import Eventual, EventualWrite
+from kvnode.server.coordinator.page import PageReader
 from kvnode.server.coordinator.request import Request
 from kvnode.server.coordinator.slow_requests import SlowRequestQueue
 from kvnode.server.coordinator.strong.recovery import Recovery
 from kvnode.server.replica.live_rows import LiveRows
 from kvnode.server.replica.register_cache import Registers
-from kvnode.server.replica.row_traits import held_bytes
 from kvnode.server.runtime import Runtime
-
-_PAGE_BYTES: Final = 1 << 20
-"""A page with values ends after this many bytes, so that it always fits into a frame."""
-_STEPS: Final = 1024
-"""Work limit for one page: one step for each row examined, plus one for every `_STEP_BYTES` of the row. Over 256
-partitions this takes about 30 ms, a third of it for the initial seeks.
-"""
-_STEP_BYTES: Final = 16 * 1024
 
 _CAUGHT_UP_PART: Final = 0.25
 """Fraction of its timeout that a scan may spend on each of two waits.
@@ -92,11 +83,11 @@ class Scans:
     def scan(self, request: Request, scan: m.Scan) -> None:
         """Reply with one sorted page of the partitions' keys, or of store names if `scan.store` is empty.
 
-        A page ends after `_STEPS` of work even if it is empty, and then carries the last key examined as a cursor. A
-        client that does not set SCAN_STEPS gets its reply only once a key is found or the scan ends. A restarted node
-        first waits for its hints (R65).
+        A page ends at the work limit even if it is empty, and then carries the last key examined as a cursor. A client
+        that does not set SCAN_STEPS gets its reply only once a key is found or the scan ends. A restarted node first
+        waits for its hints (R65).
         """
-        if not all(0 <= number < self._view.partitions for number in scan.partitions):
+        if scan.partitions and not 0 <= min(scan.partitions) <= max(scan.partitions) < self._view.partitions:
             request.fail(codes.INVALID_REQUEST, f"partition numbers must be 0 to {self._view.partitions - 1}")
             return
         if "\0" in scan.store:  # it would match keys of another store
@@ -106,11 +97,16 @@ class Scans:
             text = f"limit must be 1 to {self._page_max} (scan_page_max), got {scan.limit}"
             request.fail(codes.INVALID_REQUEST, text)
             return
+        if (scan.before or scan.options & m.SCAN_REVERSE) and (scan.options & m.SCAN_COUNT or not scan.store):
+            request.fail(codes.INVALID_REQUEST, "only a listing of keys can have an upper bound or be reversed")
+            return
         resume = partial(self._errors.run, request, partial(self._scan, request, scan))
         self._recovery.when_caught_up(request.started_s + _CAUGHT_UP_PART * self._timeout_s, resume)
 
     def _scan(self, request: Request, scan: m.Scan) -> None:
-        if scan.options & m.SCAN_COMPLETE:
+        view = self._view
+        is_clients_ring = scan.epoch == view.epoch and view.is_active and not view.membership.is_joint
+        if scan.options & m.SCAN_COMPLETE and not is_clients_ring:  # R164
             rpc = self._rpcs.begin(request)
             rpc.run(self._confirm_ring(rpc, request, scan))
         else:
@@ -123,9 +119,10 @@ class Scans:
         """
         view, until_s = self._view, self._clock.monotonic_s() + _CAUGHT_UP_PART * self._timeout_s
         while self._check_serves(request, scan):
-            placements = [view.of_partition(scan.store, number) for number in set(scan.partitions)]
-            others = tuple(sorted({index for placement in placements for index in placement.others}))
-            lacking = {placement.voters for placement in placements}
+            placements = view.of_store(scan.store)
+            alike = {placements[number].voters: placements[number].others for number in scan.partitions}
+            others = tuple(sorted({index for indexes in alike.values() for index in indexes}))
+            lacking = set(alike)
             agreeing, outstanding, is_changing = view.local_bit, len(others), False
             rpc.epoch = view.membership.number
             rpc.send(others, until_s, m.ReadMany, _NO_KEYS)  # only nodes in this epoch reply (R40)
@@ -155,7 +152,8 @@ class Scans:
     def _check_serves(self, request: Request, scan: m.Scan) -> bool:
         """Return whether this node replicates all requested partitions. If it does not, fail the request."""
         has_ring = self._send_ring(request.link)  # the client needs the ring to know how many replicas to read [J18]
-        if has_ring and all(self._view.of_partition(scan.store, number).is_local for number in scan.partitions):
+        placements = self._view.of_store(scan.store)
+        if has_ring and all(placements[number].is_local for number in scan.partitions):
             return True
         # mark: scan-at-former-replica
         request.fail(codes.QUORUM_UNREACHABLE, _ELSEWHERE)
@@ -175,28 +173,9 @@ class Scans:
         """
         if not self._check_serves(request, scan):
             return
-        with_values = scan.options & m.SCAN_VALUES
-        unrecovered: list[bytes] = []
-        reading = LiveRows(self._registers)
-        streams = [self._keys(reading, number, scan, unrecovered) for number in sorted(set(scan.partitions))]
-        page: list[tuple[str, bytes]] = []
-        size, steps, more, reached = 0, 0, m.NO_MORE, b""
-        for key, body, row_bytes in heapq.merge(*streams, key=lambda row: row[0]):
-            if len(page) == scan.limit or size > _PAGE_BYTES:
-                more = m.MORE
-                break
-            if steps >= _STEPS:
-                more = m.MORE_AFTER_CURSOR
-                break
-            steps += 1 + row_bytes // _STEP_BYTES
-            reached = key
-            if body is not None:
-                page.append((key.decode(), body if with_values else b""))
-                size += len(key) + (len(body) if with_values else 0)
-        for stream in streams:
-            stream.close()
-        reading.finish()
-        if fresh := frozenset(unrecovered) - attempted:
+        reader = PageReader(self._registers, scan, self._clock.wall_ms())
+        more, page = reader.read(), reader.rows
+        if reader.unrecovered and (fresh := frozenset(reader.unrecovered) - attempted):
             # mark: scan-waits-for-recovery
             self._recover(request, scan, fresh, attempted)
             return
@@ -204,11 +183,14 @@ class Scans:
             page = [(listed, self._timestamp(request, f"{scan.store}\0{listed}".encode())) for listed, _ in page]
         if more == m.MORE_AFTER_CURSOR:
             if scan.options & m.SCAN_STEPS:
-                page.append((reached.decode(), b""))
+                page.append((reader.reached, b""))
             elif page:
                 more = m.MORE
             else:
-                scan.after = reached.decode()
+                if scan.options & m.SCAN_REVERSE:
+                    scan.before = reader.reached
+                else:
+                    scan.after = reader.reached
                 self._slow_requests.submit(request, partial(self._make_page, request, scan, attempted))
                 return
         request.reply(m.Page(request.number, page, more))
@@ -249,40 +231,6 @@ class Scans:
                 request.fail(codes.QUORUM_UNREACHABLE, _NOT_CONFIRMED)
 
         self._recovery.learn_all(sorted(keys), request.started_s + self._timeout_s, on_recovered)
-
-    def _keys(
-        self, reading: LiveRows, partition: int, scan: m.Scan, unrecovered: list[bytes]
-    ) -> Generator[tuple[bytes, bytes | None, int], None, None]:
-        """Yield (key, visible body, row size) for each matching row of one partition.
-
-        The body is None for an absent key, and empty for a key whose latest write is undecided (see SCAN_UNDECIDED)
-        unless the scan asks for marks. Row keys that need recovery are appended to `unrecovered`.
-        """
-        prefix, after, with_undecided = scan.prefix.encode(), scan.after.encode(), scan.options & m.SCAN_UNDECIDED
-        with_marks = scan.options & m.SCAN_MARKS
-        base = partition.to_bytes(2, "big") + scan.store.encode() + b"\0"
-        start = base + (after + b"\0" if after >= prefix and after else prefix)
-        now_ms = self._clock.wall_ms()
-        rows = reading.rows(start, base + prefix + b"\xff" * 8)
-        try:
-            for row_key, key_state in rows:
-                if self._registers.scans.needs_recovery(row_key, key_state):
-                    unrecovered.append(row_key)
-                is_undecided = (with_undecided or with_marks) and self._registers.scans.may_hide(row_key, key_state)
-                if is_undecided and not with_marks:
-                    body: bytes | None = b""
-                else:
-                    body = self._registers.scans.visible(row_key, key_state, now_ms) or None
-                if body and scan.options & m.SCAN_SIZES:
-                    body = (len(row_key) + len(body) - FRAMING_BYTES).to_bytes(4, "big")
-                elif body and scan.options & m.SCAN_HEADERS:
-                    body = body_without_payload(body)
-                if is_undecided and with_marks:
-                    # mark: scan-finds-undecided-key
-                    body = m.UNDECIDED_MARK + (body or b"")
-                yield row_key[len(base) :], body, held_bytes(key_state)
-        finally:
-            rows.close()
 
 
 class _Names:

@@ -40,7 +40,8 @@ class LiveRows:
                 at = end
                 for key, stored in rows:
                     if not self._is_deleted(key, stored):
-                        self._end_run(gaps, run_start, key, run_rows)
+                        if run_rows:
+                            self._end_run(gaps, run_start, key, run_rows)
                         run_start, run_rows = key + b"\0", 0
                         yield key, stored
                         continue
@@ -56,6 +57,36 @@ class LiveRows:
             if rows is not None:
                 rows.close()
             if run_rows > 1:  # a page over many partitions reads only a few rows of each, and the next one continues
+                self._found.append((run_start, run_end))
+
+    def rows_reversed(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState], None, None]:
+        """Yield what `rows` yields, in descending order."""
+        gaps = self._registers.gaps.partitions.get(start[:2], _NO_GAPS)
+        run_start, run_end, run_rows = end, end, 0
+        at = gaps.start_below(end) or end
+        rows = None
+        try:
+            while start < at:
+                rows = self._registers.scans.rows(start, at, True)
+                at = start
+                for key, stored in rows:
+                    if not self._is_deleted(key, stored):
+                        self._end_run(gaps, key + b"\0", run_end, run_rows)
+                        run_end, run_rows = key, 0
+                        yield key, stored
+                        continue
+                    run_start, run_rows = key, run_rows + 1
+                    yield key, stored
+                    if gap_start := gaps.start_below(key):
+                        at = gap_start
+                        break
+                rows.close()
+            self._end_run(gaps, start, run_end, run_rows)
+            run_rows = 0
+        finally:
+            if rows is not None:
+                rows.close()
+            if run_rows > 1:
                 self._found.append((run_start, run_end))
 
     def finish(self) -> None:

@@ -19,6 +19,7 @@ from kvnode.server.storage.engine import Engine
 
 _LISTED_BYTES_MAX: Final = 1 << 20
 """Largest write backlog whose keys `unwritten` lists: at most about 5,000."""
+_TESTS_MIN: Final = 8
 
 
 class RowScans:
@@ -31,8 +32,8 @@ class RowScans:
         self.rowless: dict[bytes, set[bytes]] = {}
         """By partition, the keys that were committed before their first row reached the local disk."""
 
-    def _scan(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState], None, None]:
-        scan = self._engine.scan(start, end)
+    def _scan(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[tuple[bytes, KeyState], None, None]:
+        scan = self._engine.scan(start, end, reverse)
         return self._deltas.apply_all(scan) if self._deltas.held else scan
 
     def unwritten(self) -> list[bytes] | None:
@@ -73,15 +74,29 @@ class RowScans:
             return b""
         return body
 
-    def rows(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState], None, None]:
-        """Yield the rows of one partition with start <= key < end, in key order, like `Engine.scan`.
+    def occupied(self, prefixes: list[bytes], start: bytes, end: bytes) -> list[bytes]:
+        """Return those of the partitions in which `rows` may find a name with start <= name < end.
+
+        A test costs about a third of the seek that it saves, so the tests end once most of them have found a row.
+        """
+        found: list[bytes] = []
+        for at, prefix in enumerate(prefixes):
+            if len(found) >= _TESTS_MIN and 3 * len(found) > 2 * at:
+                return found + prefixes[at:]
+            if prefix in self.rowless or self._engine.may_have_rows(prefix + start, prefix + end):
+                found.append(prefix)
+        return found
+
+    def rows(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[tuple[bytes, KeyState], None, None]:
+        """Yield the rows of one partition with start <= key < end, like `Engine.scan`.
 
         A key that other replicas have committed before its first row reached the local disk is included with an empty
         state. A client's scan, like its reads, therefore sees the keys that it has just written.
         """
-        scan = self._scan(start, end)
+        scan = self._scan(start, end, reverse)
         rowless = self.rowless.get(start[:2])
-        return scan if rowless is None else _with(scan, [key for key in sorted(rowless) if start <= key < end])
+        keys = [] if rowless is None else [key for key in rowless if start <= key < end]
+        return _with(scan, sorted(keys, reverse=reverse), reverse) if keys else scan
 
     def some_rows(
         self, start: bytes, end: bytes, rows_max: int, bytes_max: int, *, durable_only: bool = False
@@ -114,12 +129,13 @@ class RowScans:
 
 
 def _with(
-    scan: Generator[tuple[bytes, KeyState], None, None], keys: list[bytes]
+    scan: Generator[tuple[bytes, KeyState], None, None], keys: list[bytes], reverse: bool
 ) -> Generator[tuple[bytes, KeyState], None, None]:
     """Merge the sorted `keys` into a row scan, with an empty state for each key that has no row."""
     last = b""
+    empty = [(key, EMPTY_KEY_STATE) for key in keys]
     try:
-        for key, key_state in heapq.merge(scan, ((key, EMPTY_KEY_STATE) for key in keys), key=itemgetter(0)):
+        for key, key_state in heapq.merge(scan, empty, key=itemgetter(0), reverse=reverse):
             if key != last:
                 yield key, key_state
             last = key

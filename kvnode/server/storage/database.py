@@ -8,6 +8,8 @@ Workarounds, each covered by a test:
 - Releases 0.1 and 0.2 used RocksDB's log, whose recovery skips zeroed parts and rejects some torn tails. `wal_check`
   inspects that log first.
 - The iterators of a rocksdict snapshot ignore the snapshot. One iterator is kept instead, whose view never changes.
+- An iterator refers to the bytes of its upper bound without owning them, and `set_iterate_lower_bound` sets the upper
+  bound. A reverse scan therefore compares the keys itself.
 - RocksDB does not name every corrupt file, so the file is searched for.
 - rocksdict reopens a database with its original options and without filters, unless the column family is given options
   explicitly.
@@ -47,6 +49,9 @@ class Database:
         except Exception as error:  # rocksdict raises the base class `Exception`.
             self._raise(error, f"the database in {path} cannot be opened")
         self._get = self.rdict.get
+        self._scanning = ReadOptions()
+        # A scan must not evict the working set from the cache. The type stub omits this argument.
+        self._scanning.fill_cache(False)  # type: ignore[call-arg]
         self._unlogged = WriteOptions()
         self._unlogged.disable_wal = True  # type: ignore[assignment, method-assign]
         self._unlogged.no_slowdown = True
@@ -58,19 +63,34 @@ class Database:
         except Exception as error:
             self._raise(error, f"the row of {row_codec.describe(key)} cannot be read")
 
-    def scan(self, start: bytes, end: bytes) -> Generator[Item, None, None]:
-        """Yield the rows with start <= key < end in key order, as they are when the first one is requested."""
-        yield from self.freeze(end)(start)
+    def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[Item, None, None]:
+        """Yield the rows with start <= key < end in key order or its reverse, as they are at the first request."""
+        yield from self._rows_backwards(start, end) if reverse else self._rows_from(self._cursor(end), end, start)
+
+    def has(self, start: bytes, end: bytes) -> bool:
+        """Return whether there is a row with start <= key < end."""
+        cursor = self._cursor(end)
+        try:
+            cursor.seek(start)
+            if cursor.valid():
+                return True
+            cursor.status()
+        except Exception as error:
+            self._raise(error, f"the rows after {row_codec.describe(start)} cannot be read")
+        finally:
+            del cursor
+        return False
 
     def freeze(self, end: bytes) -> Callable[[bytes], Generator[Item, None, None]]:
         """Return the rows with keys below `end` as they are now; see `snapshot.FrozenRows`."""
-        options = ReadOptions()
-        options.set_iterate_upper_bound(end)
-        # A scan must not evict the working set from the cache. The type stub omits this argument.
-        options.fill_cache(False)  # type: ignore[call-arg]
-        return partial(self._rows_from, self.rdict.iter(options))
+        return partial(self._rows_from, self._cursor(end), end)
 
-    def _rows_from(self, cursor: RdictIter, start: bytes) -> Generator[Item, None, None]:
+    def _cursor(self, end: bytes) -> RdictIter:
+        """Return an iterator over the keys below `end`. The caller must keep `end` alive as long as the iterator."""
+        self._scanning.set_iterate_upper_bound(end)  # Each iterator has its own copy of the options.
+        return self.rdict.iter(self._scanning)
+
+    def _rows_from(self, cursor: RdictIter, end: bytes, start: bytes) -> Generator[Item, None, None]:
         try:
             cursor.seek(start)
             while cursor.valid():
@@ -80,6 +100,19 @@ class Database:
             cursor.status()
         except Exception as error:
             self._raise(error, f"the rows after {row_codec.describe(start)} cannot be read")
+        finally:
+            del cursor
+
+    def _rows_backwards(self, start: bytes, end: bytes) -> Generator[Item, None, None]:
+        cursor, reached = self._cursor(end), end
+        try:
+            cursor.seek_to_last()
+            while cursor.valid() and (reached := cursor.key()) >= start:
+                yield reached, cursor.value()
+                cursor.prev()
+            cursor.status()
+        except Exception as error:
+            self._raise(error, f"the rows before {row_codec.describe(reached)} cannot be read")
         finally:
             del cursor
 

@@ -104,11 +104,14 @@ class Engine(Protocol):
     def scan_meta(self, prefix: str) -> Generator[tuple[str, bytes], None, None]:
         """Yield the metadata names that start with `prefix` and their values, in byte order, like `scan`."""
 
-    def scan(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState], None, None]:
-        """Lazily yield the rows with start <= key < end, in key order, from one snapshot.
+    def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[tuple[bytes, KeyState], None, None]:
+        """Lazily yield the rows with start <= key < end, in key order or its reverse, from one snapshot.
 
         Close the generator if you do not exhaust it. Raises DamagedRow if a row is corrupt.
         """
+
+    def may_have_rows(self, start: bytes, end: bytes) -> bool:
+        """Return False only if `scan` would yield nothing. This costs a fraction of such a scan."""
 
     def snapshot(self) -> Snapshot:
         """Return a snapshot of all rows. It keeps disk space in use until it, or the engine, is closed."""

@@ -19,8 +19,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Generator, Iterator
-from contextlib import ExitStack, closing
-from typing import Final
+from typing import Final, TypeVar
 
 from kvnode.core.model.record import KeyState
 from kvnode.server.storage.database import Database
@@ -50,6 +49,7 @@ _INLINE_BYTES_MAX: Final = 16 * 1024
 _BARRIER: Final = "checkpoint"
 """The name of a metadata value that never exists. Removing it forms a group."""
 
+T = TypeVar("T")
 SaveProgress = Callable[[Checkpoint], None]
 """A function that durably records a checkpoint outside the database. It blocks, and may be called on any thread."""
 
@@ -153,17 +153,33 @@ class LoggedRows:
         row = self.get(key)
         return None if row is None else decode(key, row)
 
-    def scan(self, start: bytes, end: bytes) -> Generator[tuple[bytes, bytes], None, None]:
-        """Yield the rows with start <= key < end in key order, as they are when the first one is requested."""
-        with ExitStack() as stack:
-            items: Iterator[Item] = stack.enter_context(closing(self._database.scan(start, end)))
-            for pending in (self._previous, self._current):
-                if (snapshot := pending.snapshot(start, end)) is not None:
-                    stack.callback(pending.release, snapshot)
-                    items = overlay(iter(snapshot), items)
+    def scan(
+        self, start: bytes, end: bytes, reverse: bool, convert: Callable[[bytes, bytes], T]
+    ) -> Generator[tuple[bytes, T], None, None]:
+        """Yield each key with start <= key < end and `convert(key, row)`, in key order or its reverse.
+
+        The rows are as they were when the first one was requested.
+        """
+        previous, current = self._previous, self._current
+        older, newer = previous.snapshot(start, end, reverse), current.snapshot(start, end, reverse)
+        stored = self._database.scan(start, end, reverse)
+        try:
+            items: Iterator[Item] = stored if older is None else overlay(iter(older), stored, reverse)
+            if newer is not None:
+                items = overlay(iter(newer), items, reverse)
             for key, row in items:
                 if row is not None:
-                    yield key, row
+                    yield key, convert(key, row)
+        finally:
+            stored.close()
+            if older is not None:
+                previous.release(older)
+            if newer is not None:
+                current.release(newer)
+
+    def may_have_rows(self, start: bytes, end: bytes) -> bool:
+        """Return whether the range start <= key < end has a row, or a removal that is not in the database yet."""
+        return self._current.has(start, end) or self._previous.has(start, end) or self._database.has(start, end)
 
     def freeze(self, end: bytes) -> FrozenRows:
         """Return the rows with keys below `end`, as they are now."""

@@ -101,11 +101,14 @@ class MemoryEngine:
         row = self.disk.rows.get(key)
         return None if row is None else row_codec.decode_meta(key, row)
 
-    def scan(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState], None, None]:
-        """Yield the rows with start <= key < end, in key order, from a snapshot taken at the call."""
-        return (
-            (key, row_codec.decode(key, row)) for key, row in self._snapshot(start, min(end, row_codec.META_PREFIX))
-        )
+    def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[tuple[bytes, KeyState], None, None]:
+        """Yield the rows with start <= key < end, in key order or its reverse, from a snapshot taken at the call."""
+        rows = self._snapshot(start, min(end, row_codec.META_PREFIX))
+        return ((key, row_codec.decode(key, row)) for key, row in (reversed(rows) if reverse else rows))
+
+    def may_have_rows(self, start: bytes, end: bytes) -> bool:
+        """Return whether there is a row with start <= key < end."""
+        return bisect_left(self.disk.keys, start) < bisect_left(self.disk.keys, end)
 
     def scan_meta(self, prefix: str) -> Generator[tuple[str, bytes], None, None]:
         """Yield the metadata names that start with `prefix` and their values, from a snapshot taken at the call."""

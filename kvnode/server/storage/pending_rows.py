@@ -26,13 +26,18 @@ Item = tuple[bytes, bytes | None]
 class Snapshot:
     """An iterator over a range of pending rows. It copies its remaining rows only if they are about to change."""
 
-    def __init__(self, keys: list[bytes], rows: Rows, at: int, end: int) -> None:
+    def __init__(self, keys: list[bytes], rows: Rows, at: int, end: int, reverse: bool = False) -> None:
         self._keys, self._rows, self._at, self._end = keys, rows, at, end
+        self._reverse = reverse
 
     def __iter__(self) -> Iterator[Item]:
         while self._at < self._end:
-            key = self._keys[self._at]
-            self._at += 1
+            if self._reverse:
+                self._end -= 1
+                key = self._keys[self._end]
+            else:
+                key = self._keys[self._at]
+                self._at += 1
             row = self._rows[key]
             yield key, None if row is None else with_checksum(key, row)
 
@@ -79,13 +84,23 @@ class PendingRows:
         """Skip the `count` rows that `first` has just returned. They stay in `rows`, which is freed as a whole."""
         self._dropped += count
 
-    def snapshot(self, start: bytes, end: bytes) -> Snapshot | None:
+    def has(self, start: bytes, end: bytes) -> bool:
+        """Return whether there is a row or a removal with start <= key < end."""
+        if not self.rows:
+            return False
+        self._sort()
+        at: int = bisect_left(self._keys, start, self._dropped)
+        return at < len(self._keys) and self._keys[at] < end
+
+    def snapshot(self, start: bytes, end: bytes, reverse: bool = False) -> Snapshot | None:
         """Return the rows with start <= key < end, or None if there are none. Pass the result to `release` later."""
+        if not self.rows:
+            return None
         self._sort()
         at = bisect_left(self._keys, start, self._dropped)
         if (stop := bisect_left(self._keys, end, at)) == at:
             return None
-        self._snapshots.add(snapshot := Snapshot(self._keys, self.rows, at, stop))
+        self._snapshots.add(snapshot := Snapshot(self._keys, self.rows, at, stop, reverse))
         return snapshot
 
     def freeze(self, end: bytes) -> FrozenRows:
@@ -113,11 +128,11 @@ class PendingRows:
                 self._keys.sort()
 
 
-def overlay(newer: Iterator[Item], older: Iterator[Item]) -> Iterator[Item]:
-    """Merge two iterators in key order. Of two items with the same key, yield the one from `newer`."""
+def overlay(newer: Iterator[Item], older: Iterator[Item], reverse: bool = False) -> Iterator[Item]:
+    """Merge two iterators in key order or its reverse. Of two items with the same key, yield the one from `newer`."""
     ahead = next(newer, None)
     for item in older:
-        while ahead is not None and ahead[0] < item[0]:
+        while ahead is not None and (ahead[0] > item[0] if reverse else ahead[0] < item[0]):
             yield ahead
             ahead = next(newer, None)
         if ahead is None or ahead[0] != item[0]:

@@ -40,8 +40,6 @@ _SEGMENT_BYTES_MAX = 64 << 20
 
 T = TypeVar("T")
 Scan = Generator[tuple[bytes, KeyState], None, None]
-Decode = Callable[[bytes, bytes], T]
-"""A function that converts a key and its encoded row into the item that a scan yields."""
 
 
 def segment_bytes(limits: Limits) -> int:
@@ -73,6 +71,7 @@ class RocksEngine:
         self._rows.before_append = self.space.check
         self.load, self.put, self.remove = self._rows.load, groups.put, groups.remove
         self.put_meta, self.remove_meta = groups.put_meta, groups.remove_meta
+        self.may_have_rows = self._rows.may_have_rows
         self._scans: WeakSet[Generator[Any, None, None] | Snapshot] = WeakSet()
         self._closed = False
 
@@ -141,18 +140,19 @@ class RocksEngine:
         row = self._rows.get(key)
         return None if row is None else row_codec.decode_meta(key, row)
 
-    def scan(self, start: bytes, end: bytes) -> Scan:
-        """Lazily yield the rows with start <= key < end, in key order, from one snapshot.
+    def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Scan:
+        """Lazily yield the rows with start <= key < end, in key order or its reverse, from one snapshot.
 
         Close the generator if you do not exhaust it, because the snapshot keeps old rows on disk. Raises DamagedRow if
         a row is corrupt.
         """
-        return self._begin_scan(start, min(end, row_codec.META_PREFIX), _row)
+        return self._track(self._rows.scan(start, min(end, row_codec.META_PREFIX), reverse, row_codec.decode))
 
     def scan_meta(self, prefix: str) -> Generator[tuple[str, bytes], None, None]:
         """Yield the metadata names that start with `prefix` and their values, like `scan`."""
         start = row_codec.meta_key(prefix)
-        return self._begin_scan(start, start + b"\xff", self._meta)  # Names are UTF-8, which never contains this byte.
+        end = start + b"\xff"  # Names are UTF-8, which never contains this byte.
+        return self._track(_named(self._rows.scan(start, end, False, row_codec.decode_meta)))
 
     def snapshot(self) -> Snapshot:
         """Return a snapshot of all rows. It keeps disk space in use until it, or the engine, is closed."""
@@ -177,18 +177,9 @@ class RocksEngine:
 
         self.space.compact(start, end, all_blobs, report)
 
-    def _begin_scan(self, start: bytes, end: bytes, decode: Decode[T]) -> Generator[T, None, None]:
-        scan = self._decoded(start, end, decode)
+    def _track(self, scan: Generator[T, None, None]) -> Generator[T, None, None]:
         self._scans.add(scan)
         return scan
-
-    def _decoded(self, start: bytes, end: bytes, decode: Decode[T]) -> Generator[T, None, None]:
-        with contextlib.closing(self._rows.scan(start, end)) as rows:
-            for key, row in rows:
-                yield decode(key, row)
-
-    def _meta(self, key: bytes, row: bytes) -> tuple[str, bytes]:
-        return row_codec.meta_name(key), row_codec.decode_meta(key, row)
 
     async def close(self) -> None:
         """Complete pending writes, move all rows to RocksDB, and close it. After a failure, only close it."""
@@ -215,5 +206,7 @@ class RocksEngine:
         self._fatal(failure)
 
 
-def _row(key: bytes, row: bytes) -> tuple[bytes, KeyState]:
-    return key, row_codec.decode(key, row)
+def _named(rows: Generator[tuple[bytes, bytes], None, None]) -> Generator[tuple[str, bytes], None, None]:
+    with contextlib.closing(rows):
+        for key, value in rows:
+            yield row_codec.meta_name(key), value

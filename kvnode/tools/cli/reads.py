@@ -185,12 +185,23 @@ def _showing_warnings() -> Iterator[None]:
 @command(short_help="List keys by prefix.")
 @click.argument("prefix", default="")
 @store_options
+@click.option("--after", default="", metavar="KEY", help="List only keys that are greater than KEY.")
+@click.option("--before", default="", metavar="KEY", help="List only keys that are less than KEY.")
+@click.option("--reverse", is_flag=True, help="Start with the greatest key.")
 @click.option("--limit", type=click.IntRange(1), metavar="N", help="Stop after N keys.")
 @click.option("--values", is_flag=True, help="Also print values, as key, tab, value.")
 @_complete_option
 @json_option
 def scan(
-    prefix: str, cluster: ClusterOptions, limit: int | None, values: bool, complete: bool | None, as_json: bool
+    prefix: str,
+    cluster: ClusterOptions,
+    after: str,
+    before: str,
+    reverse: bool,
+    limit: int | None,
+    values: bool,
+    complete: bool | None,
+    as_json: bool,
 ) -> None:
     """List the keys that start with PREFIX, in order.
 
@@ -201,7 +212,13 @@ def scan(
     async def work(kv: Kv) -> None:
         has_any = False
         async for item in kv.store(cluster.store).scan(
-            prefix, values=values or as_json, limit=limit, complete=complete
+            prefix,
+            after=after,
+            before=before,
+            reverse=reverse,
+            values=values or as_json,
+            limit=limit,
+            complete=complete,
         ):
             has_any = True
             output.echo(item_line(item, values, as_json))

@@ -85,7 +85,7 @@ class Run:
         for _ in range(rng.randrange(5, 50)):
             self._update(rows, rng.random() < sync_share)
             disk.database.is_stalled = rng.random() < 0.2
-            scan = rows.scan(b"", META_PREFIX)
+            scan = rows.scan(b"", META_PREFIX, False, lambda key, row: row)
             found = dict([next(scan, (b"", b""))])
             for _ in range(rng.randrange(10)):
                 was_switching, acknowledged = rows._is_switching, self._acknowledged

@@ -335,6 +335,19 @@ async def test_a_listing_strips_its_prefix_and_omits_other_apps_keys(kv: kvclien
     assert await plain.keys(token=token) == (["a4"], "")
 
 
+@pytest.mark.parametrize("prefix", ["", "app||"])
+@pytest.mark.parametrize("reverse", [False, True])
+async def test_a_listing_pages_through_a_range_in_either_order(kv: kvclient.Kv, prefix: str, reverse: bool) -> None:
+    store = StateStore(kv, DaprStore("s", "users", prefix))
+    await store.save_many([Save(f"k{n}", b"") for n in range(9)])
+    await kv.store("users").put_many({f"{prefix}k4||{n}": 1 for n in range(9)})
+    found, token = await store.keys(limit=2, after="k1", before="k7", reverse=reverse)
+    while token:
+        keys, token = await store.keys(limit=2, token=token, after="k1", before="k7", reverse=reverse)
+        found += keys
+    assert found == sorted(["k2", "k3", "k4", "k5", "k6"], reverse=reverse)
+
+
 async def test_a_listing_skips_other_apps_keys_without_scanning_them_all(cluster: Any, kv: kvclient.Kv) -> None:
     cluster.limits["scan_page_max"] = 20
     kv = await cluster.connect()

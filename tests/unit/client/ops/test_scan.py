@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgpack
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 import kvclient
+from kvclient.wire import frames
 from kvnode.server import messages as m
 
 
@@ -55,6 +57,8 @@ async def test_a_scan_resumes_after_a_key(cluster: Any, kv: kvclient.Kv, after: 
         ("limit", True),
         ("prefix", 1),
         ("after", None),
+        ("before", None),
+        ("reverse", "no"),
         ("after", "\ud800"),
         ("timeout", 0),
     ],
@@ -62,6 +66,39 @@ async def test_a_scan_resumes_after_a_key(cluster: Any, kv: kvclient.Kv, after: 
 async def test_invalid_scan_arguments_are_rejected_at_once(kv: kvclient.Kv, name: str, given: Any) -> None:
     with pytest.raises(kvclient.InvalidRequest, match=name):
         kv.scan(**{name: given})
+
+
+@pytest.mark.parametrize("complete", [False, True])
+@pytest.mark.parametrize("reverse", [False, True])
+async def test_a_scan_lists_the_keys_between_its_bounds_in_either_order(
+    cluster: Any, complete: bool, reverse: bool
+) -> None:
+    """R161"""
+    cluster.limits["scan_page_max"] = 3
+    kv = await cluster.connect()
+    odd = {"j", "k", "k\0", "k0010\0", "k\uffff", "k\U00010000", "l"}
+    await kv.put_many(dict.fromkeys(odd, 1))
+    keys = sorted({*await fill(kv, 40), *odd} - {"k0020"})
+    await kv.delete("k0020")
+    bounds = [("", ""), ("k0010", ""), ("", "k0010\0"), ("k0005x", "k0030"), ("a", "z"), ("k0030", "k0005"), ("", "k")]
+    for after, before in bounds:
+        within = [key for key in keys if key.startswith("k") and after < key < (before or "z")]
+        for limit in (None, 4):
+            found = kv.scan("k", after=after, before=before, reverse=reverse, limit=limit, complete=complete)
+            assert [item.key async for item in found] == sorted(within, reverse=reverse)[:limit]
+
+
+async def test_a_range_is_refused_rather_than_sent_to_an_older_node(cluster: Any) -> None:
+    """R161"""
+    for node in cluster.nodes:
+        node.welcome_changes["version"] = 7
+    kv = await cluster.connect()
+    for options in ({"before": "k"}, {"reverse": True}):
+        with pytest.raises(kvclient.NotConnected, match="upgrade all nodes"):
+            await anext(kv.scan(**options))
+    assert not cluster.requests(m.Scan)
+    short = m.Scan(1, "s", "p", [0], "a", 5, 0).for_version(7)
+    assert msgpack.unpackb(frames.pack(short)) == [14, 1, "s", "p", [0], "a", 5, 0]
 
 
 async def test_a_scan_without_values_fills_only_keys(cluster: Any, kv: kvclient.Kv) -> None:

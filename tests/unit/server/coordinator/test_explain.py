@@ -13,7 +13,7 @@ from kvclient.wire.values import body_content
 from kvnode.config import StoreConfig
 from kvnode.server import messages as m
 from kvnode.server.cluster.generation import PERIOD_S
-from kvnode.server.coordinator import scan
+from kvnode.server.coordinator import page
 from kvnode.server.coordinator.strong.recovery import STARTUP_GRACE_S
 
 KEYS = ["", "a", "a/1", "a/2", "ab", "b", "é", "éa", "ê", "z", "\U0001f600", "\U0001f600x"]
@@ -140,7 +140,7 @@ def test_a_scan_over_tombstones_ends_pages_with_a_cursor(
     monkeypatch: pytest.MonkeyPatch, understands_steps: bool
 ) -> None:
     """The work per page is bounded. A client that does not support cursors gets its reply once a key is found."""
-    monkeypatch.setattr(scan, "_STEPS", 5)
+    monkeypatch.setattr(page, "STEPS", 5)
     monkeypatch.setattr("kvnode.server.replica.gaps.Gaps.add", lambda *arguments: None)  # every tombstone must be read
     world = World(3)
     keys = [f"k{number:02}" for number in range(40)]

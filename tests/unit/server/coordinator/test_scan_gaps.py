@@ -63,6 +63,20 @@ def test_a_scan_records_the_tombstones_that_it_had_to_read(monkeypatch: pytest.M
     assert (scanned(world), len(read)) == (["job/next"], 1)
 
 
+@pytest.mark.patches
+def test_a_reverse_scan_records_and_skips_gaps(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = queue()
+    read = count_rows(world, monkeypatch)
+    assert (scanned(world, options=m.SCAN_REVERSE), len(read)) == (["job/next"], 401)
+    read.clear()
+    assert (scanned(world, options=m.SCAN_REVERSE), len(read)) == (["job/next"], 2), "and the tombstone below it"
+    for key in JOBS[::50]:
+        world.put(key, b"v")
+    settle(world)
+    assert scanned(world, options=m.SCAN_REVERSE) == scanned(world)[::-1] == ["job/next", *JOBS[::50][::-1]]
+    assert len(read) < 100
+
+
 def test_keys_written_into_a_gap_are_found_even_if_they_were_on_their_way_to_the_disk() -> None:
     world = queue()
     world.hold_disk(0)

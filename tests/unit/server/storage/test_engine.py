@@ -98,6 +98,26 @@ async def test_a_scan_yields_the_rows_of_its_range_in_order(engine: Engine) -> N
     assert list(engine.scan(b"\x00\x09", b"\x00\x0a")) == []
 
 
+@pytest.mark.parametrize("is_stored", [False, True])
+async def test_interleaved_scans_keep_their_own_bounds_and_order(engine: Engine, is_stored: bool) -> None:
+    await put_all(engine, 20, 1)
+    if is_stored:
+        done = asyncio.Event()
+        engine.checkpoint(done.set)
+        await done.wait()
+    engine.remove(key(7, 1), sync=True, callback=None)
+    engine.put(key(8, 1), key_state(99), sync=True, callback=None)
+    await written(engine)
+    rows = [(key(i, 1), key_state(99 if i == 8 else i)) for i in range(20) if i != 7]
+    asked = [(5, 12, False), (0, 3, False), (5, 12, True), (15, 30, True), (12, 5, True), (25, 30, False)]
+    scans = [engine.scan(key(start, 1), key(end, 1), reverse) for start, end, reverse in asked]
+    firsts = [[row] if (row := next(scan, None)) else [] for scan in scans]
+    for (start, end, reverse), first, scan in zip(asked, firsts, scans, strict=True):
+        expected = sorted((row for row in rows if key(start, 1) <= row[0] < key(end, 1)), reverse=reverse)
+        assert engine.may_have_rows(key(start, 1), key(end, 1)) == bool(expected)
+        assert first + list(scan) == expected
+
+
 async def test_a_scan_does_not_see_writes_made_after_its_first_row(engine: Engine) -> None:
     await put_all(engine, 10)
     scan = engine.scan(b"", b"\xff\xff")

@@ -51,7 +51,7 @@ def test_a_stalled_database_makes_writes_overloaded_while_reads_go_on() -> None:
         bench.put(key)
     assert bench.acknowledged == keys[: SEGMENT_RECORDS * 5 // 2 - 1]  # The log begins with an empty record.
     assert DiskSpace(engine).is_write_stalled
-    assert [key for key, _ in bench.rows.scan(b"0", b"9")] == bench.acknowledged
+    assert [key for key, _ in bench.rows.scan(b"0", b"9", False, lambda key, row: row)] == bench.acknowledged
     assert bench.rows.get(keys[0]) == with_checksum(keys[0], b"row")
     bench.database.is_stalled = False
     bench.run()

@@ -1,0 +1,124 @@
+"""Builds one page of a scan: a k-way merge of the rows that this node has in the scan's partitions (R161).
+
+Each partition costs a seek, so the partitions without a row in the range are left out first, by a cheaper test.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Generator, Iterable
+from typing import Final
+
+from kvclient.wire.values import body_without_payload
+from kvnode.core.merkle import FRAMING_BYTES
+from kvnode.core.model.record import KeyState
+from kvnode.server import messages as m
+from kvnode.server.replica.live_rows import LiveRows
+from kvnode.server.replica.register_cache import Registers
+from kvnode.server.replica.row_traits import held_bytes
+
+_PAGE_BYTES: Final = 1 << 20
+"""A page with values ends after this many bytes, so that it always fits into a frame."""
+STEPS: Final = 1024
+"""Work limit for one page: one step for each row examined, plus one for every `_STEP_BYTES` of the row."""
+_STEP_BYTES: Final = 16 * 1024
+
+_Rows = Generator[tuple[bytes, KeyState], None, None]
+
+
+class PageReader:
+    """Reads the page that one `Scan` asks for."""
+
+    def __init__(self, registers: Registers, scan: m.Scan, now_ms: int) -> None:
+        self._registers = registers
+        self._scans = registers.scans
+        self._scan = scan
+        self._now_ms = now_ms
+        options: int = scan.options
+        self._with_values = bool(options & m.SCAN_VALUES)
+        self._with_undecided = bool(options & (m.SCAN_UNDECIDED | m.SCAN_MARKS))
+        self._with_marks = bool(options & m.SCAN_MARKS)
+        self._with_sizes = bool(options & m.SCAN_SIZES)
+        self._with_headers = bool(options & m.SCAN_HEADERS)
+        self._reverse = bool(options & m.SCAN_REVERSE)
+        self._store: bytes = scan.store.encode() + b"\0"
+        self.rows: list[tuple[str, bytes]] = []
+        self.reached = ""
+        """The last key that was examined."""
+        self.unrecovered: list[bytes] = []
+        """The examined row keys that need recovery (R65)."""
+
+    def read(self) -> int:
+        """Fill in the attributes, and return the value of `Page.more`."""
+        start, end = self._bounds()
+        prefixes = [number.to_bytes(2, "big") for number in sorted(set(self._scan.partitions))] if start < end else []
+        if len(prefixes) > 1:
+            prefixes = self._scans.occupied(prefixes, start, end)
+        reading = LiveRows(self._registers)
+        read = reading.rows_reversed if self._reverse else reading.rows
+        streams = [read(prefix + start, prefix + end) for prefix in prefixes]
+        try:
+            more = self._take(streams[0] if len(streams) == 1 else self._merged(streams))
+        finally:
+            for stream in streams:
+                stream.close()
+        reading.finish()
+        return more
+
+    def _bounds(self) -> tuple[bytes, bytes]:
+        """Return the lowest wire name that the page may have, and the lowest one above its range."""
+        scan = self._scan
+        prefix: bytes = scan.prefix.encode()
+        start, end = prefix, prefix + b"\xff"  # keys are UTF-8, which never contains this byte
+        if scan.after:
+            start = max(start, scan.after.encode() + b"\0")
+        if scan.before:
+            end = min(end, scan.before.encode())
+        return self._store + start, self._store + end
+
+    def _merged(self, streams: list[_Rows]) -> Iterable[tuple[bytes, KeyState]]:
+        return heapq.merge(*streams, key=_name, reverse=self._reverse)
+
+    def _take(self, found: Iterable[tuple[bytes, KeyState]]) -> int:
+        limit: int = self._scan.limit
+        rows, key_at = self.rows, 2 + len(self._store)
+        size, steps, reached = 0, 0, b""
+        for row_key, stored in found:
+            if len(rows) == limit or size > _PAGE_BYTES:
+                return m.MORE
+            if steps >= STEPS:
+                self.reached = reached.decode()
+                return m.MORE_AFTER_CURSOR
+            steps += 1 + held_bytes(stored) // _STEP_BYTES
+            reached = row_key[key_at:]
+            if self._scans.needs_recovery(row_key, stored):
+                self.unrecovered.append(row_key)
+            body = self._body(row_key, stored)
+            if body is not None:
+                if not self._with_values:
+                    body = b""
+                rows.append((reached.decode(), body))
+                size += len(reached) + len(body)
+        return m.NO_MORE
+
+    def _body(self, row_key: bytes, stored: KeyState) -> bytes | None:
+        """Return what the page has for a row: its visible body in the requested form, or None if the key is absent.
+
+        The body is empty for a key whose latest write is undecided (see SCAN_UNDECIDED), unless marks were requested.
+        """
+        is_undecided = self._with_undecided and self._scans.may_hide(row_key, stored)
+        if is_undecided and not self._with_marks:
+            return b""
+        body = self._scans.visible(row_key, stored, self._now_ms)
+        if body and self._with_sizes:
+            body = (len(row_key) + len(body) - FRAMING_BYTES).to_bytes(4, "big")
+        elif body and self._with_headers:
+            body = body_without_payload(body)
+        if is_undecided:
+            # mark: scan-finds-undecided-key
+            return m.UNDECIDED_MARK + body
+        return body or None
+
+
+def _name(row: tuple[bytes, KeyState]) -> bytes:
+    return row[0][2:]
