@@ -159,6 +159,25 @@ def test_exports_and_backups_load(old: OldData, new_cluster: Callable[..., Any])
             assert_same(kv, items, "raw", "is_json", "expires_at")
 
 
+def test_a_backup_is_restored_before_the_first_start(old: OldData, tmp_path: Path) -> None:
+    if old.version == "0.1.0":  # it has no backups, so its export must be refused
+        refused = kvnode(
+            "up", "--restore", "default.jsonl", "--no-gateway", "--data-dir", str(tmp_path), cwd=old.directory
+        )
+        assert (refused.returncode, "is not a backup" in refused.stderr) == (2, True)
+        return
+    up = ("up", "--detach", "--no-gateway", "--data-dir", str(tmp_path), "--restore")
+    try:
+        started = kvnode(*up, "backup", cwd=old.directory)
+        assert started.returncode == 0, started.stderr
+        with kvclient.sync.connect(old.address, timeout=60) as kv:
+            assert_same(kv, old.items, "raw", "is_json", "expires_at", "created_at")
+            with pytest.raises(kvclient.EtagMismatch):
+                kv.put("strong/0", "stale", etag=old.items["default", "strong/0"].etag)
+    finally:
+        kvnode("down", "--data-dir", str(tmp_path))
+
+
 def test_a_pickled_operation_id_loads(old: OldData) -> None:
     assert type(old.operation_id) is kvclient.OperationId
     assert (len(old.operation_id.session), old.operation_id.sequence, old.operation_id.part) == (8, 1, 0)

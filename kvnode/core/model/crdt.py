@@ -146,6 +146,23 @@ def apply_op(body: bytes, op: CrdtOp, origin: Origin) -> bytes:
     return _pack(seen, content, origin.timestamp, _times(body, content, op, origin.timestamp))
 
 
+def restored_body(tag: int, operands: list[Any], timestamp: int, times: tuple[int, int]) -> bytes:
+    """Return the body of a value that the Paxos register has put at `timestamp` as the key's first operation (R146).
+
+    There is one operand, or one for each sibling with the oldest first. No size limit applies, because joins may have
+    taken the value beyond it. Raises ValueError.
+    """
+    if len(operands) != 1 and tag != TAG_SIBLINGS:
+        raise ValueError("a counter or set cannot have siblings")
+    empty, actor = State(tag, {}, {}), Actor(_PAIR.pack(timestamp, 0))
+    values: list[DotValue] = []
+    for at, operand in enumerate(operands):
+        values += _KINDS[tag](empty, CrdtOp(tag, PUT, operand), actor, timestamp - len(operands) + at)[1]
+    seen = {actor: max(1, len(values))}
+    content = encode(State(tag, seen, {(actor, 1 + at): value for at, value in enumerate(values)}))
+    return _pack(seen, content, timestamp, times)
+
+
 def _actor(seen: dict[Actor, int], origin: Origin) -> Actor:
     """Return the actor id (the CRDT's replica id) under which this node applies a new operation.
 

@@ -14,23 +14,33 @@ from functools import partial
 from typing import Final
 
 from kvclient.wire.values import body_content, content_payload
+from kvnode.config import Config
 from kvnode.core.membership import Epoch, describe, unpack
 from kvnode.core.model.record import KeyState
 from kvnode.server import messages as m
 from kvnode.server.cluster.identity import ProcessIdentity
 from kvnode.server.cluster.peers import Link, Peers
-from kvnode.server.cluster.view import RING_PREFIX
+from kvnode.server.cluster.view import EPOCH, RING_PREFIX
 from kvnode.server.storage.engine import Engine, RowReader
 
-_META: Final = "ring"
+META: Final = "ring"
 
 _log: Final = logging.getLogger("kvnode")
 
 
 def load_epoch(engine: RowReader) -> Epoch | None:
-    """Return the epoch stored on disk, or None if the node has never left the initial epoch."""
-    packed = engine.load_meta(_META)
+    """Return the epoch stored on disk, or None if the node is still in the initial epoch of its cluster file."""
+    packed = engine.load_meta(META)
     return unpack(packed) if packed else None
+
+
+def epoch_at_start(engine: RowReader, config: Config) -> Epoch | None:
+    """Return the stored epoch. A first one, which only a restore stores, gets the addresses of the cluster file."""
+    epoch = load_epoch(engine)
+    if epoch is None or epoch.number != EPOCH:
+        return epoch
+    listed = {node.id: (node.host, node.port) for node in config.nodes}
+    return epoch._replace(addresses={name: listed.get(name, address) for name, address in epoch.addresses.items()})
 
 
 def parse_decision(body: bytes) -> Epoch:
@@ -108,7 +118,7 @@ class Epochs:
             link = self._peers.nodes[index].link
             if link is not None:
                 link.send(m.Ring(packed))
-        self._engine.put_meta(_META, packed, sync=True, callback=partial(self._use, epoch))
+        self._engine.put_meta(META, packed, sync=True, callback=partial(self._use, epoch))
 
     def _use(self, epoch: Epoch) -> None:
         if epoch.number <= self._view.membership.number:

@@ -36,7 +36,7 @@ PERIOD_S: Final = 1.0
 Other nodes store each reported generation, which costs them one small row per second for each node that is being
 written to.
 """
-_META: Final = "age"
+META: Final = "age"
 
 
 class DirectoryGeneration:
@@ -53,7 +53,7 @@ class DirectoryGeneration:
         `on_put` is called when a new generation is written, so that related values can join the same group commit.
         `on_raised` is called with each new generation once it is durable.
         """
-        stored = engine.load_meta(_META)
+        stored = engine.load_meta(META)
         self.found = int.from_bytes(stored, "big") if stored else 0
         """The value of the data directory's change counter (its generation) when this process started."""
         self.durable = self.found
@@ -94,5 +94,5 @@ class DirectoryGeneration:
             self.commit_s = self._clock.monotonic_s() - now_s
             self._on_raised(generation)
 
-        self._engine.put_meta(_META, generation.to_bytes(8, "big"), sync=True, callback=on_durable)
+        self._engine.put_meta(META, generation.to_bytes(8, "big"), sync=True, callback=on_durable)
         self._on_put()

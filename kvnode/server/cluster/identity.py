@@ -32,11 +32,13 @@ from kvnode.core.ring import RingNode
 from kvnode.core.store_record import NO_RECORD
 from kvnode.server.cluster.generation import DirectoryGeneration
 from kvnode.server.cluster.timings import candidate_gone_s
-from kvnode.server.cluster.view import View
+from kvnode.server.cluster.view import EPOCH, View
 from kvnode.server.messages import MIN_VERSION_HOSTS, MIN_VERSION_PEER, MIN_VERSION_STORES
 from kvnode.server.storage.engine import Engine
 from kvnode.server.storage.errors import REPLACE_NODE_ADVICE
 
+RESTORED_META: Final = "restored"
+"""Meta key for the digest of what a data directory was built from by `--restore`, in hexadecimal (R147)."""
 _CANDIDATES_MAX: Final = 64
 _SAVE_S: Final = 0.25
 """Minimum interval between disk writes of the change counters (generations) of other nodes' data directories.
@@ -76,6 +78,8 @@ class Identities:
         self._bound_by: set[str] = set()
         self._untried = set(self._others)
         self.is_new = is_new
+        self.restored_from = (engine.load_meta(RESTORED_META) or b"").decode()
+        """The digest of the backup and the settings from which this node's directory was built, or ""."""
         self._bindings: dict[str, ProcessIdentity] = {}
         self._durable: dict[str, ProcessIdentity] = {}
         """The identity stored on disk for each node name. A new identity takes effect only once it is stored (R1)."""
@@ -175,8 +179,19 @@ class Identities:
             "epoch": self._view.membership.number,
             "found": self._generation.found,
             "age": self._generation.durable,
-            "placing": self._view.digest,
+            "placing": self._placing(),
+            "restored_from": self.restored_from,
         }
+
+    def _placing(self) -> int:
+        """Return the digest that two nodes in the same epoch must share.
+
+        In the first epoch it covers the backup, so that release 0.4 refuses a restored node too. Later rings name the
+        founders' ids, and a node that joins one gets its rows from them (R147).
+        """
+        if self.restored_from and self._view.membership.number == EPOCH:
+            return self._view.digest ^ int(self.restored_from, 16)
+        return self._view.digest
 
     def check_handshake(self, fields: dict[str, Any], expected_name: str = "") -> tuple[str, str] | None:
         """Check a peer's handshake fields. Return the rejection as (code, text), or None to accept the peer.
@@ -214,13 +229,22 @@ class Identities:
             return None  # a peer with a newer ring has newer membership information, and is about to send that ring
         if (refusal := self._check_member(fields)) is not None:
             return refusal
-        if fields["epoch"] == self._view.membership.number and fields.get("placing") != self._view.digest:
+        if fields["epoch"] == self._view.membership.number and fields.get("placing") != self._placing():
+            if fields["epoch"] == EPOCH and fields.get("restored_from", "") != self.restored_from:
+                return codes.WRONG_CLUSTER, self._describe_other_backup(name, fields.get("restored_from"))
             return codes.WRONG_CLUSTER, (
                 f"nodes {self.own.name!r} and {name!r} have different cluster files: nodes (with zones and weights),"
                 " partitions, and the replicas, q1, q2 and type of each store must be the same on all nodes"
             )
         other = ProcessIdentity(name, fields["node_id"], fields["incarnation"], fields["process"])
         return self._check_identity(other) or self._check_generation(other, fields, is_welcome=bool(expected_name))
+
+    def _describe_other_backup(self, name: str, restored_from: object) -> str:
+        own, other = (f"{digest!s:.16}" if digest else "none" for digest in (self.restored_from, restored_from))
+        return (
+            f"nodes {self.own.name!r} and {name!r} were not restored from the same backup and cluster file ({own} and"
+            f" {other}); start every node of a restored cluster with the same `--restore FILE`, unless it joins later"
+        )
 
     def _check_member(self, fields: dict[str, Any]) -> tuple[str, str] | None:
         """Return the rejection for a node that is not a member or is no longer one (R44), or None."""

@@ -88,10 +88,11 @@ class Handshakes:
         """Drop the host labels of a node that has never served, if `peer` has the same initial ring without them.
 
         A new directory cannot tell from the cluster file that an earlier release has created the cluster (R124).
-        Return whether the placement has changed. Only a node that is still joining may call this.
+        A restored one keeps its labels, because its rows are already placed. Return whether the placement has changed.
+        Only a node that is still joining may call this.
         """
         view, labelled = self._view, self._view.membership
-        is_undecided = self._identities.is_new and labelled.ring.has_hosts
+        is_undecided = self._identities.is_new and labelled.ring.has_hosts and not self._identities.restored_from
         if not is_undecided or not labelled.number == peer["epoch"] == EPOCH or peer.get("placing") == view.digest:
             return False
         view.adopt(labelled._replace(ring=without_hosts(labelled.ring)))

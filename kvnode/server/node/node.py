@@ -23,7 +23,7 @@ from kvnode.core.model.version import BallotIssuer
 from kvnode.server import messages as m
 from kvnode.server.cluster import peers
 from kvnode.server.cluster.cluster_time import ClusterClock
-from kvnode.server.cluster.epochs import Epochs, load_epoch
+from kvnode.server.cluster.epochs import Epochs, epoch_at_start
 from kvnode.server.cluster.file_watch import FileWatch
 from kvnode.server.cluster.generation import DirectoryGeneration
 from kvnode.server.cluster.health_monitor import HealthMonitor
@@ -113,7 +113,10 @@ class Node:
         """
         saved = load_saved(engine)
         self.view = View(
-            config, config.node_index(identity.name), load_epoch(engine) or first, saved.own if saved else None
+            config,
+            config.node_index(identity.name),
+            epoch_at_start(engine, config) or first,
+            saved.own if saved else None,
         )
         self._file = FileWatch(file or config, hooks.read_file, self._observe_file)
         self.config = config = replace(config, partitions=self.view.partitions)

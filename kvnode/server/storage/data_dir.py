@@ -5,6 +5,7 @@
                     is_bound, crc32c
     ring.json       the last ring that the node served (`process.bootstrap`), crc32c; absent until it serves
     progress.json   node_id, and the cycle, salt and sequence of a checkpoint that is durable in rows/, crc32c
+    restored.json   the digest of the backup and settings that `--restore` built the directory from, crc32c
     rows/           the storage engine's files
 
 Invariants:
@@ -19,6 +20,7 @@ from __future__ import annotations
 import fcntl
 import json
 import os
+import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
@@ -36,6 +38,7 @@ from kvnode.util import files, system
 IDENTITY_FILE = "identity.json"
 RING_FILE = "ring.json"
 PROGRESS_FILE = "progress.json"
+RESTORED_FILE = "restored.json"
 _PROGRESS_FIELDS = ("generation", "salt", "sequence")
 """The names of a checkpoint's fields in that file."""
 FORMAT = 2
@@ -51,7 +54,11 @@ HOSTS_FORMAT = 6
 """Format of a directory whose node has used a ring with host labels or store settings. It locks out releases up to 0.3,
 which would look for keys on other nodes (R124), or use the settings of the cluster file (R120).
 """
-_LOGGED_FORMATS = {FORMAT: 4, CHANGED_FORMAT: 5, HOSTS_FORMAT: 7}
+RESTORED_FORMAT = 9
+"""Format of a directory that was built from a backup, with or without a log. It locks out releases up to 0.4, which
+would serve an unfinished build, or vote with nodes that lack the backup (R147, R148).
+"""
+_LOGGED_FORMATS = {FORMAT: 4, CHANGED_FORMAT: 5, HOSTS_FORMAT: 7, RESTORED_FORMAT: RESTORED_FORMAT}
 """What each format becomes while the write-ahead log may hold rows. Older releases would ignore those rows (R93)."""
 _CLOSED_FORMATS = {logged: closed for closed, logged in _LOGGED_FORMATS.items()}
 NODE_ID_BITS = 64
@@ -132,8 +139,12 @@ class DataDirectory:
         _make(path)
         with _locking(path) as lock:
             boot_id = system.boot_id() if boot_id is None else boot_id
-            before = _read_identity(path) or _new_identity(path, cluster, node, random_bits)
+            before = read_identity(path) or _new_identity(path, cluster, node, random_bits)
             _check_owner(path, before, cluster, node)
+            if before.format == RESTORED_FORMAT and not before.has_rows:
+                raise StorageError(
+                    f"the restore into {path} was interrupted; start with --restore again, or remove the directory"
+                )
             # Without a recorded boot id, as after release 0.2 on macOS, no reboot is assumed.
             lost = before.volatile and not before.clean and before.boot_id not in ("", boot_id)
             if lost and not accept_data_loss:
@@ -146,6 +157,35 @@ class DataDirectory:
             )
             _write(path, IDENTITY_FILE, asdict(identity))
         return cls(path, identity, lock, may_have_lost=lost)
+
+    @classmethod
+    def claim(cls, path: Path, cluster: str, node: str, random_bits: Callable[[int], int]) -> DataDirectory:
+        """Lock the directory for `begin_restore`, and create it if necessary. Raises StorageError like `open`."""
+        _make(path)
+        with _locking(path) as lock:
+            found = read_identity(path) or _new_identity(path, cluster, node, random_bits)
+            _check_owner(path, found, cluster, node)
+        return cls(path, found, lock, may_have_lost=False)
+
+    def begin_restore(self, random_bits: Callable[[int], int]) -> None:
+        """Empty the directory, and keep a node from starting on it until `finish_restore` (R148).
+
+        The node gets a new id, because other nodes may have accepted the old one together with other rows.
+        """
+        self._replace(format=RESTORED_FORMAT, node_id=_new_id(random_bits), has_rows=False, clean=True)
+        try:
+            for name in (RESTORED_FILE, RING_FILE, PROGRESS_FILE):
+                (self.path / name).unlink(missing_ok=True)
+            for entry in self.rows_path.iterdir():
+                shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
+            files.sync_folder(self.rows_path)
+        except OSError as error:
+            raise StorageError(f"the data directory {self.path} cannot be emptied: {error.strerror}") from error
+
+    def finish_restore(self, digest: str) -> None:
+        """Durably record that the directory holds all rows of the restore with `digest`. They must be durable."""
+        _write(self.path, RESTORED_FILE, {"digest": digest})
+        self._replace(has_rows=True)
 
     @property
     def rows_path(self) -> Path:
@@ -207,10 +247,21 @@ def read_ring(path: Path) -> dict[str, Any] | None:
     return _read_if_intact(path / RING_FILE)
 
 
+def restored_digest(path: Path) -> str:
+    """Return the digest that `finish_restore` recorded in the data directory `path`, or "" if there is none.
+
+    Raises StorageError if the directory's identity cannot be read.
+    """
+    found = read_identity(path)
+    if found is None or found.format != RESTORED_FORMAT or not found.has_rows:
+        return ""
+    return str((_read_if_intact(path / RESTORED_FILE) or {}).get("digest", "unknown"))
+
+
 def last_run(path: Path) -> LastRun:
     """Return what the intact files of the data directory `path` say. Raises StorageError like `cluster_name`."""
     with suppress(DamagedRow):
-        if (identity := _read_identity(path)) is not None:
+        if (identity := read_identity(path)) is not None:
             return _last_run(path, identity)
     return LastRun()
 
@@ -228,7 +279,7 @@ def cluster_served(path: Path) -> str | None:
 
     Raises StorageError if the directory's identity cannot be read.
     """
-    identity = _read_identity(path)
+    identity = read_identity(path)
     return identity.cluster if identity is not None and identity.is_bound else None
 
 
@@ -237,7 +288,7 @@ def served_without_hosts(path: Path) -> bool:
 
     Raises StorageError if the directory's identity cannot be read.
     """
-    found = _read_identity(path)
+    found = read_identity(path)
     return found is not None and found.is_bound and _CLOSED_FORMATS.get(found.format, found.format) < HOSTS_FORMAT
 
 
@@ -247,7 +298,7 @@ def cluster_name(path: Path) -> str | None:
     Raises StorageError if the directory cannot be read, or has a format that this version does not support.
     """
     try:
-        identity = _read_identity(path)
+        identity = read_identity(path)
     except DamagedRow:
         return None
     return identity.cluster if identity is not None else None
@@ -330,11 +381,14 @@ def _new_identity(path: Path, cluster: str, node: str, random_bits: Callable[[in
             f"the data directory {path} contains data but no identity.json, so its node is unknown; restore the"
             f" whole directory exactly as the node left it, or {REPLACE_NODE_ADVICE}"
         )
-    # On the wire, 0 means "no node".
-    node_id = random_bits(NODE_ID_BITS) or 1
+    node_id = _new_id(random_bits)
     return DirectoryIdentity(
         FORMAT, cluster, node, node_id, 0, 1, "", clean=True, volatile=False, has_rows=False, is_bound=False
     )
+
+
+def _new_id(random_bits: Callable[[int], int]) -> int:
+    return random_bits(NODE_ID_BITS) or 1  # on the wire, 0 means "no node"
 
 
 def _check_owner(path: Path, found: DirectoryIdentity, cluster: str, node: str) -> None:
@@ -364,7 +418,8 @@ def _loss_text(path: Path) -> str:
     )
 
 
-def _read_identity(path: Path) -> DirectoryIdentity | None:
+def read_identity(path: Path) -> DirectoryIdentity | None:
+    """Return the identity in the data directory `path`, or None. Raises StorageError if it cannot be read."""
     file = path / IDENTITY_FILE
     try:
         fields = _read(file)

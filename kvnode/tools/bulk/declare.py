@@ -31,12 +31,21 @@ def current_settings(kv: Kv) -> dict[str, dict[str, Any]]:
     return store_tables.from_welcome(Partitions(kv).table.store_fields, with_ring=True)
 
 
+def cluster_tables(kv: Kv) -> Tables:
+    """Return the settings of each declared store, except for those that belong to the ring."""
+    return store_tables.from_welcome(Partitions(kv).table.store_fields)
+
+
 def undeclared(kv: Kv, summary: Summary, names: Iterable[str]) -> Tables:
-    """Return the settings for those of the backup's stores `names` that the cluster has to declare.
+    """Return the `missing_tables` of a running cluster."""
+    return missing_tables(cluster_tables(kv), summary, names)
+
+
+def missing_tables(declared: Tables, summary: Summary, names: Iterable[str]) -> Tables:
+    """Return the settings for those of the backup's stores `names` that a cluster with `declared` has to declare.
 
     An older or salvaged backup has only the types. Its CRDT stores get the other settings of the cluster's "default".
     """
-    declared = store_tables.from_welcome(Partitions(kv).table.store_fields)
     found = {}
     for name in names:
         tally, saved = summary.stores[name], summary.settings.get(name)
@@ -46,9 +55,8 @@ def undeclared(kv: Kv, summary: Summary, names: Iterable[str]) -> Tables:
     return found
 
 
-def note_differences(kv: Kv, summary: Summary) -> None:
+def note_differences(declared: Tables, summary: Summary) -> None:
     """Print the settings in which the cluster's own stores differ from the backup's."""
-    declared = store_tables.from_welcome(Partitions(kv).table.store_fields)
     saved = {name: {**table, **summary.settings.get(name, {})} for name, table in declared.items()}
     changes = [each.contrast("this cluster", "the backup") for each in differences(saved, declared)]
     if changes:
@@ -71,7 +79,7 @@ async def declare(kv: Kv, target: Target, summary: Summary, tables: Tables, *, d
     for names in (needed, plain, [name for name in typed if name not in needed]):
         if not names:
             continue
-        listed = _listed(names)
+        listed = listed_names(names)
         outcome = await _request(target, {name: tables[name] for name in names}, dry_run=dry_run)
         if not outcome.refused:
             output.notice(f"{'would declare' if dry_run else 'declared'} {listed}; add each to the cluster file")
@@ -93,16 +101,21 @@ async def set_budgets(kv: Kv, target: Target, summary: Summary, names: Iterable[
     if not wanted:
         return
     for name in wanted:
-        tables[name] |= {key: saved[name].get(key, default) for key, default in NO_BUDGET.items()}
+        tables[name] |= saved_budget(summary, name)
     try:
         refused = (await store_settings.replace(target.addresses, target.cluster, tables, dry_run=False)).refused
     except (AccessDenied, probe.ProbeError) as error:
         refused = str(error)
     if refused:
         output.notice(
-            f"warning: the backup's budget for {_listed(wanted)} is not restored: {refused}; set bytes_max and"
+            f"warning: the backup's budget for {listed_names(wanted)} is not restored: {refused}; set bytes_max and"
             " when_full in the cluster file, and run `kvnode apply`"
         )
+
+
+def saved_budget(summary: Summary, name: str) -> dict[str, Any]:
+    """Return the budget settings that the store `name` has in the backup."""
+    return {key: summary.settings.get(name, {}).get(key, default) for key, default in NO_BUDGET.items()}
 
 
 def evicts(kv: Kv, name: str) -> bool:
@@ -110,7 +123,8 @@ def evicts(kv: Kv, name: str) -> bool:
     return Partitions(kv).table.store_fields.get(name, {}).get("when_full") == "evict"
 
 
-def _listed(names: list[str]) -> str:
+def listed_names(names: list[str]) -> str:
+    """Return the first few store names, for a message."""
     return ", ".join(map(repr, names[:_LISTED_MAX])) + (" and more" if len(names) > _LISTED_MAX else "")
 
 

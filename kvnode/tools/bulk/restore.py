@@ -55,7 +55,7 @@ async def run_restore(kv: Kv, target: Target, job: ImportJob, file: IO[bytes], s
     # Save less often: rewriting a line is harmless, and saving would take a tenth of the time.
     progress.step += 4 * job.concurrency
     with closing(progress):
-        declare.note_differences(kv, summary)
+        declare.note_differences(declare.cluster_tables(kv), summary)
         declared = await declare.declare(kv, target, summary, missing)
         if is_resumed:  # an earlier run may have declared these
             declared += Partitions(kv).table.added_stores
@@ -121,10 +121,11 @@ async def _raise_tokens(kv: Kv, stores: dict[str, Tally]) -> None:
     for name, tally in stores.items():
         if kv.store(name).type == "value":
             with suppress(EtagMismatch):
-                await kv.store(name).put(TOKENS, _raised(tally), create=True, ttl="never")
+                await kv.store(name).put(TOKENS, raised_tokens(tally), create=True, ttl="never")
 
 
-def _raised(tally: Tally) -> int:
+def raised_tokens(tally: Tally) -> int:
+    """Return the value that a store's fencing token counter has after a restore."""
     return (tally.lock_tokens or 0) + TOKENS_SKIPPED
 
 
@@ -175,8 +176,8 @@ async def _compare(kv: Kv, expected: dict[str, Tally]) -> None:
             raise _differs(
                 name, f"{output.counted(now.expiring, 'key')} with an expiry time, expected {was.expiring:,}"
             )
-        if now.lock_tokens is not None and now.lock_tokens < _raised(was):
-            raise _differs(name, f"{TOKENS} {now.lock_tokens}, expected {_raised(was)}")
+        if now.lock_tokens is not None and now.lock_tokens < raised_tokens(was):
+            raise _differs(name, f"{TOKENS} {now.lock_tokens}, expected {raised_tokens(was)}")
 
 
 async def _compare_expiring(kv: Kv, file: IO[bytes], expected: dict[str, Tally], tolerance_s: float) -> None:

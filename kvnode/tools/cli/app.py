@@ -239,11 +239,27 @@ accept_data_loss_option = click.option(
 )
 
 
+restore_option = click.option(
+    "--restore",
+    "backup",
+    metavar="FILE",
+    help="Build new data directories from this backup (- for stdin) before the first start. All nodes of the cluster"
+    " need the same backup. Once the restored data has been in use, the option is ignored and FILE is not read.",
+)
+
+
+def _restore(config: Config, names: list[str], backup: str) -> None:
+    from kvnode.tools.bulk import restore_directories
+
+    restore_directories.restore(config, names, backup)
+
+
 @cli.command(short_help="Run one node in the foreground.")
 @click.argument("node_id", metavar="ID")
 @click.option("--config", type=click.Path(path_type=Path), default=Path("cluster.toml"), help="The cluster file.")
 @accept_data_loss_option
-def node(node_id: str, config: Path, accept_data_loss: bool) -> None:
+@restore_option
+def node(node_id: str, config: Path, accept_data_loss: bool, backup: str | None) -> None:
     """Run one node in the foreground until SIGTERM or Ctrl-C.
 
     Use this command in an init system or a container. The node logs to stderr. It prints a line to stdout when it
@@ -256,6 +272,8 @@ def node(node_id: str, config: Path, accept_data_loss: bool) -> None:
     file = configuration.CachedFile(config)
     loaded = file.load()
     loaded.node(node_id)
+    if backup is not None:
+        _restore(loaded, [node_id], backup)
 
     import uvloop
 
@@ -284,6 +302,7 @@ def node(node_id: str, config: Path, accept_data_loss: bool) -> None:
 @click.option("--proxied", is_flag=True, help="Connect the nodes through proxies, as `kvnode partition` requires.")
 @click.option("--owner", type=int, default=0, hidden=True, help="Stop when this parent process exits.")
 @accept_data_loss_option
+@restore_option
 def up(
     nodes: int | None,
     config: Path | None,
@@ -293,6 +312,7 @@ def up(
     proxied: bool,
     owner: int,
     accept_data_loss: bool,
+    backup: str | None,
 ) -> None:
     """Start and supervise a cluster on this machine, with one process per node and one for the gateway.
 
@@ -314,6 +334,9 @@ def up(
             f"{planned.data_dir} was created with {len(planned.nodes)} nodes and keeps that size, although there are"
             f" {cores} cores; add a node with `kvnode join NODE`"
         )
+    if backup is not None:
+        plan.prepare(planned, with_gateway=not no_gateway)  # a port in use is reported before the long build
+        _restore(planned, [each.id for each in planned.nodes], backup)
     start_options = ["--accept-data-loss"] if accept_data_loss else []
     if accept_data_loss:
         log = planned.data_dir / statefile.LOGS

@@ -1,0 +1,253 @@
+"""A cluster whose directories were built from a backup has all of it, and no node votes without it (R146, R147).
+
+Each scenario runs twice: it must pass on the real code, and fail with the mutant that disables its rule.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+from unittest.mock import patch
+
+import pytest
+from restoring import KEYS, LOST, backup, start_from
+from schedule import Case, both_ways, claim
+from simulation.small import CONFIG, run
+
+import kvclient
+from kvnode.config import Config, local
+from kvnode.core.placement import without_hosts
+from kvnode.server import messages as m
+from kvnode.server.cluster.identity import Identities
+from kvnode.server.cluster.view import initial_epoch
+from kvnode.testing.simulation.world import SimWorld
+from scripts.harness.simulator.mutants import membership
+from scripts.harness.simulator.mutants import restores as mutants
+
+FIVE = replace(local(5), partitions=8)
+
+
+def restored(
+    main: Callable[[SimWorld], Awaitable[None]], backups: list[bytes | None], config: Config = CONFIG, spares: int = 0
+) -> None:
+    """Start each node from its backup, and run `main`."""
+    world = SimWorld(1, config, spares=spares)
+    for index, content in enumerate(backups):
+        start_from(world, index, content)
+    run(world, main(world))
+
+
+async def values(world: SimWorld) -> set[object]:
+    """Return the distinct results of strong reads of all keys."""
+    async with kvclient.connect(world.addresses, consistency="strong") as kv:
+        return {item and item.value for item in [await kv.get(key) for key in KEYS]}
+
+
+async def change(world: SimWorld, what: str, name: str) -> None:
+    """Request a membership change until the node `name` serves in the ring that follows."""
+    host = world.host(name)
+    async with kvclient.connect(world.config.nodes[0].address) as kv:
+        for _ in range(40):
+            link = next(link for link in kv._pool.links.values() if link.is_open)
+            await link.send_request(m.ChangeMembership(0, what, name, "", 0, b""), world.loop.now_s + 1)
+            await asyncio.sleep(0.5)
+            if host.is_serving and not host.node.view.membership.is_joint:
+                return
+    claim(False, f"{name} cannot {what}")
+
+
+def every_kind_of_value_is_restored_and_can_be_changed() -> None:
+    async def main(world: SimWorld) -> None:
+        await world.serving()
+        async with kvclient.connect(world.addresses, consistency="strong") as kv:
+            visits, tags, carts = kv.store("visits"), kv.store("sets"), kv.store("siblings")
+            assert await values(world) == {"saved"}
+            assert len([item async for item in kv.scan("key", complete=True)]) == len(KEYS)
+            assert (await kv.get("bytes")).value == b"\xff\0"
+            assert (await kv.get("spaced")).text == " [1,\n2] "
+            assert await kv.get("brief") is None
+            lasting = await kv.get("lasting")
+            assert (lasting.expires_at - lasting.created_at).total_seconds() == pytest.approx(3600, abs=1)
+            assert (await kv.store("undeclared").get("é")).value is None
+            assert (await kv.store("sessions").get("ada")).value == {"born": 1815}
+            assert world.hosts[0].node.view.stores["sessions"].bytes_max == 1 << 20
+
+            await visits.add("home", 1, consistency="eventual", w=3)
+            await visits.add("home", 1)
+            assert (await visits.get("home")).value == 7
+            await tags.remove("tags", ["a"])
+            await tags.add("tags", ["c"], consistency="eventual", w=3)
+            assert sorted((await tags.get("tags")).value) == ["b", "c"]
+            cart = await carts.get("cart")
+            assert [each.value for each in cart.apart()] == ["older", "newer"]
+            await carts.put("cart", "merged", etag=cart.etag)
+            assert [each.value for each in (await carts.get("cart")).apart()] == ["merged"]
+
+            for store, before in (("default", 7), ("sessions", 0), ("undeclared", 0)):
+                tokens = (await kv.store(store).get("lock-tokens")).value
+                claim(tokens == before + 2**32, "a fencing token of the lost cluster is issued again")
+
+    restored(main, [backup()] * 5, FIVE)
+
+
+def replicas_start_with_equal_records_and_survive_power_cuts() -> None:
+    async def main(world: SimWorld) -> None:
+        rows = [{key: row for key, row in host.disk.rows.items() if key < b"\xff"} for host in world.hosts]
+        claim(rows[0] == rows[1] == rows[2], "the replicas hold different records for one chosen value")
+        for after_s in (0.0002, 0.001, 0.003, 0.01):  # before, during and after the first handshakes
+            await asyncio.sleep(after_s)
+            for index in range(3):
+                world.crash(index, keep_unsynced=0, silently=True)
+                world.start(index)
+        await world.serving()
+        async with kvclient.connect(world.addresses, consistency="strong") as kv:
+            etags = [(await kv.get(key)).etag for key in KEYS]
+            assert len(set(etags)) == len(KEYS)
+            world.crash(0, keep_unsynced=0)
+            await kv.put(KEYS[0], "changed", etag=etags[0])
+            await kv.put(KEYS[1], "changed", consistency="eventual", w=2)
+            await kv.delete(KEYS[2])
+        world.start(0)
+        world.crash(1, keep_unsynced=0)
+        await world.serving()
+        async with kvclient.connect(world.addresses, consistency="strong") as kv:
+            found = [await kv.get(key) for key in KEYS[:4]]
+            assert [item and item.value for item in found] == ["changed", "changed", None, "saved"]
+
+    restored(main, [backup()] * 3)
+
+
+def foreign_founders(foreign: bytes | None) -> None:
+    """Only n1 has the right backup. n2 and n3 would form a quorum without its keys."""
+
+    async def main(world: SimWorld) -> None:
+        await asyncio.sleep(5)
+        claim(not any(host.is_serving for host in world.hosts), "nodes with different data vote together")
+        for index in (1, 2):
+            world.crash(index)
+        for index in (1, 2):
+            start_from(world, index, backup())
+        await world.serving()
+        world.crash(0)
+        assert await values(world) == {"saved"}
+
+    restored(main, [backup(), foreign, foreign])
+
+
+def a_founder_from_another_backup_never_votes() -> None:
+    foreign_founders(backup("other"))
+
+
+def a_founder_without_a_backup_never_votes() -> None:
+    foreign_founders(None)
+
+
+@pytest.mark.patches
+def a_founder_of_release_0_4_never_votes() -> None:
+    """Its handshake lacks the field that names the backup."""
+    fields = Identities.handshake_fields
+
+    def released(identities: Identities) -> dict[str, object]:
+        return {name: value for name, value in fields(identities).items() if name != "restored_from" or value}
+
+    backup()
+    with patch.object(Identities, "handshake_fields", released):
+        foreign_founders(None)
+
+
+def a_foreign_founder_cannot_enter_through_a_later_ring() -> None:
+    """Four of five nodes serve. Later rings do not compare backups, so none may begin before n5 has the right one."""
+
+    async def main(world: SimWorld) -> None:
+        await world.serving(0, 1, 2, 3)
+        async with kvclient.connect(world.addresses) as kv:
+            link = next(iter(kv._pool.links.values()))
+            await asyncio.sleep(3)
+            with suppress(kvclient.KvError):
+                await link.send_request(m.ChangeMembership(0, "leave", "n4", "", 0, b""), world.loop.now_s + 5)
+        await asyncio.sleep(3)
+        claim(not world.hosts[4].is_serving, "a node without the backup votes")
+        assert {host.node.view.membership.number for host in world.hosts} == {1}
+        world.crash(4)
+        start_from(world, 4, backup())
+        await world.serving()
+        world.crash(0)
+        assert await values(world) == {"saved"}
+
+    restored(main, [*[backup()] * 4, None], FIVE)
+
+
+def a_node_that_joins_later_needs_no_backup() -> None:
+    async def main(world: SimWorld) -> None:
+        await world.serving()
+        start_from(world, 3, None)
+        await change(world, "join", "n4")
+        await world.stop(3)
+        world.start(3)
+        world.crash(0)
+        await asyncio.sleep(3)
+        with suppress(kvclient.KvError):
+            assert await values(world) == {"saved"}
+            assert world.hosts[3].node.view.stores["visits"].type == "counter"
+            return
+        claim(False, "the founders refuse the node that has joined")
+
+    restored(main, [backup()] * 3, spares=1)
+
+
+def a_replacement_drops_the_rows_of_its_backup() -> None:
+    """The option has stayed in the unit of a node that loses its disk, and the file has been replaced meanwhile."""
+    other = backup("other")
+
+    async def main(world: SimWorld) -> None:
+        await world.serving()
+        world.crash(2)
+        start_from(world, 2, other)
+        await asyncio.sleep(3)
+        assert not world.hosts[2].is_serving
+        await change(world, "replace", "n3")
+        claim(not any(b"only in other" in key for key in world.hosts[2].disk.rows), "a foreign key remains")
+        world.crash(0)
+        assert await values(world) == {"saved"}
+
+    restored(main, [backup()] * 3)
+
+
+def a_restored_node_keeps_the_placement_of_its_rows() -> None:
+    """n4 runs a release without host labels, which a new and empty directory would follow (R124)."""
+    base = replace(local(4), partitions=8)
+    hosts = ("10.0.0.1", "10.0.0.1", "10.0.0.2", "10.0.0.3")
+    nodes = tuple(replace(node, host=host, zone="") for node, host in zip(base.nodes, hosts, strict=True))
+    world = SimWorld(1, replace(base, nodes=nodes, stores=LOST.stores))
+    first = initial_epoch(world.config)
+    assert first.ring.has_hosts
+    world.hosts[3].first = first._replace(ring=without_hosts(first.ring))
+    for index, content in enumerate([*[backup()] * 3, None]):
+        start_from(world, index, content)
+
+    async def main() -> None:
+        await asyncio.sleep(3)
+        claim(all(host.node.view.membership.ring == first.ring for host in world.hosts[:3]), "the keys have moved")
+
+    run(world, main())
+
+
+CASES = [
+    Case("R90, R146", every_kind_of_value_is_restored_and_can_be_changed, mutants.restore_keeps_fencing_tokens),
+    Case(
+        "R146",
+        replicas_start_with_equal_records_and_survive_power_cuts,
+        mutants.restored_ballots_follow_the_local_clock,
+    ),
+    Case("R147", a_founder_from_another_backup_never_votes, mutants.founders_do_not_compare_backups),
+    Case("R147", a_founder_without_a_backup_never_votes, mutants.founder_without_a_backup_is_accepted),
+    Case("R147", a_founder_of_release_0_4_never_votes, mutants.founder_without_a_backup_is_accepted),
+    Case("R147", a_foreign_founder_cannot_enter_through_a_later_ring, mutants.founder_without_a_backup_is_accepted),
+    Case("R147", a_node_that_joins_later_needs_no_backup, mutants.backups_are_compared_in_every_epoch),
+    Case("R42, R147", a_replacement_drops_the_rows_of_its_backup, membership.returning_replica_keeps_old_rows),
+    Case("R124, R147", a_restored_node_keeps_the_placement_of_its_rows, mutants.restored_node_drops_its_host_labels),
+]
+
+test_the_scenario_passes, test_the_scenario_fails_with_its_mutant = both_ways(CASES)

@@ -1,0 +1,269 @@
+"""Data directories are built from a backup completely or not at all, and never over data that was in use (R148)."""
+
+from __future__ import annotations
+
+import gzip
+import hashlib
+import secrets
+import time
+from contextlib import closing
+from dataclasses import replace
+from itertools import count
+
+import msgspec
+import pytest
+from restoring import KEYS, backup
+from schedule import Broken, claim
+from simulation.small import CONFIG
+
+from kvclient import InvalidRequest
+from kvnode.config import StoreConfig, local
+from kvnode.server.cluster import epochs, generation
+from kvnode.server.cluster.view import View
+from kvnode.server.storage import data_dir, offline, row_codec
+from kvnode.server.storage.data_dir import DataDirectory
+from kvnode.server.storage.database import Database
+from kvnode.server.storage.errors import StorageError
+from kvnode.server.storage.start_check import check_rows
+from kvnode.tools.bulk import restore_directories, restored_state
+from kvnode.util import files
+from scripts.harness.simulator.mutants import restores as mutants
+
+NAMES = ["n1", "n2", "n3"]
+
+
+@pytest.fixture(autouse=True)
+def after_the_backup(monkeypatch):
+    """Set the build's clock to the year 2100, because backups have the simulator's time. Syncs only cost time."""
+    monkeypatch.setattr(restore_directories, "time", type("Clock", (), {"time": lambda: 4.1e9, "sleep": time.sleep}))
+    monkeypatch.setattr(files, "sync", lambda descriptor: None)
+
+
+@pytest.fixture
+def config(tmp_path):
+    return replace(CONFIG, data_dir=tmp_path / "data")
+
+
+def restore(config, content=None, names=NAMES):
+    path = config.data_dir.with_name("backup.gz")
+    path.write_bytes(content or backup())
+    restore_directories.restore(config, names, str(path))
+
+
+def rows(config, name):
+    with offline.read_stopped(config.data_dir / name) as found:
+        return dict(found.scan(b"", row_codec.META_PREFIX))
+
+
+def opened(config, name):
+    """Open a directory with the checks of a node's start."""
+    return closing(
+        DataDirectory.open(
+            config.data_dir / name,
+            cluster=config.cluster_name,
+            node=name,
+            random_bits=secrets.randbits,
+            volatile=False,
+            check=lambda path, last: check_rows(path, config.limits, last),
+        )
+    )
+
+
+def node_id(config):
+    return data_dir.read_identity(config.data_dir / "n1").node_id
+
+
+def edited(old, new):
+    """Return the backup with one replacement in its keys' lines, and a matching checksum."""
+    *lines, last = gzip.decompress(backup()).splitlines(keepends=True)
+    assert old in b"".join(lines)
+    content, summary = b"".join(lines).replace(old, new, 1), msgspec.json.decode(last)
+    summary["end_of_backup"]["sha256"] = hashlib.sha256(content).hexdigest()
+    return gzip.compress(content + msgspec.json.encode(summary) + b"\n")
+
+
+def test_copies_equal_the_directory_that_a_node_builds_alone(config, tmp_path):
+    alone = replace(config, data_dir=tmp_path / "alone")
+    restore(config)
+    restore(alone, names=["n2"])
+    assert rows(config, "n1") == rows(config, "n2") == rows(config, "n3") == rows(alone, "n2")
+    assert len({data_dir.read_identity(config.data_dir / name).node_id for name in NAMES}) == 3
+
+
+def test_each_key_is_on_exactly_its_replicas(tmp_path):
+    config = replace(local(5, tmp_path / "data"), partitions=8)
+    config = replace(config, stores={**config.stores, "sessions": StoreConfig("sessions", replicas=2)})
+    names = [node.id for node in config.nodes]
+    restore(config, names=names)
+    with offline.read_stopped(config.data_dir / "n1") as found:
+        view = View(config, 0, epochs.load_epoch(found))
+    stored = [rows(config, name) for name in names]
+    keys = {key for each in stored for key in each}
+    assert len(keys) > len(KEYS)
+    for key in keys:
+        assert view.is_row_key(key)
+        assert {index for index, each in enumerate(stored) if key in each} == set(view.of_key(key).owners)
+
+
+def test_the_fast_parser_agrees_with_the_general_one():
+    lines = gzip.decompress(backup()).splitlines(keepends=True)
+    usual = [line for line in lines if restored_state.parse_usual(line)]
+    assert len(KEYS) < len(usual) < len(lines) - 2
+    assert [restored_state.parse_usual(line) for line in usual] == [restored_state.parse(line) for line in usual]
+
+
+class PowerCut(BaseException):
+    pass
+
+
+def cut_at_every_sync(config, monkeypatch):
+    """Stop a rebuild at each of its syncs. Each directory then holds one whole backup, or no node starts on it."""
+    names, whole = NAMES[:2], []
+    for value in ("saved", "other"):
+        restore(config, backup(value), names)
+        whole.append(rows(config, "n1"))
+    for allowed in count():
+        restore(config, backup(), names)
+        assert rows(config, "n2") == whole[0]
+        syncs = count()
+
+        def sync(descriptor):
+            if next(syncs) >= allowed:  # noqa: B023
+                raise PowerCut
+
+        with monkeypatch.context() as patch:
+            patch.setattr(files, "sync", sync)
+            try:
+                restore(config, backup("other"), names)
+            except PowerCut:
+                pass
+            else:
+                return
+        for name in names:
+            if data_dir.read_identity(config.data_dir / name).has_rows:
+                is_empty = not any((config.data_dir / name / "rows").iterdir())
+                claim(not is_empty and rows(config, name) in whole, "a directory with a part of a backup is finished")
+            else:
+                with pytest.raises(StorageError, match="was interrupted; start with --restore again"):
+                    opened(config, name)
+
+
+@pytest.mark.slow
+def test_an_interrupted_build_is_never_served_and_is_repeated(config, monkeypatch):
+    cut_at_every_sync(config, monkeypatch)
+
+
+@pytest.mark.patches
+def test_a_directory_that_is_finished_too_early_is_noticed(config, monkeypatch):
+    mutants.directory_is_finished_before_its_rows(monkeypatch)
+    with pytest.raises(Broken):
+        cut_at_every_sync(config, monkeypatch)
+
+
+def test_every_copied_file_is_synced_before_its_directory_is_finished(config, monkeypatch):
+    synced, finish = set(), DataDirectory.finish_restore
+    monkeypatch.setattr(files, "sync", lambda descriptor: synced.add(files.os.fstat(descriptor).st_ino))
+
+    def checked(directory, digest):
+        copied = [] if directory.identity.node == "n1" else directory.rows_path.iterdir()  # RocksDB syncs its own
+        assert {path.stat().st_ino for path in (directory.rows_path, *copied)} <= synced
+        finish(directory, digest)
+
+    monkeypatch.setattr(DataDirectory, "finish_restore", checked)
+    restore(config)
+
+
+def test_an_unused_directory_is_rebuilt_only_if_the_backup_or_the_placement_differs(config):
+    restore(config)
+    ids = [node_id(config)]
+    with opened(config, "n1"):
+        pass
+    for changed, content in ((config, backup()), (config, backup("other")), (replace(config, partitions=2), backup())):
+        restore(changed, content)
+        ids.append(node_id(config))
+    assert ids[0] == ids[1]
+    assert len(set(ids)) == 3
+    assert {key[:2] for key in rows(config, "n1")} == {b"\0\0", b"\0\1"}
+
+
+def vote(config):
+    """Store what a node stores with its first vote, just before its directory counts as bound."""
+    key = row_codec.meta_key(generation.META)
+    with opened(config, "n1") as directory, closing(Database(directory.rows_path, config.limits)) as database:
+        directory.mark_rows()
+        database.write([(key, row_codec.encode_meta(key, bytes(8)))])
+        database.flush()
+
+
+def serve(config):
+    with opened(config, "n1") as directory:
+        directory.mark_bound()
+
+
+@pytest.mark.parametrize("use", [serve, vote])
+def test_a_restored_directory_that_was_in_use_does_not_read_the_file(config, use):
+    restore(config, names=["n1"])
+    use(config)
+    before = node_id(config)
+    restore_directories.restore(config, NAMES, "missing.gz")
+    assert node_id(config) == before
+    assert not (config.data_dir / "n2").exists()
+
+
+@pytest.mark.parametrize("use", [serve, vote])
+def test_a_directory_with_other_data_is_refused(config, use):
+    use(config)
+    with pytest.raises(StorageError, match="needs a new data directory"):
+        restore(config)
+    assert not (config.data_dir / "n2").exists()
+
+
+def test_a_running_node_keeps_its_directory(config):
+    with opened(config, "n2"), pytest.raises(StorageError, match="is in use by pid"):
+        restore(config)
+    assert data_dir.read_identity(config.data_dir / "n1") is None
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"stores": {**CONFIG.stores, "visits": StoreConfig("visits")}}, 'set type = "counter" in .stores.visits.'),
+        ({"undeclared_stores": "refuse"}, "add .stores.undeclared. to the cluster file"),
+    ],
+)
+def test_a_cluster_file_that_does_not_fit_is_refused_before_any_write(config, changes, message):
+    with pytest.raises(InvalidRequest, match=message):
+        restore(replace(config, **changes))
+    assert not config.data_dir.exists()
+
+
+def test_a_truncated_backup_is_refused_before_any_write(config):
+    with pytest.raises(InvalidRequest, match="truncated"):
+        restore(config, backup()[:-20])
+    assert not config.data_dir.exists()
+
+
+def test_a_backup_from_the_future_is_refused(config, monkeypatch):
+    monkeypatch.setattr(restore_directories.time, "time", lambda: 1.0)
+    with pytest.raises(InvalidRequest, match="ahead of this machine's clock"):
+        restore(config)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        (b'"saved"', b'"%b"' % (b"x" * 2000), "raise value_bytes_max"),
+        (b'"value":"saved"', b'"siblings":[{"value":1},{"value":2}]', "holds plain values"),
+        (b'"value":"saved"', b'"value":saved', "line \\d+ of the backup: not a JSON object"),
+        (b'"key":"bytes"', b'"key":""', "key must be 1 to"),
+        (b'"value":5', b'"value":"five"', "an integer"),
+        (b'"store":"undeclared"', b'"store":"unlisted"', "does not list its store"),
+        (b'"store":"undeclared"', b'"store":"default"', "its summary is wrong"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_a_line_that_cannot_be_stored_leaves_the_directories_unfinished(config, old, new, message):
+    with pytest.raises(InvalidRequest, match=message):
+        restore(replace(config, limits=replace(config.limits, value_bytes_max=1024)), edited(old, new))
+    with pytest.raises(StorageError, match="was interrupted"):
+        opened(config, "n1")
