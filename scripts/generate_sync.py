@@ -37,7 +37,7 @@ TO_BLOCKING = {
     r"\bthis task\b": "this thread",
     r"\bAsyncIterator\b": "Iterator",
     r"\bAbstractAsyncContextManager\b": "AbstractContextManager",
-    r"\bAwaitable\[(\w+)\]": r"\1",
+    r"\bAwaitable\[(\w+)\](?: \| \1\b)?": r"\1",
 }
 _MIRRORED = re.compile(
     r'^(?P<indent> *)def (?P<name>\w+)\(\.\.\.\)(?: -> (?P<returns>.+))?:\n(?: +"""(?P<doc>(?s:.*?))"""\n)?'

@@ -59,8 +59,8 @@ class MergingStore(Store):
     exceed `merge_bytes_max`, or a counter would exceed 56 bits. If the amount alone does, the error is also an
     `InvalidRequest`, and has no `current`.
 
-    `touch`, `pop`, `keep_alive`, `lock`, `ttl="keep"` and the conditions of `incr` raise `InvalidRequest`, because they
-    need one order of all writes.
+    `touch`, `pop`, `keep_alive`, `lock`, `get_or_compute`, `ttl="keep"` and the conditions of `incr` raise
+    `InvalidRequest`, because they need one order of all writes.
     """
 
     def __init__(

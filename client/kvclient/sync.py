@@ -43,6 +43,7 @@ from kvclient.options import Concurrency, Consistency, Copies, PutTtl, Seconds, 
 from kvclient.state.read_cache import BYTES_MAX
 from kvclient.store import Store as AsyncStore
 from kvclient.store.base import NOT_PICKLED
+from kvclient.store.computed import Computation
 from kvclient.sync_runner import Shared, Thread
 from kvclient.transaction import Operations
 
@@ -595,6 +596,57 @@ class Store(Generic[V]):
                 regardless, it expires after `ttl`.
         """
         return Lock(key, lambda caller: self._hold(lambda store: store._lock(key, ttl, wait, value, caller)))
+
+    def get_or_compute(
+        self,
+        key: str,
+        function: Callable[[], V],
+        *,
+        ttl: Ttl | None = None,
+        wait: Seconds | None = 60,
+        lock_ttl: Seconds = 5,
+        max_age: Seconds | None = None,
+        timeout: Seconds | None = None,
+    ) -> Item[V]:
+        """Read `key`. If it does not exist, call `function` and store its result.
+
+        Of the callers that miss at the same time, in any number of processes, one computes under a lock and the others
+        wait for its result. If its function raises or its process dies, another caller takes over. An exception of
+        `function` reaches only its own caller, and nothing is stored.
+
+        A hit costs one `get` at the store's consistency. The result is stored strongly, and only if the key is still
+        missing. Deleting the key does not cancel a computation that has begun.
+
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            function: A plain (not async) function without arguments that returns the value, as for `put`. It runs on
+                the caller's thread, and may block and use the client.
+            ttl: Seconds until the computed value expires, or "never". None uses the store's default.
+            wait: Seconds to wait for the computations of other callers. None waits indefinitely, and 0 not at all.
+            lock_ttl: Seconds after which another caller takes over if this one stalls, is cut off or dies. The lock is
+                renewed in the background, so `function` may take longer.
+            max_age: Accept an item from this client's cache if it is at most this many seconds old. 0 bypasses the
+                cache.
+            timeout: Seconds allowed for each read or write of `key`. None uses the store's default.
+
+        Returns:
+            The item that was found or stored.
+
+        Raises:
+            LockNotAcquired: Other callers were computing the value for all of `wait`.
+            InvalidRequest: An argument is invalid, the result cannot be stored, or the store holds CRDTs.
+            KvError: A request failed, before or after `function` ran. It is safe to repeat the call.
+        """
+        if iscoroutinefunction(function):
+            raise InvalidRequest("get_or_compute() of kvclient.sync takes a plain function, not an async one")
+        thread, store, first_timeout = self._start(timeout)
+        call = Computation(key, function, ttl, wait, lock_ttl, max_age, timeout)
+        if (item := thread.run_here(store._look_up(call._replace(timeout=first_timeout)), first_timeout)) is not None:
+            return item
+        with self._hold(lambda store: store._item_or_turn(call)) as item:
+            if item is not None:
+                return item
+            return thread.run(store._put_computed(call, function()), timeout, has_effect=True)
 
     def keep_alive(self, key: str, value: V, ttl: Seconds) -> AbstractContextManager[None]:
         """Make `key` exist while the block runs and this process lives: `with kv.keep_alive("web/1", url, 10)`.

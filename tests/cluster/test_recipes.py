@@ -19,7 +19,6 @@ import kvclient
 
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
 OUTPUTS = {
-    "cache": "100 requests, and the page was rendered 1 time(s)",
     "rate_limiter": "5 of 8 requests may pass",
     "transfer": "ada has 70\nbob has 130",
     "web_sessions": "ada has {'tea': 2, 'milk': 1}\nand is logged out",

@@ -90,8 +90,9 @@ class Lease:
         error: KvError = NotConnected("the client is closed: connect again")
         try:
             await self._write(self._timeout_s)
-            self.token = (await self._store.add(TOKENS, 1, ttl="never")).value
-            await self._write(self._timeout_s)  # fails if the key was lost in between, so a stale token is never used
+            if not self.token:
+                self.token = (await self._store.add(TOKENS, 1, ttl="never")).value
+                await self._write(self._timeout_s)  # fails if the key was lost in between, so no stale token is used
             self.taken.set_result(None)
             await self._renew()
         except KvError as failure:
@@ -177,6 +178,8 @@ class LockRequest(NamedTuple):
     """None waits indefinitely. 0 tries once, and bypasses the queue."""
     owner: object = None
     """The thread on whose behalf the lock is requested. None means the task that enters the context."""
+    is_fenced: bool = True
+    """If False, the lease has a random token. That saves two writes, and works in a store that evicts."""
 
 
 @asynccontextmanager
@@ -277,6 +280,8 @@ class _Attempts:
         """Try once to acquire the lock. Raises EtagMismatch if it is held."""
         context, (key, value, ttl_s, timeout_s, *_) = self._context, self._request
         lease = self.lease = Lease(self._store, key, value, ttl_s, timeout_s, 2 * context.router.table.max_offset_s)
+        if not self._request.is_fenced:
+            lease.token = 1 + int.from_bytes(runtime.random_bytes(6))
         keeper = self._keeper = context.pool.start(lease.keep())
         context.locks.leases[keeper] = lease.give_back
         keeper.add_done_callback(context.locks.leases.pop)

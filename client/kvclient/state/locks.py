@@ -20,6 +20,8 @@ class Locks:
         """Maps (store, key, holding task or thread) to the `Lease.lost` signal of each lock that this client holds."""
         self.keys: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
         """Local locks for keys on which this client's transactions have conflicted, by wire name (see `atomically`)."""
+        self.computations: dict[bytes, asyncio.Event] = {}
+        """The keys that a `get_or_compute` computes or waits for, by wire name, each with the event of its end."""
         self.has_warned = False
         """True once the client has warned of a caller that waits for its own lock."""
 

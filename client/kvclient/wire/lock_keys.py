@@ -30,6 +30,11 @@ def presence_key(lock: str, client: str) -> str:
     return f"{queue_key(lock)}/{client}"
 
 
+def computation_key(key: str) -> str:
+    """Return the key of the lock under which `key` is computed. It has the form of a presence key, so it is hidden."""
+    return presence_key(key, "0" * 16)
+
+
 def is_queue_key(key: str) -> bool:
     """Return whether `key` is a queue key or a presence key. These are transient, and never user data."""
     return _QUEUE_MARK in key and _QUEUE_SUFFIX.search(key) is not None

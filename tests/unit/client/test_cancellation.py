@@ -94,6 +94,7 @@ CALLS: dict[str, Callable[[Any], Any]] = {
     "lock": lambda kv: hold(kv.lock("lock", ttl=60)),
     "lock, contended": contend,
     "keep_alive": lambda kv: hold(kv.keep_alive("alive", 1, 60)),
+    "get_or_compute": lambda kv: kv.get_or_compute("computed", lambda: asyncio.sleep(0.001), ttl=0.001, lock_ttl=60),
     "stores": lambda kv: kv.stores(),
     "status": lambda kv: kv.status(),
     "usage": lambda kv: kv.usage(),
