@@ -1,8 +1,12 @@
 #!/usr/bin/env python3
 """A job queue with at-least-once delivery: if a worker dies, another worker restarts its job.
 
+Jobs are numbered by the counter "submitted", and a worker draws the next number from the counter "taken". Workers
+therefore do not compete for a job, and never list the waiting ones. Every few seconds, a worker retries the jobs that
+were taken but are neither finished nor locked.
+
 Jobs must be idempotent. A job runs twice if its worker dies or is partitioned after finishing it but before deleting
-it. Every worker scans the whole queue, so this suits thousands of waiting jobs, not millions.
+it.
 
 Start a cluster with `kvnode up`. Run `job_queue.py` for each worker, and `job_queue.py NAME SECONDS` to submit a job.
 """
@@ -16,18 +20,35 @@ from typing import Any
 import kvclient
 
 TRIES_MAX = 5
-"""A job is abandoned after this many attempts. `kvnode scan --store jobs --values job/` still lists it."""
+"""A job is abandoned after this many attempts. `kvnode scan --store jobs --values failed/` lists such jobs."""
+RETRY_S = 2
+"""The interval at which a worker looks for jobs that have failed or lost their worker."""
+
+Handler = Callable[[Any], Awaitable[None]]
 
 
 class Done(Exception):
     """Another worker has already finished the job."""
 
 
+def key_of(number: int) -> str:
+    return f"job/{number:015}"
+
+
 async def submit(jobs: kvclient.Store, name: str, work: Any) -> None:
     """Enqueue a job. It is safe to retry, because a name that is already queued counts as the same job."""
-    with suppress(kvclient.EtagMismatch):
-        await jobs.put(f"job/{name}", {"work": work, "tries": 0}, create=True)
-    await jobs.incr("submitted")
+
+    async def enqueue(tx: kvclient.Transaction) -> None:
+        if await tx.get(f"name/{name}") is None:
+            last = await tx.get("submitted")
+            if last is None:
+                tx.put("taken", 0)
+            number = last.value + 1 if last else 1
+            tx.put("submitted", number)
+            tx.put(f"name/{name}", number)
+            tx.put(key_of(number), {"name": name, "work": work, "tries": 0})
+
+    await jobs.atomically(enqueue)
 
 
 def count_attempt(job: Any) -> Any:
@@ -36,30 +57,61 @@ def count_attempt(job: Any) -> Any:
     return {**job, "tries": job["tries"] + 1}
 
 
-async def run_waiting(jobs: kvclient.Store, handler: Callable[[Any], Awaitable[None]]) -> None:
-    """Run every waiting job that no other worker has locked."""
-    async for waiting in jobs.scan("job/", complete=True):
-        if waiting.value["tries"] < TRIES_MAX:
-            with suppress(kvclient.LockNotAcquired, kvclient.EtagMismatch, Done):  # another worker has or had the job
-                async with jobs.lock(f"worker/{waiting.key}", ttl=3, wait=0):
-                    job = await jobs.update(waiting.key, count_attempt)
+async def run(jobs: kvclient.Store, key: str, handler: Handler) -> None:
+    """Run a job, unless another worker has or had it."""
+    with suppress(kvclient.LockNotAcquired, kvclient.EtagMismatch, Done):
+        async with jobs.lock(f"worker/{key}", ttl=3, wait=0):
+            job = await jobs.update(key, count_attempt)
+            if job.value["tries"] > TRIES_MAX:
+                await jobs.put(f"failed/{key}", job.value)
+            else:
+                try:
                     await handler(job.value["work"])
-                    await jobs.delete(job.key, etag=job.etag)  # unless another worker has restarted it
+                except Exception as error:
+                    print("will retry", job.value["name"], "after", repr(error), file=sys.stderr)
+                    return
+            await jobs.delete(f"name/{job.value['name']}")  # first, so that a name never outlives its job
+            await jobs.delete(key, etag=job.etag)  # unless another worker has restarted it
 
 
-async def work(jobs: kvclient.Store, handler: Callable[[Any], Awaitable[None]]) -> None:
+async def take_next(jobs: kvclient.Store, submitted: int) -> int | None:
+    """Return the number of a job that no other worker gets, or None if all up to `submitted` are taken."""
+    with suppress(kvclient.OperationRefused):
+        return (await jobs.incr("taken", max=submitted)).value
+    return None
+
+
+async def run_new(jobs: kvclient.Store, handler: Handler) -> None:
+    """Run waiting jobs, and wait for further ones, for `RETRY_S` seconds."""
+    loop = asyncio.get_running_loop()
+    until = loop.time() + RETRY_S
+    changes = jobs.watch("submitted")
+    while loop.time() < until:
+        try:
+            submitted = await asyncio.wait_for(anext(changes), until - loop.time())
+        except TimeoutError:
+            return
+        while submitted and (number := await take_next(jobs, submitted.value)):
+            await run(jobs, key_of(number), handler)
+            if loop.time() >= until:
+                return
+
+
+async def run_unfinished(jobs: kvclient.Store, handler: Handler) -> None:
+    """Retry the jobs that were taken and still exist. A job that this scan misses is found by a later one."""
+    if taken := await jobs.get("taken"):
+        async for job in jobs.scan("job/", before=key_of(taken.value + 1), values=False, complete=False):
+            await run(jobs, job.key, handler)
+
+
+async def work(jobs: kvclient.Store, handler: Handler) -> None:
     """Run jobs as they are submitted, until cancelled."""
     while True:
         try:
-            submitted = await jobs.get("submitted")  # read before the scan, so that no job is missed
-            await run_waiting(jobs, handler)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(2):  # rescan for the jobs of dead workers, which trigger no event
-                    async for now in jobs.watch("submitted"):
-                        if now != submitted:
-                            break
-        except Exception as error:  # the job failed or there is no quorum; the job stays queued
-            print("will retry:", repr(error), file=sys.stderr)
+            await run_new(jobs, handler)
+            await run_unfinished(jobs, handler)
+        except kvclient.KvError as error:  # there is no quorum, for example; the jobs stay queued
+            print("will retry after", repr(error), file=sys.stderr)
             await asyncio.sleep(1)
 
 
