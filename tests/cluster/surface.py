@@ -47,6 +47,8 @@ BACKENDS = (
     "kvclient.integrations.celery.KvnodeBackend",
     "kvclient.integrations.django.KvnodeCache",
     "kvclient.integrations.flask_caching.cache",
+    "kvclient.integrations.key_value.KvnodeStore",
+    "kvclient.integrations.langgraph.KvnodeSaver",
     "kvclient.integrations.limits",
 )
 """The names that users put into a framework's settings. `tests/integrations` checks them, with the frameworks."""

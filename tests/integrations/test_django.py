@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 from applications import WAIT_S, require, url_of
-from processes import RealCluster
+from processes import ROOT, RealCluster
 
 import kvclient.sync
 
 pytestmark = [pytest.mark.extras, pytest.mark.slow]
+
+PAGE = ROOT / "docs/how-to/use-django.md"
 
 
 @pytest.fixture
@@ -83,3 +86,24 @@ def test_clear_leaves_other_keys(cache: Any, shared_cluster: RealCluster, reques
         cache.set("stock", 2)
         cache.clear()
         assert [item.key for item in kv.scan(complete=True)] == ["stock"]
+
+
+def test_the_settings_for_django_environ_give_a_working_cache(shared_cluster: RealCluster, monkeypatch: Any) -> None:
+    require("django", "environ")
+    from django.core.cache import CacheHandler
+
+    settings: dict[str, Any] = {}
+    monkeypatch.setenv("CACHE_URL", f"{url_of(shared_cluster)}/environ?timeout=4")
+    exec(re.search(r"```python\n(import environ.*?)```", PAGE.read_text(), re.DOTALL)[1], settings)
+    CacheHandler(settings["CACHES"])["default"].set("k", 1)
+    with kvclient.sync.connect(shared_cluster.addresses) as kv:
+        assert kv.store("environ").count(complete=True) == 1
+
+
+def test_the_page_lists_exactly_the_methods_that_only_django_redis_has(cache: Any) -> None:
+    require("django_redis")
+    from django_redis.cache import RedisCache
+
+    missing = {name for name in vars(RedisCache) if not name.startswith("_") and not hasattr(cache, name)}
+    rows = re.findall(r"^\| (`.*?) \|", PAGE.read_text().partition("## Methods of django-redis")[2], re.MULTILINE)
+    assert set(re.findall(r"`(\w+)`", " ".join(rows))) == missing

@@ -1,1 +1,1 @@
-"""Backends for Django's cache, `limits`, Celery and cachelib. Each module imports its own framework, and no other."""
+"""Backends for frameworks, such as Django and Celery. Each module imports its own framework, and no other."""

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from functools import cache, lru_cache, partial, wraps
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar, cast
+from urllib.parse import quote
 
 from kvclient import sync
 from kvclient.client import CONNECT_TIMEOUT_S_MAX
@@ -28,6 +29,8 @@ TIMEOUT_S: Final = 5.0
 """The default timeout of a cluster, which stands in for that of this cluster, because it may be unreachable."""
 PLAIN_KEY_BYTES: Final = 900
 """A key of this size or more is shortened with a hash."""
+PART_BYTES_MAX: Final = 200
+"""A longer part of a composite key is replaced with its hash."""
 DJANGO_NAMESPACE: Final = "django:"
 """The prefix of the Django backend's keys. `kvnode import` needs it without Django."""
 
@@ -78,6 +81,12 @@ def fit_key(key: str) -> str:
     return raw[: PLAIN_KEY_BYTES + 3].decode(errors="ignore") + hashlib.sha256(raw).hexdigest()
 
 
+def key_part(text: str) -> str:
+    """Return a short name for `text` that has no slash and no brace, and that no other text has."""
+    part = quote(text, safe=":|@", errors="surrogatepass")
+    return part if len(part) <= PART_BYTES_MAX else "#" + hashlib.sha256(part.encode()).hexdigest()
+
+
 def to_ttl(timeout_s: float | None) -> Ttl:
     """Return the TTL for a positive timeout, or for None, which means no expiry."""
     return "never" if timeout_s is None else min(timeout_s, TTL_MS_MAX // 1000)
@@ -103,9 +112,15 @@ def in_thread(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[
     @wraps(method)
     async def call(self: Any, /, *arguments: P.args, **options: P.kwargs) -> T:
         work: Callable[[], T] = partial(getattr(self._blocking, method.__name__), *arguments, **options)
-        return await asyncio.get_running_loop().run_in_executor(_threads(os.getpid()), copy_context().run, work)
+        return await to_thread(work)
 
     return call
+
+
+async def to_thread(function: Callable[P, T], /, *arguments: P.args, **options: P.kwargs) -> T:
+    """Run a blocking function in the backends' pool of threads."""
+    work = partial(function, *arguments, **options)
+    return await asyncio.get_running_loop().run_in_executor(_threads(os.getpid()), copy_context().run, work)
 
 
 @cache

@@ -17,7 +17,7 @@ def test_the_client_imports_no_framework() -> None:
     program = "import sys, kvclient.sync, kvclient.integrations._common; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
     assert "kvclient.integrations" in loaded
-    assert {"cachelib", "celery", "django", "flask", "limits"}.isdisjoint(loaded)
+    assert {"cachelib", "celery", "django", "flask", "key_value", "langgraph", "limits"}.isdisjoint(loaded)
 
 
 @pytest.mark.parametrize("letter", ["a", "é", "清", "😀"])
