@@ -17,6 +17,8 @@ RUN useradd --uid 10001 --user-group --home-dir /var/lib/kvnode --shell /usr/sbi
     && install -d -o kvnode -g kvnode -m 700 /var/lib/kvnode /etc/kvnode/certs
 COPY --from=build /opt/kvnode /opt/kvnode
 ENV PATH=/opt/kvnode/bin:/usr/local/bin:/usr/bin:/bin
+# `kvnode restore -` and `kvnode salvage` need a temporary directory, and only the data volume is writable.
+ENV TMPDIR=/var/lib/kvnode
 # Mount cluster.toml here. A node writes only under /var/lib/kvnode, so the container can run with --read-only.
 WORKDIR /etc/kvnode
 USER 10001:10001

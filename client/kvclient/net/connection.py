@@ -346,6 +346,8 @@ class NodeConnection(FramedProtocol):
             self.health.is_serving = stats["serving"]
             if self.on_welcome is not None:
                 self.on_welcome(stats)
+            else:  # the pool has yet to read the first one
+                self.welcomed.result().update(stats)
         except (KeyError, TypeError, NotConnected) as error:
             self._reject(f"it sent an invalid WELCOME update: {error}")
 

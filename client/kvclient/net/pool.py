@@ -16,6 +16,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from math import inf
 from typing import Any
 
@@ -24,6 +25,7 @@ from kvclient.errors import InvalidRequest, KvError, NotConnected, Overloaded
 from kvclient.net.activity import Activity
 from kvclient.net.addresses import Address, Seeds
 from kvclient.net.bulk_lane import BulkLane
+from kvclient.net.cluster_identity import ClusterIdentity, should_move
 from kvclient.net.connection import NodeConnection
 from kvclient.net.credentials import ANONYMOUS, Credentials
 from kvclient.net.dial import dial, handshake
@@ -75,6 +77,9 @@ class ConnectionPool:
         """For a sync client, the connections on which its calling threads do their own I/O."""
         self.on_routes: dict[Callable[[], None], None] = {}
         """Functions to call whenever the routes have been recomputed. A dictionary keeps their order deterministic."""
+        self.on_new_cluster: Callable[[], None] = lambda: None
+        """Called when another cluster has taken the place of the known one, before any request goes to it (R154)."""
+        self._identity = ClusterIdentity()
         self.router: Router
         """Available once `open` has returned."""
         self._router: Router | None = None
@@ -358,7 +363,7 @@ class ConnectionPool:
             await asyncio.wait((active.lost,))
             _log.info("the connection to %s at %s was closed: %r", link.name, address, active.lost.result())
             return active
-        except NotConnected as error:  # its routing table is invalid
+        except NotConnected as error:  # its routing table is invalid, or that of another cluster
             error.retryable = False
             self._report(address, error)
             return None
@@ -386,11 +391,36 @@ class ConnectionPool:
             self.router = self._router = ZoneRouter(table, zone) if zone else Router(table)
         if isinstance(self._router, ZoneRouter):
             link.on_contended = self._router.note_contended
+        self._recognize(link, link.welcomed.result())
         self.links.setdefault(link.name, link)
         self._activity.end_rest()  # the next rest includes this connection
-        link.on_welcome, link.open_lane, link.hedges.policy = self._adopt_table, self._open_lane, self.router.hedging
+        link.on_welcome = partial(self._on_welcome, link)
+        link.open_lane, link.hedges.policy = self._open_lane, self.router.hedging
         self._adopt_table(link.welcomed.result())
         del link.welcomed.result()["preference"]  # it would be most of a connection's memory
+
+    def _on_welcome(self, link: NodeConnection, stats: dict[str, Any]) -> None:
+        self._recognize(link, stats)
+        self._adopt_table(stats)
+
+    def _recognize(self, link: NodeConnection, stats: dict[str, Any]) -> None:
+        """Move to the cluster of a WELCOME if that is another one, or else raise NotConnected to stay (R154)."""
+        if self._identity.is_foreign(stats):
+            others = [other for other in self.links.values() if other is not link]
+            if not should_move(link, others):
+                raise NotConnected(
+                    f"{link.name} at {link.address} belongs to another cluster with the name {self.table.cluster!r};"
+                    " stop the nodes of the cluster that is no longer in use"
+                )
+            self.router.table = Table(stats, self._identity.era + 1)
+            self._identity.forget()
+            _log.warning("cluster %r was replaced, as by a restore; using the new one", self.table.cluster)
+            for other in others:
+                del self.links[other.name]
+            self.on_new_cluster()
+            for other in others:
+                other.close("the cluster was replaced")
+        self._identity.learn(stats)
 
     def _open_lane(self, main: NodeConnection) -> NodeConnection:
         """Return a second connection to the node of `main`, and complete its handshake in the background."""
@@ -414,7 +444,7 @@ class ConnectionPool:
 
         The connection to a node that has left stays open until its pending requests have completed.
         """
-        table = Table(stats)
+        table = Table(stats, self._identity.era)
         if table.epoch >= self.table.epoch:
             self.router.table = table
         self.on_change()

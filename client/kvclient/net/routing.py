@@ -17,11 +17,15 @@ from kvclient.options import StoreSettings, parse_settings
 class Table:
     """The cluster's routing table, limits and store settings, from one WELCOME. Treat it as immutable."""
 
-    def __init__(self, welcome: Mapping[str, Any]) -> None:
+    def __init__(self, welcome: Mapping[str, Any], era: int = 0) -> None:
         """Parse the WELCOME fields. Raises NotConnected if they are inconsistent."""
         limits = welcome["limits"]
         self.cluster: str = welcome["cluster"]
         self.epoch: int = welcome["epoch"]
+        self.era = era
+        """How often the client had moved to another cluster when it received this table (R154)."""
+        self.ring = (era, self.epoch)
+        """Identifies the ring. Of a client's tables, a newer one has a greater value."""
         self.partitions: int = welcome["partitions"]
         self.value_bytes_max: int = limits["value_bytes_max"]
         self.timeout_s: float = limits["timeout_s"]

@@ -30,6 +30,8 @@ def check_welcome(stats: dict[str, Any], cluster: str) -> None:
             raise KeyError(name)
     if type(stats.get("version", 1)) is not int:
         raise KeyError("version")
+    if type(ids := stats.get("node_ids", [])) is not list or any(type(each) is not int for each in ids):
+        raise KeyError("node_ids")
     if stats["protocol"] != m.PROTOCOL_VERSION:
         raise KeyError(f"protocol: the node uses {stats['protocol']}, this client uses {m.PROTOCOL_VERSION}")
     if cluster and stats["cluster"] != cluster:

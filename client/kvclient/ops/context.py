@@ -36,6 +36,12 @@ class ClientContext:
         self.large_values = LargeValues(BULK_BYTES)
         self.locks = Locks()
         self.store_names = StoreNames()
+        pool.on_new_cluster = self._forget_cluster
+
+    def _forget_cluster(self) -> None:
+        """Drop the versions and values of a cluster that another has replaced (R154)."""
+        self.seen.clear()
+        self.cache.clear()
 
     def allow_threads(self) -> None:
         """Let other threads run the first attempts of calls. Only then does the shared state pay for locks."""

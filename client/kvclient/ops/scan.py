@@ -306,7 +306,7 @@ class _Scan:
         return [row for row in rows if row[0] != hidden and not is_queue_key(row[0])]
 
     def _take_ring(self, partitions: Sequence[int]) -> None:
-        self._epoch = self.pool.table.epoch
+        self._ring = self.pool.table.ring
         self._groups = self.pool.table.grouped(partitions)
         """The partitions to read. Those with the same replicas are always read together, from the same nodes."""
         self.copies = read_quorum(self.pool, self.store) if self.options & SCAN_COMPLETE else 1
@@ -317,7 +317,7 @@ class _Scan:
         self._refusals: dict[str, int] = {}
 
     def _check_ring(self) -> None:
-        if self.pool.table.epoch != self._epoch:
+        if self.pool.table.ring != self._ring:
             raise _RingChanged
 
     async def items(self, after: str, own: OwnWrites) -> AsyncIterator[Item]:

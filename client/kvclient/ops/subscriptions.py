@@ -58,6 +58,7 @@ class Subscriptions:
         self._name = f"{store}\0{prefix}".encode()
         self._by_node: dict[str, _Subscription] = {}
         self._epoch = -1
+        self._ring = (0, -1)
         self._replica_sets: set[frozenset[str]] = set()
         self._timer: asyncio.TimerHandle | None = None
 
@@ -77,7 +78,7 @@ class Subscriptions:
         return any(not each.number for each in self._by_node.values())
 
     def _covers(self, nodes: set[str]) -> bool:
-        if self._epoch != self._pool.table.epoch:
+        if self._ring != self._pool.table.ring:
             return False
         return all(len(replicas & nodes) >= min(self.quorum, len(replicas)) for replicas in self._replica_sets)
 
@@ -96,7 +97,7 @@ class Subscriptions:
             self.changed.set()
             return
         self._timer = pool.loop.call_later(RETRY_S, self.maintain)
-        if self._epoch != pool.table.epoch:
+        if self._ring != pool.table.ring:
             self._take_ring()
         if pool.idle_closed:
             pool.wake()
@@ -123,7 +124,7 @@ class Subscriptions:
         self._drop_all()
         table = self._pool.table
         settings = table.settings(self._store)
-        self._epoch = table.epoch
+        self._epoch, self._ring = table.epoch, table.ring
         orders = {tuple(order[: settings.replicas]) for order in table.preference}
         self._replica_sets = {frozenset(table.names[index] for index in order) for order in orders}
         # A read quorum has a replica that accepted each chosen write. A majority also intersects the watch's own reads,
@@ -155,7 +156,7 @@ class Subscriptions:
             self._poll(subscription)
         else:  # even if the node still has the subscription, a reply with its keys may have been lost
             self._drop(subscription)
-            if self._epoch != self._pool.table.epoch:
+            if self._ring != self._pool.table.ring:
                 self.maintain()
 
     def _take(self, subscription: _Subscription, reply: ChangedKeys) -> None:

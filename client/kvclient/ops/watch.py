@@ -47,8 +47,10 @@ async def watch(
     last: Item | None = None
     is_first = True
     body: bytes | None = None
+    era = context.router.table.era
     while True:
-        if body is None:
+        if body is None or era != context.router.table.era:  # another cluster's versions may be lower (R154)
+            era = context.router.table.era
             body = await _read(context, name, timeout_s)
         if body:
             note(name, body_version(body))

@@ -142,6 +142,12 @@ class ReadCache:
             self._known[name] = known = before if is_later else made
             self._keep(name, known)
 
+    def clear(self) -> None:
+        """Remove all entries. A read in flight completes for the callers that already wait for it."""
+        with self._lock:
+            self._known.clear()
+            self._bytes = 0
+
     def _keep(self, name: bytes, known: _Entry) -> None:
         """Account for a completed entry and evict others to make room, or drop it if its read failed."""
         found = known.reply.result()

@@ -122,6 +122,11 @@ class SessionVersions:
             if (known := self._keys.get(key)) is not None and known.version == version:
                 del self._keys[key]
 
+    def clear(self) -> None:
+        """Remove all versions and holders."""
+        with self._lock or nullcontext():
+            self._keys.clear()
+
     def holder(self, name: bytes) -> str:
         """Return the holder of `name`, or "" if the client has no eventual write that a quorum may lack."""
         known = self._keys.get(name_hash(name))

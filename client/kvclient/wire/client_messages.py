@@ -42,6 +42,8 @@ MIN_VERSION_SNAPSHOT: Final = 7
 """First version in which nodes accept `TakeSnapshot`, `KeepSnapshot` and `ReadSnapshot` (R115)."""
 MIN_VERSION_LAST_BACKUP: Final = 8
 """First version in which nodes accept BACKUP_COMPLETE (R153)."""
+MIN_VERSION_NODE_IDS: Final = 8
+"""First version in which clients recognize their cluster by the `node_ids` in `Welcome` (R154)."""
 MIN_VERSION_SPACE: Final = 6
 """First version in which nodes accept `CompactionRequest`."""
 MIN_VERSION_EXPIRY: Final = 6
@@ -162,7 +164,7 @@ WELCOME_FIELDS: Final = {"protocol": int, "cluster": str, "time_ms": int, **IDEN
 A client also gets `nodes` ([[name, host, port]]), `preference` (for each partition the node indices of its replicas,
 best first, and some fallbacks), `stores` ({name: {field: value}}), `limits` ({field: value}), `serving` (bool) and
 optionally `version` (see VERSION), `added_stores` (the names of those that a change of settings has added, R120),
-`degraded` (see `HealthUpdate`) and `zones` ({node name: zone}).
+`degraded` (see `HealthUpdate`), `zones` ({node name: zone}) and `node_ids` (those of present and former members, R154).
 """
 
 # -- client requests, which a node may also forward

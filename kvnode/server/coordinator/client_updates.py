@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+from kvclient.wire import codes
 from kvnode.config import DEFAULT_STORE, Config
 from kvnode.core.acl import User
 from kvnode.server import messages as m
@@ -28,7 +29,7 @@ class ClientUpdates:
     def __init__(
         self, config: Config, peers: Peers, listener: Listener, runtime: Runtime, welcome: Callable[[], dict[str, Any]]
     ) -> None:
-        """`welcome` returns the fields of the WELCOME that a node gets."""
+        """`welcome` returns the fields of WELCOME that describe this node."""
         self._config = config
         self._peers = peers
         self._view = view = peers.view
@@ -91,6 +92,16 @@ class ClientUpdates:
             if link.send(m.Welcome(self.welcome(link.user))):
                 self._stale.remove(link)
         return link not in self._stale
+
+    def announce_serving(self) -> None:
+        """Send a WELCOME to the clients that connected before this node served, so that they check its cluster (R154).
+
+        A client that cannot be sent one is disconnected, because it would take the node for one of its cluster.
+        """
+        for link in self._listener.clients:
+            checks = link.greeting.get("version", 1) >= m.MIN_VERSION_NODE_IDS
+            if checks and not link.send(m.Welcome(self.welcome(link.user))):
+                link.close(codes.OVERLOADED, "the connection's outbox is full")
 
     def announce_health(self) -> None:
         """Tell the clients that this node has become degraded or has recovered (R101)."""

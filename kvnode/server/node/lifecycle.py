@@ -27,6 +27,7 @@ from kvnode.server import messages as m
 from kvnode.server.cluster.identity import Identities
 from kvnode.server.cluster.rpc import RpcTable
 from kvnode.server.coordinator.admission import Admission
+from kvnode.server.coordinator.client_updates import ClientUpdates
 from kvnode.server.coordinator.hints.handoff import Hints
 from kvnode.server.coordinator.strong.commits import Commits
 from kvnode.server.coordinator.strong.rounds import Strong
@@ -103,6 +104,7 @@ class Lifecycle:
         background: BackgroundTasks,
         store_file: StoreFile,
         readiness: Readiness,
+        clients: ClientUpdates,
         statistics: Statistics,
         timers: Timers,
         limits: Limits,
@@ -129,6 +131,7 @@ class Lifecycle:
         self._background = background
         self._store_file = store_file
         self._readiness = readiness
+        self._clients = clients
         self._statistics = statistics
         self._timers = timers
         self._limits = limits
@@ -164,6 +167,7 @@ class Lifecycle:
             self.state = NodeState.SERVING
             self._handlers.update(self._votes)
             self._admission.is_serving = True
+            self._clients.announce_serving()
             self._store_file.when_decided(self._hooks.on_serving)
 
     def _hold_votes(self) -> None:

@@ -154,6 +154,7 @@ class Node:
         self.lifecycle = Lifecycle(
             self.identities, self.listener, self.dialer, self.rpcs, self._table, self.admission, self.strong,
             self.commits, self.hints, self.registers, engine, self.background, self.store_file, self._readiness,
+            self.clients,
             self.statistics, runtime.timers, limits, hooks, self._addresses, self._tick,
         )  # fmt: skip
 
@@ -174,7 +175,7 @@ class Node:
         }
         self.peers = Peers(view, limits, self.statistics, self.generation, self.dialer)
         self.peers.on_up(view.local, LoopbackLink(view.local, self._table))
-        self.clients = ClientUpdates(self.config, self.peers, self.listener, runtime, self.welcome)
+        self.clients = ClientUpdates(self.config, self.peers, self.listener, runtime, self._client_welcome)
         self.health = HealthMonitor(
             self.peers, self.engine, self.statistics, runtime.clock, self.clients.announce_health
         )
@@ -397,6 +398,9 @@ class Node:
             "degraded": self.peers.health.degraded,
             **self.identities.handshake_fields(),
         }
+
+    def _client_welcome(self) -> dict[str, Any]:
+        return {**self.welcome(), "node_ids": [*self.identities.bound.values(), *self.view.membership.former]}
 
     def _on_tls_failure(self, link: SocketLink) -> None:
         self.audit.refuse("refused", link, link.reason)

@@ -140,9 +140,9 @@ def views_of(rows: Path, *, may_write: bool = False) -> Iterator[Views]:
     """Provide views of the database in `rows`. With `may_write`, `rows` serves if there is no temporary directory."""
     try:
         scratch = TemporaryDirectory(prefix=_PREFIX)
-    except OSError:
+    except OSError as error:
         if not may_write:
-            raise
+            raise OSError(error.errno, f"{error.strerror}; set TMPDIR to a writable directory") from error
         scratch = TemporaryDirectory(prefix=_PREFIX, dir=rows)
     with scratch:
         yield Views(rows, Path(scratch.name))

@@ -196,7 +196,7 @@ def verified(name: str, *, rereads: bool) -> Iterator[tuple[IO[bytes], Summary]]
             else:
                 file, name = sys.stdin.buffer, "stdin"
             if rereads and not (file.seekable() and file.tell() == 0):
-                copy = stack.enter_context(TemporaryFile())
+                copy = stack.enter_context(_temporary_file(name))
             summary = check(file, name, copy)
             if copy is not None:
                 copy.flush()
@@ -206,6 +206,15 @@ def verified(name: str, *, rereads: bool) -> Iterator[tuple[IO[bytes], Summary]]
             doing = f"copy {name} to {gettempdir()} (TMPDIR)" if copy else f"read {name}"
             raise InvalidRequest(f"cannot {doing}: {error.strerror or error}") from error
         yield copy or file, summary
+
+
+def _temporary_file(name: str) -> IO[bytes]:
+    try:
+        return TemporaryFile()
+    except OSError as error:
+        raise InvalidRequest(
+            f"cannot copy {name} to a temporary file: {error.strerror or error}; set TMPDIR to a writable directory"
+        ) from error
 
 
 def check(file: IO[bytes], name: str, copy: IO[bytes] | None = None) -> Summary:

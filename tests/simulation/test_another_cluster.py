@@ -1,0 +1,122 @@
+"""A client that outlives its cluster recognizes the one that takes its place, and forgets what it knew (R154)."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+from simulation.small import CONFIG, inside, run, serving
+
+import kvclient
+from kvclient.net.cluster_identity import ClusterIdentity
+from kvnode.config import StoreConfig, local, store_tables
+from kvnode.server import messages as m
+from kvnode.tools.admin import store_settings
+
+ACCOUNTS = StoreConfig("accounts", consistency="strong", concurrency="first-write")
+KEYS = {f"k{number:02}": number for number in range(40)}
+
+
+async def send(kv, request):
+    return (await kv._pool.links["n1"].send_request(request, kv._pool.loop.time() + 10)).stats
+
+
+async def advance_epoch(kv, ttl_s):
+    tables = store_tables.to_tables({**CONFIG.stores, "s": StoreConfig("s", ttl_s=ttl_s)})
+    assert "refused" not in await send(kv, store_settings.message(m.SET_STORES, tables))
+
+
+async def replace_cluster(world, hosts=None):
+    """Start a new cluster with other partitions and stores on empty disks, and write `KEYS` to it."""
+    hosts = hosts or world.hosts
+    for host in hosts:
+        world.crash(host.index)
+        host.replace_disk()
+    nodes = tuple(world.config.nodes[host.index] for host in hosts)
+    for host in hosts:
+        stores = {**CONFIG.stores, "accounts": ACCOUNTS}
+        host.config = replace(world.config, nodes=nodes, partitions=16, stores=stores)
+        world.start(host.index)
+        await asyncio.sleep(3)  # clients connect to the first node before it serves
+    async with kvclient.connect(nodes[0].address, consistency="strong") as new:
+        await new.put_many(KEYS, raise_errors=True)
+        await new.store("accounts").put("ada", 1)
+
+
+async def outlive(world, epochs=2):
+    async with kvclient.connect(world.addresses) as kv:
+        for number in range(epochs):
+            await advance_epoch(kv, 60 + number)
+        await kv.put("lost", 1)
+        assert (await kv.get("lost", max_age=3600)).value == 1
+        await replace_cluster(world)
+        assert {item.key: item.value async for item in kv.scan(complete=True)} == KEYS
+        with pytest.raises(kvclient.EtagMismatch):
+            await kv.store("accounts").put("ada", 2)
+        assert not kv._context.seen.version(b"default\0lost")
+        assert await kv.get("lost", max_age=3600) is None
+
+
+@pytest.mark.parametrize("epochs", [0, 2])
+@inside(serving)
+async def test_a_client_takes_the_ring_and_settings_of_the_new_cluster_and_drops_its_cache(world, epochs):
+    await outlive(world, epochs)
+
+
+@pytest.mark.patches
+def test_a_client_that_compares_only_epochs_is_caught(monkeypatch):
+    monkeypatch.setattr(ClusterIdentity, "is_foreign", lambda self, welcome: False)
+    world = serving()
+    with pytest.raises(AssertionError):
+        run(world, outlive(world))
+
+
+@inside(serving)
+async def test_watches_follow_the_new_cluster_although_its_epoch_is_the_same(world):
+    async with kvclient.connect(world.addresses) as kv:
+        await kv.put("lost", 1, consistency="strong")
+        table, values = {}, []
+
+        async def follow_prefix():
+            async for key, item in kv.watch_prefix("", timeout=60):
+                table[key] = item and item.value
+
+        async def follow_key():
+            async for item in kv.watch("lost", timeout=60):
+                values.append(item and item.value)  # noqa: PERF401 (the watch never ends)
+
+        tasks = [asyncio.create_task(each()) for each in (follow_prefix, follow_key)]
+        await asyncio.sleep(1)
+        await replace_cluster(world)
+        await asyncio.sleep(5)
+        assert (table, values) == ({**KEYS, "": None, "lost": None}, [1, None])
+        assert all([task.cancel() for task in tasks])  # noqa: C419 (it cancels each)
+
+
+@inside(lambda: serving(replace(local(4), partitions=4)))
+async def test_a_survivor_of_the_lost_cluster_neither_keeps_a_client_nor_wins_it_back(world):
+    async with kvclient.connect(world.addresses) as kv:
+        await advance_epoch(kv, 60)
+        for host in world.hosts[:3]:
+            world.network.wire("n4", host.name).is_refused = True
+        await replace_cluster(world, world.hosts[:3])
+        for _ in range(10):
+            assert await kv.count(complete=True) == len(KEYS)
+            await asyncio.sleep(1)
+        assert (sorted(kv._pool.links), kv._pool.table.era) == (["n1", "n2", "n3"], 1)
+
+
+@inside(serving)
+async def test_a_node_that_is_rebuilt_is_not_taken_for_another_cluster(world):
+    async with kvclient.connect(world.addresses) as kv:
+        await kv.put("k", 1, consistency="strong")
+        world.crash(2)
+        world.hosts[2].replace_disk()
+        world.start(2)
+        await asyncio.sleep(3)
+        assert "refused" not in await send(kv, m.ChangeMembership(0, "replace", "n3", "", 0, b""))
+        await asyncio.sleep(3)
+        assert (await kv.get("k")).value == 1
+        await asyncio.sleep(3)
+        assert (kv._pool.links["n3"].is_usable, kv._pool.table.era) == (True, 0)
