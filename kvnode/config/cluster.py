@@ -388,6 +388,29 @@ class Config:
                 f' or set it back to "{self.security.clients}"'
             )
 
+    def restart_keys(self, edited: Config, node_id: str = "") -> list[str]:
+        """Return the keys of `edited` that the node `node_id`, running with this configuration, takes only at a start.
+
+        Without `node_id`, return those of all nodes and the gateway, except for `data_dir`, which an option overrides.
+        """
+
+        def keys(config: Config) -> dict[str, Any]:
+            cluster = {"name": config.cluster_name, "undeclared_stores": config.undeclared_stores}
+            tables = {
+                "[cluster]": cluster | ({"data_dir": str(config.data_dir)} if node_id else {}),
+                "[limits]": _file_keys(config.limits),
+                "[security]": _file_keys(config.security),
+                "[metrics]": _file_keys(config.metrics),
+                "[gateway]": {} if node_id else _file_keys(config.gateway),
+            }
+            for node in config.nodes:
+                if node_id in ("", node.id):
+                    tables[f"[[nodes]] {node.id}:"] = {"host": node.host, "port": node.port, "listen": node.listens_on}
+            return {f"{heading} {key}": value for heading, table in tables.items() for key, value in table.items()}
+
+        now = keys(edited)
+        return [key for key, value in keys(self).items() if now.get(key, value) != value]
+
     def check_gateway_user(self) -> None:
         """Raise ConfigError if the nodes require authentication and the gateway's user is not defined."""
         if self.security.clients == "users" and self.gateway.user not in self.users:
@@ -743,6 +766,12 @@ def _file_keys(table: object) -> dict[str, Any]:
 def _store_keys(store: StoreConfig) -> dict[str, Any]:
     """Return the keys of a store's table. A budget is omitted unless it is set, because release 0.3 rejects it."""
     return {key: value for key, value in _file_keys(store).items() if store.bytes_max or key not in BUDGET_KEYS}
+
+
+def format_store(name: str, keys: Mapping[str, Any]) -> str:
+    """Format the table of the store `name` with `keys` for a cluster file."""
+    heading = name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else _toml(name)
+    return "\n".join([f"[stores.{heading}]", *(f"{key} = {_toml(value)}" for key, value in keys.items())])
 
 
 def _store_heading(name: str) -> str:

@@ -9,19 +9,25 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
+from msgspec import msgpack
+
 from kvclient.errors import ConfigError
 from kvnode.config.cluster import (
+    BUDGET_KEYS,
     DEFAULT_STORE,
     Limits,
     StoreConfig,
     check_budget,
     check_grace,
     check_store_name_and_type,
+    format_store,
 )
 from kvnode.config.schema import read_table, table_fields
 
-STORES_MAX: Final = 1024
-"""Maximum number of stores in the cluster's record, which must fit into one message."""
+TABLES_BYTES_MAX: Final = 2 << 20
+"""Limit of the encoded settings of all stores. With their other fields they fit into a client's WELCOME of 4 MiB."""
+_STORES_THAT_FIT: Final = 1024
+"""This many stores are accepted under any limits, as in release 0.4."""
 RING_KEYS: Final = ("replicas", "q1", "q2")
 """The settings of a store that belong to the ring (R27)."""
 FIELDS: Final = {key: item.name for key, (item, _) in table_fields(StoreConfig).items() if key not in RING_KEYS}
@@ -74,9 +80,28 @@ def check_table(store: str, table: Table, limits: Limits) -> None:
     check_grace(parsed, limits)
 
 
-def check_stores(tables: Mapping[str, Table]) -> None:
-    """Raise ConfigError unless the stores of `tables` can form the cluster's record."""
-    if DEFAULT_STORE not in tables:
-        raise ConfigError(f"the store settings lack [stores.{DEFAULT_STORE}]")
-    if len(tables) > STORES_MAX:
-        raise ConfigError(f"{len(tables)} stores are declared, but the limit is {STORES_MAX}; declare fewer")
+def check_size(tables: Mapping[str, Table], limits: Limits) -> None:
+    """Raise ConfigError if `tables` are too large for the cluster's record, of which one message may hold two."""
+    size, size_max = len(msgpack.encode(tables)), min(limits.frame_bytes_max // 4, TABLES_BYTES_MAX)
+    if size > size_max and len(tables) > _STORES_THAT_FIT:
+        remedy = "declare fewer stores" if size > TABLES_BYTES_MAX else "raise [limits] value_bytes_max"
+        raise ConfigError(
+            f"the settings of {len(tables)} stores take {size} bytes, but the limit is {size_max}; {remedy}"
+        )
+
+
+def to_toml(tables: Mapping[str, Table]) -> str:
+    """Format tables with their ring keys for a cluster file, leaving out the keys that a store would get anyway."""
+    shared = _needed_keys(tables[DEFAULT_STORE], {})
+    inherited = {key: value for key, value in shared.items() if key not in BUDGET_KEYS}
+    own = {store: _needed_keys(table, inherited) for store, table in sorted(tables.items()) if store != DEFAULT_STORE}
+    return "\n\n".join(format_store(store, keys) for store, keys in {DEFAULT_STORE: shared, **own}.items())
+
+
+def _needed_keys(table: Table, inherited: Table) -> Table:
+    """Return the keys that a file must give, if the store inherits `inherited` from [stores.default]."""
+    majority = table["replicas"] // 2 + 1
+    implied = {**DEFAULTS, "replicas": StoreConfig.replicas, "q1": majority, "q2": majority, **inherited}
+    if table.get("when_full") == "evict":
+        del implied["gc_grace"]  # its default depends on the store
+    return {key: value for key, value in table.items() if implied.get(key) != value}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import unicodedata
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
@@ -23,6 +25,15 @@ def host_name(host: str) -> str:
     return "127.0.0.1" if name == "localhost" else name
 
 
+def zone_spellings(zones: Iterable[str]) -> list[list[str]]:
+    """Return the distinct zones, in groups that differ only in case, separators or invisible characters."""
+    groups: dict[str, list[str]] = {}
+    for zone in sorted(set(zones)):
+        visible = "".join([each for each in unicodedata.normalize("NFKC", zone) if unicodedata.category(each) != "Cf"])
+        groups.setdefault(re.sub(r"[\s_\u2010-\u2015-]+", " ", visible.casefold()).strip(), []).append(zone)
+    return list(groups.values())
+
+
 def critical_domains(
     nodes: Sequence[Location], preference: Iterable[Sequence[int]], stores: Collection[Quorums], down: Collection[str]
 ) -> dict[str, list[str]]:
@@ -30,8 +41,10 @@ def critical_domains(
 
     `preference` has each partition's preference list, as indexes into `nodes`. `down` names the nodes that are already
     lost. Stores with one replica are ignored if there are others. "zone" is left out if the zones describe nothing but
-    the hosts: no node has one, or each is named after its host.
+    the hosts: no node has one, or each is named after its host. Spellings of one zone count as one.
     """
+    first = {zone: group[0] for group in zone_spellings([node.zone for node in nodes]) for zone in group}
+    nodes = [Location(first[node.zone], node.host, node.node) for node in nodes]
     needs = {(sizes.n, max(sizes.q1, sizes.q2)) for sizes in stores}
     needs = {need for need in needs if need[0] > 1} or needs
     groups = {(frozenset(order[:n]), quorum) for order in preference for n, quorum in needs}

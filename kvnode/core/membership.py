@@ -36,6 +36,10 @@ class NothingToChange(ChangeRejected):
     """The ring is already the requested one."""
 
 
+class OutdatedPlan(ChangeRejected):
+    """The epoch is no longer the one for which the change was planned (R155)."""
+
+
 class Candidate(NamedTuple):
     """A running node that is waiting to join the ring."""
 
@@ -239,6 +243,12 @@ def check_idle(epoch: Epoch) -> None:
             f"a membership change is in progress (ring {epoch.number}: {describe(epoch)}); wait for it to finish, or"
             " run `kvnode abort`"
         )
+
+
+def check_planned_for(epoch: Epoch, number: int) -> None:
+    """Raise OutdatedPlan unless `number` is that of `epoch`, or 0 for an unconditional change."""
+    if number not in (0, epoch.number):
+        raise OutdatedPlan(f"the change was planned for ring {number}, but this is ring {epoch.number}; try again")
 
 
 def check_new(epoch: Epoch, name: str) -> None:

@@ -48,6 +48,7 @@ HINTS_MAX: Final = 256
 ENTRIES_MAX: Final = 256
 COMMITS_MAX: Final = 32_768
 RECORDS_MAX: Final = 64
+QUERIED_STORES_MAX: Final = 4096
 RECORD_FIELDS: Final = 5
 """Fields per record sent between replicas: key, committed ballot, body, deduplication table and overlay entry.
 
@@ -649,7 +650,7 @@ class StoreQuery(Message, tag=155):
     """Request a node's report for a change of the store settings (R121). Reply: `ProgressReply`."""
 
     number: int
-    stores: Annotated[list[str], Meta(max_length=4096)]
+    stores: Annotated[list[str], Meta(max_length=QUERIED_STORES_MAX)]
     """The stores for which the node must look for data."""
 
 

@@ -452,7 +452,7 @@ class ChangeMembership(Message, tag=9):
     by: str
     """For "replace", the node that replaces `node`."""
     options: int
-    """Bitwise OR of CHANGE_* flags."""
+    """Bitwise OR of CHANGE_* flags, and of a condition (see CHANGE_IF_EPOCH_SHIFT)."""
     ring: bytes
     """For "apply", the target nodes and replication factors. For *_STORES, the stores' tables as msgpack."""
 
@@ -465,6 +465,8 @@ CHANGE_DRY_RUN, CHANGE_DEAD, CHANGE_ACCEPT_LOSS = 1, 2, 4
 CHANGE_DRY_RUN only reports the plan. CHANGE_DEAD declares the node permanently gone. CHANGE_ACCEPT_LOSS proceeds even
 if writes may be lost.
 """
+CHANGE_IF_EPOCH_SHIFT: Final = 16
+"""The bits of the options from this one on are 0, or the only epoch in which the change may be made (R155)."""
 
 
 class Watch(Message, tag=29):

@@ -166,6 +166,8 @@ class SettingsStatus(TypedDict, total=False):
 
     stores_differ: list[str]
     """The first few store settings in which the file differs from the cluster, as sentences."""
+    has_edits: bool
+    """Whether a reload would propose some of those differences. If not, the file has missed a change."""
     is_proposing: bool
     """Whether the node is trying to apply edits of its file to the cluster."""
     reason: str
@@ -179,7 +181,9 @@ class SettingsStatus(TypedDict, total=False):
     needs_reload: bool
     """Whether the file has other users than those in effect."""
     needs_restart: bool
-    """Whether the file has other limits than those in effect."""
+    """Whether the file has edits that take effect only at a restart."""
+    restart_keys: list[str]
+    """The keys of those edits, such as "[limits] timeout_s"."""
     file_error: str
     """Why the file cannot be loaded now, or ""."""
 
@@ -258,6 +262,10 @@ class NodeStatus(TypedDict, total=False):
     # Peers
     peers: dict[str, str]
     links: dict[str, LinkStatus]
+    linked: list[str]
+    """The peers that have connected to this node and use that link."""
+    rejected: dict[str, str]
+    """The peers whose latest process this node has rejected, so that it has stopped, each with the reason."""
     load: LoadStatus
 
     # Repair
@@ -287,5 +295,6 @@ class NodeStatus(TypedDict, total=False):
 
     # Added by the program that queried the node
     cluster: str
+    zone: str
     error: str
     """Why the node did not reply. It then has only `node`, `state`, `address` and possibly `pid`."""

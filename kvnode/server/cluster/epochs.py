@@ -14,9 +14,10 @@ from functools import partial
 from typing import Final
 
 from kvclient.wire.values import body_content, content_payload
-from kvnode.config import Config
+from kvnode.config import Config, store_tables
 from kvnode.core.membership import Epoch, describe, unpack
 from kvnode.core.model.record import KeyState
+from kvnode.core.store_record import Tables, differences
 from kvnode.server import messages as m
 from kvnode.server.cluster.identity import ProcessIdentity
 from kvnode.server.cluster.peers import Link, Peers
@@ -125,9 +126,20 @@ class Epochs:
             return
         is_settings = (epoch.stores.fenced or epoch.stores != self._view.membership.stores) and not epoch.is_joint
         _log.info("ring %d: %s", epoch.number, "the store settings change" if is_settings else describe(epoch))
+        before = self._settings()
         self._view.adopt(epoch)
+        for change in differences(before, self._settings()):
+            _log.info("ring %d: %s", epoch.number, change.describe())
         self._on_nodes()
         self._enter(self._on_epoch)
+
+    def _settings(self) -> Tables:
+        """Return the store settings in use, with the quorum sizes."""
+        view = self._view
+        return {
+            store: {**table, **dict(zip(store_tables.RING_KEYS, view.membership.ring.quorums(store), strict=True))}
+            for store, table in view.store_tables.items()
+        }
 
     def send_ring(self, link: Link) -> None:
         """Send the current ring to a node with a different epoch, so that the node that is behind catches up."""

@@ -1,4 +1,4 @@
-"""Follow the cluster file on disk, and report how its users and limits compare with those in effect (R123).
+"""Follow the cluster file on disk, and report which of its edits need a reload or a restart (R123).
 
 Users and limits stay in each node's file. A node reports them, so that `kvnode status` can name one that differs.
 """
@@ -20,15 +20,17 @@ _CHECK_S: Final = 1.0
 class FileWatch:
     """The latest valid content of this node's cluster file."""
 
-    def __init__(self, started: Config, read: Callable[[], Config] | None, on_change: Callable[[], None]) -> None:
-        """Begin with the file as it was at the start.
+    def __init__(
+        self, started: Config, node_id: str, read: Callable[[], Config] | None, on_change: Callable[[], None]
+    ) -> None:
+        """Begin with the file as it was when the node `node_id` started.
 
         `read` returns the file's content, as the same object while it is unchanged, or raises ConfigError.
         """
         self.config = started
         self._read = read
         self._on_change = on_change
-        self._limits = started.limits
+        self._started, self._node_id = started, node_id
         self._users = _users_digest(started)
         self._error = ""
         self._next_s = 0.0
@@ -57,8 +59,9 @@ class FileWatch:
             self._on_change()
 
     def stats(self) -> SettingsStatus:
-        """Return the STATUS fields for the users and limits."""
-        limits, defaults = self._limits, Limits()
+        """Return the STATUS fields for the settings that stay in this node's file."""
+        limits, defaults = self._started.limits, Limits()
+        restart_keys = self._started.restart_keys(self.config, self._node_id)
         names = [field.name for field in fields(Limits)]
         return {
             "users": self._users,
@@ -66,7 +69,8 @@ class FileWatch:
                 name: getattr(limits, name) for name in names if getattr(limits, name) != getattr(defaults, name)
             },
             "needs_reload": _users_digest(self.config) != self._users,
-            "needs_restart": self.config.limits != limits,
+            "needs_restart": bool(restart_keys),
+            "restart_keys": restart_keys,
             "file_error": self._error,
         }
 

@@ -39,6 +39,7 @@ from kvnode.server.replica.register_cache import Registers
 from kvnode.server.replica.tombstones import Tombstones
 from kvnode.server.replica.usage import StoreUsage
 from kvnode.server.runtime import Runtime
+from kvnode.server.security.audit import Audit
 from kvnode.server.storage.engine import Engine
 
 
@@ -62,6 +63,7 @@ class BackgroundTasks:
         transactions: Transactions,
         budget: RepairBudget,
         runtime: Runtime,
+        audit: Audit,
     ) -> None:
         limits, view, clock = config.limits, rpcs.peers.view, runtime.clock
         self._view, self._usage = view, usage
@@ -76,7 +78,9 @@ class BackgroundTasks:
         self.purge = Purge(rpcs, engine, registers, strong, budget, usage, runtime, limits)
         self.streaming = Streaming(rpcs, engine, registers, acceptor, self.responder, strong, clock)
         self.reconfiguration = Reconfiguration(rpcs, epochs, identities, self.streaming, strong, runtime)
-        self.store_changes = StoreChanges(rpcs, self.reconfiguration, identities, engine, registers, clock, limits)
+        self.store_changes = StoreChanges(
+            rpcs, self.reconfiguration, identities, engine, registers, clock, limits, audit
+        )
         self.txn_recovery = TxnRecovery(view, registers, transactions, identities.own.node_id)
         registers.listeners.append(self.trees.on_change)
         registers.special_listeners += [self.purge.on_change, self.txn_recovery.on_change]

@@ -48,6 +48,8 @@ class Handshakes:
         self._contention = contention
         self._store_file = store_file
         self._addresses = addresses
+        self.rejected: dict[str, str] = {}
+        """Why each member's latest process was rejected for good, until another is admitted (R123)."""
 
     def admit_client(
         self, link: SocketLink, hello: dict[str, Any], callback: Callable[[dict[str, Any] | Refusal], None]
@@ -64,7 +66,7 @@ class Handshakes:
     def admit_node(self, link: SocketLink, hello: dict[str, Any], callback: Callable[[Refusal | None], None]) -> None:
         """Call `callback` with the refusal of a node's HELLO, or with None once its identity is durable (R1)."""
         self._store_file.on_handshake(hello)
-        refusal = self._identities.check_handshake(hello)
+        refusal = self._check(hello)
         if refusal is not None:
             callback(Refusal(*refusal))
             return
@@ -77,12 +79,21 @@ class Handshakes:
 
     def check_welcome(self, index: int, welcome: dict[str, Any]) -> Refusal | None:
         """Validate the WELCOME of node `index`, which must be the expected node and not a clone of it (R1)."""
-        refusal = self._identities.check_handshake(welcome, self._view.names[index])
+        refusal = self._check(welcome, self._view.names[index])
         if refusal is not None:
             if refusal[0] != codes.CANDIDATE:
                 _log.error("node %s cannot be used: %s", self._view.names[index], refusal[1])
             return Refusal(*refusal)
         return None
+
+    def _check(self, fields: dict[str, Any], expected_name: str = "") -> tuple[str, str] | None:
+        """Check a peer's identity, and remember a rejection that makes the peer stop."""
+        name, refusal = fields["name"], self._identities.check_handshake(fields, expected_name)
+        if refusal is None or refusal[0] == codes.CANDIDATE:
+            self.rejected.pop(name, None)
+        elif refusal[0] == codes.IDENTITY_REJECTED and name in self._view.names:
+            self.rejected[name] = refusal[1]
+        return refusal
 
     def follow_older_placement(self, peer: dict[str, Any]) -> bool:
         """Drop the host labels of a node that has never served, if `peer` has the same initial ring without them.

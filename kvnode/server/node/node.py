@@ -118,7 +118,7 @@ class Node:
             epoch_at_start(engine, config) or first,
             saved.own if saved else None,
         )
-        self._file = FileWatch(file or config, hooks.read_file, self._observe_file)
+        self._file = FileWatch(file or config, identity.name, hooks.read_file, self._observe_file)
         self.config = config = replace(config, partitions=self.view.partitions)
         limits = config.limits
         confirmed_ms = int.from_bytes(engine.load_meta(_TIME) or b"", "big")
@@ -236,7 +236,7 @@ class Node:
         self.tombstones = Tombstones(acceptor, registers, view, self.generation, budget, clock)
         self.background = BackgroundTasks(
             config, rpcs, self.epochs, self.identities, engine, registers, acceptor, self.tombstones, self.usage, hints,
-            strong, recovery, self.transactions, budget, runtime,
+            strong, recovery, self.transactions, budget, runtime, self.audit,
         )  # fmt: skip
         registers.special_listeners.append(self.epochs.on_change)
         self.catch_up = CatchUp(
@@ -542,6 +542,8 @@ class Node:
         return {
             **self._status.stats(self.lifecycle.reported_state, self.lifecycle.why_not_ready()),
             **self.health.stats(),
+            "linked": self._readiness.linked_names,
+            "rejected": dict(self._handshakes.rejected),
             **self.hints.stats(),
             "settings": {**self.store_file.stats(), **self._file.stats()},
             "watchers": self.eventual.watches.count + self.prefix_watches.count,

@@ -76,6 +76,11 @@ class Readiness:
         """Record that a peer sends its requests to this node over `link`."""
         self._inbound.add(link)
 
+    @property
+    def linked_names(self) -> list[str]:
+        """The peers that use a link to this node."""
+        return self._names(self._linked())
+
     def tick(self, now_s: float, *, is_serving: bool) -> None:
         """Note whether the peers can use this node, and survey them if the answer depends on their reports."""
         if now_s < self._next_check_s:

@@ -153,9 +153,10 @@ def difference(config: Config, ring: RingRecord) -> str:
     found = ring.difference(ring_record(config))
     if found is None:
         return ""
-    remedy = (
-        "`kvnode ring --toml` prints its nodes" if found.field == "[[nodes]]" else "`kvnode apply` updates the ring"
-    )
+    remedy = {
+        "[[nodes]]": "`kvnode ring --toml` prints its nodes",
+        "[cluster] partitions": "that number cannot change; correct the file, or restore into a new cluster",
+    }.get(found.field, "`kvnode apply` updates the ring")
     return f"the cluster file has {found.field} = {found.now}, but the ring in use has {found.was}; {remedy}"
 
 

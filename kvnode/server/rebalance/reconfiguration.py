@@ -126,6 +126,7 @@ class Reconfiguration:
 
     def _next(self, epoch: Epoch, reports: Reports, change: m.ChangeMembership) -> Epoch:
         """Return the epoch that results from `change`. Raises ChangeRejected if the change is not allowed."""
+        membership.check_planned_for(epoch, change.options >> m.CHANGE_IF_EPOCH_SHIFT)
         self.check_majority("a membership change")
         if change.what == "abort":
             return membership.abort_change(epoch)

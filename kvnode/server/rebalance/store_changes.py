@@ -17,18 +17,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import closing
 from math import inf
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 import msgpack  # type: ignore[import-untyped]
 
 from kvclient.errors import ConfigError
-from kvnode.config import Limits, store_tables
+from kvnode.config import DEFAULT_STORE, Limits, store_tables
 from kvnode.core import membership, store_record
-from kvnode.core.membership import ChangeRejected, Epoch
+from kvnode.core.membership import ChangeRejected, Epoch, OutdatedPlan
 from kvnode.core.store_record import Change, StoreRecord, Tables
 from kvnode.server import messages as m
 from kvnode.server.cluster.identity import Identities
-from kvnode.server.cluster.peers import Link
+from kvnode.server.cluster.peers import ClientLink, Link
 from kvnode.server.cluster.rpc import NEXT_REPLY, Inbox, Rpc, RpcTable, Steps, Waiting, sleep
 from kvnode.server.cluster.timings import FENCE_ABANDONED_S, FENCED_S, HURRIED_REPORT_S, REPORT_S
 from kvnode.server.coordinator.hints import store as hint_store
@@ -36,6 +36,7 @@ from kvnode.server.coordinator.request import Request
 from kvnode.server.rebalance.reconfiguration import Reconfiguration
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Clock
+from kvnode.server.security.audit import Audit
 from kvnode.server.storage.engine import Engine, RowReader
 
 _POLL_S: Final = 0.02
@@ -93,6 +94,7 @@ class StoreChanges:
         registers: Registers,
         clock: Clock,
         limits: Limits,
+        audit: Audit,
     ) -> None:
         self._rpcs = rpcs
         self._peers = rpcs.peers
@@ -103,6 +105,7 @@ class StoreChanges:
         self._registers = registers
         self._clock = clock
         self._limits = limits
+        self._audit = audit
         self._fence = (0, inf)
         """The latest epoch with a fence, and the monotonic time at which this node may lift it."""
 
@@ -164,15 +167,21 @@ class StoreChanges:
         is_dry, is_declaring = bool(change.options & m.CHANGE_DRY_RUN), change.what == m.DECLARE_STORES
         request.may_have_effect = not is_dry
         changes: list[Change] = []
-        stats: dict[str, Any] = {}
+        before = self._view.membership
+        stats: dict[str, Any] = {"has_record": bool(before.stores.tables)}
         try:
+            membership.check_planned_for(before, change.options >> m.CHANGE_IF_EPOCH_SHIFT)
             wanted = self._parse(change.ring)
             wanted = {**wanted, **self._view.store_tables} if is_declaring else wanted
             changes = store_record.differences(self._view.store_tables, wanted) if "default" in wanted else []
             changes = yield from self.decide(rpc, wanted, is_forced=not is_declaring, is_dry=is_dry)
+            for store, key, was, now in () if is_dry else changes:
+                self._audit.note("setting", cast(ClientLink, request.link), store=store, key=key, was=was, now=now)
         except ChangeRejected as refusal:
-            stats = {"refused": str(refusal), "has_no_record": isinstance(refusal, NoRecordYet)}
-        stats |= {"epoch": self._view.membership.number, "store_changes": [each._asdict() for each in changes]}
+            stats |= {"refused": str(refusal), "has_no_record": isinstance(refusal, NoRecordYet)}
+            stats["is_outdated"] = isinstance(refusal, OutdatedPlan)
+        epoch = before if is_dry else self._view.membership
+        stats |= {"epoch": epoch.number, "store_changes": [each._asdict() for each in changes]}
         request.reply(m.Result(request.number, stats))
 
     def _parse(self, packed: bytes) -> Tables:
@@ -192,12 +201,14 @@ class StoreChanges:
         `wanted` must be derived from the settings that the view has at the time of the call. Before the cluster has a
         record, `is_forced` also overrides settings that `wanted` does not change, but on which the nodes disagree.
         """
-        try:
-            store_tables.check_stores(wanted)
-        except ConfigError as error:
-            raise ChangeRejected(str(error)) from error
+        if DEFAULT_STORE not in wanted:
+            raise ChangeRejected(f"the store settings lack [stores.{DEFAULT_STORE}]")
         epoch, current = self._view.membership, self._view.store_tables
         retyped = store_record.retyped(current, wanted)
+        if len(retyped) > m.QUERIED_STORES_MAX:
+            raise ChangeRejected(
+                f"one change can set the types of {m.QUERIED_STORES_MAX} stores, not of {len(retyped)}"
+            )
         reports = yield from self._gather(rpc, retyped)
         if any(report.epoch > epoch.number for report in reports.values()):
             raise _concurrent_change()
@@ -206,6 +217,10 @@ class StoreChanges:
         if not changes:
             return []
         _check_no_data(reports, current, wanted)
+        try:
+            store_tables.check_size(wanted, self._limits)
+        except ConfigError as error:  # without a record, each node can still use the settings of its own file
+            raise (ChangeRejected if epoch.stores.tables else NoRecordYet)(str(error)) from error
         if not (is_forced or retyped) and self._others_use(wanted, reports):
             raise NoRecordYet("the other nodes already use these settings; choose them with `kvnode apply`")
         epoch = self._check_ready(epoch, reports, retyped)
@@ -353,7 +368,7 @@ def _check_no_data(reports: Reports, current: Tables, wanted: Tables) -> None:
 
 
 def _concurrent_change() -> ChangeRejected:
-    return ChangeRejected("the ring or the store settings were changed concurrently; try again")
+    return OutdatedPlan("the ring or the store settings were changed concurrently; try again")
 
 
 def _query(number: int, epoch: int, stores: list[str]) -> m.StoreQuery:

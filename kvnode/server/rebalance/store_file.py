@@ -223,9 +223,13 @@ class StoreFile:
 
     def stats(self) -> SettingsStatus:
         """Return the STATUS fields for the store settings."""
-        view = self._view
+        view, current = self._view, self._view.store_tables
+        differences, merged = self._differences(self._on_disk), current
+        if differences and self._saved is not None:
+            merged = store_record.merge(self._saved.memory, self._on_disk, current, view.membership.stores.changed_in)
         return {
-            "stores_differ": self._differences(self._on_disk),
+            "stores_differ": differences,
+            "has_edits": merged != current,
             "is_proposing": self._wanted() != view.store_tables,
             "reason": self._obstacle or next(iter(self._refused.values()), ""),
             "own_stores": {} if view.membership.stores.tables else store_tables.without_defaults(view.store_tables),

@@ -12,7 +12,7 @@ from kvclient import Health
 from kvclient.internal import SERVING, UNRESPONSIVE, UP, Table, degraded_nodes, describe_cause, evaluate
 from kvclient.wire.status import CATCHING_UP, NO_QUORUM, SLOW_DISK, SLOW_LOOP, SLOW_NETWORK, NodeStatus
 from kvnode.config import is_loopback
-from kvnode.tools.admin import file_differences
+from kvnode.tools.admin import file_differences, survival
 from kvnode.tools.admin.advice import START_HINT
 from kvnode.tools.admin.output import counted, duration, size
 
@@ -56,13 +56,14 @@ def problems(table: Table | None, nodes: Sequence[NodeStatus], *, is_local: bool
         return [f"no node is running here; {START_HINT}"]
     return [
         *(_quorums(table, nodes) if table else ()),
-        *(message for node in nodes for message in _state(node, is_local)),
+        *(message for node in nodes for message in _known_to_peers(node, nodes) or _state(node, is_local)),
         *_degraded(nodes),
         *(_fault_tolerance(table, nodes) if table else ()),
         *(message for node in nodes for message in _disk(node)),
         *_rejections(nodes),
         *_links(nodes, is_local),
         *file_differences.problems(nodes),
+        *survival.similar_zones(table.zones.values() if table else ()),
         *_clocks(nodes),
         *(message for node in nodes for message in _load(node)),
         *_versions(nodes),
@@ -137,6 +138,25 @@ def _critical_nodes(table: Table, nodes: Sequence[NodeStatus]) -> Iterator[str]:
 
 def _without(node: NodeStatus, lost: str) -> NodeStatus:
     return {"state": node["state"], "peers": {**(node.get("peers") or {}), lost: "down"}}
+
+
+def _known_to_peers(node: NodeStatus, nodes: Sequence[NodeStatus]) -> list[str]:
+    """Return the problem of a node that has not replied, if the other nodes know better than to start it."""
+    name, address = node["node"], node["address"]
+    if node["state"] not in ("down", "unreachable"):
+        return []
+    if reached := [each["node"] for each in nodes if each.get("peers", {}).get(name) == UP]:
+        return [
+            f"{name} does not reply here, but {reached[0]} reaches it: check the network from this machine to {address}"
+            + (f" ({node['error']})" if "error" in node else "")
+        ]
+    if linked := [each["node"] for each in nodes if name in each.get("linked", ())]:
+        return [
+            f"{name} is running and connects to {linked[0]}, but cannot be reached at {address}: check its `host` and"
+            " `listen`, DNS, and the firewall"
+        ]
+    reasons = [each["rejected"][name] for each in nodes if name in each.get("rejected", {})]
+    return [f"{name} is down, and will be rejected again if it is started as it is: {reason}" for reason in reasons[:1]]
 
 
 def _state(node: NodeStatus, is_local: bool) -> Iterator[str]:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
 from kvclient.wire.status import NodeStatus, SettingsStatus
-from kvnode.config import Limits, store_tables
+from kvnode.config import Config, Limits, store_tables
 from kvnode.core.store_record import differences
 
 T = TypeVar("T")
@@ -14,6 +14,8 @@ Reports = Mapping[str, SettingsStatus]
 
 _LISTED_MAX = 3
 """Maximum number of settings in one message."""
+_RELOAD_OBSTACLES = frozenset(("[cluster] name", "[security] clients"))
+"""A reload is refused while one of these keys is edited."""
 
 
 def problems(nodes: Sequence[NodeStatus]) -> Iterator[str]:
@@ -40,22 +42,40 @@ def _files(reports: Reports) -> Iterator[str]:
     for names, report in _groups(reports, lambda report: report["file_error"]):
         if report["file_error"]:
             yield f"the cluster file of {names} is invalid, so a restart would fail: {report['file_error']}"
-    for names, report in _groups(reports, lambda each: (each["stores_differ"], each["is_proposing"], each["reason"])):
+    for names, report in _groups(reports, lambda each: (each["stores_differ"], _remedy(each))):
         if report["stores_differ"]:
             yield (
                 f"the file of {names} differs from the cluster's store settings ({_some(report['stores_differ'])}):"
                 f" {_remedy(report)}"
             )
-    if names := ", ".join(name for name, report in reports.items() if report["needs_reload"]):
+    if names := ", ".join(name for name, each in reports.items() if each["needs_reload"] and _may_reload(each)):
         yield f"the file of {names} has other users than those in effect: reload (`kvnode reload`, or SIGHUP)"
-    if names := ", ".join(name for name, report in reports.items() if report["needs_restart"]):
-        yield f"the file of {names} has other limits than those in effect: restart to use them"
+    for names, report in _groups(reports, lambda each: (each["needs_restart"], each.get("restart_keys"))):
+        if report["needs_restart"]:  # release 0.4 compares only the limits
+            keys = _some(report.get("restart_keys", ["[limits]"]))
+            yield f"the file of {names} has edits that need a restart ({keys}): restart one node at a time"
+
+
+def of_source(source: Config, running: Config) -> Iterator[str]:
+    """Yield the edits of a user's file that the copy lacks, from which `kvnode up` runs the nodes."""
+    if keys := running.restart_keys(source):
+        yield f"the cluster file has edits that need a restart ({_some(keys)}): run `kvnode down` and `kvnode up`"
+    if source.users != running.users and _RELOAD_OBSTACLES.isdisjoint(keys):
+        yield "the cluster file has other users than those in effect: run `kvnode reload`"
+
+
+def _may_reload(report: SettingsStatus) -> bool:
+    return _RELOAD_OBSTACLES.isdisjoint(report.get("restart_keys", ()))
 
 
 def _remedy(report: SettingsStatus) -> str:
     if report["is_proposing"]:
         return f"the edit is waiting, because {report['reason']}" if report["reason"] else "the edit is being applied"
-    return report["reason"] or "the cluster's are in effect; update the file, or run `kvnode apply` with it"
+    if report["reason"]:
+        return report["reason"]
+    if report.get("has_edits"):
+        return "the edit is not applied yet; `kvnode plan` shows its consequences, and `kvnode apply` applies it"
+    return "the cluster's are in effect; copy them into the file from `kvnode stores --toml`"
 
 
 def _own_stores(reports: Reports) -> Iterator[str]:

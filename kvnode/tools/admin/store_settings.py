@@ -23,6 +23,12 @@ class Outcome(NamedTuple):
     refused: str = ""
     is_unsupported: bool = False
     """Whether no such request can succeed yet, for example because a node is too old."""
+    is_outdated: bool = False
+    """Whether it was rejected only because the epoch has changed meanwhile (R155)."""
+    epoch: int = 0
+    """The epoch for which a dry run has found the changes."""
+    has_record: bool = True
+    """False if the cluster is known to have decided no settings before (R120)."""
 
     def to_json(self) -> list[dict[str, Any]]:
         """Return the changes for `--json`."""
@@ -37,13 +43,20 @@ def message(what: str, tables: Mapping[str, Mapping[str, Any]], options: int = 0
 def parse_reply(stats: Mapping[str, Any]) -> Outcome:
     """Return the outcome in a node's reply to `message`."""
     changes = [Change(*(each[field] for field in Change._fields)) for each in stats["store_changes"]]
-    return Outcome(changes, stats.get("refused", ""), stats.get("has_no_record", False))
+    return Outcome(
+        changes, stats.get("refused", ""), stats.get("has_no_record", False), stats.get("is_outdated", False),
+        stats["epoch"], stats.get("has_record", True),
+    )  # fmt: skip
 
 
-async def replace(addresses: Iterable[tuple[str, int]], cluster: str, tables: Tables, *, dry_run: bool) -> Outcome:
-    """Make `tables` the cluster's store settings. Raises ProbeError."""
+async def replace(
+    addresses: Iterable[tuple[str, int]], cluster: str, tables: Tables, *, dry_run: bool, if_epoch: int = 0
+) -> Outcome:
+    """Make `tables` the cluster's store settings, if its epoch is `if_epoch` or that is 0. Raises ProbeError."""
     addresses = list(addresses)
-    stats = await probe.change(addresses, cluster, message(m.SET_STORES, tables, m.CHANGE_DRY_RUN * dry_run))
+    options = m.CHANGE_DRY_RUN * dry_run | if_epoch << m.CHANGE_IF_EPOCH_SHIFT
+    request = message(m.SET_STORES, store_tables.without_defaults(tables), options)  # so that many stores fit a frame
+    stats = await probe.change(addresses, cluster, request)
     if "store_changes" in stats:
         return parse_reply(stats)
     changes = compare(await probe.table(addresses, cluster), tables)

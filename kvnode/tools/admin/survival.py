@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import json
+import re
+from collections.abc import Iterable, Mapping, Sequence
 
 from kvclient.internal import SERVING, Table
 from kvclient.wire.status import NodeStatus
-from kvnode.core.failure_domains import Location, critical_domains, host_name
+from kvnode.core.failure_domains import Location, critical_domains, host_name, zone_spellings
 from kvnode.core.quorum import Quorums
 
 SPREAD_ADVICE = "the replicas are placed without regard to the nodes' present hosts: `kvnode apply` spreads them"
 _NAMED_MAX = 3
+_LISTED_MAX = 8
+_PLAIN = re.compile(r"[\w.-]+")
 
 Critical = Mapping[str, Sequence[str]]
 """The result of `critical_domains`."""
@@ -40,6 +44,30 @@ def describe(critical: Critical, subject: str = "the cluster") -> str:
         return f"{subject} does not survive the loss of {fatal[-1]}"
     limits = f", but not of {', or of '.join(fatal)}" if fatal else ""
     return f"{subject} survives the loss of any one {_any_of(safe)}{limits}"
+
+
+def similar_zones(zones: Iterable[str]) -> list[str]:
+    """Return a warning for each group of zone names that look alike."""
+    return [
+        f"the zones {' and '.join(map(json.dumps, group))} look alike, but replicas are placed as if they were apart:"
+        " spell them the same in the cluster file, and run `kvnode apply`"
+        for group in zone_spellings(zones)
+        if len(group) > 1
+    ]
+
+
+def describe_zones(zones: Mapping[str, str]) -> str:
+    """Return a line such as "zones: east (n1, n2), west (n3)", given each node's zone."""
+    members: dict[str, list[str]] = {}
+    for name, zone in zones.items():
+        members.setdefault(zone, []).append(name)
+    parts = [
+        f"{zone if _PLAIN.fullmatch(zone) else json.dumps(zone)}"
+        f" ({', '.join(names) if len(names) <= _LISTED_MAX else f'{len(names)} nodes'})"
+        for zone, names in members.items()
+    ]
+    more = f", and {len(parts) - _LISTED_MAX} more" if len(parts) > _LISTED_MAX else ""
+    return f"zones: {', '.join(parts[:_LISTED_MAX])}{more}"
 
 
 def _any_of(names: Sequence[str]) -> str:

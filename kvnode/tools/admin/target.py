@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +37,8 @@ class Target:
     """The parsed cluster file, if the cluster was found through one."""
     options: Mapping[str, Any] = field(default_factory=dict, compare=False)
     """Further arguments of `kvclient.connect` from a URL. They do not include credentials."""
+    source: Path | None = None
+    """The user's cluster file, if `config` is the copy that a running `kvnode up` has derived from it."""
 
     @property
     def address_texts(self) -> tuple[str, ...]:
@@ -54,10 +56,13 @@ def find(addresses: tuple[str, ...] = (), config: Path | None = None, data_dir: 
     if addresses:
         seeds = parse_seeds(addresses).addresses
         return Target(seeds, tuple(str(seed) for seed in seeds))
-    found = from_file(find_config(config, data_dir))
+    path = find_config(config, data_dir)
+    found = from_file(path)
     if found.config is not None:
         use_credentials(found.config, ADMIN)
-    return found
+    source = config or (None if data_dir else plan.DEFAULT_CONFIG)
+    is_derived = source is not None and source != path and source.is_file() and statefile.is_supervised(path.parent)
+    return replace(found, source=source) if is_derived else found
 
 
 def selected_url(addresses: tuple[str, ...], config: Path | None, data_dir: Path | None) -> Url | None:

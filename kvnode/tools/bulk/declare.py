@@ -82,7 +82,10 @@ async def declare(kv: Kv, target: Target, summary: Summary, tables: Tables, *, d
         listed = listed_names(names)
         outcome = await _request(target, {name: tables[name] for name in names}, dry_run=dry_run)
         if not outcome.refused:
-            output.notice(f"{'would declare' if dry_run else 'declared'} {listed}; add each to the cluster file")
+            output.notice(
+                f"{'would declare' if dry_run else 'declared'} {listed}; add each to the cluster file, as"
+                " `kvnode stores --toml` prints it"
+            )
             declared += names
             if not dry_run:
                 await _follow(kv, names)

@@ -119,7 +119,7 @@ def merged_tables(config: Config, summary: Summary) -> Tables:
     for name, table in added.items():
         store_tables.check_table(name, table, config.limits)
     tables = dict(sorted({**declared, **added}.items()))
-    store_tables.check_stores(tables)
+    store_tables.check_size(tables, config.limits)
     return store_tables.with_defaults(tables)
 
 

@@ -28,7 +28,7 @@ from kvnode import __version__, is_compiled
 from kvnode.local import statefile
 from kvnode.local.statefile import LocalError
 from kvnode.tools.admin import error_text, output, target
-from kvnode.tools.cli import bulk, faults, gateway, reads, ring, security, writes
+from kvnode.tools.cli import apply, bulk, faults, gateway, reads, ring, security, writes
 from kvnode.tools.cli.base import Command
 from kvnode.tools.cli.compact import compact
 from kvnode.tools.cli.hot import hot
@@ -141,7 +141,7 @@ def cli() -> None:
     """
 
 
-for _commands in (reads, writes, bulk, ring, faults, gateway, security):
+for _commands in (reads, writes, bulk, ring, apply, faults, gateway, security):
     for _command in _commands.COMMANDS:
         cli.add_command(_command)
 for _command in (transact, lock, status, usage, hot, init, repair, compact, salvage, lab):

@@ -71,7 +71,7 @@ class DashboardBackend:
             "ring": table and {"epoch": table.epoch, "partitions": table.partitions, "arcs": _arcs(table)},
             "nodes": [
                 {name: status.with_role(node, roles).get(name) for name in _NODE_FIELDS}
-                | {"degraded": causes.get(node["node"], "")}
+                | {"degraded": causes.get(node["node"], ""), "zone": table.zones.get(node["node"], "") if table else ""}
                 for node in statuses
             ],
             "healing": [

@@ -268,17 +268,33 @@ def explain(key: str, cluster: ClusterOptions, as_json: bool) -> None:
 @target_options
 @timeout_option
 @json_option
-def stores(cluster: ClusterOptions, as_json: bool) -> None:
+@click.option("--toml", "as_toml", is_flag=True, help="Print the settings in effect, in cluster file format.")
+def stores(cluster: ClusterOptions, as_json: bool, as_toml: bool) -> None:
     """List the stores that are configured in the cluster file or have at least one key.
 
     A store is created by its first write. It uses the settings of [stores.default] unless the cluster file has a table
     for it.
+
+    With --toml, print the tables of the declared stores, to replace those in the cluster file. A user who is not an
+    admin gets only the stores that it may read.
     """
+    if as_toml:
+        if as_json:
+            raise click.UsageError("use either --json or --toml, not both")
+        output.echo(cluster.run(_stores_as_toml))
+        return
     found = cluster.run(lambda kv: kv.stores())
     if as_json:
         output.echo(output.as_json([{"store": name, **stats} for name, stats in found.items()]))
     else:
         output.echo(output.table(output.STORE_HEADERS, output.store_rows(found)))
+
+
+async def _stores_as_toml(kv: Kv) -> str:
+    from kvclient.internal import Partitions
+    from kvnode.config import store_tables
+
+    return store_tables.to_toml(store_tables.from_welcome(Partitions(kv).table.store_fields, with_ring=True))
 
 
 COMMANDS: tuple[click.Command, ...] = (get, exists, watch, scan, count, explain, stores)

@@ -1,4 +1,4 @@
-"""Membership commands: ring, join, leave, replace, plan, apply and abort.
+"""Membership commands: ring, join, leave, replace and abort.
 
 The commands preview a change, request it and show its progress. In a cluster run by `kvnode up` they also start any new
 node process. The nodes validate and carry out the change (`kvnode.server.rebalance.reconfiguration`), so it continues
@@ -13,26 +13,19 @@ import asyncio
 import sys
 import time
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 import click
 
 from kvclient.wire import client_messages as m
 from kvnode import config as configuration
 from kvnode.local import statefile
-from kvnode.local.plan import DEFAULT_CONFIG, DEFAULT_DATA_DIR
 from kvnode.local.statefile import LocalError
 from kvnode.tools.admin import output, survival, target
 from kvnode.tools.admin.advice import START_HINT
 from kvnode.tools.cli.base import command
 from kvnode.tools.cli.options import ClusterOptions, json_option, target_options
-
-if TYPE_CHECKING:
-    from kvnode.core.store_record import Tables
-    from kvnode.tools.admin.store_settings import Outcome
 
 ABORTED, REFUSED = 1, 4
 POLL_S = 0.25
@@ -139,13 +132,19 @@ def _target_ring(stats: Stats) -> tuple[Any, ...]:
     return nodes, stats["stores"]
 
 
+def _layout(stats: Stats) -> tuple[Any, ...]:
+    """Return what a change is planned from. Ids are left out, because the first change of any kind adds them."""
+    fields = ("name", "zone", "host", "weight", "stays")
+    return stats["is_joint"], [tuple(map(node.get, fields)) for node in stats["nodes"]], stats["stores"]
+
+
 def _candidate_note(name: str, candidate: Stats, stats: Stats) -> str:
     if any(node["name"] == name for node in stats["nodes"]):
         return f"{name} is running with a new data directory: rebuild it with `kvnode replace {name}`"
     return f"{name} ({candidate['address']}) is waiting to join: admit it with `kvnode join {name}`"
 
 
-def _change_options(command: Any) -> Any:
+def change_options(command: Any) -> Any:
     """Add the options that all membership changes share to a command."""
     for option in (
         json_option,
@@ -164,7 +163,7 @@ loss_option = click.option(
 
 @command("join", short_help="Add a node to the cluster.")
 @click.argument("node")
-@_change_options
+@change_options
 def join(node: str, cluster: ClusterOptions, **flags: bool) -> None:
     """Add NODE to the running cluster. The other nodes stream its share of the data to it.
 
@@ -178,7 +177,7 @@ def join(node: str, cluster: ClusterOptions, **flags: bool) -> None:
 @click.argument("node")
 @click.option("--dead", is_flag=True, help="The node and its disk are permanently lost; use the other replicas' data.")
 @loss_option
-@_change_options
+@change_options
 def leave(node: str, cluster: ClusterOptions, dead: bool, accept_data_loss: bool, **flags: bool) -> None:
     """Transfer the data of NODE to the other nodes and remove it from the cluster. Its process then exits."""
     options = m.CHANGE_DEAD * dead | m.CHANGE_ACCEPT_LOSS * accept_data_loss
@@ -189,7 +188,7 @@ def leave(node: str, cluster: ClusterOptions, dead: bool, accept_data_loss: bool
 @click.argument("old")
 @click.argument("new", required=False)
 @loss_option
-@_change_options
+@change_options
 def replace(old: str, new: str | None, cluster: ClusterOptions, accept_data_loss: bool, **flags: bool) -> None:
     """Replace node OLD with NEW, which takes over exactly the same share of the data.
 
@@ -204,54 +203,13 @@ def replace(old: str, new: str | None, cluster: ClusterOptions, accept_data_loss
 
 
 @command("abort", short_help="Abort the membership change in progress.")
-@_change_options
+@change_options
 def abort(cluster: ClusterOptions, **flags: bool) -> None:
     """Abort the membership change in progress and return to the previous ring. No data is lost."""
     ChangeRunner(cluster.target, ChangeRequest("abort"), **flags).run()
 
 
-@command("plan", short_help="Show what `apply` would change.")
-@target_options
-@json_option
-def plan(cluster: ClusterOptions, as_json: bool) -> None:
-    """Show how an edited cluster file would change the store settings and the ring.
-
-    For the ring, it also shows how much data moves, and what the result survives.
-    """
-    _apply(cluster, dry_run=True, yes=False, as_json=as_json)
-
-
-@command("apply", short_help="Update the store settings and the ring from the cluster file.")
-@_change_options
-def apply(cluster: ClusterOptions, **flags: bool) -> None:
-    """Update the running cluster from the cluster file: the stores and their settings, zones, weights and added nodes.
-
-    Nodes, gateways and connected clients follow without a restart. A store that is missing from the file gets the
-    settings of "default". The type of a store can change only while it has no data and every node is up.
-
-    The new ring also spreads the replicas over the hosts of each zone, if the present one does not. Nodes that are
-    missing from the file are not removed; use `kvnode leave` for that.
-    """
-    _apply(cluster, **flags)
-
-
-def _apply(cluster: ClusterOptions, **flags: bool) -> None:
-    """Apply the cluster file that the user edits, not the effective configuration that `kvnode up` derived from it."""
-    from kvnode.config import store_tables
-    from kvnode.core.membership import pack_ring
-    from kvnode.server.cluster.view import ring_record
-
-    file = cluster.config or (cluster.data_dir / statefile.CONFIG_FILE if cluster.data_dir else DEFAULT_CONFIG)
-    if not (cluster.config or cluster.data_dir or file.exists()):
-        file = DEFAULT_DATA_DIR / statefile.CONFIG_FILE
-    loaded = configuration.load(file)
-    desired, known = ring_record(loaded), {node["name"] for node in send_change(cluster.target, QUERY)["nodes"]}
-    new = [node.id for node in desired.nodes if node.id not in known]
-    request = ChangeRequest("apply", str(file), ring=pack_ring(desired))
-    ApplyRunner(cluster.target, request, **flags).apply(store_tables.to_tables(loaded.stores), new)
-
-
-COMMANDS = (ring, join, leave, replace, plan, apply, abort)
+COMMANDS = (ring, join, leave, replace, abort)
 
 
 # -- running a change
@@ -277,7 +235,21 @@ class ChangeRunner:
         are_running = [self._start(name) for name in starts] if self._supervised else []
         if not all(are_running):
             return
-        planned = self._send(m.CHANGE_DRY_RUN)
+        before = self._ask(QUERY)
+        self._show(before, self._send(m.CHANGE_DRY_RUN))
+        if self._dry_run:
+            return
+        self._confirm()
+        begun = self._begin(before)
+        try:
+            ended = self._follow(begun)
+        except KeyboardInterrupt:
+            output.notice("the change continues in the cluster; follow it with `kvnode ring`, or run `kvnode abort`")
+            raise
+        self._print_outcome(begun, ended)
+
+    def _show(self, before: Stats, planned: Stats) -> None:
+        """Print the change from the ring `before` to the one that is `planned`."""
         if not self._as_json:
             output.line(plan_text(planned))
             if "critical" in planned:
@@ -286,16 +258,8 @@ class ChangeRunner:
             output.echo(output.as_json({**planned, **self._extra}))
         if warning := loss_warning(self._request, planned):
             output.notice(warning)
-        if self._dry_run:
-            return
-        self._confirm()
-        begun = self._begin()
-        try:
-            ended = self._follow(begun)
-        except KeyboardInterrupt:
-            output.notice("the change continues in the cluster; follow it with `kvnode ring`, or run `kvnode abort`")
-            raise
-        self._print_outcome(begun, ended)
+        for warning in survival.similar_zones(node["zone"] for node in planned["nodes"] if node["stays"]):
+            output.notice(f"warning: {warning}")
 
     def _confirm(self) -> None:
         confirms = not self._yes and output.is_terminal(sys.stdin) and output.is_terminal(sys.stderr)
@@ -303,12 +267,27 @@ class ChangeRunner:
             output.notice("nothing was changed")
             sys.exit(ABORTED)
 
-    def _begin(self) -> Stats:
-        return self._send()
+    def _begin(self, before: Stats) -> Stats:
+        """Start the change, on condition that the ring is still `before`, from which it was planned (R155)."""
+        return self._send(self._check_ring(before) << m.CHANGE_IF_EPOCH_SHIFT)
+
+    def _check_ring(self, before: Stats) -> int:
+        """Return the present epoch, or exit if its ring is not `before`. The store settings may differ."""
+        now = self._ask(QUERY)
+        if _layout(now) != _layout(before):
+            self._reject_outdated(f"it now has ring {now['epoch']}")
+        return int(now["epoch"])
+
+    def _reject_outdated(self, detail: str) -> NoReturn:
+        text = f"the cluster has changed since the plan was shown: {detail}; review the new plan"
+        self._reject({"refused": text, "is_outdated": True})
+
+    def _ask(self, request: ChangeRequest, extra: int = 0) -> Stats:
+        return send_change(self._found, request, extra)
 
     def _send(self, extra: int = 0) -> Stats:
         """Send the change request and return the reply. If it is rejected, print the reason and exit."""
-        stats = send_change(self._found, self._request, extra)
+        stats = self._ask(self._request, extra)
         if "refused" in stats:
             self._reject(stats)
         return stats
@@ -379,73 +358,6 @@ class ChangeRunner:
             output.line(f"{self._request.done if is_done else 'aborted'}: ring {ended['epoch']} has {names}")
         if not is_done:
             sys.exit(ABORTED)
-
-
-class ApplyRunner(ChangeRunner):
-    """Runs `plan` or `apply`. It checks the store settings and the ring before it changes either, in that order."""
-
-    _tables: Tables | None = None
-    """The store settings to apply, or None if they stay as they are."""
-
-    def apply(self, tables: Tables, new_nodes: list[str]) -> None:
-        """Preview and apply the file's store settings `tables`, and its ring, which adds `new_nodes`."""
-        planned = self._send_stores(tables, dry_run=True)
-        self._extra = {"store_changes": planned.to_json()}
-        if not planned.changes and not planned.refused:
-            if not self._dry_run:
-                self._update_supervisor()
-            self.run(*new_nodes)
-            return
-        if not self._as_json and planned.changes:
-            output.echo(output.paragraphs([change.describe() for change in planned.changes]))
-        ring = send_change(self._found, self._request, m.CHANGE_DRY_RUN)
-        keeps_ring = ring.get("is_unchanged", planned.is_unsupported and "refused" in ring and not new_nodes)
-        if planned.refused and (keeps_ring or not planned.is_unsupported):
-            self._reject({"refused": planned.refused})
-        if planned.refused:  # as in release 0.3, the ring can change without them
-            output.notice(f"the store settings stay as they are: {planned.refused}")
-            self._extra = {"store_changes": []}
-        else:
-            self._tables = tables
-        if keeps_ring:
-            self._apply_only_stores()
-        else:
-            self.run(*new_nodes)
-
-    def _apply_only_stores(self) -> None:
-        if not self._dry_run:
-            self._confirm()
-            self._apply_stores()
-        if self._as_json:
-            done = {} if self._dry_run else {"done": True}
-            output.echo(output.as_json({**done, **send_change(self._found, QUERY), **self._extra}))
-        elif not self._dry_run:
-            output.line(f"the store settings now match {self._request.node}")
-
-    def _begin(self) -> Stats:
-        if self._tables is not None:
-            self._apply_stores()
-            self._follow(send_change(self._found, QUERY))  # the ring cannot change before the nodes have cleaned up
-        return self._send()
-
-    def _apply_stores(self) -> None:
-        assert self._tables is not None
-        if refused := self._send_stores(self._tables, dry_run=False).refused:
-            self._reject({"refused": refused})
-        self._update_supervisor()
-
-    def _update_supervisor(self) -> None:
-        """Have a local cluster's supervisor copy the file's store settings to the file that its nodes read."""
-        if self._supervised:
-            with suppress(LocalError):  # a supervisor of release 0.3 lacks the request; `status` shows a stale copy
-                statefile.send_request(
-                    self._supervised, START_S, do="stores", config=str(Path(self._request.node).absolute())
-                )
-
-    def _send_stores(self, tables: Tables, *, dry_run: bool) -> Outcome:
-        from kvnode.tools.admin import store_settings
-
-        return asyncio.run(store_settings.replace(self._found.addresses, self._found.cluster, tables, dry_run=dry_run))
 
 
 def _child_state(name: str, reply: Stats) -> str:

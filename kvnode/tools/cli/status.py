@@ -41,7 +41,7 @@ Stats = Mapping[str, Any]
 @command(short_help="Show the health of the cluster and its nodes.")
 @target_options
 @json_option
-@click.option("--wide", is_flag=True, help="Show more columns: latency, clock offset, hints and repairs.")
+@click.option("--wide", is_flag=True, help="Show more columns: latency, clock offset, hints, repairs and zone.")
 @click.option("--watch", is_flag=True, help="Refresh every second until Ctrl-C.")
 @click.option(
     "--wait",
@@ -103,20 +103,22 @@ class ClusterStatus:
         table: Table | None,
         state: statefile.State | None,
         ring: Stats | None = None,
+        edits: Sequence[str] = (),
     ) -> None:
         """Diagnose the cluster from the nodes' STATUS replies.
 
         `state` is the supervisor's state file if the cluster is running under `kvnode up` on this machine. `ring` is
-        any node's reply to a membership query.
+        any node's reply to a membership query. `edits` describes what the user's file has that the nodes' copy lacks.
         """
         from kvclient.internal import degraded_nodes
         from kvnode.tools.admin import diagnosis, survival
 
         self._cluster, self._ring = cluster, ring
         roles = {node["name"]: node["state"] for node in ring["nodes"]} if ring else {}
-        self.nodes = [with_role(node, roles) for node in nodes]
+        zones = table.zones if table else {}
+        self.nodes = [with_role(with_zone(node, zones), roles) for node in nodes]
         self._gateway = state.gateway if state else None
-        self._problems = diagnosis.problems(table, nodes, is_local=state is not None)
+        self._problems = diagnosis.problems(table, nodes, is_local=state is not None) + list(edits)
         if self._gateway is not None and self._gateway.state != "serving":
             self._problems.append(f"the gateway is {self._gateway.state}: start it with `kvnode restart gateway`")
         self._degraded = degraded_nodes({str(node["node"]): node for node in nodes})
@@ -130,6 +132,8 @@ class ClusterStatus:
             self._survival = {"survives": survival.survives(critical), "critical": critical}
             if diagnosis.has_quorums(table, nodes):
                 self._summary.append(survival.describe(critical))
+            if "zone" in critical:
+                self._summary.append(survival.describe_zones(zones))
         if ring is not None:
             if not ring.get("is_spread", True) and not ring["is_joint"]:
                 self._summary.append(survival.SPREAD_ADVICE)
@@ -190,6 +194,11 @@ def new_candidates(ring: Stats) -> list[str]:
     return sorted(set(ring["candidates"]) - {node["name"] for node in ring["nodes"]})
 
 
+def with_zone(node: NodeStatus, zones: Mapping[str, str]) -> NodeStatus:
+    """Return a node's status with its zone, which is "" if it has none or the ring does not list it."""
+    return {**node, "zone": zones.get(node["node"], "")}
+
+
 def with_role(node: NodeStatus, roles: Mapping[str, str]) -> NodeStatus:
     """Return a node's status with the state "serving" replaced by "joining" or "leaving" if that is its role."""
     role = roles.get(str(node["node"]))
@@ -248,6 +257,7 @@ WIDE: tuple[Column, ...] = (
     ("repairs", lambda node: node.get("repairs", 0)),
     ("compared", lambda node: (node.get("anti_entropy") or {}).get("comparisons", 0)),
     ("budget", lambda node: f"{(node.get('repair_budget') or {}).get('used', 0):.0%}"),
+    ("zone", lambda node: node.get("zone") or None),
 )
 
 
@@ -329,6 +339,7 @@ async def fetch_status(found: target.Target) -> ClusterStatus:
     """Query every node. The state of a node that does not reply comes from the supervisor or the connection error."""
     state = _local_state(found)
     nodes = await _query_nodes(found, state)
+    found, edits = _with_source(found)
     table, ring = await asyncio.gather(_table(found, nodes), _ring(found, nodes))
     if table is not None:  # the ring, not the cluster file, defines the membership
         here = {(name, str(address)) for name, address in zip(table.names, table.addresses, strict=True)}
@@ -341,7 +352,21 @@ async def fetch_status(found: target.Target) -> ClusterStatus:
             nodes += await _query_nodes(target.Target(addresses, names, table.cluster), None)
     if ring is not None and table is not None and found.config is not None and not ring["differs"]:
         ring = {**ring, "differs": _store_difference(found.config, table, nodes)}
-    return ClusterStatus(table.cluster if table else found.cluster, nodes, table, state, ring)
+    return ClusterStatus(table.cluster if table else found.cluster, nodes, table, state, ring, edits)
+
+
+def _with_source(found: target.Target) -> tuple[target.Target, list[str]]:
+    """Return `found` with the user's file in place of the supervisor's copy, and the edits that the copy lacks."""
+    from kvnode import config as configuration
+    from kvnode.tools.admin import file_differences
+
+    if found.source is None or found.config is None:
+        return found, []
+    source, running = configuration.load(found.source), found.config
+    listed = {node.id for node in source.nodes}
+    added = tuple(node for node in running.nodes if node.id not in listed)  # by `up --nodes` or `join`
+    edited = replace(source, nodes=(*source.nodes, *added))
+    return replace(found, config=edited), list(file_differences.of_source(source, running))
 
 
 async def _query_nodes(found: target.Target, state: statefile.State | None) -> list[NodeStatus]:
@@ -409,7 +434,10 @@ def _store_difference(config: Config, table: Table, nodes: Sequence[NodeStatus])
     changes = store_settings.compare(table, store_tables.to_tables(config.stores))
     if not changes or any(node.get("settings", {}).get("stores_differ", True) for node in nodes if "epoch" in node):
         return ""
-    return f"{changes[0].contrast('the cluster file', 'the cluster')}; `kvnode plan` shows all differences"
+    return (
+        f"{changes[0].contrast('the cluster file', 'the cluster')}; `kvnode plan` shows all differences, and"
+        " `kvnode stores --toml` the cluster's settings"
+    )
 
 
 def _local_state(found: target.Target) -> statefile.State | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
@@ -354,7 +355,72 @@ async def test_different_users_and_limits_are_reported(world):
     assert "the users of n3 differ from those of n1, n2" in problems(world)
     world.hosts[0].config = world.hosts[2].config
     assert "the file of n1 has other users than those in effect" in problems(world)
-    assert "the file of n1 has other limits than those in effect" in problems(world)
+    assert "the file of n1 has edits that need a restart ([limits] timeout_s)" in problems(world)
+
+
+@inside(serving)
+async def test_every_edit_that_a_reload_cannot_take_is_named(world):
+    first, *others = CONFIG.nodes
+    edits = {
+        "[cluster] undeclared_stores": {"undeclared_stores": "refuse"},
+        "[security] audit": {"security": replace(CONFIG.security, audit="writes")},
+        "[metrics] port": {"metrics": replace(CONFIG.metrics, port=9500)},
+        "[[nodes]] n1: port": {"nodes": (replace(first, port=7500), *others)},
+        "[security] clients": {"security": replace(CONFIG.security, clients="users"), "users": {"a": UserConfig()}},
+    }
+    for key, edit in edits.items():
+        world.hosts[0].config = replace(CONFIG, **edit)
+        assert problems(world) == f"the file of n1 has edits that need a restart ({key}): restart one node at a time"
+
+
+@inside(serving)
+async def test_status_advises_apply_only_for_a_file_that_has_an_edit(world):
+    async with client(world) as kv:
+        await apply(kv, MINUTE)
+    assert "kvnode stores --toml" in problems(world)
+    assert "kvnode apply" not in problems(world)
+    world.hosts[0].config = file(other={"ttl_s": 5})
+    assert "`kvnode apply` applies it" in problems(world)
+
+
+@inside(serving)
+async def test_a_change_that_was_planned_for_an_earlier_epoch_is_rejected(world):
+    """R155."""
+    async with client(world) as kv:
+        condition = (await apply(kv, MINUTE, m.CHANGE_DRY_RUN)).epoch << m.CHANGE_IF_EPOCH_SHIFT
+        assert not (await apply(kv, HOUR, condition)).refused
+        assert (await apply(kv, MINUTE, condition)).is_outdated
+        heavier = replace(CONFIG, nodes=tuple(replace(node, weight=2.0) for node in CONFIG.nodes))
+        request = m.ChangeMembership(0, "apply", "", "", condition, pack_ring(ring_record(heavier)))
+        assert "planned for ring 1, but this is ring 2" in (await send(kv, request))["refused"]
+    assert in_use(world, "s", "ttl") == [3600] * 3
+
+
+@inside(serving)
+async def test_every_node_logs_a_changed_setting_and_the_audit_log_has_it_once(world):
+    logged = []
+    world.on_event = lambda kind, *details: logged.append(details[-1])
+    logging.getLogger("kvnode").setLevel(logging.INFO)
+    async with client(world) as kv:
+        await apply(kv, MINUTE, m.CHANGE_DRY_RUN)
+        await apply(kv, MINUTE)
+    assert logged.count("ring 2: [stores.s] ttl: 0 -> 60") == 3
+    assert logged.count("setting") == 2  # the store is declared, and gets a TTL
+
+
+MANY = {f"tenant{number}": {} for number in range(1100)}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("bytes_max", "ttls"), [(store_tables.TABLES_BYTES_MAX, [60] * 3), (1000, [60, 0, 0])])
+@inside(lambda: serving(file(**MANY)))
+async def test_an_edit_takes_effect_at_a_restart_however_many_stores_there_are(world, monkeypatch, bytes_max, ttls):
+    monkeypatch.setattr(store_tables, "TABLES_BYTES_MAX", bytes_max)
+    async with client(world) as kv:
+        assert (await apply(kv, file(**MANY)))[:2] == ([], "")
+    await restart(world, 0, file(**MANY | {"tenant7": {"ttl_s": 60}}))
+    await asyncio.sleep(1)
+    assert in_use(world, "tenant7", "ttl") == ttls
 
 
 def mixed():

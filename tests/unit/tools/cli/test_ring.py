@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import Any
 
 import pytest
 
-from kvnode.core.store_record import Change
 from kvnode.server import messages as m
-from kvnode.tools.admin.store_settings import Outcome
-from kvnode.tools.admin.target import Target
 from kvnode.tools.cli import ring
 from kvnode.tools.cli.ring import ChangeRequest
 from kvnode.tools.cli.status import new_candidates, with_role
@@ -114,18 +110,3 @@ def test_progress_shows_the_overall_percentage_and_the_first_blocker() -> None:
 def test_giving_up_a_disk_warns_of_lost_writes(change: ChangeRequest, state: str, warns: bool) -> None:
     warning = ring.loss_warning(change, stats(node("n1"), node("n2", state, stays=False)))
     assert ("writes held only by the lost disk of n2 are gone" in warning) == warns
-
-
-@pytest.mark.parametrize("refused", ["", "[stores.a\nb] has data"])
-def test_a_plan_escapes_the_line_feeds_in_names(
-    refused: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    planned = stats(node("n1"), is_joint=True, what="n1 moves to a\nb", critical={"zone": ["a\nb"], "node": []})
-    outcome = Outcome([Change("a\nb", "ttl", 0, 60)], refused)
-    monkeypatch.setattr(ring, "send_change", lambda *_: planned)
-    monkeypatch.setattr(ring.ApplyRunner, "_send_stores", lambda *_, dry_run: outcome)
-    runner = ring.ApplyRunner(Target((), (), "c"), ChangeRequest("apply"), dry_run=True, yes=False, as_json=False)
-    with suppress(SystemExit):
-        runner.apply({}, [])
-    lines = "".join(capsys.readouterr()).splitlines()
-    assert [r"a\nb" in line for line in lines] == [True] * (2 if refused else 3)

@@ -258,3 +258,30 @@ def test_a_line_feed_in_a_name_does_not_start_a_line() -> None:
     lines = ClusterStatus("c", nodes, made, None, ring).text(wide=False).splitlines()
     assert r"but not of zone a\nb, or of host" in lines[1]
     assert lines[2] == r"[stores.a\nb] is declared"
+
+
+@pytest.mark.parametrize("typed", ["east ", "East", "ea\u200bst"])
+def test_zones_that_look_alike_are_named_and_count_as_one(typed: str) -> None:
+    made = table()
+    made.zones = {"n1": "east", "n2": typed, "n3": "west"}
+    found = ClusterStatus("c", cluster(), made, None)
+    stats = json.loads(found.as_json())
+    assert (stats["survives"]["zone"], stats["nodes"][1]["zone"]) == (False, typed)
+    assert [json.dumps(typed) in problem and "look alike" in problem for problem in stats["problems"]] == [True]
+    assert "zones: east (n1), " in found.text(wide=False)
+
+
+@pytest.mark.parametrize(
+    ("known", "expected"),
+    [
+        ({"peers": {"n2": "up", "n3": "up"}}, "n3 does not reply here, but n1 reaches it"),
+        ({"linked": ["n3"]}, "n3 is running and connects to n1, but cannot be reached at 127.0.0.1:7403"),
+        ({"rejected": {"n3": "an old backup"}}, "will be rejected again if it is started as it is: an old backup"),
+    ],
+)
+def test_a_restart_is_not_advised_if_the_other_nodes_know_better(known: dict[str, Any], expected: str) -> None:
+    nodes = cluster(n3="down")
+    nodes[0] |= known
+    text = "\n".join(problems(nodes))
+    assert expected in text
+    assert "kvnode restart" not in text

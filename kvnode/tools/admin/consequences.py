@@ -1,0 +1,89 @@
+"""States what a change of store settings does to data and to programs, for `kvnode plan` and `kvnode apply`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final
+
+from kvnode.core.store_record import DECLARED, Change, Tables
+from kvnode.tools.admin.output import duration, size
+
+ENDS_ROLLBACK: Final = "after this change, the nodes can no longer be rolled back to release 0.3"
+_LEVELS: Final = ("eventual", "quorum", "strong")
+_SWITCHES: Final = {
+    ("mix", "allow"): "accepts eventual writes, which can overwrite strong ones",
+    ("mix", "strong-only"): "refuses eventual writes",
+    ("concurrency", "last-write"): "lets a write without an ETag overwrite an existing key",
+    ("concurrency", "first-write"): "refuses a write without an ETag to an existing key",
+    ("durability", "os"): "acknowledges writes before they are on disk, so a power failure can lose them",
+}
+"""The consequence of each (key, new value) that needs no comparison."""
+
+Sizes = Mapping[str, int]
+"""The present size of one copy of each store. A store that could not be measured is absent."""
+
+
+def with_new_budget(changes: Iterable[Change], tables: Tables) -> list[str]:
+    """Return the stores that have a budget in `tables`, and whose budget or policy is among `changes`."""
+    stores = dict.fromkeys(change.store for change in changes if change.key in ("bytes_max", "when_full"))
+    return [store for store in stores if store in tables and tables[store]["bytes_max"]]
+
+
+def of_settings(changes: Sequence[Change], tables: Tables, sizes: Sizes, *, refuses_undeclared: bool) -> list[str]:
+    """Return a sentence for each consequence of `changes`, which lead to `tables`."""
+    found = [(store, text) for store in with_new_budget(changes, tables) for text in _budget(store, tables, sizes)]
+    for change in changes:
+        if change.key == DECLARED and not change.now:
+            effect = "refuses all requests" if refuses_undeclared else 'gets the settings of "default"'
+            found.append((change.store, f"is no longer declared, so it keeps its data but {effect}"))
+        elif text := _setting(change):
+            found.append((change.store, text))
+    return [f'store "{store}" {text}' for store, text in sorted(found, key=lambda each: each[0])]
+
+
+def of_ring(before: Mapping[str, Any], planned: Mapping[str, Any], *, has_record: bool) -> list[str]:
+    """Return a sentence for each consequence of a change between two rings, as a node describes them."""
+    found = []
+    for store in sorted({*before["stores"], *planned["stores"]}):
+        was, now = (ring["stores"].get(store, ring["stores"]["default"])[0] for ring in (before, planned))
+        if now < was:
+            found.append(
+                f'store "{store}" keeps {now} instead of {was} copies of each key, and survives fewer failures'
+            )
+    if not has_record and has_hosts(planned) and not has_hosts(before):
+        found.append(ENDS_ROLLBACK)
+    return found
+
+
+def has_hosts(ring: Mapping[str, Any]) -> bool:
+    """Return whether a described ring has host labels, which release 0.3 cannot read (R124)."""
+    return any(node.get("host") for node in ring["nodes"])
+
+
+def _budget(store: str, tables: Tables, sizes: Sizes) -> Iterator[str]:
+    budget, evicts, used = int(tables[store]["bytes_max"]), tables[store]["when_full"] == "evict", sizes.get(store)
+    if used is not None and used > budget:
+        effect = f"about {size(used - budget)} will be evicted" if evicts else "writes that grow it will be refused"
+        yield f"holds {size(used)}, which is more than its budget of {size(budget)}, so {effect}"
+    else:
+        present = "its present size is unknown" if used is None else f"it holds {size(used)} now"
+        yield f"{'evicts keys' if evicts else 'refuses writes'} once it reaches {size(budget)}; {present}"
+
+
+def _setting(change: Change) -> str:
+    _, key, was, now = change
+    if isinstance(was, str) or isinstance(now, str):
+        if key == "consistency" and _LEVELS.index(str(now)) < _LEVELS.index(str(was)):
+            return f"gets a weaker default level, {now} instead of {was}, so reads can be stale and updates can be lost"
+        return _SWITCHES.get((key, str(now)), "")
+    if key == "ttl" and not now:
+        return "loses its default TTL, so values that are written from now on never expire"
+    if key == "ttl" and (not was or now < was):
+        return f"lets values that are written from now on expire after {duration(now)}"
+    if key == "bytes_max" and not now:
+        return "loses its budget, so it can fill the disk"
+    if key in ("r", "w") and now < was:
+        return f"waits for {now} instead of {was} replicas in an eventual {'read' if key == 'r' else 'write'}"
+    if key == "gc_grace" and now < was:
+        return f"purges tombstones after {duration(now)}, so an eventual write that is delayed for longer is dropped"
+    return ""

@@ -1,0 +1,229 @@
+"""The commands `plan` and `apply`, which update the store settings and the ring from the cluster file.
+
+Exit codes: 0 done; 1 aborted; 4 rejected, or nothing to change.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, NoReturn
+
+import click
+
+from kvclient import KvError
+from kvclient.wire import client_messages as m
+from kvnode import config as configuration
+from kvnode.local import statefile
+from kvnode.local.plan import DEFAULT_CONFIG, DEFAULT_DATA_DIR
+from kvnode.local.statefile import LocalError
+from kvnode.tools.admin import output
+from kvnode.tools.cli.base import command
+from kvnode.tools.cli.options import ClusterOptions, json_option, target_options
+from kvnode.tools.cli.ring import QUERY, REFUSED, START_S, ChangeRequest, ChangeRunner, Stats, change_options
+
+if TYPE_CHECKING:
+    from kvnode.config import Config
+    from kvnode.tools.admin.store_settings import Outcome
+
+_ATTEMPTS = 3
+"""How often the store settings are compared with the plan again, if the epoch changes just before they are applied."""
+
+unchanged_option = click.option(
+    "--unchanged-ok", is_flag=True, help="Exit with code 0 instead of 4 if the cluster already matches the file."
+)
+
+
+@command("plan", short_help="Show what `apply` would change.")
+@target_options
+@json_option
+@unchanged_option
+def plan(cluster: ClusterOptions, as_json: bool, unchanged_ok: bool) -> None:
+    """Show how an edited cluster file would change the store settings and the ring.
+
+    It warns of the consequences, such as data that will be evicted or refused, weaker guarantees, and the end of a
+    possible rollback. For the ring, it also shows how much data moves, and what the result survives.
+    """
+    _apply(cluster, dry_run=True, yes=False, as_json=as_json, unchanged_ok=unchanged_ok)
+
+
+@command("apply", short_help="Update the store settings and the ring from the cluster file.")
+@change_options
+@unchanged_option
+def apply(cluster: ClusterOptions, **flags: bool) -> None:
+    """Update the running cluster from the cluster file: the stores and their settings, zones, weights and added nodes.
+
+    Nodes, gateways and connected clients follow without a restart. A store that is missing from the file gets the
+    settings of "default". The type of a store can change only while it has no data and every node is up.
+
+    The new ring also spreads the replicas over the hosts of each zone, if the present one does not. Nodes that are
+    missing from the file are not removed; use `kvnode leave` for that.
+
+    The command makes only the changes that it has shown. If the cluster is changed meanwhile, it exits with code 4.
+    """
+    _apply(cluster, **flags)
+
+
+def _apply(cluster: ClusterOptions, **flags: bool) -> None:
+    """Apply the cluster file that the user edits, not the effective configuration that `kvnode up` derived from it."""
+    file = cluster.config or (cluster.data_dir / statefile.CONFIG_FILE if cluster.data_dir else DEFAULT_CONFIG)
+    if not (cluster.config or cluster.data_dir or file.exists()):
+        file = DEFAULT_DATA_DIR / statefile.CONFIG_FILE
+    ApplyRunner(cluster, file, configuration.load(file), **flags).apply()
+
+
+COMMANDS = (plan, apply)
+
+
+class ApplyRunner(ChangeRunner):
+    """Runs `plan` or `apply`. It checks the store settings and the ring before it changes either, in that order."""
+
+    def __init__(
+        self, cluster: ClusterOptions, file: Path, config: Config, *, unchanged_ok: bool, **flags: bool
+    ) -> None:
+        """`config` is the content of `file`."""
+        from kvnode.config import store_tables
+        from kvnode.core.membership import pack_ring
+        from kvnode.server.cluster.view import ring_record
+
+        super().__init__(
+            cluster.target, ChangeRequest("apply", str(file), ring=pack_ring(ring_record(config))), **flags
+        )
+        self._cluster, self._config, self._unchanged_ok = cluster, config, unchanged_ok
+        self._tables = store_tables.to_tables(config.stores)
+        self._shown: Outcome | None = None
+        """The changes of store settings that were shown, or None if the settings stay as they are."""
+        self._has_record = True
+        self._extra = {"store_changes": [], "consequences": []}
+
+    def apply(self) -> None:
+        """Preview the file's store settings and its ring, and apply them."""
+        before = self._ask(QUERY)
+        members = {node["name"] for node in before["nodes"]}
+        new_nodes = [node.id for node in self._config.nodes if node.id not in members]
+        planned = self._send_stores(dry_run=True)
+        self._has_record = planned.has_record
+        if not planned.changes and not planned.refused:
+            if not self._dry_run:
+                self._update_supervisor()
+            self.run(*new_nodes)
+            return
+        self._extra["store_changes"] = planned.to_json()
+        if not self._as_json and planned.changes:
+            output.echo(output.paragraphs([change.describe() for change in planned.changes]))
+        ring = self._ask(self._request, m.CHANGE_DRY_RUN)
+        keeps_ring = ring.get("is_unchanged", planned.is_unsupported and "refused" in ring and not new_nodes)
+        if planned.refused and (keeps_ring or not planned.is_unsupported):
+            self._reject({"refused": planned.refused})
+        if planned.refused:  # as in release 0.3, the ring can change without them
+            output.notice(f"the store settings stay as they are: {planned.refused}")
+            self._extra["store_changes"] = []
+        else:
+            self._shown = planned
+            self._warn_of_settings(planned, before)
+        if keeps_ring:
+            self._apply_only_stores()
+        else:
+            self.run(*new_nodes)
+
+    def _reject(self, stats: Stats) -> NoReturn:
+        if not stats.get("is_unchanged"):
+            super()._reject(stats)
+        text = f"nothing to change: {stats['refused']}"
+        if self._unchanged_ok:
+            self._print_result(text, is_unchanged=True)
+            sys.exit(0)
+        if self._as_json:
+            output.echo(output.as_json({**stats, **self._extra}))
+        output.notice(f"{text}; with --unchanged-ok, the exit code for this is 0")
+        sys.exit(REFUSED)
+
+    def _print_result(self, text: str, **fields: bool) -> None:
+        """Print the result of a run that has left the ring as it is."""
+        if self._as_json:
+            done = {} if self._dry_run else {"done": True}
+            output.echo(output.as_json({**done, **self._ask(QUERY), **self._extra, **fields}))
+        elif text:
+            output.line(text)
+
+    # -- consequences
+
+    def _warn_of_settings(self, planned: Outcome, ring: Stats) -> None:
+        from kvnode.tools.admin import consequences
+
+        sizes = self._sizes(consequences.with_new_budget(planned.changes, self._tables))
+        refuses = self._config.undeclared_stores == "refuse"
+        self._warn(consequences.of_settings(planned.changes, self._tables, sizes, refuses_undeclared=refuses))
+        if not (planned.has_record or consequences.has_hosts(ring)):
+            self._warn([consequences.ENDS_ROLLBACK])
+
+    def _show(self, before: Stats, planned: Stats) -> None:
+        from kvnode.tools.admin import consequences
+
+        self._warn(consequences.of_ring(before, planned, has_record=self._has_record or self._shown is not None))
+        super()._show(before, planned)
+
+    def _warn(self, sentences: list[str]) -> None:
+        self._extra["consequences"] += sentences
+        for sentence in () if self._as_json else sentences:
+            output.line(f"warning: {sentence}")
+
+    def _sizes(self, stores: list[str]) -> dict[str, int]:
+        """Return the present sizes of those `stores` that the nodes can count completely."""
+        if not stores:
+            return {}
+        try:
+            usage = self._cluster.run(lambda kv: kv.usage(*stores) if len(stores) == 1 else kv.usage())
+        except KvError:  # the warning then says that the size is unknown
+            return {}
+        unused = dict.fromkeys(stores, 0) if usage["others"] is None and not usage["not_counted"] else {}
+        sizes = {name: each["bytes"] if each["complete"] else None for name, each in usage["stores"].items()}
+        return {name: size for name, size in (unused | sizes).items() if size is not None}
+
+    # -- applying
+
+    def _apply_only_stores(self) -> None:
+        if not self._dry_run:
+            self._confirm()
+            self._apply_stores()
+        self._print_result("" if self._dry_run else f"the store settings now match {self._request.node}")
+
+    def _begin(self, before: Stats) -> Stats:
+        if self._shown is not None:
+            self._check_ring(before)
+            self._apply_stores()
+            self._follow(self._ask(QUERY))  # the ring cannot change before the nodes have cleaned up
+        return super()._begin(before)
+
+    def _apply_stores(self) -> None:
+        """Apply the file's store settings, unless that would now take a change that was not shown (R155)."""
+        assert self._shown is not None
+        for _ in range(_ATTEMPTS):
+            outcome = self._send_stores(dry_run=True)
+            if unseen := [change for change in outcome.changes if change not in self._shown.changes]:
+                self._reject_outdated(f"the file would now also change {unseen[0].describe()}")
+            if not outcome.refused:
+                outcome = self._send_stores(dry_run=False, if_epoch=outcome.epoch)
+            if not outcome.is_outdated:
+                break
+        if outcome.refused:
+            self._reject({"refused": outcome.refused})
+        self._update_supervisor()
+
+    def _update_supervisor(self) -> None:
+        """Have a local cluster's supervisor copy the file's store settings to the file that its nodes read."""
+        if self._supervised:
+            with suppress(LocalError):  # a supervisor of release 0.3 lacks the request; `status` shows a stale copy
+                statefile.send_request(
+                    self._supervised, START_S, do="stores", config=str(Path(self._request.node).absolute())
+                )
+
+    def _send_stores(self, *, dry_run: bool, if_epoch: int = 0) -> Outcome:
+        from kvnode.tools.admin import store_settings
+
+        found = self._found
+        return asyncio.run(
+            store_settings.replace(found.addresses, found.cluster, self._tables, dry_run=dry_run, if_epoch=if_epoch)
+        )

@@ -1,0 +1,144 @@
+"""`kvnode plan` and `apply` against a simulated cluster: what they show, and that they do no more (R155)."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from simulation.small import CONFIG, serving
+
+import kvclient
+from kvnode import config as configuration
+from kvnode.config import StoreConfig, store_tables
+from kvnode.core.store_record import differences
+from kvnode.tools.admin import consequences, file_differences
+from kvnode.tools.cli.apply import ApplyRunner
+from kvnode.tools.cli.options import ClusterOptions
+
+
+def file(weight=1.0, **stores):
+    nodes = (replace(CONFIG.nodes[0], weight=weight), *CONFIG.nodes[1:])
+    added = {name: StoreConfig(name, **each) for name, each in stores.items()}
+    return replace(CONFIG, nodes=nodes, stores={**CONFIG.stores, **added})
+
+
+@pytest.fixture
+def world(monkeypatch):
+    """Return a cluster to which the commands send their requests."""
+    made = serving()
+    made.run(asyncio.sleep(1))
+    monkeypatch.setattr(asyncio, "run", made.run)
+    monkeypatch.setattr("time.sleep", lambda seconds: made.run(asyncio.sleep(seconds)))
+    yield made
+    made.close()
+
+
+def apply(config, meanwhile=lambda: None, *, dry_run=False, as_json=False, unchanged_ok=False):
+    """Run the command, call `meanwhile` while it asks for confirmation, and return the exit code."""
+
+    class Runner(ApplyRunner):
+        def _confirm(self):
+            meanwhile()
+
+    cluster = ClusterOptions(None, tuple(node.address for node in CONFIG.nodes), None)
+    flags = {"dry_run": dry_run, "yes": True, "as_json": as_json, "unchanged_ok": unchanged_ok}
+    try:
+        Runner(cluster, Path("cluster.toml"), config, **flags).apply()
+    except SystemExit as stop:
+        return stop.code
+    return 0
+
+
+def test_a_setting_that_was_changed_during_the_confirmation_is_not_undone(world, capsys):
+    assert apply(file(drafts={"ttl_s": 600}), lambda: apply(file(cache={"bytes_max": 5_000_000}))) == 4
+    assert "has changed since the plan was shown: the file would now also change" in capsys.readouterr().err
+    assert {"cache", "drafts"} & set(world.hosts[0].node.view.stores) == {"cache"}
+
+
+def test_a_ring_that_was_changed_during_the_confirmation_is_not_undone(world):
+    assert apply(file(2.0, drafts={}), lambda: apply(file(3.0))) == 4
+    view = world.hosts[0].node.view
+    assert (view.membership.ring.nodes[0].weight, "drafts" in view.stores) == (3.0, False)
+
+
+def test_a_change_goes_on_if_a_part_of_it_was_made_during_the_confirmation(world):
+    assert apply(file(2.0, a={"ttl_s": 60}, b={}), lambda: apply(file(a={"ttl_s": 60}))) == 0
+    view = world.hosts[0].node.view
+    assert (view.membership.ring.nodes[0].weight, "b" in view.stores) == (2.0, True)
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+def test_nothing_to_change_is_told_from_a_refusal(world, capsys, dry_run):
+    assert apply(CONFIG, dry_run=dry_run) == 4
+    assert capsys.readouterr().err.startswith("kvnode: nothing to change: ring 1 already matches")
+    assert apply(CONFIG, dry_run=dry_run, unchanged_ok=True, as_json=True) == 0
+    assert json.loads(capsys.readouterr().out)["is_unchanged"]
+    assert apply(replace(CONFIG, partitions=8), dry_run=dry_run, unchanged_ok=True) == 4
+
+
+def test_a_plan_measures_what_will_be_evicted_and_names_the_end_of_a_rollback_once(world, capsys):
+    async def fill():
+        async with kvclient.connect(world.addresses) as kv:
+            await kv.store("cache").put_many({f"k{number}": bytes(1000) for number in range(50)}, w=3)
+        await asyncio.sleep(5)
+
+    def planned():
+        capsys.readouterr()
+        assert apply(file(cache={"bytes_max": 10_000, "when_full": "evict"}), dry_run=True, as_json=True) == 0
+        return json.loads(capsys.readouterr().out)["consequences"]
+
+    world.run(fill())
+    evicted, rollback = planned()
+    assert evicted.startswith('store "cache" holds 5')
+    assert (evicted.endswith("will be evicted"), rollback) == (True, consequences.ENDS_ROLLBACK)
+    assert apply(file(cache={})) == 0
+    assert planned() == [evicted]
+
+
+def test_a_plan_escapes_the_line_feeds_in_names(world, capsys):
+    edited = file(**{"a\nb": {"ttl_s": 60, "replicas": 2}})
+    edited = replace(edited, nodes=tuple(replace(node, zone="a\nb") for node in edited.nodes))
+    assert apply(edited, dry_run=True) == 0
+    text = "".join(capsys.readouterr())
+    assert "a\nb" not in text
+    assert r'store "a\nb" keeps 2 instead of 3 copies' in text
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "expected"),
+    [
+        ({"consistency": "strong"}, {}, "weaker default level, eventual instead of strong"),
+        ({"mix": "strong-only"}, {}, "accepts eventual writes"),
+        ({"concurrency": "first-write"}, {}, "without an ETag overwrite"),
+        ({"ttl_s": 60}, {}, "never expire"),
+        ({}, {"durability": "os"}, "a power failure can lose them"),
+        ({}, {"bytes_max": 1000}, "writes that grow it will be refused"),
+        ({}, {"bytes_max": 9000, "when_full": "evict"}, "evicts keys once it reaches"),
+        ({}, None, "no longer declared"),
+        ({}, {"consistency": "strong"}, None),
+        ({"ttl_s": 60}, {"ttl_s": 600}, None),
+    ],
+)
+def test_each_harmful_change_has_one_consequence(before, after, expected):
+    was, now = (store_tables.to_tables((CONFIG if each is None else file(s=each)).stores) for each in (before, after))
+    found = consequences.of_settings(differences(was, now), now, {"s": 5000}, refuses_undeclared=False)
+    assert [expected in sentence for sentence in found] == ([True] if expected else [])
+
+
+@pytest.mark.parametrize("default", [{}, {"replicas": 2, "q1": 1, "ttl_s": 9, "bytes_max": 9000, "when_full": "evict"}])
+def test_the_printed_tables_give_the_same_stores(default, tmp_path):
+    odd = {'a "b"\n.c': {"replicas": 1}, "cache": {"bytes_max": 5000, "when_full": "evict"}, "q": {"q1": 3, "q2": 1}}
+    stores = file(default=default, **odd).stores
+    tables = store_tables.from_welcome({name: vars(each) for name, each in stores.items()}, with_ring=True)
+    head = replace(CONFIG, stores={}).to_toml()
+    assert configuration.parse(head + store_tables.to_toml(tables), tmp_path).stores == stores
+
+
+def test_edits_that_a_local_cluster_has_not_copied_are_named():
+    edited = replace(CONFIG, gateway=replace(CONFIG.gateway, http_port=3600), data_dir=Path("elsewhere"))
+    assert list(file_differences.of_source(edited, CONFIG)) == [
+        "the cluster file has edits that need a restart ([gateway] http_port): run `kvnode down` and `kvnode up`"
+    ]
