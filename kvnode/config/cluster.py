@@ -408,8 +408,10 @@ class Config:
                     tables[f"[[nodes]] {node.id}:"] = {"host": node.host, "port": node.port, "listen": node.listens_on}
             return {f"{heading} {key}": value for heading, table in tables.items() for key, value in table.items()}
 
+        if edited is self:
+            return []
         now = keys(edited)
-        return [key for key, value in keys(self).items() if now.get(key, value) != value]
+        return [key for key, value in keys(self).items() if not _is_same_value(value, now.get(key, value))]
 
     def check_gateway_user(self) -> None:
         """Raise ConfigError if the nodes require authentication and the gateway's user is not defined."""
@@ -757,6 +759,13 @@ def _check_metrics(config: Config) -> None:
 
 _NEWER_LIMITS = ("prefix_watches_max", "prefix_watch_keys_max")
 """The limits that `Config.to_toml` omits at their defaults, because release 0.2 rejects them."""
+
+
+def _is_same_value(one: object, other: object) -> bool:
+    """Compare two values of a key. A path depends on how the cluster file was named, so it is resolved first."""
+    if one != other and isinstance(one, str) and isinstance(other, str) and os.path.isabs(one) and os.path.isabs(other):
+        return os.path.realpath(one) == os.path.realpath(other)
+    return one == other
 
 
 def _file_keys(table: object) -> dict[str, Any]:

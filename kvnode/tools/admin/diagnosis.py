@@ -150,7 +150,9 @@ def _known_to_peers(node: NodeStatus, nodes: Sequence[NodeStatus]) -> list[str]:
             f"{name} does not reply here, but {reached[0]} reaches it: check the network from this machine to {address}"
             + (f" ({node['error']})" if "error" in node else "")
         ]
-    if linked := [each["node"] for each in nodes if name in each.get("linked", ())]:
+    if linked := [
+        each["node"] for each in nodes if name in each.get("linked", ()) and each["peers"].get(name) == "down"
+    ]:
         return [
             f"{name} is running and connects to {linked[0]}, but cannot be reached at {address}: check its `host` and"
             " `listen`, DNS, and the firewall"

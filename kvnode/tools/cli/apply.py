@@ -131,6 +131,8 @@ class ApplyRunner(ChangeRunner):
     def _reject(self, stats: Stats) -> NoReturn:
         if not stats.get("is_unchanged"):
             super()._reject(stats)
+        if self._shown is not None:  # the ring was to change too, and the store settings are still to be applied
+            self._reject_outdated(stats["refused"])
         text = f"nothing to change: {stats['refused']}"
         if self._unchanged_ok:
             self._print_result(text, is_unchanged=True)
@@ -200,6 +202,7 @@ class ApplyRunner(ChangeRunner):
     def _apply_stores(self) -> None:
         """Apply the file's store settings, unless that would now take a change that was not shown (R155)."""
         assert self._shown is not None
+        outcome = self._shown
         for _ in range(_ATTEMPTS):
             outcome = self._send_stores(dry_run=True)
             if unseen := [change for change in outcome.changes if change not in self._shown.changes]:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from kvclient import ConfigError
 from kvclient.wire.status import NodeStatus
 from kvnode.local import statefile
 from kvnode.tools.admin import output, target
@@ -362,7 +363,10 @@ def _with_source(found: target.Target) -> tuple[target.Target, list[str]]:
 
     if found.source is None or found.config is None:
         return found, []
-    source, running = configuration.load(found.source), found.config
+    try:
+        source, running = configuration.load(found.source), found.config
+    except ConfigError as error:  # it was edited during --watch or --wait
+        return found, [f"the cluster file is invalid, so a restart would fail: {error}"]
     listed = {node.id for node in source.nodes}
     added = tuple(node for node in running.nodes if node.id not in listed)  # by `up --nodes` or `join`
     edited = replace(source, nodes=(*source.nodes, *added))

@@ -92,7 +92,7 @@ def test_a_plan_measures_what_will_be_evicted_and_names_the_end_of_a_rollback_on
 
     world.run(fill())
     evicted, rollback = planned()
-    assert evicted.startswith('store "cache" holds 5')
+    assert evicted.startswith('store "cache" holds 49.3 KiB')
     assert (evicted.endswith("will be evicted"), rollback) == (True, consequences.ENDS_ROLLBACK)
     assert apply(file(cache={})) == 0
     assert planned() == [evicted]

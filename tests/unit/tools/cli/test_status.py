@@ -257,7 +257,7 @@ def test_a_line_feed_in_a_name_does_not_start_a_line() -> None:
     ring = {"epoch": 1, "is_joint": False, "nodes": [], "candidates": {}, "differs": "[stores.a\nb] is declared"}
     lines = ClusterStatus("c", nodes, made, None, ring).text(wide=False).splitlines()
     assert r"but not of zone a\nb, or of host" in lines[1]
-    assert lines[2] == r"[stores.a\nb] is declared"
+    assert lines[2:4] == [r'zones: "a\nb" (n1, n2), c (n3)', r"[stores.a\nb] is declared"]
 
 
 @pytest.mark.parametrize("typed", ["east ", "East", "ea\u200bst"])
