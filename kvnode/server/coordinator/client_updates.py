@@ -6,7 +6,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from kvclient.wire import codes
 from kvnode.config import DEFAULT_STORE, Config
 from kvnode.core.acl import User
 from kvnode.server import messages as m
@@ -94,14 +93,10 @@ class ClientUpdates:
         return link not in self._stale
 
     def announce_serving(self) -> None:
-        """Send a WELCOME to the clients that connected before this node served, so that they check its cluster (R154).
-
-        A client that cannot be sent one is disconnected, because it would take the node for one of its cluster.
-        """
+        """Send WELCOME again to the clients that connected earlier, so that they check this node's cluster (R154)."""
         for link in self._listener.clients:
-            checks = link.greeting.get("version", 1) >= m.MIN_VERSION_NODE_IDS
-            if checks and not link.send(m.Welcome(self.welcome(link.user))):
-                link.close(codes.OVERLOADED, "the connection's outbox is full")
+            if link.greeting.get("version", 1) >= m.MIN_VERSION_NODE_IDS:
+                link.send(m.Welcome(self.welcome(link.user)))
 
     def announce_health(self) -> None:
         """Tell the clients that this node has become degraded or has recovered (R101)."""

@@ -98,7 +98,8 @@ async def declare(kv: Kv, target: Target, summary: Summary, tables: Tables, *, d
 
 async def set_budgets(kv: Kv, target: Target, summary: Summary, names: Iterable[str]) -> None:
     """Give those of the stores `names` that have no budget the one in the backup. A failure is only a warning."""
-    tables = store_tables.from_welcome(Partitions(kv).table.store_fields)
+    known = Partitions(kv).table
+    tables = store_tables.from_welcome(known.store_fields)
     saved = {name: summary.settings.get(name, {}) for name in names if name in tables}
     wanted = [name for name, table in saved.items() if table.get("bytes_max") and not tables[name].get("bytes_max")]
     if not wanted:
@@ -106,7 +107,8 @@ async def set_budgets(kv: Kv, target: Target, summary: Summary, names: Iterable[
     for name in wanted:
         tables[name] |= saved_budget(summary, name)
     try:
-        refused = (await store_settings.replace(target.addresses, target.cluster, tables, dry_run=False)).refused
+        request = store_settings.replace(target.addresses, target.cluster, tables, dry_run=False, if_epoch=known.epoch)
+        refused = (await request).refused
     except (AccessDenied, probe.ProbeError) as error:
         refused = str(error)
     if refused:

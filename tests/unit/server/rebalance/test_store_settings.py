@@ -396,6 +396,13 @@ async def test_a_change_that_was_planned_for_an_earlier_epoch_is_rejected(world)
     assert in_use(world, "s", "ttl") == [3600] * 3
 
 
+@pytest.mark.patches
+def test_a_node_that_ignores_the_planned_epoch_is_caught(monkeypatch):
+    monkeypatch.setattr("kvnode.core.membership.check_planned_for", lambda epoch, number: None)
+    with pytest.raises(AssertionError):
+        test_a_change_that_was_planned_for_an_earlier_epoch_is_rejected()
+
+
 @inside(serving)
 async def test_every_node_logs_a_changed_setting_and_the_audit_log_has_it_once(world):
     logged = []
