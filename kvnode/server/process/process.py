@@ -39,6 +39,7 @@ from kvnode.server.node.lifecycle import NodeState, ProcessHooks
 from kvnode.server.node.node import Node
 from kvnode.server.process import bootstrap, systemd
 from kvnode.server.process.fd_limits import fit_limits
+from kvnode.server.process.reload_on_change import ReloadOnChange
 from kvnode.server.runtime import RealClock, Runtime, real_runtime
 from kvnode.server.security.credentials import Credentials
 from kvnode.server.storage import row_delta
@@ -56,6 +57,8 @@ event loop would delay every acknowledgement by that long.
 RELOADED = "reloaded from disk"
 RELOAD_S = 60.0
 """Interval between checks for changed or expired certificates."""
+FILE_CHECK_S = 1.0
+"""Interval between checks for a changed cluster file, with `--reload-on-change`."""
 CLOCK_OFFSET_VARIABLE = "KVNODE_CLOCK_OFFSET_MS"
 """Environment variable that shifts the node's wall clock by some milliseconds, for clock skew tests."""
 PEERS_VARIABLE = "KVNODE_PEERS"
@@ -84,12 +87,20 @@ _BESIDE_NODES = (
 _log = logging.getLogger("kvnode")
 
 
-async def run(config: Config, node_id: str, reread: Callable[[], Config], *, accept_data_loss: bool = False) -> None:
+async def run(
+    config: Config,
+    node_id: str,
+    reread: Callable[[], Config],
+    *,
+    accept_data_loss: bool = False,
+    reload_on_change: bool = False,
+) -> None:
     """Run one node until SIGTERM or SIGINT, then drain and stop it.
 
     On SIGHUP the node reloads its certificates, and takes its users and edits of store settings from `reread()`,
-    which it also calls once a second; see `CachedFile`. With `accept_data_loss` it starts even
-    if acknowledged writes may have been lost (R48). The errors below are raised before any request is served.
+    which it also calls once a second; see `CachedFile`. With `reload_on_change`, a change of the file acts as SIGHUP.
+    With `accept_data_loss` the node starts even if acknowledged writes may have been lost (R48). The errors below are
+    raised before any request is served.
 
     Raises:
         ConfigError: The node is not in the configuration.
@@ -144,7 +155,9 @@ async def run(config: Config, node_id: str, reread: Callable[[], Config], *, acc
         if difference := bootstrap.difference(config, node.view.membership.ring):
             _log.warning("%s", difference)
         async with _monitored(node, credentials, *metrics_address):
-            await _serve(node, loop, stopped, partial(_reload, node, credentials), reread)
+            await _serve(
+                node, loop, stopped, partial(_reload, node, credentials), reread, file if reload_on_change else None
+            )
         directory.mark_clean()
     except (AddressError, ConfigError, StorageError) as error:
         if not isinstance(error, DamagedRow) and (node is None or node.lifecycle.state is not NodeState.STOPPED):
@@ -282,7 +295,9 @@ async def _serve(
     stopped: asyncio.Event,
     reload: Callable[..., None],
     reread: Callable[[], Config],
+    followed: Config | None,
 ) -> None:
+    """Serve until `stopped` is set. `followed` is the file at the start, if its changes are to cause reloads."""
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopped.set)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
@@ -290,6 +305,8 @@ async def _serve(
     await node.lifecycle.start()
     loop.add_signal_handler(signal.SIGHUP, reload, reread)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])  # the CLI has blocked it until now
+    if followed is not None:
+        _repeat(loop, stopped, ReloadOnChange(followed, reread, partial(reload, reread)).check)
     node.audit.note("started", clients=node.config.security.clients, listens_on=node.listener.addresses)
     _warn_of_exposure(node)
     systemd.notify(READY=1)
@@ -304,6 +321,12 @@ async def _serve(
     _log.info("draining")
     systemd.notify(STOPPING=1, STATUS="draining")
     await node.lifecycle.stop()
+
+
+def _repeat(loop: asyncio.AbstractEventLoop, stopped: asyncio.Event, check: Callable[[], None]) -> None:
+    if not stopped.is_set():
+        check()
+        loop.call_later(FILE_CHECK_S, _repeat, loop, stopped, check)
 
 
 def _warn_of_exposure(node: Node) -> None:

@@ -259,7 +259,13 @@ def _restore(config: Config, names: list[str], backup: str) -> None:
 @click.option("--config", type=click.Path(path_type=Path), default=Path("cluster.toml"), help="The cluster file.")
 @accept_data_loss_option
 @restore_option
-def node(node_id: str, config: Path, accept_data_loss: bool, backup: str | None) -> None:
+@click.option(
+    "--reload-on-change",
+    is_flag=True,
+    help="Reload users and store settings whenever the cluster file changes, as on SIGHUP. Replace the file in one"
+    " step, as Kubernetes does, because a partly written one can be valid too.",
+)
+def node(node_id: str, config: Path, accept_data_loss: bool, backup: str | None, reload_on_change: bool) -> None:
     """Run one node in the foreground until SIGTERM or Ctrl-C.
 
     Use this command in an init system or a container. The node logs to stderr. It prints a line to stdout when it
@@ -279,7 +285,7 @@ def node(node_id: str, config: Path, accept_data_loss: bool, backup: str | None)
 
     from kvnode.server.process.process import run
 
-    uvloop.run(run(loaded, node_id, file.load, accept_data_loss=accept_data_loss))
+    uvloop.run(run(loaded, node_id, file.load, accept_data_loss=accept_data_loss, reload_on_change=reload_on_change))
 
 
 @cli.command(short_help="Start a cluster on this machine.")

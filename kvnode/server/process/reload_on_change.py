@@ -1,0 +1,27 @@
+"""Reload a node when its cluster file changes. Kubernetes, for example, updates the file but sends no signal."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from kvclient.errors import ConfigError
+from kvnode.config import Config
+
+
+class ReloadOnChange:
+    """Calls `reload` once for each new content of the file. An invalid one counts, so that `reload` logs its error."""
+
+    def __init__(self, started: Config, read: Callable[[], Config], reload: Callable[[], None]) -> None:
+        self._seen: Config | str = started
+        self._read = read
+        self._reload = reload
+
+    def check(self) -> None:
+        """Read the file, and reload if it differs from the previous check or the start."""
+        try:
+            content: Config | str = self._read()
+        except ConfigError as error:
+            content = str(error)
+        if content != self._seen:
+            self._seen = content
+            self._reload()
