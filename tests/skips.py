@@ -17,7 +17,7 @@ import pytest
 
 VARIABLE = "KVNODE_TEST_OUTCOMES"
 EXPECTED = {
-    "too slow for CI; .ci/run-slow runs them": [r"needs Dapr's .* on the PATH"],
+    "too slow for CI; .ci/run-slow runs them": [r"needs Dapr's .* on the PATH", r"needs Helm on the PATH"],
     "they do not apply": [r"the operation has no input that could be invalid"],
     "they need another user, system or file system": [
         r"only root can give files away",

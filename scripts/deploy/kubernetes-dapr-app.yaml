@@ -1,5 +1,5 @@
 # An application whose Dapr sidecar keeps its state, actors and workflows in kvnode. Requires Dapr, kubernetes.yaml and
-# the Secret "kvnode-gateway". See docs/how-to/install.md.
+# the Secret "kvnode-gateway". See docs/how-to/deploy-on-kubernetes.md.
 apiVersion: dapr.io/v1alpha1
 kind: Component
 metadata:

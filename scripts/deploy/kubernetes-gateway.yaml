@@ -1,5 +1,6 @@
 # The gateway, for programs that use HTTP or gRPC. Requires kubernetes.yaml and the Secret "kvnode-gateway".
-# See docs/how-to/install.md.
+# Set the image in your copy; see docs/how-to/deploy-on-kubernetes.md.
+# Generated from the Helm chart by scripts/deploy/generate.py (checksum a3b0117e37dce4da).
 apiVersion: v1
 kind: Service
 metadata:
@@ -26,6 +27,8 @@ metadata:
   name: kvnode-gateway
 spec:
   replicas: 3
+  strategy:
+    rollingUpdate: { maxUnavailable: 0 }
   selector:
     matchLabels: { app.kubernetes.io/name: kvnode-gateway }
   template:
@@ -34,13 +37,14 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 30
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
         runAsGroup: 10001
         fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
         seccompProfile: { type: RuntimeDefault }
+      terminationGracePeriodSeconds: 40  # includes the preStop hook
       topologySpreadConstraints:
         # Remove this constraint if there are no zones. matchLabelKeys leaves a rolling update's old pods out of it.
         - topologyKey: topology.kubernetes.io/zone
@@ -50,16 +54,20 @@ spec:
           labelSelector:
             matchLabels: { app.kubernetes.io/name: kvnode-gateway }
         - topologyKey: kubernetes.io/hostname
+          nodeTaintsPolicy: Honor
           maxSkew: 1
           whenUnsatisfiable: DoNotSchedule
-          nodeTaintsPolicy: Honor
           matchLabelKeys: [pod-template-hash]
           labelSelector:
             matchLabels: { app.kubernetes.io/name: kvnode-gateway }
       containers:
         - name: gateway
-          image: localhost/kvnode  # replace with the image in your registry
+          image: localhost/kvnode
           imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
           args: [gateway, --log-json]
           env:
             - { name: DAPR_API_TOKEN_FILE, value: /etc/kvnode/certs/api-token }
@@ -68,6 +76,10 @@ spec:
           ports:
             - { name: https, containerPort: 3500 }
             - { name: grpc, containerPort: 50001 }
+          lifecycle:
+            # The Service sends new connections to a stopping pod until every machine has learned of its removal.
+            preStop:
+              exec: { command: [sleep, "10"] }
           # The gateway reconnects by itself, so an unreachable cluster is no reason to restart it.
           livenessProbe: { tcpSocket: { port: https }, initialDelaySeconds: 10, timeoutSeconds: 5, failureThreshold: 6 }
           readinessProbe:
@@ -75,13 +87,12 @@ spec:
             timeoutSeconds: 5
             periodSeconds: 5
           resources:
-            requests: { cpu: 500m, memory: 256Mi }
-            limits: { memory: 1Gi }
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
-          volumeMounts:  # no subPath: subPath mounts do not receive renewed certificates
+            limits:
+              memory: 1Gi
+            requests:
+              cpu: 500m
+              memory: 256Mi
+          volumeMounts:  # no subPath: subPath mounts do not receive updates
             - { name: config, mountPath: /etc/kvnode, readOnly: true }
             - { name: certs, mountPath: /etc/kvnode/certs, readOnly: true }
       volumes:

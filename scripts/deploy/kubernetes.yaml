@@ -1,9 +1,11 @@
 # A three-node cluster. Requires your image, the ConfigMap "kvnode" and the Secret "kvnode-certs".
-# See docs/how-to/install.md.
+# Set the image in your copy; see docs/how-to/deploy-on-kubernetes.md.
+# Generated from the Helm chart by scripts/deploy/generate.py (checksum 5961204e3e0f8437).
 apiVersion: v1
 kind: Service
 metadata:
   name: kvnode
+  labels: { app.kubernetes.io/name: kvnode }
 spec:
   clusterIP: None
   publishNotReadyAddresses: true  # a node becomes ready only after connecting to its peers
@@ -40,7 +42,6 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 30
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -48,6 +49,7 @@ spec:
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: { type: RuntimeDefault }
+      terminationGracePeriodSeconds: 30
       topologySpreadConstraints:
         # Strict, because a volume stays in the zone of its first pod. Remove this constraint if there are no zones.
         - topologyKey: topology.kubernetes.io/zone
@@ -56,16 +58,20 @@ spec:
           labelSelector:
             matchLabels: { app.kubernetes.io/name: kvnode }
         - topologyKey: kubernetes.io/hostname
+          nodeTaintsPolicy: Honor
           maxSkew: 1
           whenUnsatisfiable: DoNotSchedule
-          nodeTaintsPolicy: Honor
           labelSelector:
             matchLabels: { app.kubernetes.io/name: kvnode }
       containers:
         - name: kvnode
-          image: localhost/kvnode  # replace with the image in your registry
+          image: localhost/kvnode
           imagePullPolicy: IfNotPresent
-          args: [node, $(POD_NAME), --log-json]
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          args: [node, $(POD_NAME), --reload-on-change, --log-json]
           env:
             - name: POD_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
@@ -76,13 +82,12 @@ spec:
           livenessProbe: { httpGet: { path: /livez, port: metrics }, timeoutSeconds: 5, failureThreshold: 6 }
           readinessProbe: { httpGet: { path: /readyz, port: metrics }, timeoutSeconds: 5, periodSeconds: 5 }
           resources:
-            requests: { cpu: "1", memory: 1Gi }
-            limits: { memory: 2Gi }
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
-          volumeMounts:  # no subPath: subPath mounts do not receive renewed certificates
+            limits:
+              memory: 2Gi
+            requests:
+              cpu: "1"
+              memory: 1Gi
+          volumeMounts:  # no subPath: subPath mounts do not receive updates
             - { name: config, mountPath: /etc/kvnode, readOnly: true }
             - { name: certs, mountPath: /etc/kvnode/certs, readOnly: true }
             - { name: data, mountPath: /var/lib/kvnode }

@@ -1,18 +1,19 @@
 #!/bin/sh
-# Restart the pods of kubernetes.yaml one at a time, and only while every node is up (docs/how-to/install.md).
-# Usage: restart-pods.sh [NAMESPACE]
+# Restart the pods of a cluster one at a time, and only while every node is up (docs/how-to/deploy-on-kubernetes.md).
+# Usage: restart-pods.sh [NAMESPACE [NAME]], where NAME is that of the Helm release, and "kvnode" by default
 set -eu
 
 wait_s=600
-namespace=$(kubectl get statefulset/kvnode ${1:+--namespace "$1"} --output 'jsonpath={.metadata.namespace}')
+name=${2:-kvnode}
+namespace=$(kubectl get "statefulset/$name" ${1:+--namespace "$1"} --output 'jsonpath={.metadata.namespace}')
 
 kube() { kubectl --namespace "$namespace" "$@"; }
 uid() { kube get "pod/$1" --ignore-not-found --output 'jsonpath={.metadata.uid}'; }
 settle() { kube exec "$1" -- kvnode status --wait "$wait_s"; }
 
-replicas=$(kube get statefulset/kvnode --output 'jsonpath={.spec.replicas}')
+replicas=$(kube get "statefulset/$name" --output 'jsonpath={.spec.replicas}')
 for number in $(seq "$((replicas - 1))" -1 0); do
-    pod=kvnode-$number
+    pod=$name-$number
     settle "$pod"
     old=$(uid "$pod")
     # Unlike a delete, an eviction respects the disruption budget, so it fails while another pod is down or draining.
@@ -31,4 +32,4 @@ for number in $(seq "$((replicas - 1))" -1 0); do
     kube wait "pod/$pod" --for condition=Ready --timeout "${wait_s}s"
     sleep 10  # lets clients reconnect to this node before the next one stops
 done
-settle kvnode-0
+settle "$name-0"

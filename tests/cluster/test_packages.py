@@ -169,7 +169,7 @@ def test_the_manifest_fits_its_schema() -> None:
 
 
 @pytest.mark.extras
-@pytest.mark.parametrize("file", ["kubernetes-gateway.yaml", "kubernetes-dapr-app.yaml"])
+@pytest.mark.parametrize("file", ["kubernetes-gateway.yaml", "kubernetes-backup.yaml", "kubernetes-dapr-app.yaml"])
 def test_the_manifests_of_clients_fit_their_schema(file: str) -> None:
     kubernetes_validate = pytest.importorskip("kubernetes_validate", reason="needs .ci/requirements.lock")
     for resource in yaml.safe_load_all((DEPLOY / file).read_text()):

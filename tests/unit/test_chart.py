@@ -1,0 +1,154 @@
+"""The Helm chart and the files that are generated from it. scripts/deploy/check_chart.py runs it on a control plane."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import subprocess
+
+import pytest
+import yaml
+
+from kvnode import __version__
+from kvnode import config as configuration
+from kvnode.config.schema import table_fields
+from kvnode.config.security import Rule
+from scripts.deploy import generate
+from scripts.deploy.generate import CHART, HERE, MANIFESTS
+
+needs_helm = pytest.mark.skipif(not shutil.which("helm"), reason="needs Helm on the PATH")
+REMEDY = "run scripts/deploy/generate.py"
+VOLUME = {"nfs": {"server": "vault", "path": "/kv"}}
+
+
+def objects(template, values):
+    return {each["kind"]: each for each in yaml.safe_load_all(generate.render(template, values, "kv", "shop")) if each}
+
+
+def cluster_file(values):
+    return configuration.parse(objects("config.yaml", values)["ConfigMap"]["data"]["cluster.toml"], HERE)
+
+
+@pytest.mark.parametrize("file", MANIFESTS)
+def test_each_manifest_has_the_checksum_of_the_chart(file):
+    assert generate.is_current(file), REMEDY
+
+
+@pytest.mark.parametrize("edited", ["kubernetes.yaml", "chart/values.yaml", "chart/templates/_pods.tpl"])
+def test_an_edit_of_a_manifest_or_the_chart_breaks_the_checksum(tmp_path, monkeypatch, edited):
+    copy = shutil.copytree(HERE, tmp_path / "deploy")
+    monkeypatch.setattr(generate, "HERE", copy)
+    monkeypatch.setattr(generate, "CHART", copy / "chart")
+    assert generate.is_current("kubernetes.yaml")
+    (copy / edited).write_text((copy / edited).read_text() + "a: 1\n")
+    assert not generate.is_current("kubernetes.yaml")
+
+
+def test_the_chart_has_the_current_alerts_version_and_permissions():
+    assert (CHART / "alerts.yaml").read_text() == (HERE / "alerts.yaml").read_text(), REMEDY
+    chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
+    assert chart["version"] == chart["appVersion"] == __version__
+    user = json.loads((CHART / "values.schema.json").read_text())["properties"]["users"]["additionalProperties"]
+    rule = user["properties"]["may"]["items"]["properties"]
+    assert rule.keys() == table_fields(Rule).keys()
+    assert set(rule["do"]["enum"]) == set(table_fields(Rule)["do"][1].choices)
+
+
+def test_a_stopping_gateway_keeps_serving_and_then_has_time_to_drain():
+    *_, deployment = yaml.safe_load_all((HERE / "kubernetes-gateway.yaml").read_text())
+    pod = deployment["spec"]["template"]["spec"]
+    program, pause_s = pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
+    assert program == "sleep"
+    assert 0 < int(pause_s) <= pod["terminationGracePeriodSeconds"] - 30
+
+
+def test_the_scheduled_backup_requires_a_snapshot_and_may_only_back_up():
+    job = yaml.safe_load((HERE / "kubernetes-backup.yaml").read_text())
+    (container,) = job["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"]
+    assert "--require-snapshot" in container["command"][-1]
+    assert {"name": "KVNODE_CERT", "value": "/etc/kvnode/certs/backup.pem"} in container["env"]
+    assert configuration.load(HERE / "cluster.toml").users["backup"].may == (Rule("backup"),)
+
+
+@needs_helm
+class TestWithHelm:
+    @pytest.mark.parametrize("file", MANIFESTS)
+    def test_each_manifest_is_the_output_of_the_chart(self, file):
+        assert (HERE / file).read_text() == generate.manifest(file)
+
+    def test_values_reach_the_cluster_file_unchanged(self):
+        odd = 'a.b "c" <é😀>\\\n[x]'
+        config = cluster_file(
+            {
+                "nodes": 4,
+                "zones": ["1", "b", "c", "1"],
+                "cluster": {"partitions": 64},
+                "limits": {"timeout_s": 0.5},
+                "stores": {odd: {"bytes_max": 20_000_000_000, "ttl": "2h"}, "statestore": None},
+                "users": {
+                    "a.b": {"may": [{"do": "read", "store": odd, "prefix": "x, y\n"}], "token_sha256": ["1" * 64]}
+                },
+                "gateway": {"settings": {"app_id": "shop", "allowed_hosts": ["kv.example"]}},
+            }
+        )
+        assert [(node.id, node.host, node.zone) for node in config.nodes] == [
+            (f"kv-{number}", f"kv-{number}.kv.shop.svc", zone) for number, zone in enumerate("1bc1")
+        ]
+        assert (config.partitions, config.limits.timeout_s, config.gateway.app_id) == (64, 0.5, "shop")
+        assert config.stores.keys() == {"default", odd}
+        assert (config.stores[odd].bytes_max, config.stores[odd].ttl_s) == (20_000_000_000, 7200)
+        assert config.users["a.b"].may == (Rule("read", odd, "x, y\n"),)
+        assert config.users["a.b"].token_sha256 == ("1" * 64,)
+        assert {"kv-gateway", "kv-gateway.shop.svc", "kv.example"} <= set(config.gateway_hosts)
+
+    def test_without_zones_neither_the_nodes_nor_the_pods_have_any(self):
+        assert {node.zone for node in cluster_file({"zones": []}).nodes} == {""}
+        pod = objects("nodes.yaml", {"zones": []})["StatefulSet"]["spec"]["template"]["spec"]
+        assert [each["topologyKey"] for each in pod["topologySpreadConstraints"]] == ["kubernetes.io/hostname"]
+
+    def test_the_settings_of_pods_and_volumes_reach_the_stateful_set(self):
+        shared = {"nodeSelector": {"disk": "ssd"}, "tolerations": [{"key": "db"}], "imagePullSecrets": [{"name": "r"}]}
+        values = {"storage": {"size": "1Ti", "className": "fast"}, "restore": {"file": "a, b.gz", "volume": VOLUME}}
+        spec = objects("nodes.yaml", shared | values)["StatefulSet"]["spec"]
+        pod, claim = spec["template"]["spec"], spec["volumeClaimTemplates"][0]["spec"]
+        assert {key: pod[key] for key in shared} == shared
+        assert (claim["storageClassName"], claim["resources"]["requests"]["storage"]) == ("fast", "1Ti")
+        assert pod["containers"][0]["args"][-2:] == ["--restore", "/restore/a, b.gz"]
+        assert pod["volumes"][-1] == {"name": "restore", **VOLUME}
+
+    @pytest.mark.parametrize(
+        ("values", "message"),
+        [
+            ({"replicas": 5}, "replicas"),
+            ({"nodes": 5}, "zones has 3 entries, but nodes is 5"),
+            ({"zones": ["a", "b", "a "]}, "zones"),
+            ({"users": {"admin": None}}, "admin"),
+            ({"users": {"shop": {"may": [{"do": "all"}]}}}, "shop"),
+            ({"cluster": {"name": "other"}}, "cluster.name is set by the chart"),
+            ({"gateway": {"settings": {"http_port": 80}}}, "gateway.settings.http_port is set by the chart"),
+            ({"backup": {"enabled": True}}, "set backup.volume"),
+            ({"restore": {"volume": VOLUME}}, "set both, or neither"),
+        ],
+    )
+    def test_wrong_values_are_refused(self, values, message):
+        with pytest.raises(ValueError, match=message):
+            generate.render("config.yaml", values)
+
+    def test_every_series_of_every_alert_is_restricted_to_the_release(self):
+        made = objects("prometheus.yaml", {"prometheus": {"monitor": True, "rules": True, "labels": {"a": "b"}}})
+        assert [each["metadata"]["labels"] for each in made.values()] == [{"a": "b"}] * 2
+        rules = made["PrometheusRule"]["spec"]["groups"][0]["rules"]
+        originals = yaml.safe_load((HERE / "alerts.yaml").read_text())["groups"][0]["rules"]
+        for rule, original in zip(rules, originals, strict=True):
+            series = re.findall(r"\b(?:kvnode_\w+|up)\b", original["expr"])
+            assert re.findall(r'(\w+)\{job="kv", namespace="shop"[,}]', rule["expr"]) == series
+            assert 'job="kvnode"' not in rule["expr"]
+
+    @pytest.mark.extras
+    def test_prometheus_accepts_the_restricted_alerts(self, tmp_path):
+        if not shutil.which("promtool"):  # not a marker, whose reason would hide that Helm is missing too
+            pytest.skip("needs promtool")
+        spec = objects("prometheus.yaml", {"prometheus": {"rules": True}})["PrometheusRule"]["spec"]
+        (tmp_path / "rules.yaml").write_text(yaml.safe_dump(spec))
+        subprocess.run(["promtool", "check", "rules", tmp_path / "rules.yaml"], check=True)
