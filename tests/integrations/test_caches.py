@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import pickle
+from decimal import Decimal
 from typing import Any
 
 import pytest
@@ -201,3 +202,16 @@ def test_a_refused_add_and_a_rejected_hit_are_not_errors_in_traces(url: str, mon
     assert all(span.status.is_ok and "error.type" not in span.attributes for span in answers)
     assert [span.attributes.get("kvnode.outcome") for span in answers].count("not applied") == 3
     assert not failed.status.is_ok
+
+
+@pytest.mark.parametrize("timeout", ["300", Decimal(300)])
+def test_django_takes_the_timeouts_that_its_redis_backend_takes(url: str, timeout: Any) -> None:
+    from kvclient.integrations.django import KvnodeCache
+
+    cache = KvnodeCache(url, {})
+    cache.set("motto", "onward", timeout)
+    with kvclient.sync.connect(url, consistency="strong") as kv:
+        item = kv.get("django::1:motto")
+    assert round((item.expires_at - item.created_at).total_seconds()) == 300
+    with pytest.raises(kvclient.InvalidRequest, match="timeout must be a number of seconds or None, not 'soon'"):
+        cache.touch("motto", "soon")

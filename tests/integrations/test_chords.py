@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
 import uuid
@@ -226,6 +227,61 @@ def test_a_chord_needs_nothing_that_celery_5_5_lacks(workers: Workers, monkeypat
     assert workers.sent == [["a", "b"]]
 
 
+@pytest.mark.parametrize("when", ["before", "during"])
+def test_a_saved_header_belongs_to_the_program(new_workers: Any, when: str) -> None:
+    workers = new_workers(result_expires=100, result_chord_expires=1000)
+    workers.group = uuid.uuid4().hex
+    header = workers.app.GroupResult(workers.group, [workers.result("a")], app=workers.app)
+    if when == "before":
+        header.save()
+    workers.begin(["a"], group=workers.group)
+    if when == "during":
+        header.save()
+    saved = workers.kv.get(f"celery-taskset-meta-{workers.group}")
+    for _ in range(2):
+        workers.finish("a")
+    assert workers.sent == [["a"]]
+    assert workers.kv.get(saved.key) == saved
+    assert saved.expires_at.timestamp() < time.time() + 500
+
+
+def test_a_chord_outlives_its_saved_header(workers: Workers) -> None:
+    workers.begin(["a", "b"])
+    workers.finish("a")
+    workers.app.backend.delete_group(workers.group)  # as its expiry does
+    workers.finish("b")
+    assert (workers.sent, workers.chord_keys()) == ([["a", "b"]], [])
+
+
+@pytest.mark.parametrize("first", ["new", "old"])
+def test_a_result_that_the_last_worker_cannot_decode_fails_the_body(
+    new_workers: Any, monkeypatch: pytest.MonkeyPatch, first: str
+) -> None:
+    from celery.exceptions import ChordError
+
+    workers = new_workers(result_serializer="pickle", result_accept_content=["pickle"])
+    workers.begin(["a", "b"])
+    with monkeypatch.context() as patch:
+        report = type("Report", (), {"__module__": "reports"})
+        patch.setitem(sys.modules, "reports", SimpleNamespace(Report=report))
+        workers.finish("a", first, report())
+    workers.finish("b")
+    with pytest.raises(ChordError, match=r"Join error: .*No module named 'reports'"):
+        workers.result("body").get(timeout=WAIT_S)
+    assert not workers.sent
+
+
+def test_expiry_settings_may_be_text(new_workers: Any) -> None:
+    workers = new_workers(result_expires="3600", result_failure_expires="7200", result_chord_expires="600")
+    workers.begin(["a", "b", "c"])
+    workers.finish("a")
+    workers.finish("b", value=KeyError("tea"))
+    items = [workers.kv.get(f"celery-task-meta-{workers.result(name).id}") for name in "ab"]
+    assert [round((item.expires_at - item.created_at).total_seconds()) for item in items] == [3600, 7200]
+    with pytest.raises(kvclient.InvalidRequest, match=r"result_failure_expires must be a number .* not 'soon'"):
+        new_workers(result_failure_expires="soon")
+
+
 def test_a_failed_task_fails_the_body(workers: Workers) -> None:
     from celery.exceptions import ChordError
 
@@ -301,7 +357,7 @@ def test_a_chord_is_renewed_while_tasks_finish(new_workers: Any, monkeypatch: py
         patch.setattr("kvclient.integrations._chord.runtime", later)
         workers.finish("b")
     after = {item.key: item.expires_at for item in workers.chord_keys()}
-    assert [after[key] > expiry for key, expiry in before.items()] == [True] * 4
+    assert [after[key] > expiry for key, expiry in before.items()] == [True] * 5
     assert life_s("a") == 1000
     workers.finish("c")
     assert life_s("a") == 100

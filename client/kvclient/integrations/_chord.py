@@ -1,13 +1,13 @@
 """The barrier of a Celery chord, which records each task by its id at a constant cost.
 
-Workers of release 0.3 know only two keys, and this protocol gives them the same meaning:
+The *record* names the current run of the chord, because a frozen chord can be applied again. Each finished task
+increments the *counter*, and the worker that raises it to the record's threshold ends the chord. The counter starts
+below 0 if nested groups have more tasks than the header has entries, and a task that is added later decrements it. The
+keys of a run are its *header*, a *part* with the outcome of each task, a *receipt* for each increment, and the results
+of the added tasks.
 
-- The *header* is the saved group. It exists from the start of the chord until its end.
-- The *counter* is incremented by each finished task. The worker that raises it to the header's length ends the chord.
-  It starts below 0 if nested groups have more tasks than that, and a task that is added later decrements it.
-
-The *record* names the current run of the chord, because a frozen chord can be applied again. The keys of a run are a
-*part* with the outcome of each task, a *receipt* for each increment, and the results of the added tasks.
+Releases up to 0.4 keep the header in the *saved group*, which programs also write and delete. A chord that they began
+is read from there. For their workers, a new chord leaves a marked copy there, unless the program has saved the group.
 
 A task creates its part, increments the counter and writes its receipt, and a second delivery stops at the receipt. In
 doubt, a task counts again, as it always does on a worker of 0.3. The counter can therefore be too high, but never stays
@@ -15,7 +15,7 @@ too low. The worker that reaches the threshold reads all parts, and lowers the c
 Otherwise it claims the chord by a compare-and-swap on the record, and sends the body.
 
 A second delivery that finds the counter at its threshold waits for the chord to end, and takes over if it does not. So
-the body is sent twice only if, in addition, its sender dies or stalls for `TAKEOVER_S` before it deletes the header.
+the body is sent twice only if, in addition, its sender dies or stalls for `TAKEOVER_S` before it deletes the record.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from celery import states
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from kvclient import runtime, sync
-from kvclient.errors import EtagMismatch, KvError, OutcomeUnknown
+from kvclient.errors import EtagMismatch, KvError, OperationRefused, OutcomeUnknown
 from kvclient.integrations._common import fit_key, is_outage, read_many, to_ttl
 from kvclient.item import Item
 from kvclient.tracing import expecting
@@ -38,6 +38,8 @@ TAKEOVER_S: Final = 30.0
 RECEIPT_S: Final = 3.0
 """How long a second delivery waits for the receipt of a concurrent first one."""
 POLL_S: Final = 0.1
+UNREADABLE: Final = "UNREADABLE"
+"""The state of an `Outcome` that this worker cannot decode. Its result is the exception."""
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -76,21 +78,29 @@ class Chord:
         """
         self._backend, self._retry, self._kv = backend, retry, kv
         self._name: str = bytes_to_str(backend.get_key_for_chord(group_id))
-        self._header = fit_key(bytes_to_str(backend.get_key_for_group(group_id)))
+        self._group = fit_key(bytes_to_str(backend.get_key_for_group(group_id)))
+        self._ended = fit_key(f"{self._name}.ended")
         self._counter, self._record = fit_key(self._name), fit_key(f"{self._name}.record")
         self._expires_s = expires_s
         self._ttl = to_ttl(2 * self._expires_s or None)  # see `_renew`
         self._token = runtime.random_bytes(16).hex()
         self._keys_read: list[str] = []
+        self._has_header = False
+        """Whether the run that was last gathered has its own header."""
 
     def begin(self, header: Tree) -> None:
         """Start a run of the chord, unless one is in progress."""
         tasks = header[1]
-        if not self._retry(self._kv.exists, self._header):
-            surplus = sum(1 for _ in _task_ids(tasks)) - len(tasks)
-            values = {self._record: asdict(_Record(self._token, len(tasks))), self._counter: -surplus}
-            self._retry(self._kv.put_many, values, ttl=self._ttl, raise_errors=True)
-        self._retry(self._kv.put, self._header, self._encode({"result": header}), ttl=self._ttl)
+        group, item = self._get(self._group), self._get(self._record)
+        is_running = self._get(self._counter) is not None and (group is not None or item is not None)
+        if not is_running:
+            record, surplus = _Record(self._token, len(tasks)), sum(1 for _ in _task_ids(tasks)) - len(tasks)
+            self._retry(self._kv.put, self._key(record, "header"), self._encode({"result": header}), ttl=self._ttl)
+            self._retry(self._kv.put, self._record, asdict(record), ttl=self._ttl)
+            self._retry(self._kv.put, self._counter, -surplus, ttl=self._ttl)
+        if group is None or self._is_copy(group):
+            copy = self._encode({"result": header, "is_copy": True})
+            self._put_if(self._group, copy, None if group is None else group.etag)
 
     def add(self, result: Tree) -> bool:
         """Make the chord also wait for `result`. Return False if it has ended."""
@@ -119,7 +129,8 @@ class Chord:
         record = _Record(**item.value)
         receipt = self._key(record, "receipt", outcome.task_id, index)
         if self._needs_count(record, outcome, index, receipt):
-            counter = self._count()
+            if (counter := self._count()) is None:
+                return None
             self._retry(self._kv.put, receipt, b"", ttl=self._ttl)
             if counter.value < record.threshold:
                 self._renew(item, counter)
@@ -129,10 +140,23 @@ class Chord:
         return self._take_over(record)
 
     def end(self) -> None:
-        """Delete the chord's keys. Without the header, later deliveries of its tasks have no effect."""
-        self._retry(self._kv.delete, self._header)
+        """Delete the chord's keys. Without the record, later deliveries of its tasks have no effect."""
+        group = self._get(self._group)
+        if group is not None and self._owns(group):
+            self._retry(self._kv.delete, self._group)
+        elif group is not None:  # the program's group must not look like a chord that release 0.3 has begun
+            ends = group.expires_at
+            left_s = None if ends is None else max(0.0, ends.timestamp() - runtime.unix_s()) + 1.0
+            self._retry(self._kv.put, self._ended, b"", ttl=to_ttl(left_s))
         self._retry(self._kv.delete_many, [self._record, self._counter])
         self._retry(self._kv.delete_many, self._keys_read)
+
+    def _is_copy(self, group: Item) -> bool:
+        return bool(self._backend.decode(group.raw).get("is_copy"))
+
+    def _owns(self, group: Item) -> bool:
+        """Return whether the saved group belongs to the chord, and not to the program. Call `_gather` first."""
+        return not self._has_header or self._is_copy(group)
 
     def _key(self, record: _Record, *names: object) -> str:
         return fit_key(".".join(map(str, (self._name, record.run, *names))))
@@ -154,14 +178,29 @@ class Chord:
 
     def _current_record(self) -> Item | None:
         """Return the record, and create it if release 0.3 began the chord. Return None if the chord has ended."""
-        if (item := self._get(self._record)) or (tasks := self._header_tasks()) is None:
+        if (item := self._get(self._record)) or (group := self._get(self._group)) is None:
             return item
-        self._retry(self._kv.touch, self._header, self._ttl)  # `_renew` expects it to live as long as the record
-        return self._put_if(self._record, asdict(_Record(self._token, len(tasks))))
+        if self._is_copy(group) or self._get(self._ended):
+            return None
+        self._retry(self._kv.touch, self._group, self._ttl)  # `_renew` expects it to live as long as the record
+        return self._put_if(self._record, asdict(_Record(self._token, len(self._tasks_in(group)))))
 
-    def _header_tasks(self) -> list[Tree] | None:
-        header = self._get(self._header)
-        return None if header is None else list(self._backend.decode(header.raw)["result"][1])
+    def _header_tasks(self, record: _Record) -> list[Tree] | None:
+        header = self._get(self._key(record, "header"))
+        self._has_header = header is not None
+        header = header or self._get(self._group)
+        return None if header is None else self._tasks_in(header)
+
+    def _tasks_in(self, header: Item) -> list[Tree]:
+        return list(self._backend.decode(header.raw)["result"][1])
+
+    def _decode_part(self, task_id: str, part: Item) -> tuple[int | None, Outcome]:
+        """Return the index and the outcome of a task."""
+        try:
+            _, index, state, result = self._backend.decode(part.raw)
+        except Exception as error:  # unpickling can raise anything
+            return None, Outcome(task_id, UNREADABLE, error)
+        return index, Outcome(task_id, state, result)
 
     def _needs_count(self, record: _Record, outcome: Outcome, index: int | None, receipt: str) -> bool:
         """Create the task's part, and return whether no earlier delivery is known to have counted it."""
@@ -171,17 +210,28 @@ class Chord:
         if part.raw == value:
             return True
         # A header may have the same frozen task at two indexes. They share a part, but each counts.
-        is_delivered_again = self._backend.decode(part.raw)[1] == index
+        is_delivered_again = self._decode_part(outcome.task_id, part)[0] in (index, None)
         return not _wait_until(lambda: self._get(receipt) is not None, RECEIPT_S if is_delivered_again else 0)
 
-    def _count(self) -> Item[int]:
+    def _count(self) -> Item[int] | None:
+        """Increment the counter and return it, or return None if a worker of release 0.3 has ended the chord.
+
+        That worker leaves the record. A chord that it has begun has no counter before its first task.
+        """
+        try:
+            with expecting(OperationRefused):
+                return self._increment(create=False)
+        except OperationRefused:
+            return self._increment(create=True) if self._retry(self._kv.exists, self._group) else None
+
+    def _increment(self, *, create: bool) -> Item[int]:
         """Increment the counter once, or more often if an outage outlasts the nodes' record of the operation."""
         operation_id = ""
 
         def attempt() -> Item[int]:
             nonlocal operation_id
             try:
-                return self._kv.incr(self._counter, ttl=self._ttl, operation_id=operation_id or None)
+                return self._kv.incr(self._counter, create=create, ttl=self._ttl, operation_id=operation_id or None)
             except KvError as error:
                 operation_id = error.operation_id if isinstance(error, OutcomeUnknown) and error.retryable else ""
                 raise
@@ -197,9 +247,10 @@ class Chord:
         if self._expires_soon(item):
             self._retry(self._kv.touch, self._record, self._ttl)
             self._gather(record)
-            keys = [self._header, self._counter, *self._keys_read]
+            group = self._get(self._group)
+            keys = [self._counter, *self._keys_read, *([self._group] if group and self._owns(group) else [])]
         else:  # workers of release 0.3 shorten the life of these two
-            keys = [self._header, self._counter] if self._expires_soon(counter) else []
+            keys = [self._group, self._counter] if self._expires_soon(counter) else []
         for key in keys:
             self._retry(self._kv.touch, key, self._ttl)
 
@@ -240,7 +291,7 @@ class Chord:
 
     def _gather(self, record: _Record) -> tuple[list[Tree], dict[str, Outcome]] | None:
         """Return the chord's tasks, and the outcomes of those that have ended. Return None if the chord has ended."""
-        if (header := self._header_tasks()) is None:
+        if (header := self._header_tasks(record)) is None:
             return None
         added = self._added(record)
         while True:
@@ -249,13 +300,12 @@ class Chord:
             parts = self._read(keys)
             outcomes, receipts = {}, []
             for key, part in parts.items():
-                _, index, state, result = self._backend.decode(part.raw)
-                outcomes[keys[key]] = Outcome(keys[key], state, result)
+                index, outcomes[keys[key]] = self._decode_part(keys[key], part)
                 receipts.append(self._key(record, "receipt", keys[key], index))
             outcomes |= self._stored_outcomes(set(keys.values()) - outcomes.keys())
             before, added = added, self._added(record)
             if before.keys() == added.keys():  # otherwise a task has added another and ended during the reads
-                self._keys_read = [*parts, *receipts, *added, self._key(record, "added")]
+                self._keys_read = [*parts, *receipts, *added, self._key(record, "added"), self._key(record, "header")]
                 return tasks, outcomes
 
     def _added(self, record: _Record) -> dict[str, Item]:
@@ -265,12 +315,16 @@ class Chord:
     def _stored_outcomes(self, task_ids: set[str]) -> dict[str, Outcome]:
         """Return the outcomes of tasks that have a final result but no part, as on a worker of release 0.3."""
         keys = {fit_key(bytes_to_str(self._backend.get_key_for_task(task_id))): task_id for task_id in task_ids}
-        stored = {keys[key]: self._backend.decode(item.raw) for key, item in self._read(keys).items()}
-        return {
-            task_id: Outcome(task_id, meta["status"], meta["result"])
-            for task_id, meta in stored.items()
-            if meta["status"] in states.READY_STATES
-        }
+        outcomes = {}
+        for key, item in self._read(keys).items():
+            try:
+                meta = self._backend.decode(item.raw)
+            except Exception as error:  # unpickling can raise anything
+                outcomes[keys[key]] = Outcome(keys[key], UNREADABLE, error)
+                continue
+            if meta["status"] in states.READY_STATES:
+                outcomes[keys[key]] = Outcome(keys[key], meta["status"], meta["result"])
+        return outcomes
 
     def _read(self, keys: Collection[str]) -> dict[str, Item]:
         return {key: item for key, item in self._retry(read_many, self._kv, keys).items() if item}

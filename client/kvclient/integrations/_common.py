@@ -8,6 +8,7 @@ import os
 from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
+from datetime import timedelta
 from functools import cache, lru_cache, partial, wraps
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar, cast
 from urllib.parse import quote
@@ -85,6 +86,21 @@ def key_part(text: str) -> str:
     """Return a short name for `text` that has no slash and no brace, and that no other text has."""
     part = quote(text, safe=":|@", errors="surrogatepass")
     return part if len(part) <= PART_BYTES_MAX else "#" + hashlib.sha256(part.encode()).hexdigest()
+
+
+def to_seconds(timeout: Any, name: str = "the timeout") -> float | None:
+    """Return a framework's timeout as a number, or None. As with Redis, it may also be text or a `Decimal`.
+
+    Raises InvalidRequest, which calls the value `name`.
+    """
+    if timeout is None or isinstance(timeout, int | float):
+        return timeout
+    if isinstance(timeout, timedelta):
+        return timeout.total_seconds()
+    try:
+        return float(timeout)
+    except (TypeError, ValueError) as error:
+        raise InvalidRequest(f"{name} must be a number of seconds or None, not {timeout!r:.80}") from error
 
 
 def to_ttl(timeout_s: float | None) -> Ttl:

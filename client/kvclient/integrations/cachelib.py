@@ -10,7 +10,7 @@ from typing import Any, Final
 from cachelib import BaseCache
 
 from kvclient.errors import InvalidRequest, KvError
-from kvclient.integrations._common import connect, fit_key
+from kvclient.integrations._common import connect, fit_key, to_seconds
 from kvclient.integrations._objects import Codec, ObjectCache
 
 NAMESPACE: Final = "cachelib:"
@@ -75,7 +75,7 @@ class KvnodeCache(BaseCache):
         return fit_key(f"{self._prefix()}{key}")
 
     def _timeout_s(self, timeout: Timeout) -> float | None:
-        return self._normalize_timeout(timeout) or None
+        return to_seconds(self._normalize_timeout(timeout)) or None
 
     def get(self, key: str) -> Any:
         """Return the value of `key`, or None."""

@@ -20,12 +20,13 @@ from kombu.utils.functional import retry_over_time
 
 from kvclient import runtime, sync
 from kvclient.errors import InvalidRequest, KvError
-from kvclient.integrations._chord import Chord, Outcome
-from kvclient.integrations._common import TIMEOUT_S, connect, fit_key, is_outage, read_many, resolve, to_ttl
+from kvclient.integrations._chord import UNREADABLE, Chord, Outcome
+from kvclient.integrations._common import TIMEOUT_S, connect, fit_key, is_outage, read_many, resolve, to_seconds, to_ttl
 from kvclient.integrations._watches import Watches
 from kvclient.net.url import is_url, parse_url
 
 TRANSPORT_OPTIONS: Final = ("global_keyprefix", "result_chord_ordered", "retry_policy")
+EXPIRY_SETTINGS: Final = ("result_expires", "result_failure_expires", "result_chord_expires")
 RETRY_OPTIONS: Final = {"max_retries", "interval_start", "interval_step", "interval_max", "timeout", "callback"}
 READ_S_MIN: Final = 1.0
 """The time that a read gets even if the caller's timeout is shorter, so that `get(timeout=0)` finds a stored result."""
@@ -52,6 +53,8 @@ class KvnodeBackend(KeyValueStoreBackend):
     supports_result_compression = True
 
     def __init__(self, app: Any, url: str | None = None, **options: Any) -> None:
+        for name in EXPIRY_SETTINGS:
+            to_seconds(app.conf.get(name), f"the setting {name}")
         super().__init__(app, url=resolve(url), **options)
         self.__dict__.pop("apply_chord", None)  # the base class has replaced the method by that of its own protocol
         self._kv = connect(self.url, fails_fast=False)
@@ -67,6 +70,11 @@ class KvnodeBackend(KeyValueStoreBackend):
         self.retry_policy: dict[str, Any] = self.retry_policy | {
             name: policy[name] for name in RETRY_OPTIONS & policy.keys()
         }
+
+    def prepare_expires(self, value: Any, type: Any = None) -> Any:  # noqa: A002
+        """Convert an expiry to seconds. It may be text, as from an environment variable."""
+        seconds = to_seconds(self.app.conf.result_expires if value is None else value, "expires")
+        return super().prepare_expires(seconds, type) if seconds is not None else None
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
@@ -194,7 +202,12 @@ class KvnodeBackend(KeyValueStoreBackend):
             return [self._values(each) for each in outcomes]
         task_id, state, result = outcomes
         if state in states.EXCEPTION_STATES:
-            result = self.exception_to_python(result)
+            try:
+                result = self.exception_to_python(result)
+            except Exception as error:
+                state, result = UNREADABLE, error
+        if state == UNREADABLE:
+            raise ChordError(f"Join error: {result!r}") from result
         if state in states.PROPAGATE_STATES:
             cause = result if isinstance(result, Exception) else None
             raise ChordError(f"Dependency {task_id} raised {result!r}") from cause

@@ -16,7 +16,16 @@ from django.utils.module_loading import import_string
 
 from kvclient import runtime
 from kvclient.errors import KvError, OperationRefused, StoreFull
-from kvclient.integrations._common import DJANGO_NAMESPACE, connect, fit_key, has_passed, in_thread, is_outage, to_ttl
+from kvclient.integrations._common import (
+    DJANGO_NAMESPACE,
+    connect,
+    fit_key,
+    has_passed,
+    in_thread,
+    is_outage,
+    to_seconds,
+    to_ttl,
+)
 from kvclient.integrations._objects import Codec, ObjectCache
 
 NAMESPACE: Final = DJANGO_NAMESPACE
@@ -109,8 +118,7 @@ class KvnodeCache(BaseCache):
 
     def get_backend_timeout(self, timeout: Any = DEFAULT_TIMEOUT) -> float | None:
         """Return the seconds until a key expires, or None if it never does."""
-        timeout_s: float | None = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
-        return timeout_s
+        return to_seconds(self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout)
 
     @_in_outage(lambda key, default=None, version=None: default)
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
