@@ -61,6 +61,7 @@ COMPILED = (
     "kvnode/server/net/fair_queue.py",
     "kvnode/server/node/node.py",
     "kvnode/server/repair/purge.py",
+    "kvnode/server/repair/purge_steps.py",
     "kvnode/server/repair/anti_entropy/trees.py",
     "kvnode/server/repair/catch_up.py",
     "kvnode/server/repair/delete_bursts.py",

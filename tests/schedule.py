@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
@@ -71,6 +71,11 @@ def both_ways(cases: list[Case]) -> tuple[Callable[..., None], Callable[..., Non
     return holds, breaks
 
 
+def is_of(message: Any, kinds: Collection[type[m.Message]]) -> bool:
+    """Return whether `message` has one of the types. A `PurgeBatch` also counts as the single message of its step."""
+    return type(message) in kinds or (type(message) is m.PurgeBatch and m.PURGE_STEPS[message.step] in kinds)
+
+
 @dataclass
 class Caught:
     """Intercepts matching messages while `is_catching` is true. `release` puts them back on their links, in order."""
@@ -85,7 +90,7 @@ class Caught:
 
     def takes(self, source: int, target: int, message: Any) -> bool:
         """Intercept a message if it matches, and return whether it did."""
-        if not self.is_catching or (self.kinds and type(message) not in self.kinds):
+        if not self.is_catching or (self.kinds and not is_of(message, self.kinds)):
             return False
         if self.source not in (None, source) or self.target not in (None, target):
             return False
@@ -143,7 +148,7 @@ def watch(world: World, *kinds: type[m.Message]) -> list[tuple[int, int, Any]]:
     before = world.on_post
 
     def note(source: int, target: int, message: Any) -> bool:
-        if type(message) in kinds:
+        if is_of(message, kinds):
             sent.append((source, target, message))
         return before(source, target, message)
 

@@ -41,6 +41,8 @@ MIN_VERSION_CATCH_UP: Final = 7
 """First version in which nodes answer `BacklogQuery` (R113)."""
 MIN_VERSION_TRANSFER: Final = 8
 """First version in which nodes accept the fields that have a default; see `shaped`."""
+MIN_VERSION_PURGE_BATCH: Final = 8
+"""First version in which nodes accept `PurgeBatch` (R149)."""
 
 BATCH_ITEMS_MAX: Final = 255
 """Maximum number of keys in one batch of requests between nodes."""
@@ -464,10 +466,24 @@ PURGE_DONE, PURGE_OTHER, PURGE_SOON, PURGE_GONE = 0, 1, 2, 3
 PURGE_DONE: the step was done, now or earlier. PURGE_OTHER: the key no longer has that tombstone. PURGE_SOON: it is too
 early for the step. PURGE_GONE: the tombstone was already removed.
 """
+PURGE_ANCHOR, PURGE_SETTLE, PURGE_REMOVE = 0, 1, 2
+"""Values of `PurgeBatch.step`."""
+
+
+class PurgeBatch(Message, tag=177):
+    """One purge step for several keys, each with the ballot of its tombstone (R149). Reply: `BatchReply`.
+
+    Every item is acknowledged, with its outcome and its age as in `PurgeReply`; see `replica.tombstones`.
+    """
+
+    number: int
+    epoch: int
+    step: int
+    items: Annotated[list[tuple[bytes, Ballot]], Meta(max_length=BATCH_ITEMS_MAX)]
 
 
 class PurgeStep(Message):
-    """Base class of the three steps that purge a tombstone. Reply: `PurgeReply`."""
+    """Base class of the purge steps for one key, which are exchanged only with release 0.4. Reply: `PurgeReply`."""
 
     number: int
     epoch: int
@@ -485,6 +501,10 @@ class Settle(PurgeStep, tag=61):
 
 class Remove(PurgeStep, tag=62):
     """Purge step 3: remove the tombstone."""
+
+
+PURGE_STEPS: Final[tuple[type[PurgeStep], ...]] = (Anchor, Settle, Remove)
+"""The single form of each `PurgeBatch.step`."""
 
 
 class PurgeReply(Message, tag=63):
@@ -670,7 +690,7 @@ BETWEEN_NODES: Final[Kinds] = (
     Contended,
     PrepareBatch, AcceptBatch, ReadBatch, BatchReply, BacklogQuery, BacklogReport,
     CheckTxnStatus, ResolveIntent, HealthProbe, HealthReply, Chunk, ChunkAck, Entries, EntriesReply,
-    PrepareInReserve,
+    PrepareInReserve, PurgeBatch,
 )  # fmt: skip
 """Message types that nodes exchange. Client requests and replies travel only inside `Forward` and `ForwardReply`."""
 

@@ -169,7 +169,7 @@ def a_purged_base_is_not_a_missed_change() -> None:
         removals = catch(world, m.Remove, source=a)
         settles.release()
         world.run()
-        removed = catch(world, m.PurgeReply, source=b, target=a)
+        removed = catch(world, m.BatchReply, source=b, target=a)
         removals.release()
         world.run()
         assert removed_at(world, b), "the tombstone is still there"
@@ -195,7 +195,7 @@ def a_purged_base_does_not_block_a_recreated_key() -> None:
     the key.
     """
     world, a, b, c, removals = purge_world_at_step(m.Remove)
-    purged = catch(world, m.PurgeReply, target=a)
+    purged = catch(world, m.BatchReply, target=a)
     removals.release()
     world.run()
     assert removed_at(world, b), "the tombstone is still there"

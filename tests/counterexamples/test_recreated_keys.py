@@ -26,7 +26,7 @@ def claim_everywhere(world: World, value: bytes) -> None:
 def half_removed() -> tuple[World, int, int, int]:
     """Return a world in which the primary keeps the settled tombstone of "k", which the others have removed."""
     world, a, b, c, removals = purge_world_at_step(m.Remove)
-    replies = catch(world, m.PurgeReply, target=a)
+    replies = catch(world, m.BatchReply, target=a)
     removals.release()
     world.run()
     replies.stop()

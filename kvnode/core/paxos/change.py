@@ -41,7 +41,7 @@ from kvnode.core.model.operation import (
 )
 from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Entry, Record, entry_body, expiry_ms
 from kvnode.core.model.value_object import ValueObject
-from kvnode.core.model.version import ABSENT_VERSION, version_fold, version_origin
+from kvnode.core.model.version import ABSENT_VERSION, ballot_ms, version_fold, version_origin
 from kvnode.core.paxos.key_state import WorkingState, merged_version
 
 
@@ -106,6 +106,20 @@ def apply(
     if needs_accept and not key.body:
         key.body = body_pack(ABSENT_VERSION, 0, key.ballot_ms, TOMBSTONE)
     return Change(Record(key.body, key.dedup_table.encode()) if key.body else NO_RECORD, results, needs_accept)
+
+
+def bare_tombstone(ballot: Ballot, base: Record) -> Record:
+    """Return the record that an ANCHOR round proposes at `ballot`, if that is the tombstone `base` with an empty table.
+
+    Otherwise return NO_RECORD. This shortcut for `apply` lets a purge do without operations and results (R149), and a
+    property test keeps the two equal.
+    """
+    table = base.dedup_table
+    if not base.is_tombstone or dedup.has_txn_state(table):
+        return NO_RECORD
+    if not table:
+        return base
+    return Record(base.body, b"") if dedup.DedupTable.decode(table).ends_ms <= ballot_ms(ballot) else NO_RECORD
 
 
 def _hide_settled(results: list[Result], tombstone: Record) -> None:

@@ -30,7 +30,7 @@ _WINDOW_MAX: Final = 256
 _QUEUEING_S: Final = 0.06
 _IN_ORDER: Final = frozenset[type[m.Message]](
     (m.Commits, m.CheckCommits, m.Hints, m.PendingHints, m.Records, m.TreeKeysReply, m.PartitionStreamed, m.Anchor,
-     m.Settle, m.Remove, m.BacklogReport, *m.EARLIER_SHAPES.values())
+     m.Settle, m.Remove, m.PurgeBatch, m.BacklogReport, *m.EARLIER_SHAPES.values())
 )  # fmt: skip
 """Messages that refer to earlier messages for several keys, or report that those were sent, and the purge steps."""
 _ARRAY_OF_ONE: Final = b"\x91"

@@ -49,8 +49,8 @@ class GapFinder:
     def on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
         """Note a key that was deleted."""
         is_absent = body_is_absent(after.overlay, ENTRY_BODY_AT) if after.overlay else after.committed.is_tombstone
-        if not is_absent:
-            return
+        if not is_absent or (after.committed.body == before.committed.body and after.overlay == before.overlay):
+            return  # a step of a purge leaves the tombstone as it was
         prefix = key[:2]
         ranges = self._registers.gaps.partitions.get(prefix)
         if (ranges is not None and ranges.end_of(key)) or not self._registers.is_row_key(key):

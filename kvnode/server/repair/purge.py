@@ -1,16 +1,11 @@
-"""The coordinator side of tombstone garbage collection, which removes deleted and expired keys from all replicas (R35).
+"""Schedule tombstone garbage collection, which removes deleted and expired keys from all replicas (R35).
 
-The sequence for one key is:
-
-    round    All N replicas accept the tombstone at one ballot g, in an identity round.    (step 1)
-    ANCHOR   All N commit g, and each reports how long ago it did so.                      (step 1)
-    SETTLE   Once all have had it for gc_grace, all N mark the tombstone as settled.       (step 2)
-    REMOVE   The other replicas remove it, then this node, which must be able to retry.    (step 3)
+This module finds the keys and decides when each is due. `kvnode.server.repair.purge_steps` sends the steps, and
+`kvnode.server.replica.tombstones` performs them.
 
 Only a key's primary starts a purge. This saves work but is not needed for safety: two coordinators would preempt each
-other, and the loser's steps would find a different ballot. The replicas hold all state between steps, so a restart of
-any node costs only messages. A tombstone whose deduplication table may still be needed by a retry (R23) waits until
-those entries expire.
+other, and the loser's steps would find a different ballot. A tombstone whose deduplication table may still be needed by
+a retry (R23) waits until those entries expire.
 
 Before that, an ordinary round replaces an expired value with a tombstone (R63), or folds an eventual delete. It frees
 the value's space and needs only a quorum, so these keys have their own queue, which goes first. The other
@@ -21,15 +16,15 @@ Expired values would keep a store that refuses writes full (R130). The next repl
 the primary is unavailable, and they continue during a membership change.
 
 At most `purge_keys_max` keys are tracked, and at most half of them are tombstones. The others are left to
-`kvnode.server.repair.purge_sweep`, and after a restart the row scanner finds them again. At most `_RUNNING_MAX` are
-processed at once. A new key starts whenever one finishes, so the rate is limited only by the repair budget and the
-replicas' disks and links. `kvnode.server.replica.tombstones` implements the replica side.
+`kvnode.server.repair.purge_sweep`, and after a restart the row scanner finds them again. New keys start whenever
+others finish, so the rate is limited only by the repair budget and the replicas' disks and links.
 """
 
 from __future__ import annotations
 
 import heapq
 from functools import partial
+from math import ceil
 from typing import Final
 
 from kvclient.wire.status import TombstoneStatus
@@ -39,12 +34,12 @@ from kvnode.core.model.dedup import DedupTable
 from kvnode.core.model.operation import ANCHOR, RESOLVE, Result
 from kvnode.core.model.record import ENTRY_BODY_AT, KeyState
 from kvnode.core.paxos.register import visible_body
-from kvnode.server import messages as m
 from kvnode.server.cluster.repair_budget import RepairBudget
-from kvnode.server.cluster.rpc import NEXT_REPLY, Rpc, RpcTable, Steps, Waiting
+from kvnode.server.cluster.rpc import RpcTable
 from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.repair.delete_bursts import DeleteBursts
+from kvnode.server.repair.purge_steps import Attempt, Ending, PurgeSteps
 from kvnode.server.repair.purge_sweep import INTERVAL_S, Sweep
 from kvnode.server.repair.row_scanner import ROWS
 from kvnode.server.replica.register_cache import Registers
@@ -57,10 +52,10 @@ _QUIET_S: Final = 1.0
 """Initial delay before a deleted key is checked, because some keys are rewritten immediately."""
 _RETRY_S: Final = 10.0
 """Average delay before a blocked key is retried."""
-_REPLY_TIMEOUT_S: Final = 5.0
-"""Timeout for the replies to one purge step."""
+_GATHER_S: Final = 0.25
+"""Tombstones are due at multiples of this time, so that a steady stream of them shares messages and syncs (R149)."""
 _RUNNING_MAX: Final = 64
-"""Maximum number of concurrent rounds and step sequences. It bounds the purge work in one loop iteration."""
+"""Maximum number of concurrent rounds of `Strong`. It bounds their work in one loop iteration."""
 _RUNNING_BYTES_MAX: Final = 1 << 20
 """No further round starts while the running ones remove this many bytes of values, which every promise carries."""
 _SOON_MS: Final = round(1500 * INTERVAL_S)
@@ -121,12 +116,13 @@ class Purge:
         """Heap of the tombstones, by the time of their next check."""
         self._due_values: list[tuple[float, bytes]] = []
         """Heap of the keys that hold an expiring or deleted value."""
+        self._steps = PurgeSteps(rpcs, registers, strong, self._on_attempt)
         self._sweep = Sweep(registers, self._offer)
         self._bursts = DeleteBursts(self._clock.monotonic_s())
         self._expiries = DeleteBursts(self._clock.monotonic_s())
         self._running_bytes = 0
         self._running = 0
-        """Number of keys for which a Paxos round or an exchange of purge messages is in progress."""
+        """Number of keys for which a round of `Strong` is in progress."""
         self._is_armed = False
         self._diverged: set[bytes] = set()
         """Keys for which some replica has a different record. The version may be equal, so hash trees miss this."""
@@ -221,6 +217,7 @@ class Purge:
     def tick(self, now_s: float) -> None:
         """Schedule newly noticed keys, and start the purges that are due."""
         self._follow_peers(now_s)
+        self._steps.tick(now_s)
         for _ in range(min(len(self._noticed), _NOTICED_MAX)):
             key, holds_value = self._noticed.popitem()
             if key not in self._known and self._is_responsible(key, holds_value=holds_value):
@@ -238,11 +235,10 @@ class Purge:
         return self._bursts.should_pause(now_s) and self._engine.writable
 
     def _on_free(self) -> None:
-        """Release a concurrency slot, and start the next keys in a later loop iteration.
+        """Start the next keys in a later loop iteration, after a round or an attempt has ended.
 
         Deferring lets several completions in this iteration share one pass.
         """
-        self._running -= 1
         if not self._is_armed and (self._due or self._due_values):
             self._is_armed = True
             self._timers.call_soon(self._begin_next)
@@ -269,7 +265,8 @@ class Purge:
         for _ in range(_CHECKED_MAX):
             is_value = bool(values) and values[0][0] <= now_s and self._running_bytes < _RUNNING_BYTES_MAX
             due = values if is_value else self._due
-            if not due or due[0][0] > now_s or self._running >= _RUNNING_MAX or (is_paused and not is_value):
+            must_wait = not is_value and (is_paused or self._steps.is_full)
+            if not due or due[0][0] > now_s or self._running >= _RUNNING_MAX or must_wait:
                 break
             key = due[0][1]
             placement = self._view.of_key(key)
@@ -312,7 +309,7 @@ class Purge:
         return (missing & -missing).bit_length() - 1
 
     def _wait(self, key: bytes, due_s: float) -> None:
-        heapq.heappush(self._due, (due_s, key))
+        heapq.heappush(self._due, (ceil(due_s / _GATHER_S) * _GATHER_S, key))
 
     def _schedule(self, key: bytes, wait_s: float, *, holds_value: bool) -> None:
         """Check a tracked key again after `wait_s`, or leave it to the sweep if its place is needed for others."""
@@ -382,12 +379,16 @@ class Purge:
             self._wait_ms(key, expires_ms - now_ms, holds_value=True)
 
     def _await_grace(self, key: bytes, placement: Placement, key_state: KeyState, now_ms: int) -> None:
-        ends_ms = DedupTable.decode(key_state.committed.dedup_table).ends_ms
+        dedup_table = key_state.committed.dedup_table
+        ends_ms = DedupTable.decode(dedup_table).ends_ms if dedup_table else 0
         if ends_ms > now_ms:
             self._wait_ms(key, ends_ms - now_ms)
-        elif not key_state.anchored_ms or key in self._diverged:
+        elif key in self._diverged:
             self._diverged.discard(key)
             self._run_round(key, placement, ANCHOR, 0)
+        elif not key_state.anchored_ms:
+            if not self._steps.start_round(key, placement, key_state):
+                self._run_round(key, placement, ANCHOR, 0)
         elif now_ms - key_state.anchored_ms < self._view.settle_after_ms(key):
             self._wait_ms(key, key_state.anchored_ms + self._view.settle_after_ms(key) - now_ms)
         else:
@@ -404,6 +405,7 @@ class Purge:
             self._retry(key, holds_value=size_bytes > 0)
 
     def _on_round(self, key: bytes, placement: Placement, size_bytes: int, before: Ballot, result: Result) -> None:
+        self._running -= 1
         self._running_bytes -= size_bytes
         self._on_free()
         if result.anchor:
@@ -419,80 +421,28 @@ class Purge:
         else:
             self._wait_ms(key, 200, holds_value=True)
 
-    # -- the purge steps
-
     def _start(self, key: bytes, placement: Placement, ballot: Ballot, *, is_settled: bool) -> None:
-        self._running += 1
-        rpc = self._rpcs.begin()
-        rpc.epoch = placement.epoch
-        rpc.run(self._walk(rpc, key, placement, ballot, is_settled))
+        was_found_settled = self._settled.get(key) == ballot
+        self._steps.start(key, placement, ballot, is_settled=is_settled, was_found_settled=was_found_settled)
 
-    def _walk(self, rpc: Rpc, key: bytes, placement: Placement, ballot: Ballot, is_settled: bool) -> Steps:
-        yield from self._steps(rpc, key, placement, ballot, is_settled)
+    def _on_attempt(self, attempt: Attempt, ending: Ending) -> None:
+        key = attempt.key
+        if ending is Ending.PURGED:
+            self.purged += 1
+            self._forget(key)
+        elif ending is Ending.IN_GRACE:
+            self._wait_ms(key, attempt.wait_ms)
+        elif ending is Ending.NEEDS_ROUND:
+            self._diverged.add(key)
+            self._wait_ms(key, 0)
+        else:
+            if ending is Ending.DIVERGED:
+                # mark: purge-starts-over
+                self._diverged.add(key)
+            if attempt.blocker >= 0:
+                self._blocked[key] = attempt.blocker
+            self._retry(key)
         self._on_free()
-
-    def _steps(self, rpc: Rpc, key: bytes, placement: Placement, ballot: Ballot, is_settled: bool) -> Steps:
-        """Run the remaining purge steps for a tombstone that all replicas accepted at `ballot` (R35).
-
-        All replicas commit it, mark it as ready to purge once the grace period has passed, and then remove it. If a
-        step fails or is not due yet, the key is left for a later attempt.
-        """
-        if not is_settled:
-            age_ms = yield from self._run_step(rpc, placement.owners, m.Anchor, key, ballot)
-            missing_ms = self._view.settle_after_ms(key) - age_ms
-            if age_ms < 0 or missing_ms > 0:
-                if age_ms >= 0:
-                    self._wait_ms(key, missing_ms)
-                return
-        if (yield from self._run_step(rpc, placement.owners, m.Settle, key, ballot)) < 0:
-            # mark: purge-stops-at-settle
-            return
-        if placement.others and (yield from self._run_step(rpc, placement.others, m.Remove, key, ballot)) < 0:
-            # mark: purge-stops-at-remove
-            return
-        # this node removes its copy last, so that it can retry
-        is_here = self._registers.get(key).latest.committed_ballot == ballot
-        if is_here and (yield from self._run_step(rpc, (self._view.local,), m.Remove, key, ballot)) < 0:
-            # mark: purge-stops-at-own-remove
-            return
-        self.purged += 1
-        self._forget(key)
-
-    def _run_step(
-        self, rpc: Rpc, replicas: tuple[int, ...], kind: type[m.PurgeStep], key: bytes, ballot: Ballot
-    ) -> Waiting[int]:
-        """Send one purge step to the given replicas, all of which must perform it.
-
-        Returns the shortest time, in milliseconds, since any of them performed step 1 (anchor). If one fails or does
-        not reply, returns -1 and schedules a retry.
-        """
-        age_ms = _INFINITE_MS
-        rpc.send(replicas, self._clock.monotonic_s() + _REPLY_TIMEOUT_S, kind, key, ballot)
-        for _ in replicas:
-            index, reply = yield NEXT_REPLY
-            outcome = reply.outcome if isinstance(reply, m.PurgeReply) else m.PURGE_SOON
-            if isinstance(reply, m.PurgeReply) and outcome == m.PURGE_DONE:
-                age_ms = min(age_ms, reply.age_ms)
-            elif outcome != m.PURGE_GONE or not self._has_settled(key, ballot):
-                lacks_anchor = outcome == m.PURGE_SOON and not (isinstance(reply, m.PurgeReply) and reply.age_ms)
-                is_new = lacks_anchor and kind is m.Settle and self._has_settled(key, ballot)
-                if outcome in (m.PURGE_OTHER, m.PURGE_GONE) or is_new:  # start over with a round that all N accept
-                    # mark: purge-starts-over
-                    self._diverged.add(key)
-                self._blocked[key] = index
-                self._retry(key)
-                return -1
-        self._blocked.pop(key, None)
-        return age_ms
-
-    def _has_settled(self, key: bytes, ballot: Ballot) -> bool:
-        """Return whether this node, or one that a round has asked, has settled the tombstone at `ballot` (step 2).
-
-        If so, a replica that lacks the tombstone must have removed it in step 3 of an earlier attempt. Step 3 starts
-        only after all N replicas have completed step 2.
-        """
-        key_state = self._registers.get(key).latest
-        return (key_state.settled or self._settled.get(key) == ballot) and key_state.committed_ballot == ballot
 
     def stats(self) -> TombstoneStatus:
         """Return the tombstone fields of STATUS."""

@@ -1,16 +1,20 @@
 """The replica's side of tombstone purging: anchor, settle and remove, each durable before it is acknowledged (R35).
 
 This module also removes rows that hold only a promise, and raises the partition's floor (the promise of all its absent
-keys) to cover it (R6). `repair.purge` drives the steps, and `core.paxos.register` holds their rules.
+keys) to cover it (R6). `repair.purge_steps` drives the steps, and `core.paxos.register` holds their rules.
 
 Anchoring and settling each write one row atomically. A removal writes the floor and then deletes the row, in log order
-(R36), so a crash leaves neither change, only the floor, or both.
+(R36), so a crash leaves neither change, only the floor, or both. The keys of a batch share only their reply (R149).
 """
 
 from __future__ import annotations
 
+import struct
+from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
+from kvclient.wire.values import Ballot
 from kvnode.core.model.hlc import timestamp_from_ms
 from kvnode.core.model.record import NO_RECORD, KeyState
 from kvnode.core.model.version import ballot_greatest_at, ballot_ms
@@ -20,8 +24,9 @@ from kvnode.server.cluster.generation import DirectoryGeneration
 from kvnode.server.cluster.peers import Link
 from kvnode.server.cluster.repair_budget import RepairBudget
 from kvnode.server.cluster.validation import check_ballot
-from kvnode.server.cluster.view import View
+from kvnode.server.cluster.view import View, store_of
 from kvnode.server.replica.acceptor import Acceptor
+from kvnode.server.replica.batch_acks import BatchAcks
 from kvnode.server.replica.cached_register import CachedRegister
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Clock
@@ -36,6 +41,15 @@ _OUTCOMES: Final = {
 
 _STEP_BYTES: Final = 200
 """Approximate cost of one purge step for the repair budget: one small row."""
+_ACK: Final = struct.Struct(">BQ")
+"""The acknowledgement of an item of `PurgeBatch`: the outcome and the age, as in `PurgeReply`."""
+ACK_BYTES: Final[int] = _ACK.size
+
+
+def parse_ack(ack: bytes) -> tuple[int, int]:
+    """Return the outcome and the age in an acknowledgement of `ACK_BYTES` bytes."""
+    outcome, age_ms = _ACK.unpack(ack)
+    return outcome, age_ms
 
 
 class Tombstones:
@@ -59,55 +73,63 @@ class Tombstones:
 
     def handlers(self) -> dict[type[m.Message], Any]:
         """Return the handlers for the purge messages, by message type."""
-        return {m.Anchor: self.on_anchor, m.Settle: self.on_settle, m.Remove: self.on_remove}
+        return {m.PurgeBatch: self.on_batch, m.Anchor: self.on_step, m.Settle: self.on_step, m.Remove: self.on_step}
 
-    def on_anchor(self, link: Link, step: m.Anchor) -> None:
-        """Purge step 1: commit the tombstone that all replicas accepted, and start its grace period.
-
-        The commit discards any older proposal or eventual write that the tombstone supersedes.
-        """
-        if not self._takes(link, step):
-            # mark: anchor-refused
+    def on_batch(self, link: Link, batch: m.PurgeBatch) -> None:
+        """Perform one step for each key of a batch, and reply once all of their states are durable (R149)."""
+        step, acks = batch.step, BatchAcks(link, batch.number)
+        if not 0 <= step < len(m.PURGE_STEPS):
+            raise m.MessageError(f"PurgeBatch has the unknown step {step}")
+        if not self._takes(link, batch.number, batch.epoch, batch.items):
+            # mark: purge-step-refused
             return
-        key, ballot = step.key, step.ballot
-        self._registers.commit(key, ballot, NO_RECORD)
-        register = self._registers.get(key)
-        self._reply(link, step.number, register, register.anchor(ballot, self._clock.wall_ms()))
+        now_ms, is_removing = self._clock.wall_ms(), False
+        horizon = self._horizon(now_ms)
+        for key, ballot in batch.items:
+            acks.next_item()
+            register, verdict = self._perform(step, key, ballot, now_ms, horizon)
+            ack = _ACK.pack(_OUTCOMES[verdict], _age_ms(register, now_ms))
+            if verdict is Verdict.DONE and step == m.PURGE_REMOVE:
+                acks.ack(ack)
+                self._remove(register, _nothing)
+                is_removing = True
+            elif verdict is Verdict.DONE or register.pins:
+                self._acceptor.put_for_batch(register, acks, ack)
+            else:
+                acks.ack(ack)
+        if is_removing:
+            self._registers.when_written(acks.close)
+        else:
+            acks.close()
 
-    def on_settle(self, link: Link, step: m.Settle) -> None:
-        """Purge step 2: mark the tombstone as ready to remove, if step 1 was long enough ago by this node's clock."""
-        if not self._takes(link, step):
-            # mark: settle-refused
+    def on_step(self, link: Link, message: m.PurgeStep) -> None:
+        """Perform one step for one key, for a node of release 0.4."""
+        if not self._takes(link, message.number, message.epoch, [(message.key, message.ballot)]):
             return
-        key, ballot = step.key, step.ballot
+        step, now_ms = m.PURGE_STEPS.index(type(message)), self._clock.wall_ms()
+        register, verdict = self._perform(step, message.key, message.ballot, now_ms, self._horizon(now_ms))
+        reply = m.PurgeReply(message.number, _OUTCOMES[verdict], _age_ms(register, now_ms))
+        if verdict is Verdict.DONE and step == m.PURGE_REMOVE:
+            self._remove(register, partial(_send, link, reply))
+        else:
+            self._acceptor.reply_when_durable(register, link, reply, is_changed=verdict is Verdict.DONE)
+
+    def _perform(
+        self, step: int, key: bytes, ballot: Ballot, now_ms: int, horizon: Ballot
+    ) -> tuple[CachedRegister, Verdict]:
+        """Apply a step to the key's register. After DONE, the caller must write or remove the row."""
         register = self._registers.get(key)
+        if step == m.PURGE_ANCHOR:
+            # the commit discards any older proposal or eventual write that the tombstone supersedes
+            self._registers.commit(key, ballot, NO_RECORD)
+            return register, register.anchor(ballot, now_ms)
+        if step == m.PURGE_REMOVE:
+            return register, register.remove(ballot, horizon)
         before = register.latest
-        verdict = register.settle(ballot, self._clock.wall_ms(), self._view.settle_after_ms(key))
+        verdict = register.settle(ballot, now_ms, self._view.settle_after_ms(key))
         if verdict is Verdict.DONE:
             self._registers.notify(key, before, register.latest)
-        self._reply(link, step.number, register, verdict)
-
-    def on_remove(self, link: Link, step: m.Remove) -> None:
-        """Purge step 3: remove the tombstone's row, and keep its Paxos promise in the partition's purge floor.
-
-        The purge floor is the ballot that acts as the promise of all absent keys in the partition.
-        """
-        if not self._takes(link, step):
-            # mark: remove-refused
-            return
-        key, ballot = step.key, step.ballot
-        register = self._registers.get(key)
-        horizon = ballot_greatest_at(timestamp_from_ms(self._clock.wall_ms() + self._view.max_offset_ms))
-        verdict = register.remove(ballot, horizon)
-        if verdict is not Verdict.DONE:
-            self._reply(link, step.number, register, verdict)
-            return
-
-        def on_durable() -> None:
-            link.send(m.PurgeReply(step.number, m.PURGE_DONE, 0))
-
-        self._generation.note()
-        self._registers.remove(register, on_durable)
+        return register, verdict
 
     # -- rows that hold only a promise
 
@@ -131,20 +153,39 @@ class Tombstones:
             register = self._registers.get(key)
             if register.forget_promise(ballot_greatest_at(timestamp_from_ms(old_ms))) is Verdict.DONE:
                 # mark: promise-row-removed
-                self._generation.note()
-                self._registers.remove(register, lambda: None)
+                self._remove(register, _nothing)
 
     # -- helpers
 
-    def _takes(self, link: Link, step: m.PurgeStep) -> bool:
-        check_ballot(step.key, step.ballot)
-        is_evicting = self._view.is_row_key(step.key) and self._view.of_key(step.key).store.when_full == "evict"
-        if not is_evicting:  # the steps of a busy cache would starve all repair (R132)
-            self._budget.charge(_STEP_BYTES)
-        return self._acceptor.takes(link, step.number, step.epoch, frees_space=True)
+    def _takes(self, link: Link, number: int, epoch: int, items: list[tuple[bytes, Ballot]]) -> bool:
+        charged, store, is_evicting = 0, b"", False
+        for key, ballot in items:
+            check_ballot(key, ballot)
+            if store_of(key) != store and self._view.is_row_key(key):
+                store, is_evicting = store_of(key), self._view.of_key(key).store.when_full == "evict"
+            if not is_evicting:  # the steps of a busy cache would starve all repair (R132)
+                charged += 1
+        if charged:
+            self._budget.charge(charged * _STEP_BYTES, charged)
+        return self._acceptor.takes(link, number, epoch, frees_space=True)
 
-    def _reply(self, link: Link, number: int, register: CachedRegister, verdict: Verdict) -> None:
-        anchored_ms = register.latest.anchored_ms
-        age_ms = max(0, self._clock.wall_ms() - anchored_ms) if anchored_ms else 0
-        reply = m.PurgeReply(number, _OUTCOMES[verdict], age_ms)
-        self._acceptor.reply_when_durable(register, link, reply, is_changed=verdict is Verdict.DONE)
+    def _horizon(self, now_ms: int) -> Ballot:
+        """Return the greatest ballot to which a removal may raise a floor (R36)."""
+        return ballot_greatest_at(timestamp_from_ms(now_ms + self._view.max_offset_ms))
+
+    def _remove(self, register: CachedRegister, on_durable: Callable[[], None]) -> None:
+        self._generation.note()
+        self._registers.remove(register, on_durable)
+
+
+def _age_ms(register: CachedRegister, now_ms: int) -> int:
+    anchored_ms = register.latest.anchored_ms
+    return max(0, now_ms - anchored_ms) if anchored_ms else 0
+
+
+def _send(link: Link, reply: m.PurgeReply) -> None:
+    link.send(reply)
+
+
+def _nothing() -> None:
+    pass

@@ -55,7 +55,11 @@ STEPS: Final[dict[str, Kinds]] = {
     "progress": (m.Progress, m.StoreQuery),
     "pause": (m.TakeSnapshot,),
 }
-"""The messages of each step. One that names its keys is a step only for those, and any other is a step for all keys."""
+"""The messages of each step. One that names its keys is a step only for those, and any other is a step for all keys.
+
+A `PurgeBatch` counts as the single message of its step.
+"""
+_STEP_OF: Final[dict[type[m.Message], str]] = {kind: step for step, kinds in STEPS.items() for kind in kinds}
 PROTOCOLS: Final = {
     "purge": Protocol("deleted", ("prepare", "accept", "anchor", "anchor", "settle", "settle", "remove", "remove")),
     "expiry": Protocol("expiring", ("prepare", "accept", "settle", "remove")),
@@ -167,13 +171,14 @@ class AimedCheck:
         """Observe the messages that a node process receives, including those from itself."""
         if host.is_up and self._scenario.cluster.cache_bytes:
             table = host.node._table
-            for step, kinds in STEPS.items():
-                for kind in kinds:
-                    table[kind] = partial(self._on_message, host.index, step, table[kind])
+            kinds: Kinds = (*_STEP_OF, m.PurgeBatch)
+            for kind in kinds:
+                table[kind] = partial(self._on_message, host.index, table[kind])
 
-    def _on_message(self, node: int, step: str, handle: Callable[[Any, Any], None], link: Any, message: Any) -> None:
+    def _on_message(self, node: int, handle: Callable[[Any, Any], None], link: Any, message: Any) -> None:
+        step = _STEP_OF[m.PURGE_STEPS[message.step] if isinstance(message, m.PurgeBatch) else type(message)]
         keys = [message.key] if hasattr(message, "key") else None
-        if isinstance(message, m.PrepareBatch | m.AcceptBatch):
+        if isinstance(message, m.PrepareBatch | m.AcceptBatch | m.PurgeBatch):
             keys = [item[0] for item in message.items]
         for waiter in self._waiters[step]:
             if not waiter.arrived.done() and (keys is None or any(key[2:] == waiter.name for key in keys)):

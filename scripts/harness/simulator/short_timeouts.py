@@ -16,7 +16,7 @@ from kvclient.ops import watch
 from kvnode.config import StoreConfig, schema
 from kvnode.core.model import dedup
 from kvnode.server.rebalance import reconfiguration
-from kvnode.server.repair import gap_finder, purge, row_scanner
+from kvnode.server.repair import gap_finder, purge, purge_steps, row_scanner
 from kvnode.server.replica import live_rows
 from scripts.harness.simulator.patching import Patcher
 from scripts.harness.simulator.watchers import WAIT_S
@@ -27,7 +27,7 @@ _WAITS: Final[tuple[tuple[Any, str, float], ...]] = (
     (dedup, "KEEP_AFTER_DEADLINE_MS", KEPT_MS),
     (purge, "_QUIET_S", 0.2),
     (purge, "_RETRY_S", 1.0),
-    (purge, "_REPLY_TIMEOUT_S", 1.0),
+    (purge_steps, "_REPLY_TIMEOUT_S", 1.0),
     (row_scanner, "_FIRST_S", 0.3),
 )
 EVICT_AFTER_MS: Final = 20

@@ -19,6 +19,7 @@ from kvnode.core.model.record import Entry, Record, entry_version
 from kvnode.core.paxos.register import visible_body
 from kvnode.server import messages as m
 from kvnode.server.cluster.batching import item_number
+from kvnode.server.replica.tombstones import parse_ack
 from kvnode.testing.simulation.world import SimHost
 from scripts.harness.simulator.oracle import AcceptQuorums, Oracle
 
@@ -47,17 +48,20 @@ def witness(host: SimHost, oracle: Oracle) -> None:
         return
     table, replica = host.node._table, host.replica
     oracle.on_start(replica, host.node.registers._restart_promise, host.node.registers.floors)
-    remove = table[m.Remove]
+    purge = table[m.PurgeBatch]
 
-    def on_remove(link: Any, message: m.Remove) -> None:
-        key = message.key
-        promised, floors = oracle.promised(replica, key), host.node.registers.floors
+    def on_purge(link: Any, batch: m.PurgeBatch) -> None:
+        if batch.step != m.PURGE_REMOVE:
+            purge(link, batch)
+            return
+        promises, floors = [oracle.promised(replica, key) for key, _ in batch.items], host.node.registers.floors
 
-        def on_yes(reply: m.PurgeReply) -> None:
-            if reply.outcome == m.PURGE_DONE:
-                oracle.on_removed(replica, key, promised, floors.get(key[:2], NO_BALLOT))
+        def on_yes(reply: Any) -> None:
+            for (key, _), promised, ack in zip(batch.items, promises, reply.acks, strict=True):
+                if parse_ack(ack)[0] == m.PURGE_DONE:
+                    oracle.on_removed(replica, key, promised, floors.get(key[:2], NO_BALLOT))
 
-        remove(_WitnessedLink(link, m.PurgeReply, on_yes), message)
+        purge(_WitnessedLink(link, m.BatchReply, on_yes), batch)
 
     eventual, registers = host.node.eventual, host.node.registers
     reply_from_local, watch = eventual._reply_from_local, eventual.watch
@@ -88,7 +92,7 @@ def witness(host: SimHost, oracle: Oracle) -> None:
     _observe_rings(host, oracle)
     _observe_entries(host, oracle)
     _observe_votes(host, oracle)
-    table[m.Remove] = on_remove
+    table[m.PurgeBatch] = on_purge
 
 
 class _WitnessedBatch:
@@ -186,13 +190,24 @@ def _observe_proposals(host: SimHost, oracle: Oracle) -> None:
     def replicas(members: int) -> int:
         return sum(1 << world.host(name).replica for index, name in enumerate(names) if members >> index & 1)
 
+    def needed(placement: Any, voters: Any) -> AcceptQuorums:
+        sets = ((voters.members, voters.quorums.q2), (voters.joining, voters.joining_quorums.q2))
+        return AcceptQuorums(placement.epoch, [(replicas(members), count) for members, count in sets])
+
     def on_propose(queue: Any, round_: Any) -> None:
         applied = [result.version for result in round_.results if result.kind == APPLIED and result.version]
         versions = [with_sum(version, 0) for version in applied]  # an add's version embeds its sum (R72)
-        voters = round_.voters
-        sets = ((voters.members, voters.quorums.q2), (voters.joining, voters.joining_quorums.q2))
-        needed = AcceptQuorums(queue.placement.epoch, [(replicas(members), count) for members, count in sets])
-        oracle.on_proposed(queue.key, round_.ballot, round_.base_ballot, [*versions, round_.record.version], needed)
+        quorums = needed(queue.placement, round_.voters)
+        oracle.on_proposed(queue.key, round_.ballot, round_.base_ballot, [*versions, round_.record.version], quorums)
         propose(queue, round_)
 
+    steps = host.node.background.purge._steps
+    propose_tombstone = steps._propose
+
+    def on_propose_tombstone(attempt: Any) -> None:
+        quorums = needed(attempt.placement, attempt.placement.voters)
+        oracle.on_proposed(attempt.key, attempt.ballot, attempt.base_ballot, [attempt.record.version], quorums)
+        propose_tombstone(attempt)
+
     strong._propose = on_propose  # type: ignore[method-assign]
+    steps._propose = on_propose_tombstone  # type: ignore[method-assign]

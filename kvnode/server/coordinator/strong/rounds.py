@@ -83,9 +83,9 @@ def _accept(number: int, epoch: int, item: tuple[bytes, Ballot, bytes, bytes, Ve
     return _ACCEPT(number, epoch, key, ballot, body, dedup_table, base, next_ballot, commit)
 
 
-_PREPARES: Final = RequestKind(None, m.PrepareBatch)
+PREPARES: Final = RequestKind(None, m.PrepareBatch)
 _RESERVE_PREPARES: Final = RequestKind(lambda number, epoch, item: m.PrepareInReserve(number, epoch, *item[:2]), None)
-_ACCEPTS: Final = RequestKind(_accept, m.AcceptBatch)
+ACCEPTS: Final = RequestKind(_accept, m.AcceptBatch)
 _BALLOTS_BYTES: Final = 140
 """Approximate size of the ballots and versions in one request."""
 
@@ -271,6 +271,16 @@ class Strong(QueueOwner):
             queue.batch[0].steps = (Edit(CHECK_ETAG, version, b"", 0),)
         self._start_alone(queue)
         return True
+
+    def ballots_for(self, key: bytes) -> tuple[Ballot, Ballot] | None:
+        """Return a new ballot and its successor for a round that the caller runs itself, or None if the key is busy.
+
+        That round breaks the key's cached promise, which is therefore dropped.
+        """
+        if key in self._queues:
+            return None
+        cached = self._promises.take(key)
+        return self._ceiling.ballot(cached.ballot if cached else NO_BALLOT, self._batcher.now_ms())
 
     def accept_again(self, key: bytes, placement: Placement) -> None:
         """Accept the key's record at a new ballot. Unlike `resolve`, this waits for its turn if the key is busy."""
@@ -467,7 +477,7 @@ class Strong(QueueOwner):
             round_.local = register.durable.overlay
             known = queue.known = committed_only(register.latest)
             item = (queue.key, round_.ballot, known.committed_ballot)
-            kind = _RESERVE_PREPARES if queue.uses_reserve and _add_no_data(queue.batch) else _PREPARES
+            kind = _RESERVE_PREPARES if queue.uses_reserve and _add_no_data(queue.batch) else PREPARES
             if kind is _RESERVE_PREPARES and self._registers.is_disk_full:
                 spare_disk(queue.batch)
             self._batcher.send(queue, placement.owners, kind, item, len(queue.key) + _BALLOTS_BYTES)
@@ -513,7 +523,7 @@ class Strong(QueueOwner):
         queue.known = None
         item = (key, round_.ballot, record.body, record.dedup_table, round_.base_version, round_.next_ballot, commit)
         size_bytes = len(key) + len(record.body) + len(record.dedup_table) + _BALLOTS_BYTES
-        self._batcher.send(queue, placement.owners, _ACCEPTS, item, size_bytes)
+        self._batcher.send(queue, placement.owners, ACCEPTS, item, size_bytes)
 
     def _until_s(self, queue: KeyQueue) -> float:
         """Return the monotonic time at which the round times out (R18).

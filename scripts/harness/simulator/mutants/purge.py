@@ -17,9 +17,11 @@ from kvnode.core.paxos.register import Register, Verdict
 from kvnode.server.cluster.view import View
 from kvnode.server.repair.anti_entropy import responder
 from kvnode.server.repair.purge import Purge
+from kvnode.server.repair.purge_steps import PurgeSteps
 from kvnode.server.replica.acceptor import Acceptor
+from kvnode.server.replica.batch_acks import BatchAcks
 from kvnode.server.replica.register_cache import Registers
-from kvnode.server.replica.tombstones import Tombstones
+from kvnode.server.replica.tombstones import ACK_BYTES, Tombstones
 from scripts.harness.simulator.patching import Patcher
 
 
@@ -58,18 +60,33 @@ def restart_loses_floors(patch: Patcher) -> None:
 
 
 def purge_skips_unreachable_replicas(patch: Patcher) -> None:
-    original = Purge._run_step
+    original = PurgeSteps._send_step
 
-    def few(self: Any, rpc: Any, targets: Any, *step: Any) -> Any:
+    def few(self: Any, attempt: Any, stage: int, targets: Any) -> None:
         up = tuple(index for index in targets if self._peers.up >> index & 1)
-        return (yield from original(self, rpc, up, *step))
+        original(self, attempt, stage, up)
+        if not up:
+            self._advance(attempt)
 
     def identity(kind: int, copies: int, *rest: Any) -> Any:
         return operation.identity_read(kind, 0, *rest)
 
     patch.setattr(Purge, "_missing", lambda self, placement: -1)
-    patch.setattr(Purge, "_run_step", few)
+    patch.setattr(PurgeSteps, "_send_step", few)
     patch.setattr("kvnode.server.coordinator.strong.rounds.identity_read", identity)
+
+
+def purge_round_ignores_what_replicas_hold(patch: Patcher) -> None:
+    patch.setattr("kvnode.server.repair.purge_steps.holds_only", lambda key_state, ballot: True)
+
+
+def purge_batch_shares_its_first_outcome(patch: Patcher) -> None:
+    ack = BatchAcks.ack
+
+    def first(self: Any, own: bytes) -> None:
+        ack(self, self._acks[0] if len(own) == ACK_BYTES and self._acks[0] else own)
+
+    patch.setattr(BatchAcks, "ack", first)
 
 
 def purge_skips_settle_step(patch: Patcher) -> None:

@@ -145,6 +145,10 @@ PURGES: Final = Bias(
 )
 """Keys that are deleted and then left idle, so that they are purged while faults are active."""
 PURGES_WITH_OUTAGES: Final = replace(PURGES, faults=("crash", "partition", "stop"), fault_count=6)
+PURGES_WITH_MISSES: Final = replace(
+    PURGES, faults=("partition",), fault_count=10, has_anti_entropy=False, limits={"hint_bytes_max": 0}
+)
+"""A key's primary misses a write, and then starts to purge the earlier tombstone."""
 HINTS_ONLY: Final = Bias(
     has_anti_entropy=False,
     key_kinds=("mixed",),
@@ -443,6 +447,9 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(purge.purge_skips_unreachable_replicas, "R35", RESURRECTED, bias=PURGES_WITH_OUTAGES),
+    Mutant(
+        purge.purge_round_ignores_what_replicas_hold, "R149", "a purge deletes a new value", bias=PURGES_WITH_MISSES
+    ),
     Mutant(purge.purge_skips_settle_step, "R35", RESURRECTED, bias=PURGES),
     Mutant(purge.purge_skips_grace_period, "R35, R37", RESURRECTED, bias=PURGES),
     Mutant(purge.restart_loses_floors, "R36", RESURRECTED, bias=replace(PURGES, faults=("crash",), fault_count=14)),

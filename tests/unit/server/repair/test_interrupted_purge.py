@@ -38,7 +38,7 @@ def test_a_value_that_expires_while_its_key_is_busy_is_removed_later() -> None:
 def test_no_step_is_sent_until_every_replica_has_answered_the_round() -> None:
     world, a, _, c = purge_world()
     prepares, anchors = catch(world, m.PrepareBatch, source=a, target=c), watch(world, m.Anchor)
-    world.run(WINDOW_S + 3.0)
+    world.run(WINDOW_S + 9.0)
     assert not anchors
     prepares.stop()
     world.run(15.0)
@@ -57,7 +57,6 @@ def test_a_write_that_only_one_replica_has_stops_the_purge_before_any_removal() 
     assert world.read("k", a, r=3) == b"new"
 
 
-@pytest.mark.reaches("purge-stops-at-own-remove")
 def test_a_write_at_the_primary_survives_the_removals_at_the_other_replicas() -> None:
     world, a, b, c, removals = purge_world_at_step(m.Remove)
     catch(world, m.Entry, source=a)

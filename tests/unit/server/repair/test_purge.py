@@ -162,7 +162,7 @@ def test_primary_detects_a_missed_round_with_the_same_version(is_settled: bool) 
     assert absent_everywhere(world), "the tombstone was never purged"
 
 
-@pytest.mark.reaches("purge-step-after-removal", "purge-stops-at-remove")
+@pytest.mark.reaches("purge-step-after-removal")
 def test_competing_primaries_purge_safely() -> None:
     """Two nodes with different configurations can both start a purge."""
     world, a, b, c = purge_world()
@@ -286,7 +286,7 @@ def test_purge_frees_space_on_a_full_disk(full: int, how: str) -> None:
     world.invariants()
 
 
-@pytest.mark.reaches("anchor-refused")
+@pytest.mark.reaches("purge-step-refused")
 def test_purge_stops_below_half_of_the_disk_reserve() -> None:
     world, a, b, c = purge_world()
     world.run(WINDOW_S + 20.0)
@@ -514,14 +514,7 @@ def test_malformed_step_is_rejected(kind: type[m.PurgeStep], key: bytes, ballot:
 
 
 @pytest.mark.sampled(2)
-@pytest.mark.parametrize(
-    "kind",
-    [
-        m.Anchor,
-        pytest.param(m.Settle, marks=pytest.mark.reaches("settle-refused")),
-        pytest.param(m.Remove, marks=pytest.mark.reaches("remove-refused")),
-    ],
-)
+@pytest.mark.parametrize("kind", STEPS)
 def test_step_from_another_epoch_is_rejected(kind: type[m.PurgeStep]) -> None:
     """R40"""
     world, a, b, _c, caught = purge_world_at_step(m.Settle)

@@ -1,0 +1,274 @@
+"""The messages with which a coordinator purges a tombstone (R35), in batches (R149).
+
+The sequence for one key is:
+
+    PREPARE, ACCEPT   All N replicas accept the tombstone at one ballot g, in an identity round.    (step 1)
+    ANCHOR            All N commit g, and each reports how long ago it did so.                      (step 1)
+    SETTLE            Once all have had it for gc_grace, all N mark the tombstone as settled.       (step 2)
+    REMOVE            The other replicas remove it,                                                 (step 3)
+    REMOVE_LOCAL      and then this node, which must be able to retry.                              (step 3)
+
+Each key is a state machine of its own, and the keys that advance together share their messages (`cluster.batching`). An
+attempt ends at the first reply that is not the expected one, and `repair.purge` decides what follows. The replicas hold
+all state between attempts, so a restart of any node costs only messages.
+
+The round covers only the usual case, in which every replica holds the same committed tombstone and nothing else. It
+sends what a round of `Strong` would send, without a queue, an operation or a tally. `Strong` runs all others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import IntEnum
+from typing import Final
+
+from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot
+from kvnode.core.model.record import NO_RECORD, KeyState
+from kvnode.core.paxos.change import bare_tombstone
+from kvnode.server import messages as m
+from kvnode.server.cluster.batching import Item, KeyRpc, RequestKind
+from kvnode.server.cluster.no_reply import EXPIRED, NoReply
+from kvnode.server.cluster.rpc import RpcTable
+from kvnode.server.cluster.validation import holds_only, parse_promise, to_key_state
+from kvnode.server.cluster.view import Placement
+from kvnode.server.coordinator.strong.rounds import ACCEPTS, PREPARES, Strong
+from kvnode.server.replica.register_cache import Registers
+from kvnode.server.replica.tombstones import ACK_BYTES, parse_ack
+
+ATTEMPTS_MAX: Final = 128
+"""Number of concurrent attempts. They travel as one batch, which blocks a replica for a few milliseconds."""
+_REPLY_TIMEOUT_S: Final = 5.0
+_ITEM_BYTES: Final = 200
+"""Approximate size of a request without its key."""
+_INFINITE_MS: Final = 1 << 62
+
+_PREPARE: Final = -2
+_ACCEPT: Final = -1
+_ANCHOR: Final[int] = m.PURGE_ANCHOR
+_SETTLE: Final[int] = m.PURGE_SETTLE
+_REMOVE: Final[int] = m.PURGE_REMOVE
+_REMOVE_LOCAL: Final = 3
+
+
+def _batched(step: int) -> RequestKind:
+    return RequestKind(None, lambda number, epoch, items: m.PurgeBatch(number, epoch, step, items))
+
+
+def _single(kind: type[m.PurgeStep]) -> RequestKind:
+    return RequestKind(lambda number, epoch, item: kind(number, epoch, item[0], item[1]), None)
+
+
+_BATCHED: Final = [_batched(step) for step in range(len(m.PURGE_STEPS))]
+_SINGLE: Final = [_single(kind) for kind in m.PURGE_STEPS]
+"""The requests for a node of release 0.4."""
+
+
+class Ending(IntEnum):
+    """How an attempt has ended."""
+
+    PURGED = 0
+    IN_GRACE = 1
+    """The tombstone is anchored everywhere, and can be settled after `Attempt.wait_ms`."""
+    NEEDS_ROUND = 2
+    """The round has met anything but the usual case."""
+    BLOCKED = 3
+    """The replica `Attempt.blocker` has not performed a step, but may do so later."""
+    DIVERGED = 4
+    """That replica has another state, so the purge must start over with a round that all N accept."""
+
+
+class Attempt(KeyRpc):
+    """One attempt to purge the tombstone of one key, as far as that is possible now."""
+
+    def __init__(self, steps: PurgeSteps, key: bytes, placement: Placement, ballot: Ballot) -> None:
+        KeyRpc.__init__(self, placement.epoch)
+        self._steps = steps
+        self.key = key
+        self.placement = placement
+        self.ballot = ballot
+        self.stage = _PREPARE
+        self.until_s = 0.0
+        self.base_ballot = NO_BALLOT
+        """During the round, the ballot at which every replica must hold the tombstone."""
+        self.next_ballot = NO_BALLOT
+        self.record = NO_RECORD
+        self.was_found_settled = False
+        self.age_ms = _INFINITE_MS
+        """The shortest time for which a replica has had the tombstone anchored."""
+        self.wait_ms = 0
+        self.blocker = -1
+
+    def on_ack(self, index: int, ack: bytes) -> None:
+        """Handle the entry for this key in a `BatchReply`."""
+        self._steps.on_ack(self, index, ack)
+
+    def on_reply(self, index: int, reply: m.Message | NoReply) -> None:
+        """Handle any other reply, or the reason why there is none."""
+        self._steps.on_reply(self, index, reply)
+
+    def on_internal_error(self) -> None:
+        """Leave the key for a later attempt."""
+        self._steps.end(self, Ending.BLOCKED)
+
+
+class PurgeSteps:
+    """Runs the attempts of this node."""
+
+    def __init__(
+        self, rpcs: RpcTable, registers: Registers, strong: Strong, on_end: Callable[[Attempt, Ending], None]
+    ) -> None:
+        """`on_end` is called once for each attempt, and never by the call that starts it."""
+        self._batcher = rpcs.batcher
+        self._peers = rpcs.peers
+        self._view = rpcs.peers.view
+        self._registers = registers
+        self._strong = strong
+        self._on_end = on_end
+        self._attempts: dict[bytes, Attempt] = {}
+
+    @property
+    def is_full(self) -> bool:
+        """Whether further keys should wait."""
+        return len(self._attempts) >= ATTEMPTS_MAX
+
+    def start_round(self, key: bytes, placement: Placement, key_state: KeyState) -> bool:
+        """Start with the round, for a key whose local state is a committed tombstone and nothing else.
+
+        Return False, and send nothing, if that round is left to `Strong`.
+        """
+        ballots = self._strong.ballots_for(key)
+        if ballots is None:
+            return False
+        record = bare_tombstone(ballots[0], key_state.committed)
+        if not record.body:
+            return False
+        attempt = self._attempts[key] = Attempt(self, key, placement, ballots[0])
+        attempt.base_ballot, attempt.next_ballot, attempt.record = key_state.committed_ballot, ballots[1], record
+        self._send_round(attempt, _PREPARE, PREPARES, (key, attempt.ballot, attempt.base_ballot))
+        return True
+
+    def start(
+        self, key: bytes, placement: Placement, ballot: Ballot, *, is_settled: bool, was_found_settled: bool
+    ) -> None:
+        """Start the remaining steps for a tombstone that all replicas have accepted at `ballot`.
+
+        `is_settled` means that this node has settled it, and `was_found_settled` that a round has found it settled.
+        """
+        attempt = self._attempts[key] = Attempt(self, key, placement, ballot)
+        attempt.was_found_settled = was_found_settled
+        self._send_step(attempt, _SETTLE if is_settled else _ANCHOR, placement.owners)
+
+    def tick(self, now_s: float) -> None:
+        """End the attempts whose replies are overdue."""
+        for attempt in [late for late in self._attempts.values() if late.until_s < now_s]:
+            pending = attempt.pending
+            if not self._peers.is_delayed_by_transfer(pending, now_s - attempt.until_s):
+                self.on_reply(attempt, (pending & -pending).bit_length() - 1, EXPIRED)
+
+    def end(self, attempt: Attempt, ending: Ending) -> None:
+        """End an attempt, and drop its outstanding replies."""
+        attempt.end()
+        if self._attempts.get(attempt.key) is attempt:
+            del self._attempts[attempt.key]
+            self._on_end(attempt, ending)
+
+    # -- replies
+
+    def on_ack(self, attempt: Attempt, index: int, ack: bytes) -> None:
+        """Handle an acknowledgement of replica `index`, which in the round stands for the usual reply (R97)."""
+        if attempt.stage < _ANCHOR:
+            if not attempt.pending:
+                self._advance(attempt)
+        elif len(ack) == ACK_BYTES:
+            outcome, age_ms = parse_ack(ack)
+            self._on_outcome(attempt, index, outcome, age_ms)
+        else:
+            self._batcher.protocol_error = m.MessageError(f"the reply to a purge step has {len(ack)} bytes")
+            attempt.blocker = index
+            self.end(attempt, Ending.BLOCKED)
+
+    def on_reply(self, attempt: Attempt, index: int, reply: m.Message | NoReply) -> None:
+        """Handle a message of replica `index` about one key, or the reason why there is none."""
+        if attempt.stage < _ANCHOR:
+            if self._is_usual(attempt, reply):
+                self.on_ack(attempt, index, b"")
+            else:
+                # mark: purge-needs-general-round
+                self.end(attempt, Ending.NEEDS_ROUND)
+        elif isinstance(reply, m.PurgeReply):
+            self._on_outcome(attempt, index, reply.outcome, reply.age_ms)
+        else:
+            self._on_outcome(attempt, index, m.PURGE_SOON, 0)
+
+    def _is_usual(self, attempt: Attempt, reply: m.Message | NoReply) -> bool:
+        """Return whether `reply` counts like an acknowledgement in the round. `ANCHOR` checks the overlay again."""
+        if attempt.stage == _ACCEPT:
+            return isinstance(reply, m.Accepted)
+        return isinstance(reply, m.Promise) and holds_only(to_key_state(parse_promise(reply)), attempt.base_ballot)
+
+    def _on_outcome(self, attempt: Attempt, index: int, outcome: int, age_ms: int) -> None:
+        """Count one replica's outcome of a step, which all of them must perform."""
+        if outcome == m.PURGE_DONE:
+            attempt.age_ms = min(attempt.age_ms, age_ms)
+        elif outcome != m.PURGE_GONE or not self._has_settled(attempt):
+            self._stop(attempt, index, outcome, age_ms)
+            return
+        if not attempt.pending:
+            self._advance(attempt)
+
+    def _stop(self, attempt: Attempt, index: int, outcome: int, age_ms: int) -> None:
+        attempt.blocker, is_new = index, False
+        if attempt.stage == _SETTLE:
+            # mark: purge-stops-at-settle
+            is_new = outcome == m.PURGE_SOON and not age_ms and self._has_settled(attempt)  # it has no anchor (R42)
+        self.end(attempt, Ending.DIVERGED if is_new or outcome in (m.PURGE_OTHER, m.PURGE_GONE) else Ending.BLOCKED)
+
+    def _has_settled(self, attempt: Attempt) -> bool:
+        """Return whether this node, or one that a round has asked, has settled the tombstone (step 2).
+
+        If so, a replica that lacks the tombstone must have removed it in step 3 of an earlier attempt. Step 3 starts
+        only after all N replicas have completed step 2.
+        """
+        key_state = self._registers.get(attempt.key).latest
+        return (key_state.settled or attempt.was_found_settled) and key_state.committed_ballot == attempt.ballot
+
+    # -- requests
+
+    def _advance(self, attempt: Attempt) -> None:
+        """Continue after all replicas have completed the attempt's stage."""
+        stage, placement = attempt.stage, attempt.placement
+        if stage == _PREPARE:
+            self._propose(attempt)
+        elif stage == _ACCEPT:
+            self._send_step(attempt, _ANCHOR, placement.owners)
+        elif stage == _ANCHOR:
+            attempt.wait_ms = self._view.settle_after_ms(attempt.key) - attempt.age_ms
+            if attempt.wait_ms > 0:
+                self.end(attempt, Ending.IN_GRACE)
+            else:
+                self._send_step(attempt, _SETTLE, placement.owners)
+        elif stage == _SETTLE and placement.others:
+            self._send_step(attempt, _REMOVE, placement.others)
+        elif stage != _REMOVE_LOCAL and self._registers.get(attempt.key).latest.committed_ballot == attempt.ballot:
+            self._send_step(attempt, _REMOVE_LOCAL, (self._view.local,))
+        else:
+            self.end(attempt, Ending.PURGED)
+
+    def _propose(self, attempt: Attempt) -> None:
+        item = (attempt.key, attempt.ballot, attempt.record.body, b"", NO_VERSION, attempt.next_ballot, NO_BALLOT)
+        self._send_round(attempt, _ACCEPT, ACCEPTS, item)
+
+    def _send_round(self, attempt: Attempt, stage: int, kind: RequestKind, item: Item) -> None:
+        self._begin(attempt, stage)
+        self._batcher.send(attempt, attempt.placement.owners, kind, item, len(attempt.key) + _ITEM_BYTES)
+
+    def _send_step(self, attempt: Attempt, stage: int, replicas: tuple[int, ...]) -> None:
+        self._begin(attempt, stage)
+        step, item, size_bytes = min(stage, _REMOVE), (attempt.key, attempt.ballot), len(attempt.key) + _ITEM_BYTES
+        for index in replicas:
+            kinds = _BATCHED if self._peers.nodes[index].version >= m.MIN_VERSION_PURGE_BATCH else _SINGLE
+            self._batcher.add(attempt, index, kinds[step], item, size_bytes)
+
+    def _begin(self, attempt: Attempt, stage: int) -> None:
+        attempt.end()
+        attempt.stage, attempt.until_s = stage, self._batcher.now_s() + _REPLY_TIMEOUT_S

@@ -1,0 +1,93 @@
+"""A purge in batches takes the same steps for each key as a purge of that key alone (R149)."""
+
+from __future__ import annotations
+
+import pytest
+from reaping import GRACE_S, WINDOW_S, absent_everywhere, purge_world, removed_at
+from schedule import Case, both_ways, catch, claim, isolated, put, settle, watch, write
+from world import World
+
+from kvnode.server import messages as m
+from scripts.harness.simulator.mutants import purge
+
+
+def deleted_together(count: int) -> tuple[World, list[str]]:
+    """Return a world with `count` deleted keys that have the replicas of "k", in the same order."""
+    world, a, _, _ = purge_world(deleted=False, put_first=False)
+    keys = [key for number in range(200 * count) if world.owners(key := f"k{number}") == world.owners("k")][:count]
+    for key in keys:
+        world.delete(key, a, timeout_ms=100)
+    settle(world)
+    return world, keys
+
+
+@pytest.mark.reaches("purge-needs-general-round")
+def a_round_finds_the_write_that_its_primary_missed() -> None:
+    world, a, b, _ = purge_world()
+    for host in world.hosts:
+        host.node.hints.is_on = False
+    with isolated(world, a):
+        put(world, b"new", b)
+        settle(world)
+    assert world.register(a, "k").latest.committed.is_tombstone
+    world.run(WINDOW_S + 5.0)
+    claim(world.read("k", b) == b"new", "an acknowledged write was lost")
+
+
+def one_key_stops_and_the_others_of_its_batch_go_on() -> None:
+    world, keys = deleted_together(3)
+    a, b, c = world.owners("k")
+    settles = catch(world, m.Settle, source=a)
+    while not settles.messages:
+        world.run(0.5)
+    batch = [key for key, _ in settles.messages[0][2].items]
+    first, written, last = sorted(keys, key=lambda key: batch.index(world.row_key(key)))
+    catch(world, m.Entry, source=c)
+    write(world, b"new", c, written)
+    settles.release()
+    world.run(1.0)
+    claim(not removed_at(world, b, written), "a tombstone was removed although a replica has not settled it")
+    assert absent_everywhere(world, first)
+    assert absent_everywhere(world, last)
+    assert world.read(written, a, r=3) == b"new"
+
+
+CASES = [
+    Case("R149", a_round_finds_the_write_that_its_primary_missed, purge.purge_round_ignores_what_replicas_hold),
+    Case("R149", one_key_stops_and_the_others_of_its_batch_go_on, purge.purge_batch_shares_its_first_outcome),
+]
+
+test_the_scenario_passes, test_the_scenario_fails_with_its_mutant = both_ways(CASES)
+
+
+def test_keys_that_are_due_together_share_every_message() -> None:
+    world, keys = deleted_together(20)
+    sent = watch(world, *m.BETWEEN_NODES)
+    world.run(WINDOW_S + GRACE_S + 5.0)
+    assert all(absent_everywhere(world, key) for key in keys)
+    assert not {type(message) for *_, message in sent} & {*m.PURGE_STEPS, m.PurgeReply, m.Commits}
+    steps = [message for *_, message in sent if isinstance(message, m.PurgeBatch | m.PrepareBatch | m.AcceptBatch)]
+    assert sum(len(step.items) for step in steps) >= 3 * len(steps)
+
+
+@pytest.mark.parametrize("old", [1, 2])
+def test_a_node_of_release_0_4_gets_single_steps(old: int) -> None:
+    world, keys = deleted_together(3)
+    a, *others = world.owners("k")
+    for index in others[:old]:
+        world.hosts[a].node.peers.nodes[index].version = m.MIN_VERSION_PURGE_BATCH - 1
+    sent = watch(world, *m.PURGE_STEPS)
+    world.run(WINDOW_S + GRACE_S + 5.0)
+    assert all(absent_everywhere(world, key) for key in keys)
+    for index in others:
+        kinds = {type(message) for _, target, message in sent if target == index}
+        assert kinds == (set(m.PURGE_STEPS) if index in others[:old] else {m.PurgeBatch})
+
+
+@pytest.mark.parametrize("step", [-1, 3])
+def test_a_batch_with_an_unknown_step_is_rejected(step: int) -> None:
+    world, a, b, _ = purge_world()
+    ballot = world.register(b, "k").latest.committed_ballot
+    world.post(a, b, m.PurgeBatch(-256, 1, step, [(world.row_key("k"), ballot)]))
+    with pytest.raises(m.MessageError, match="unknown step"):
+        world.run()
