@@ -31,6 +31,7 @@ else:
     V = TypeVar("V")
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_MS: Final = timedelta(milliseconds=1)
 UNDECODED: Final = object()
 
 Times = tuple[int, int] | bytes
@@ -216,7 +217,7 @@ class TypedItem(Item):
 
 
 def _datetime(time_ms: int) -> datetime | None:
-    return _EPOCH + timedelta(milliseconds=time_ms) if time_ms else None
+    return _EPOCH + _MS * time_ms if time_ms else None
 
 
 def item_content(item: Item | None) -> bytes:

@@ -23,7 +23,7 @@ from kvnode.core.quorum import Quorums
 from kvnode.server import messages as m
 from kvnode.server.coordinator.snapshots import SNAPSHOTS_MAX
 from kvnode.testing.simulation.world import MAIN, SimWorld
-from kvnode.tools.bulk import archive, backup, snapshot
+from kvnode.tools.bulk import archive, backup, pacing, snapshot
 
 KEYS = {f"k{number:02}": number for number in range(24)}
 
@@ -50,7 +50,8 @@ async def back_up(
 
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backup, "PACED_PAGE_KEYS", 2)
+    monkeypatch.setattr(pacing, "PACED_PAGE_KEYS", 2)
+    monkeypatch.setattr(pacing, "WINDOW_MAX", 1)
 
 
 async def filled(world: SimWorld) -> kvclient.Kv:

@@ -33,7 +33,7 @@ The check runs at only about 10 MB/s. The parser checks the rest of the line dur
 RATIO_MAX = 400
 """Maximum compression ratio of a backup.
 
-At the gzip level of `kvnode backup`, even zeros shrink only 230-fold, whereas the gzip format allows 1,032-fold.
+In a file from `kvnode backup`, even zeros shrink only about 256-fold, whereas the gzip format allows 1,032-fold.
 """
 RATIO_FREE_BYTES = 16 * MIB
 """The limit on the compression ratio (`RATIO_MAX`) applies only after this many bytes have been decompressed."""

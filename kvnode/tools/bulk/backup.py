@@ -3,8 +3,7 @@
 Otherwise each partition is read with a complete scan (`kvclient.ops.scan`, R71). If too many nodes lose their snapshots
 on the way, a file is started over. A stream cannot be, so its remaining keys are scanned.
 
-Reading is throttled by a duty cycle instead of a key rate: a busy cluster replies more slowly, so the pauses grow with
-its load.
+`pacing` decides how many pages are read at once, and how fast.
 """
 
 from __future__ import annotations
@@ -18,9 +17,8 @@ from typing import IO
 
 from kvclient import AccessDenied, Item, Kv, QuorumUnreachable
 from kvclient.internal import Partitions
-from kvnode.config import DEFAULT_STORE
 from kvnode.tools.admin import output
-from kvnode.tools.bulk import archive, snapshot
+from kvnode.tools.bulk import archive, pacing, snapshot
 from kvnode.tools.bulk.archive import Summary, Tally, Writer
 from kvnode.tools.bulk.declare import current_settings
 from kvnode.tools.bulk.salvage_merge import split_key
@@ -28,27 +26,15 @@ from kvnode.tools.bulk.snapshot import ClusterSnapshot, NoSnapshot
 from kvnode.tools.bulk.snapshot_merge import Items, Merge
 from kvnode.util import destination
 
-PAGE_KEYS = 1000
-PACED_PAGE_KEYS = 64
-"""Page size when throttled. A node is blocked while it builds a page, and this many keys take about as long as one
-strong write.
-"""
-READERS_MAX = 16
 RESTARTS_MAX = 2
-PAUSE_S_MAX = 1.0
-"""Longest pause between the pages of a throttled backup.
-
-A pause grows with the time that its page took. It is capped because a page that only waited for a dead node put no load
-on the other nodes.
-"""
 
 OnPage = Callable[[list[Item], list[bytes]], Awaitable[None]]
 """Callback that receives each page of items and their exported lines."""
-Pages = Callable[[int, int], AsyncIterator[tuple[str, list[Item]]]]
-"""A function like `Partitions.pages`."""
+Pages = Callable[[int, pacing.Pacer], AsyncIterator[Items]]
+"""A function that yields the pages of a partition, of the size that the pacer asks for."""
 
 
-async def take(kv: Kv, path: Path, pace: float, *, require_snapshot: bool = False) -> Summary:
+async def take(kv: Kv, path: Path, pace: float | None, *, require_snapshot: bool = False) -> Summary:
     """Write a backup to `path` and return its summary. See `scan_all` for `pace`.
 
     Raises ConfigError, any scan error, and with `require_snapshot` QuorumUnreachable if no snapshot is possible. A file
@@ -65,7 +51,7 @@ async def take(kv: Kv, path: Path, pace: float, *, require_snapshot: bool = Fals
 class Backup:
     """One run of a backup into an empty file or a stream. With `can_restart`, the file may be truncated."""
 
-    def __init__(self, kv: Kv, file: IO[bytes], pace: float, *, can_restart: bool) -> None:
+    def __init__(self, kv: Kv, file: IO[bytes], pace: float | None, *, can_restart: bool) -> None:
         self._kv = kv
         self._file = file
         self._pace = pace
@@ -140,15 +126,16 @@ class _SnapshotReader:
         self._may_scan = may_scan
         self._merge = Merge(taken.time_ms, lambda store: taken.table.settings(store).replicas)
 
-    async def pages(self, partition: int, keys_max: int) -> AsyncIterator[tuple[str, list[Item]]]:
-        """Yield the pages of a partition, like `Partitions.pages`, but without the keys of `locked_items`."""
+    async def pages(self, partition: int, pacer: pacing.Pacer) -> AsyncIterator[Items]:
+        """Yield the pages of a partition, without the keys of `locked_items`."""
         prefix, replicas = partition.to_bytes(2, "big"), self.snapshot.replicas(partition)
         start = prefix
         try:
             while self.lost is None:
-                items, following = self._merge.add(replicas, await self.snapshot.read(partition, start, keys_max))
-                for page in items.items() or [(DEFAULT_STORE, [])]:  # a page of tombstones is throttled too
-                    yield page
+                pages = await self.snapshot.read(partition, start, pacer.page_keys)
+                items, following = self._merge.add(replicas, pages)
+                del pages  # a paused reader should not keep every replica's copy
+                yield items
                 if following is None:
                     return
                 start = following
@@ -157,8 +144,8 @@ class _SnapshotReader:
                 raise
             self.lost = reason
         with _needing_admin(self.lost):
-            async for store, found in Partitions(self._kv).pages(partition, keys_max):
-                yield store, [item for item in found if prefix + f"{store}\0{item.key}".encode() >= start]
+            async for store, found in Partitions(self._kv).pages(partition, pacer.page_keys):
+                yield {store: [item for item in found if prefix + f"{store}\0{item.key}".encode() >= start]}
 
     async def locked_items(self) -> Items:
         """Return the keys that transactions had locked. Call it after all partitions have been read."""
@@ -183,40 +170,36 @@ def _needing_admin(reason: NoSnapshot) -> Iterator[None]:
 
 
 async def scan_all(
-    kv: Kv, title: str, pace: float = 1.0, on_page: OnPage | None = None, pages: Pages | None = None
+    kv: Kv, title: str, pace: float | None = 1.0, on_page: OnPage | None = None, pages: Pages | None = None
 ) -> dict[str, Tally]:
     """Read every key, and return a tally for each store that is configured or has keys, by store name.
 
-    `pace` is the fraction of the time that each reader spends working, in (0, 1]. `pages` takes the place of the
-    complete scan. Its errors and those of `on_page` propagate.
+    `pace` is that of `pacing.Pacer`. `pages` takes the place of the complete scan. Its errors and those of `on_page`
+    propagate.
     """
-    partitions = Partitions(kv)
-    table, pages, now_s = partitions.table, pages or partitions.pages, asyncio.get_running_loop().time
+    partitions, pacer = Partitions(kv), pacing.Pacer(kv, pace)
+    table = partitions.table
     tallies = {name: Tally(table.settings(name).type) for name in table.stores}
     todo, done, keys = iter(range(table.partitions)), 0, 0
-    # Each reader queries up to three nodes. When throttled, a node has at most one page to build; unthrottled, it is
-    # never idle.
-    readers, page_keys = (len(table.names) // 3 or 1, PACED_PAGE_KEYS) if pace < 1 else (len(table.names), PAGE_KEYS)
 
-    async def read() -> None:
+    async def scan(partition: int, pacer: pacing.Pacer) -> AsyncIterator[Items]:
+        async for store, items in partitions.pages(partition, pacer.page_keys):
+            yield {store: items}
+        yield {}  # an empty partition is paced too
+
+    async def read() -> AsyncIterator[None]:
         nonlocal done, keys
-        resumed_s = now_s()
         for partition in todo:
-            async for store, items in pages(partition, page_keys):
-                exported = tallies.setdefault(store, Tally(table.settings(store).type)).add(store, items)
-                if on_page is not None:
-                    await on_page(items, exported)
-                keys += len(items)
-                await asyncio.sleep(min(PAUSE_S_MAX, (now_s() - resumed_s) * (1 / pace - 1)))
-                resumed_s = now_s()
+            async for page in (pages or scan)(partition, pacer):
+                for store, items in page.items():
+                    exported = tallies.setdefault(store, Tally(table.settings(store).type)).add(store, items)
+                    if on_page is not None:
+                        await on_page(items, exported)
+                    keys += len(items)
+                yield
             done += 1
             advance(done, f"partitions, {output.counted(keys, 'key')}")
 
-    try:
-        with output.progress(title, table.partitions) as advance:
-            async with asyncio.TaskGroup() as group:
-                for _ in range(min(readers, READERS_MAX)):
-                    group.create_task(read())
-    except ExceptionGroup as failures:
-        raise failures.exceptions[0] from None
+    with output.progress(title, table.partitions) as advance:
+        await pacer.run([read() for _ in range(pacing.WINDOW_MAX)])
     return dict(sorted(tallies.items()))

@@ -20,11 +20,16 @@ import re
 from collections.abc import Callable, Collection
 from datetime import UTC, datetime, timedelta
 from itertools import islice
+from json.encoder import encode_basestring
 from typing import IO, Any, NamedTuple
+
+import msgspec
 
 from kvclient import InvalidRequest, Item, RawJson
 from kvclient.content import NESTING_MAX, checked_json, raw_json_at
+from kvclient.internal import item_content, item_expires_ms
 from kvclient.net.files import marked_encoding
+from kvclient.wire.values import TAG_JSON
 from kvnode.tools.admin.output import as_json
 
 CONTENTS = ("value", "json", "base64")
@@ -42,6 +47,8 @@ _MS = timedelta(milliseconds=1)
 _PLAIN_TEXT = r'"([^"\\\x00-\x1f]*+)"'
 _usual_head = re.compile(rf'\{{(?:"store": ?{_PLAIN_TEXT}, ?)?"key": ?{_PLAIN_TEXT}, ?"(value|base64)": ?').match
 _usual_tail = re.compile(rf'(, ?"expires_at": ?null)?(?:,"created_at":{_PLAIN_TEXT})?\}}\r?\n?').fullmatch
+_decode_json = msgspec.json.Decoder().decode
+_LF, _CR, _SPACE = b"\n\r "
 _space = re.compile(r"[ \t\n\r]*").match
 
 
@@ -284,6 +291,37 @@ def dump(item: Item, text: RawJson | None, *, store: str = "", explicit_expiry: 
     siblings = item.apart()
     content = _content(item, text) if len(siblings) < 2 else f'"siblings":[{",".join(map(_sibling, siblings))}]'
     return f'{{{head}"key":{as_json(item.key)},{content}{expiry}}}'
+
+
+def dump_all(store: str, items: list[Item]) -> list[bytes]:
+    """Return the encoded result of `dump` for each item, with the store and an explicit expiry.
+
+    The usual JSON value is copied without being converted to text. A property test keeps the two ways equal.
+    """
+    head, lines = f'{{"store":{as_json(store)},"key":'.encode(), []
+    for item in items:
+        content = item_content(item)
+        if content and content[0] == TAG_JSON and not item.state and _is_inline_json(raw := content[1:]):
+            expires = item.expires_at if item_expires_ms(item) else None
+            expiry = b'"%b"' % expires.isoformat().encode() if expires else b"null"
+            key = encode_basestring(item.key).encode()
+            lines.append(b'%b%b,"value":%b,"expires_at":%b}' % (head, key, raw, expiry))
+        else:
+            lines.append(dump(item, json_text(item), store=store, explicit_expiry=True).encode())
+    return lines
+
+
+def _is_inline_json(raw: bytes) -> bool:
+    """Return True only for text that passes `checked_json` and fits on a line. msgspec is stricter, except on depth."""
+    try:
+        value = _decode_json(raw)
+    except (ValueError, RecursionError, msgspec.DecodeError):
+        return False
+    if raw[0] <= _SPACE or raw[-1] <= _SPACE:
+        return False
+    if isinstance(value, list | dict):
+        return _LF not in raw and _CR not in raw and raw.count(b"[") + raw.count(b"{") < NESTING_MAX
+    return True
 
 
 def _sibling(item: Item) -> str:

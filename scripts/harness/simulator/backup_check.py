@@ -20,7 +20,7 @@ import kvclient
 from kvclient.errors import KvError
 from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
 from kvnode.testing.simulation.loop import EPOCH_S
-from kvnode.tools.bulk import backup
+from kvnode.tools.bulk import backup, pacing
 from scripts.harness.simulator.patching import Patcher
 from scripts.harness.simulator.scenario import Action, Fault, Scenario
 from scripts.harness.simulator.violation import fail_check
@@ -49,7 +49,8 @@ def small_pages() -> Iterator[None]:
     """Make backups read one row at a time, so that they change nodes within a partition, and print nothing."""
     silent = SimpleNamespace(notice=len, counted=lambda *_: "", progress=lambda *_: nullcontext(lambda *_: None))
     with Patcher() as patch:
-        patch.setattr(backup, "PACED_PAGE_KEYS", 1)
+        patch.setattr(pacing, "PACED_PAGE_KEYS", 1)
+        patch.setattr(pacing, "WINDOW_MAX", 2)
         patch.setattr(backup, "output", silent)
         yield
 
