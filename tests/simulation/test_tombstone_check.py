@@ -108,6 +108,17 @@ def test_removal_does_not_wait_for_the_copy_of_a_node_whose_join_was_aborted() -
     assert replicas.oracle.tombstones.count == 1
 
 
+def test_a_proposal_is_chosen_once_the_replicas_that_lack_it_are_declared_dead() -> None:
+    oracle, value = Oracle(3, replicas=3), committed(1, b"\0value")
+    for replica in (0, 1):
+        oracle.on_durable(replica, KEY, as_accepted(value))
+    oracle.live_replica_count = lambda key: 3
+    with pytest.raises(Violation, match="never chosen"):
+        oracle.on_durable(0, KEY, value)
+    oracle.live_replica_count = lambda key: 2
+    oracle.on_durable(1, KEY, value)
+
+
 def test_removal_requires_all_replicas_to_have_settled() -> None:
     replicas = Replicas()
     replicas.anchor_and_settle(settled=2)

@@ -292,9 +292,14 @@ class Oracle:
             self._choose(key, known, ballot, record)
 
     def _is_chosen_since(self, key: bytes, known: _Key, ballot: Ballot) -> bool:
-        """Return whether a proposal is chosen now that its joint epoch has ended, and record it as chosen if so."""
-        needed = known.needed.get(ballot, self._usual)
-        if ballot not in known.records or not needed.is_met(known.votes.get(ballot, 0), self._sides):
+        """Return whether a change of the ring has made a proposal chosen, and record it as chosen if so.
+
+        Either its joint epoch has ended, or the replicas that lack it have been declared dead (R41).
+        """
+        needed, votes = known.needed.get(ballot, self._usual), known.votes.get(ballot, 0)
+        live_votes = sum(votes >> at & 1 and self.is_replica(at, key) for at in range(votes.bit_length()))
+        is_unanimous = 0 < self.live_replica_count(key) <= live_votes
+        if ballot not in known.records or not (needed.is_met(votes, self._sides) or is_unanimous):
             return False
         self._choose(key, known, ballot, known.records[ballot])
         return True
