@@ -32,6 +32,7 @@ from scripts.benchmarks import (
     django_cache,
     frameworks,
     impaired,
+    large,
     membership,
     overload,
     prefix_calls,
@@ -64,10 +65,12 @@ def _workloads(arguments: argparse.Namespace) -> Report:
     return Report(document, workloads.HEADERS, workloads.rows(ours, floor), workloads.notes(ours))
 
 
-def _memory(arguments: argparse.Namespace) -> Report:
-    with running_cluster(arguments.nodes) as state:
-        found = uvloop.run(workloads.measure_memory(arguments, state))
-    return Report(found, ("memory and speed", "value"), [(name, f"{value:,.2f}") for name, value in found.items()])
+def _large(arguments: argparse.Namespace) -> Report:
+    document = uvloop.run(large.measure(arguments))
+    headers, rows = large.table(document)
+    if arguments.page:
+        write_into(arguments.page, "bench.py large", markdown(headers, rows))
+    return Report(document, headers, rows)
 
 
 def _calls(module: ModuleType, arguments: argparse.Namespace) -> Report:
@@ -156,7 +159,9 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "workloads": _some_of(workloads.WORKLOADS),
     "floor": {"action": argparse.BooleanOptionalAction, "default": True, "help": "also measure the floor"},
     "tls": {"action": "store_true", "default": False, "help": "also measure each workload without TLS between nodes"},
-    "memory-keys": _count(1_000_000, "number of keys in the full store"),
+    "only": _some_of(large.MEASURES) | {"nargs": "*"},
+    "sample": _count(50_000, "most keys for a measure that writes each through a client"),
+    "results": {"type": Path, "default": None, "metavar": "FILE", "help": "add each result to this JSON file"},
     "scale": {"type": float, "default": 1.0, "help": "factor for the key counts and durations (default: 1)"},
     "measures": _some_of(repair.MEASURES),
     "member-keys": _count(20_000, "number of keys"),
@@ -188,7 +193,7 @@ class Command(NamedTuple):
 _LOAD = "concurrency value-bytes seconds keys"
 COMMANDS = {
     "workloads": Command(workloads.__doc__, _workloads, f"nodes {_LOAD} repeat workloads floor tls"),
-    "memory": Command("Measure the memory and speed of a full store.", _memory, f"nodes {_LOAD} memory-keys"),
+    "large": Command(large.__doc__, _large, f"{_LOAD} only sample results page"),
     "overload": Command(
         "Offer ten times the sustainable load.", partial(_calls, overload), "nodes value-bytes seconds keys"
     ),

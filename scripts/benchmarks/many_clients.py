@@ -3,6 +3,9 @@
 
 It measures what the idle clients cost each node. Then random clients make 100 calls a second in total, with the default
 timeout, while one node is restarted, and again while another is killed and started again.
+
+The latency is that of one more client, which makes as many calls from a process of its own. The other calls also wait
+for their own process, in which thousands of clients reconnect at once; that delay is reported separately.
 """
 
 from __future__ import annotations
@@ -70,19 +73,23 @@ def _fewest_clients(cluster: BenchCluster) -> int:
     return min(status["slots"]["clients"] for status in asyncio.run(cluster.stats()))
 
 
-def _calls(cluster: BenchCluster, workers: list[Worker], seconds: float, node: str, *, kill: bool) -> Stats:
+def _calls(
+    cluster: BenchCluster, workers: list[Worker], separate: Worker, seconds: float, node: str, *, kill: bool
+) -> Stats:
     """Let the clients make calls for `seconds`, and restart `node` at the beginning."""
     for worker in workers:
         print(seconds, CALLS_PER_S / len(workers), file=worker.stdin, flush=True)
+    print(seconds, CALLS_PER_S, file=separate.stdin, flush=True)
     for action in ("kill", "restart") if kill else ("restart",):
         time.sleep(_LEAD_S)
         asyncio.run(cluster.control(action, node))
-    reports = list(map(_report, workers))
-    latencies_s = [latency_s for report in reports for latency_s in report["latencies_s"]]
+    reports, own = list(map(_report, workers)), _report(separate)
+    crowded_s, latencies_s = [each for report in reports for each in report["latencies_s"]], own["latencies_s"]
     return {
-        "calls": len(latencies_s),
-        "errors": dict(Counter(error for report in reports for error in report["errors"])),
+        "calls": len(crowded_s) + len(latencies_s),
+        "errors": dict(Counter(error for report in (*reports, own) for error in report["errors"])),
         **{f"{name}_ms": quantile_ms(latencies_s, part) for name, part in (("p50", 0.5), ("p99", 0.99), ("max", 1))},
+        "crowded_p99_ms": quantile_ms(crowded_s, 0.99),
         "clients_afterwards": _fewest_clients(cluster),
     }
 
@@ -112,8 +119,10 @@ def measure(arguments: argparse.Namespace) -> Stats:
         stats = {"machine": machine(), "client_version": version, "idle": idle}
         if not arguments.idle_only:
             progress("restarting")
-            stats["restart"] = _calls(cluster, workers, seconds, "n2", kill=False)
-            stats["kill"] = _calls(cluster, workers, seconds, "n3", kill=True)
+            separate = stack.enter_context(_worker(cluster, 1, arguments.client_path))
+            _report(separate)
+            stats["restart"] = _calls(cluster, workers, separate, seconds, "n2", kill=False)
+            stats["kill"] = _calls(cluster, workers, separate, seconds, "n3", kill=True)
     return stats
 
 
@@ -132,7 +141,9 @@ def rows(stats: Stats) -> Iterator[tuple[str, str]]:
         run = stats[phase]
         yield f"{phase}: failed calls", f"{sum(run['errors'].values())} of {run['calls']:,}"
         yield from ((f"{phase}: {error}", str(times)) for error, times in run["errors"].items())
-        yield f"{phase}: latency", f"p50 {run['p50_ms']:.1f} ms, p99 {run['p99_ms']:.0f} ms, max {run['max_ms']:.0f} ms"
+        latency = f"p50 {run['p50_ms']:.1f} ms, p99 {run['p99_ms']:.0f} ms, max {run['max_ms']:.0f} ms"
+        yield f"{phase}: latency of a separate client", latency
+        yield f"{phase}: p99 inside the crowded client processes", f"{run['crowded_p99_ms']:.0f} ms"
         yield f"{phase}: clients on each node afterwards", f"{run['clients_afterwards']:,}"
 
 

@@ -167,7 +167,7 @@ def _client_stats(recorder: LatencyRecorder) -> Stats:
         "p50_ms": each(lambda took_s: round(quantile_ms(took_s, 0.5), 1)),
         "p99_ms": p99_ms,
         "p99_rises": round(p99_ms["during"] / max(p99_ms["before"], 0.001), 2),
-        "longest_without_success_s": each(lambda took_s: round(max(took_s, default=0.0), 3)),
+        "slowest_request_s": each(lambda took_s: round(max(took_s, default=0.0), 3)),
         "busy_percent": {phase: round(recorder.busy[phase]) for phase in PHASES},
     }
 

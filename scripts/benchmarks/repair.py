@@ -77,17 +77,17 @@ class BenchCluster:
         """Kill or restart a node."""
         await asyncio.to_thread(statefile.send_request, self.directory, 700.0, do=what, node=node)
 
-    async def until_equal(self) -> float:
+    async def until_equal(self, timeout_s: float = EQUAL_TIMEOUT_S) -> float:
         """Wait until the Merkle roots of all nodes are equal, and return the seconds waited."""
         began = time.perf_counter()
-        while time.perf_counter() - began < EQUAL_TIMEOUT_S:
+        while time.perf_counter() - began < timeout_s:
             stats = await self.stats()
             trees = [one["anti_entropy"] for one in stats]
             is_ready = len(trees) == 3 and all(tree["trees"] == 1 for tree in trees)
             if is_ready and len({tree["roots"]["3"] for tree in trees}) == 1:
                 return time.perf_counter() - began
             await asyncio.sleep(0.1)
-        raise SystemExit(f"the replicas did not converge within {EQUAL_TIMEOUT_S:g} s")
+        raise SystemExit(f"the replicas did not converge within {timeout_s:g} s")
 
     async def repair_counters(self) -> dict[str, int]:
         """Return the anti-entropy counters, summed over all nodes."""

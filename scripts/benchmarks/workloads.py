@@ -206,10 +206,6 @@ class Bench:
         statuses = await probe.statuses(self.addresses)
         return sum(status.get("syncs", 0) for status in statuses if isinstance(status, dict))
 
-    def rss_mib(self) -> float:
-        """Return the largest resident set size of any node, in MiB."""
-        return max(float(p.memory_info().rss) for name, p in self.processes.items() if name != "client") / 2**20
-
 
 def median(results: list[Result]) -> Result:
     """Return the median of each field over the repetitions, except for errors, which are summed."""
@@ -313,31 +309,6 @@ def tls_costs(ours: Mapping[str, Result]) -> dict[str, float]:
     """
     cpu = {name: sum(result.cpu_us_per_op.values()) - result.cpu_us_per_op["client"] for name, result in ours.items()}
     return {name: cpu[name] / cpu[name + WITHOUT_TLS] for name in ours if cpu.get(name + WITHOUT_TLS)}
-
-
-async def measure_memory(arguments: argparse.Namespace, state: State) -> dict[str, float]:
-    """Measure a node's memory use and throughput, first with an empty store and then with a full one.
-
-    The keys are loaded with strong writes, because the first strong read after an eventual write is itself a write
-    (R20).
-    """
-    async with kvclient.connect([node.address for node in state.nodes], timeout=30) as kv:
-        bench = Bench(arguments, kv, state)
-        stats = {"empty_rss_mib": bench.rss_mib()}
-        before = {name: await bench.workload(name) for name in ("strong-put", "strong-get")}
-        stats["warm_rss_mib"] = bench.rss_mib()
-        started = time.perf_counter()
-        progress(f"loading {arguments.memory_keys:,} keys")
-        await bench.fill("key", arguments.memory_keys)
-        stats["load_s"] = time.perf_counter() - started
-        stats["loaded_rss_mib"] = bench.rss_mib()
-        for name, result in before.items():
-            after = await bench.measure(await bench._operation(name), arguments.concurrency, arguments.memory_keys)
-            stats[f"{name}_ops_per_s_empty"], stats[f"{name}_ops_per_s_full"] = result.ops_per_s, after.ops_per_s
-            stats[f"{name}_full_to_empty"] = after.ops_per_s / result.ops_per_s
-        stats["full_rss_mib"] = bench.rss_mib()
-        stats["added_rss_mib"] = stats["full_rss_mib"] - stats["empty_rss_mib"]
-        return stats
 
 
 # -- output

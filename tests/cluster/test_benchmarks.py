@@ -17,7 +17,7 @@ ROOT = Path(__file__).resolve().parents[2]
 LOAD = "--seconds 0.5 --concurrency 4 --keys 20"
 BRIEF = {
     "workloads": (f"{LOAD} --repeat 1 --workloads first-write --tls", ""),
-    "memory": (f"{LOAD} --memory-keys 50", ""),
+    "large": (f"{LOAD} --only import backup requests loaded-rebuild", ""),
     "overload": ("--seconds 0.5 --keys 20", "overload.IN_FLIGHT = 8"),
     "transactions": ("--seconds 0.5 --concurrency 2", "transactions._REPEATS = 3"),
     "prefix-watch": (f"{LOAD} --repeat 1", "prefix_watch._SAMPLES = prefix_watch.WATCHES = 3"),
@@ -94,7 +94,7 @@ def test_without_a_command_the_workloads_run():
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        ("--django --memory", "not allowed with argument --django"),
+        ("--django --large", "not allowed with argument --django"),
         ("django --keys 5", "unrecognized arguments: --keys"),
         ("workloads --seconds 0.1", "at least 0.5"),
         ("--degraded-soak 0", "at least 0.5"),

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from io import BufferedReader
-from typing import IO, Any, NamedTuple, cast
+from typing import IO, Any, cast
 
 import msgspec
 
@@ -48,7 +48,7 @@ Batch = dict[int, list[Row]]
 """Rows by their replicas, which are a bitmask of positions in `Config.nodes`."""
 
 
-class Entry(NamedTuple):
+class Entry(msgspec.Struct, gc=False):
     """One key of a backup."""
 
     store: str
@@ -199,19 +199,18 @@ class RestoredState:
 
     def _add(self, batch: Batch, entry: Entry, number: int) -> None:
         """Add the row of `entry`, whose line has `number`. Raises ValueError if the cluster cannot store it."""
-        store, key, contents, expires_ms, created_ms = entry
-        name = f"{store}\0{key}".encode()
+        name, contents = f"{entry.store}\0{entry.key}".encode(), entry.contents
         placement = self._view.of(name)
-        size, limit = max(map(len, contents)) - 1, self._config.limits.value_bytes_max
-        if size > limit:
-            raise ValueError(f"its value has {size:,} bytes, and the limit is {limit:,}; raise value_bytes_max")
+        for content in contents:
+            if (size := len(content) - 1) > (limit := self._config.limits.value_bytes_max):
+                raise ValueError(f"its value has {size:,} bytes, and the limit is {limit:,}; raise value_bytes_max")
         ballot = ballot_make(self._timestamp, self._issuer, 0, number)
         if placement.is_crdt:
             body = self._crdt_body(TYPES[placement.store.type], entry)
         elif len(contents) == 1:
-            body = body_pack(version_strong(ballot, 0), expires_ms, created_ms, contents[0])
+            body = body_pack(version_strong(ballot, 0), entry.expires_ms, entry.created_ms, contents[0])
         else:
-            raise ValueError(f"it has siblings, but store {store!r} holds plain values")
+            raise ValueError(f"it has siblings, but store {entry.store!r} holds plain values")
         row_key = placement.prefix + name
         state = KeyState(NO_BALLOT, NO_BALLOT, NO_RECORD, ballot, Record(body, b""), NO_ENTRY, False)
         batch.setdefault(placement.members, []).append((row_key, row_codec.encode(row_key, state)))
