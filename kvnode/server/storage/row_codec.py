@@ -40,6 +40,8 @@ is always smaller.
 _crc32c: Final = crc32c
 _JOINED_BYTES_MAX: Final = 4096
 """Up to this size, joining a key and its row costs less than a second call of `crc32c`."""
+_HEAD: Final = struct.Struct(">BB5I")
+_CRC: Final = struct.Struct(">I")
 _HEAD_BYTES: Final = 22
 _CRC_BYTES: Final = 4
 _ROW_BYTES_MIN: Final[int] = _HEAD_BYTES + _CRC_BYTES
@@ -56,6 +58,12 @@ _FLAGS: Final = _PROMISED | _ACCEPTED | _COMMITTED | _SETTLED | _ANCHORED
 def encode(key: bytes, state: KeyState) -> bytes:
     """Encode a key's state as a row, with a checksum that also covers the row key `key`."""
     return with_checksum(key, content(state))
+
+
+def encode_committed(key: bytes, ballot: Ballot, body: bytes) -> bytes:
+    """Return what `encode` does for a state with only a committed body, without building that state."""
+    unchecked = _HEAD.pack(ROW_FORMAT, _COMMITTED, 0, 0, len(body), 0, 0) + ballot + body
+    return unchecked + _CRC.pack(_checksum(key, unchecked))
 
 
 def with_checksum(key: bytes, unchecked: bytes) -> bytes:

@@ -20,13 +20,12 @@ from kvclient import InvalidRequest
 from kvclient.wire.crdt import TYPES, parse_operand
 from kvclient.wire.integers import integer_content
 from kvclient.wire.lock_keys import TOKENS
-from kvclient.wire.values import NO_BALLOT, TAG_BYTES, TAG_JSON, body_pack, content_pack
+from kvclient.wire.values import TAG_BYTES, TAG_JSON, body_pack, content_pack
 from kvnode.config import Config, StoreConfig, store_tables
 from kvnode.core import store_record
 from kvnode.core.membership import Epoch, pack_ring
 from kvnode.core.model import crdt
 from kvnode.core.model.hlc import timestamp_from_ms
-from kvnode.core.model.record import NO_ENTRY, NO_RECORD, KeyState, Record
 from kvnode.core.model.version import ballot_greatest_at, ballot_make, version_strong
 from kvnode.core.store_record import Tables
 from kvnode.server.cluster import epochs, identity
@@ -212,8 +211,7 @@ class RestoredState:
         else:
             raise ValueError(f"it has siblings, but store {entry.store!r} holds plain values")
         row_key = placement.prefix + name
-        state = KeyState(NO_BALLOT, NO_BALLOT, NO_RECORD, ballot, Record(body, b""), NO_ENTRY, False)
-        batch.setdefault(placement.members, []).append((row_key, row_codec.encode(row_key, state)))
+        batch.setdefault(placement.members, []).append((row_key, row_codec.encode_committed(row_key, ballot, body)))
 
     def _crdt_body(self, tag: int, entry: Entry) -> bytes:
         operands = [parse_operand(tag, content) for content in entry.contents]

@@ -150,3 +150,10 @@ def test_rows_and_meta_values_are_not_mistaken_for_each_other() -> None:
         row_codec.decode_meta(key, row_codec.encode(key, EMPTY_KEY_STATE))
     with pytest.raises(DamagedRow):
         row_codec.decode(key, row_codec.encode_meta(key, bytes(30)))
+
+
+@pytest.mark.parametrize("size", [60, 300, 5000])
+def test_a_committed_body_is_encoded_like_its_state(size: int) -> None:
+    ballot, body = Ballot(b"\1" * BALLOT_BYTES), b"b" * size
+    state = EMPTY_KEY_STATE._replace(committed_ballot=ballot, committed=Record(body, b""))
+    assert row_codec.encode_committed(b"key", ballot, body) == row_codec.encode(b"key", state)
