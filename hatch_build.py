@@ -60,6 +60,7 @@ COMPILED = (
     "kvnode/server/net/connection.py",
     "kvnode/server/net/fair_queue.py",
     "kvnode/server/node/node.py",
+    "kvnode/server/rebalance/batches.py",
     "kvnode/server/repair/purge.py",
     "kvnode/server/repair/purge_steps.py",
     "kvnode/server/repair/anti_entropy/trees.py",

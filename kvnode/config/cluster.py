@@ -32,6 +32,7 @@ from kvnode.config.schema import (
     integer,
     is_store,
     number,
+    optional_integer,
     port,
     read_table,
     table_fields,
@@ -133,11 +134,11 @@ class Limits:
     undecided_max: int = integer(65536, 64, 1 << 24)
     purge_keys_max: int = integer(16384, 64, 1 << 24)
     scan_pause_s: float = number(600.0, 1, 7 * 86_400, "seconds")
-    repair_bytes_per_s: int = integer(16 * MIB, 64 * KIB, TIB, "bytes")
+    repair_bytes_per_s: int = optional_integer(64 * KIB, TIB, "bytes")
     repair_interval_s: float = number(600.0, 0.1, 30 * 86_400, "seconds")
     tree_rebuild_s: float = number(7 * 86_400.0, 1.0, 365 * 86_400, "seconds")
     tree_leaves_max: int = integer(1 << 20, 1 << 12, 1 << 26)
-    repair_operations_per_s: int = integer(6000, 10, 1 << 20)
+    repair_operations_per_s: int = optional_integer(10, 1 << 20)
     hint_bytes_max: int = integer(256 * MIB, 0, TIB, "bytes")
     hints_max: int = integer(262_144, 1, 1 << 24)
     hint_age_s: float = number(10_800.0, 1, 86_400, "seconds")
@@ -757,8 +758,8 @@ def _check_metrics(config: Config) -> None:
             )
 
 
-_NEWER_LIMITS = ("prefix_watches_max", "prefix_watch_keys_max")
-"""The limits that `Config.to_toml` omits at their defaults, because release 0.2 rejects them."""
+_NEWER_LIMITS = ("prefix_watches_max", "prefix_watch_keys_max", "repair_bytes_per_s", "repair_operations_per_s")
+"""The limits that `Config.to_toml` omits at their defaults, because earlier releases reject the key or that value."""
 
 
 def _is_same_value(one: object, other: object) -> bool:

@@ -40,6 +40,8 @@ class Spec:
     unit: str = ""
     key: str = ""
     """The key in the file, if it differs from the field's name."""
+    allows_zero: bool = False
+    """Whether 0 is accepted although it is below `low`."""
 
     def expected(self) -> str:
         """Describe the accepted values, for error messages."""
@@ -51,7 +53,7 @@ class Spec:
         if self.kind is str:
             return f"a string of {bounds} characters"
         what = {int: "an integer", float: "a number"}[self.kind]
-        return f"{what} from {bounds} {self.unit}".rstrip()
+        return f"{'0, or ' if self.allows_zero else ''}{what} from {bounds} {self.unit}".rstrip()
 
     def convert(self, value: object) -> object:
         """Return the number that a string with a unit or a whole float stands for, and any other value unchanged."""
@@ -69,12 +71,19 @@ class Spec:
         """Return whether a value of the right type is within the bounds or among the choices. NaN is rejected."""
         if self.choices:
             return value in self.choices
+        if self.allows_zero and value == 0:
+            return True
         return self.low <= (len(value) if self.kind in (str, tuple) else value) <= self.high
 
 
 def integer(default: int, low: int, high: int, unit: str = "", key: str = "") -> Any:
     """Declare an integer field with inclusive bounds."""
     return field(default=default, metadata={_SPEC: Spec(int, low, high, unit=unit, key=key)})
+
+
+def optional_integer(low: int, high: int, unit: str = "") -> Any:
+    """Declare an integer field with inclusive bounds, whose default 0 means that it is not set."""
+    return field(default=0, metadata={_SPEC: Spec(int, low, high, unit=unit, allows_zero=True)})
 
 
 def number(default: float, low: float, high: float, unit: str = "", key: str = "") -> Any:

@@ -49,8 +49,12 @@ BATCH_ITEMS_MAX: Final = 255
 HINTS_MAX: Final = 256
 ENTRIES_MAX: Final = 256
 COMMITS_MAX: Final = 32_768
-RECORDS_MAX: Final = 64
 QUERIED_STORES_MAX: Final = 4096
+RECORDS_MAX: Final = 1024
+EARLIER_RECORDS_MAX: Final = 64
+"""The limit of a node before `MIN_VERSION_TRANSFER`."""
+NO_MARK, EARLIER_MARK = 0, -1
+"""Values of a field `mark` (R145): the sender has none, or its release has no such field and must get none."""
 RECORD_FIELDS: Final = 5
 """Fields per record sent between replicas: key, committed ballot, body, deduplication table and overlay entry.
 
@@ -536,6 +540,8 @@ class Hints(Message, tag=70):
     number: int
     epoch: int
     fields: Annotated[list[bytes], Meta(max_length=HINTS_MAX * RECORD_FIELDS)]
+    mark: int = EARLIER_MARK
+    """A mark that the receiver gave before these records were read (R145)."""
 
 
 class HintsReply(Message, tag=71):
@@ -546,6 +552,8 @@ class HintsReply(Message, tag=71):
     """How long the sender should wait before the next `Hints`."""
     outcomes: bytes
     """One HINT_* byte per key."""
+    mark: int = EARLIER_MARK
+    """The responder's current mark, for the next `Hints`."""
 
 
 # -- anti-entropy (R32); the packed fields are defined in kvnode.server.repair.anti_entropy.codec
@@ -596,6 +604,11 @@ class TreeKeys(Message, tag=83):
     store: str
     numbers: bytes
     keys: bytes
+    after: bytes = b""
+    last: bytes = b""
+    """The list covers the row keys with after < key <= last. An empty bound is that of the partition."""
+    mark: int = EARLIER_MARK
+    """The sender's current mark, for the `Records` that it gets in return (R145)."""
 
 
 class TreeKeysReply(Message, tag=84):
@@ -606,6 +619,8 @@ class TreeKeysReply(Message, tag=84):
     changed: int
     lacking: bytes
     """The encoded Merkle tree positions of the listed keys for which the responder needs the sender's state."""
+    mark: int = EARLIER_MARK
+    """The responder's current mark, for the `Records` of those keys (R145)."""
 
 
 class Records(Message, tag=85):
@@ -616,6 +631,8 @@ class Records(Message, tag=85):
     fields: Annotated[list[bytes], Meta(max_length=RECORDS_MAX * RECORD_FIELDS)]
     settled: bytes = b""
     """The packed indexes of the records that are settled tombstones. Only streaming sends those (R42)."""
+    mark: int = EARLIER_MARK
+    """A mark that the receiver gave before these records were read (R145)."""
 
 
 class RecordsReply(Message, tag=86):
@@ -626,11 +643,17 @@ class RecordsReply(Message, tag=86):
 
 
 class CheckCommits(Message, tag=87):
-    """Like `Commits`, but with a reply: `CheckCommitsReply`."""
+    """Like `Commits`, but with a reply: `CheckCommitsReply`.
+
+    In a membership change, a `digest` takes the place of the list (R143). The reply is then a `Digest` with the same
+    digest if the receiver holds that batch, and otherwise with the joined fingerprints of its own batch from `start`.
+    """
 
     number: int
     epoch: int
     commits: Annotated[list[bytes], Meta(max_length=2 * RECORDS_MAX)]
+    start: bytes = b""
+    digest: bytes = b""
 
 
 class CheckCommitsReply(Message, tag=88):
@@ -705,6 +728,11 @@ EARLIER_SHAPES: Final[dict[type[Message], type[Any]]] = {
     if kind.__struct_defaults__
 }
 """For each type that has fields with a default, a type with the same tag and without those fields."""
+
+
+def shaped_reply(reply: Message, mark: int) -> Message:
+    """Return `reply` as the sender of a request with `mark` can read it."""
+    return shaped(reply, MIN_VERSION_PEER) if mark == EARLIER_MARK else reply
 
 
 def shaped(message: Message, version: int) -> Message:

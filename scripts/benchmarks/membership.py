@@ -11,7 +11,7 @@ was unavailable; every partition that moves is requested many times during the c
 The joining node's process starts before the `before` phase, or before `during` when a disk is lost. Its start-up cost
 is due to the machine and not to the change, so it is reported separately as `starting`.
 
-Streaming is limited by the nodes' repair budgets. `used` is the mean fraction of the budget that the joining node,
+Streaming yields to the clients of each node (R144). `used` is the mean fraction of the budget that the joining node,
 which receives all the data, consumed. `allowed` is the mean fraction available on the sending nodes after throttling
 for client latency.
 """

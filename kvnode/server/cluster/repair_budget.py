@@ -1,4 +1,8 @@
-"""The rate limit that hinted handoff, anti-entropy, proposal resolution and purging share on one node.
+"""The pace of repair on one node: a shared rate limit, and the share of time for transfers (R144).
+
+Read repair, proposal resolution and purging are always limited by the rate. *Transfers* are streaming, hinted handoff
+and anti-entropy. They are limited by it only if it is configured. Otherwise they run at full speed on an idle node, and
+rest after each batch while the node has clients.
 
 This module connects the algorithm in `core.rate_limiter` to the node's clock and to the latency of client requests.
 """
@@ -13,6 +17,13 @@ from kvnode.core.rate_limiter import SAMPLES_MIN, RateLimiter
 from kvnode.server.metrics import Statistics
 from kvnode.server.runtime import Clock
 
+BYTES_PER_S: Final = 16 << 20
+OPERATIONS_PER_S: Final = 6000
+"""The rates of the repair that is not a transfer, unless others are configured."""
+_WORK_S_MAX: Final = 0.02
+"""The most work that one batch counts as. A longer time means that the process was not running."""
+_IDLE_SAMPLES_MAX: Final = 1
+"""A node with at most this many latency samples in a second, or about 15 requests, is idle."""
 _OBSERVE_S: Final = 0.25
 _OBSERVE_S_MAX: Final = 1.0
 """Client latency is evaluated as soon as there are enough samples, but at intervals between `_OBSERVE_S` and this."""
@@ -28,12 +39,23 @@ class RepairBudget:
         self._clock = clock
         self._statistics = statistics
         now_s = clock.monotonic_s()
-        self.budget = RateLimiter(limits.repair_bytes_per_s, limits.repair_operations_per_s, now_s)
+        self.configure(limits)
+        self.is_idle = True
+        """Whether the node had next to no client requests in the latest observation."""
+        self._rests_until_s = now_s
         self._observed_s = now_s
         self._used = (0, 0)
         self._in_use = (0.0, 0.0)
         self._received_s = -_RECEIVING_S
-        self._rates = (limits.repair_bytes_per_s, limits.repair_operations_per_s)
+
+    def configure(self, limits: Limits) -> None:
+        """Start with a full bucket at the rates of `limits`."""
+        self._limits_bytes = limits.repair_bytes_per_s > 0
+        self._limits_operations = limits.repair_operations_per_s > 0
+        self.is_configured = self._limits_bytes or self._limits_operations
+        """Whether a rate limits transfers too. They then use small batches, so that they keep to it evenly."""
+        self._rates = (limits.repair_bytes_per_s or BYTES_PER_S, limits.repair_operations_per_s or OPERATIONS_PER_S)
+        self.budget = RateLimiter(self._rates[0], self._rates[1], self._clock.monotonic_s())
 
     def take(self, size_bytes: int, operations: int = 1) -> bool:
         """Return whether a repair of this cost may be sent now, and if so, deduct the cost."""
@@ -46,8 +68,41 @@ class RepairBudget:
     def charge_incoming(self, size_bytes: int, operations: int) -> float:
         """Deduct the cost of received hints, and return how many seconds the sender should wait before sending more."""
         self._received_s = self._clock.monotonic_s()
-        self.charge(size_bytes, operations)
-        return self.wait_s()
+        self.charge_transfer(size_bytes, operations)
+        return self.transfer_wait_s()
+
+    def take_transfer(self, size_bytes: int, operations: int) -> bool:
+        """Like `take`, for a batch of a transfer. If it returns False, wait for `transfer_wait_s`."""
+        if self.transfer_wait_s():
+            return False
+        self.charge_transfer(size_bytes, operations)
+        return True
+
+    def charge_transfer(self, size_bytes: int, operations: int) -> None:
+        """Like `charge`, for a batch of a transfer. Only a configured rate pays for it."""
+        self.charge(size_bytes * self._limits_bytes, operations * self._limits_operations)
+        self.budget.used_bytes += 0 if self._limits_bytes else size_bytes
+        self.budget.used_operations += 0 if self._limits_operations else operations
+
+    def rest_after(self, began_s: float) -> None:
+        """Make transfers rest after work that began at the monotonic time `began_s`, unless the node is idle.
+
+        They get half of the node's time at most, and less as client latency rises.
+        """
+        if not self.is_idle:
+            now_s = self._clock.monotonic_s()
+            self.charge(0, 0)  # the limiter attributes a rise in latency only to repair that it knows of
+            rest_s = min(now_s - began_s, _WORK_S_MAX) / self.budget.share
+            self._rests_until_s = max(self._rests_until_s, now_s) + rest_s
+
+    def transfer_wait_s(self) -> float:
+        """Return the seconds until the next batch of a transfer may start, or 0 if it may now."""
+        return max(self.rest_s(), self.wait_s() if self.is_configured else 0.0)
+
+    def rest_s(self) -> float:
+        """Return the seconds that are left of the rest after the latest batches."""
+        rest_s = self._rests_until_s - self._clock.monotonic_s()
+        return rest_s + 0.001 if rest_s > 0.0 else 0.0
 
     def wait_s(self) -> float:
         """Return the seconds until `take` succeeds again, or 0 if it does now."""
@@ -70,6 +125,7 @@ class RepairBudget:
             return
         self._observed_s = now_s
         p99_ms, samples = self._statistics.recent_p99_ms()
+        self.is_idle = samples <= _IDLE_SAMPLES_MAX
         budget = self.budget
         budget.on_latency(p99_ms, samples)
         used = (budget.used_bytes, budget.used_operations)
@@ -80,6 +136,8 @@ class RepairBudget:
         """Return the STATUS fields: the current repair rates, and the used and allowed fractions of the budget."""
         bytes_per_s, operations_per_s = self._in_use
         used = max(bytes_per_s / self._rates[0], operations_per_s / self._rates[1])
+        if not self.is_configured:
+            used = min(used, 1.0)  # transfers may exceed the rates
         return {
             "bytes_per_s": round(bytes_per_s),
             "operations_per_s": round(operations_per_s),

@@ -72,11 +72,11 @@ class BackgroundTasks:
         self._registers = registers
         self._acceptor = acceptor
         self.trees = Trees(config, view, registers, engine, budget, usage)
-        self.responder = Responder(rpcs, self.trees, acceptor, registers, budget, runtime)
+        self.responder = Responder(rpcs, self.trees, acceptor, registers, budget, runtime, limits)
         self.anti_entropy = AntiEntropy(rpcs, self.trees, self.responder, hints, recovery, clock, limits)
         self.resolver = Resolver(view, registers, strong, recovery, budget, runtime, limits)
         self.purge = Purge(rpcs, engine, registers, strong, budget, usage, runtime, limits)
-        self.streaming = Streaming(rpcs, engine, registers, acceptor, self.responder, strong, clock)
+        self.streaming = Streaming(rpcs, engine, registers, acceptor, self.responder, strong, budget, clock)
         self.reconfiguration = Reconfiguration(rpcs, epochs, identities, self.streaming, strong, runtime)
         self.store_changes = StoreChanges(
             rpcs, self.reconfiguration, identities, engine, registers, clock, limits, audit
@@ -94,7 +94,7 @@ class BackgroundTasks:
         """Return the handlers of all background tasks, by message type."""
         return {
             **self.responder.handlers(),
-            **self.streaming.handlers(),
+            **self.streaming.handlers(),  # it passes on the messages that it shares with the responder
             **self.store_changes.handlers(),
             m.BelowFloor: self.resolver.on_below_floor,
         }

@@ -209,7 +209,12 @@ class Node:
         disk = DiskSpace(engine)
         self.usage = StoreUsage(view)
         self.registers = registers = Registers(
-            engine, view.is_row_key, view.owns, limits, max(ceiling.restart_promise, view.membership.base)
+            engine,
+            view.is_row_key,
+            view.owns,
+            limits,
+            max(ceiling.restart_promise, view.membership.base),
+            identity.incarnation,
         )
         if identity.incarnation > 1:
             registers.behind = sum(1 << index for index in view.others)

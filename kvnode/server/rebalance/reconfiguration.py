@@ -34,10 +34,12 @@ from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.rebalance.streaming import Streaming
 from kvnode.server.runtime import Runtime
 
-_STEP_S: Final = 0.5
+_STEP_S: Final = 0.2
 _PROPOSE_MS: Final = 5000
 _WITHOUT_QUORUM_S: Final = 30.0
 """A change is aborted automatically after it has left some key without a quorum for this long."""
+_SHOWN: Final = ("epoch", "have", "wanted", "leaving", "bytes", "keys", "received_bytes", "filled", "to_fill")
+"""The fields of a progress report that the commands get. Release 0.4 lacks the last four."""
 
 Reports = dict[str, dict[str, Any]]
 
@@ -77,6 +79,7 @@ class Reconfiguration:
             "ids": self._identities.bound,
             "have": received,
             "wanted": total,
+            **self._streaming.transferred(),
             "leaving": len(self._streaming.leaving),
             "bytes": self._streaming.stored_bytes,
             "promised": bytes(self._streaming.promised),
@@ -273,10 +276,7 @@ class Reconfiguration:
             "critical": _critical_domains(epoch),
             "is_spread": placement.is_spread(ring, epoch.addresses if epoch.is_joint else self._addresses(epoch)),
             "gets": dict(membership.incoming_partitions(epoch)) if epoch.is_joint else {},
-            "progress": {
-                name: {field: report.get(field, 0) for field in ("epoch", "have", "wanted", "leaving", "bytes")}
-                for name, report in reports.items()
-            },
+            "progress": {name: {field: report.get(field, 0) for field in _SHOWN} for name, report in reports.items()},
             "waits_for": self._waits_for(epoch, reports),
             "candidates": {
                 name: {

@@ -1,21 +1,22 @@
 """Stream data to a key's new replicas during a membership change, and drop it from former replicas (R42, R43).
 
 While the ring is joint, each old replica scans the partitions that move and brings every new replica up to its own
-state. It sends commit notifications first, then the missing records with their ballots, because equal values do not
-prove equal state. A proposal that is not known to be chosen is never copied; it is first decided in the joint ring.
-Writes from before the ring was adopted must be on disk when the scan starts (R6). After each partition, the new replica
+state. It sends the digest of a batch first (see `batches`), and then the records in which the receiver differs, with
+their ballots. A proposal that is not known to be chosen is never copied; it is first decided in the joint ring. Writes
+from before the ring was adopted must be on disk when the scan starts (R6). After each partition, the new replica
 durably records that it has everything from this sender.
 
-A node removes the rows that it no longer replicates one by one. An eventual write may exist only here, so it is first
-sent to the current replicas. A node that gains a range starts by dropping any rows left from an earlier ring, because
-those keys may have been deleted since.
+A node removes the rows that it no longer replicates in batches. An eventual write may exist only here, so it is first
+sent to the current replicas that lack it. A node that gains a range starts by dropping any rows left from an earlier
+ring, because those keys may have been deleted since.
 
 `reconfiguration` decides when the next ring takes effect.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator
+from collections import Counter, deque
+from collections.abc import Callable, Generator
 from contextlib import closing
 from functools import partial
 from typing import Any, Final
@@ -23,17 +24,20 @@ from typing import Any, Final
 import msgpack  # type: ignore[import-untyped]
 
 from kvclient.wire.values import NO_BALLOT, Ballot
+from kvnode.core.fingerprint import split_fingerprints
 from kvnode.core.model.operation import ACCEPT_AGAIN, Result
 from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, KeyState
 from kvnode.core.model.version import is_ballot
 from kvnode.core.quorum import Voters
 from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link
+from kvnode.server.cluster.repair_budget import RepairBudget
 from kvnode.server.cluster.rpc import NEXT_REPLY, Inbox, Rpc, RpcTable, Steps, Waiting, sleep
 from kvnode.server.cluster.view import EPOCH, RING_PREFIX, Placement
 from kvnode.server.coordinator.strong.rounds import Strong
+from kvnode.server.rebalance.batches import Batch, Batches, Selection, digest_of_records
 from kvnode.server.repair.anti_entropy.responder import REPLY_TIMEOUT_S, Delivery, Responder
-from kvnode.server.replica.acceptor import Acceptor, make_repair_record
+from kvnode.server.replica.acceptor import Acceptor
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Clock
 from kvnode.server.storage.engine import Engine
@@ -47,12 +51,16 @@ NO_EPOCH: Final = 0
 _ROWS: Final = 128
 _BYTES: Final = 1 << 20
 """A scan pauses after this many bytes, or after `_ROWS` rows."""
-_STREAMS_PER_NODE: Final = 2
-"""Partitions streamed concurrently to each new replica. A single stream mostly waits for replies; 8 streams measured no
-faster and increased client latency.
-"""
+_STREAMS_PER_NODE: Final = 8
+"""Partitions streamed concurrently to each new replica, or cleaned up concurrently, to hide the round trips."""
 _PAUSE_S: Final = 0.002
+_BUSY: Final = "busy"
+_BUSY_S: Final = 0.05
+_FILLING_S: Final = 1.0
+"""How long after a sender's latest batch of a new partition the other senders are turned away."""
 _RETRY_S: Final = 0.25
+_CHECK_S: Final = 1.0
+"""How long a former replica waits for the replies to a digest before it sends its eventual writes."""
 _UNDECIDED_S: Final = 0.02
 _STAGGER_S: Final = 0.2
 """Delay per position in the preference list before a replica runs a round to decide an undecided proposal."""
@@ -69,6 +77,7 @@ class Streaming:
         acceptor: Acceptor,
         responder: Responder,
         strong: Strong,
+        budget: RepairBudget,
         clock: Clock,
     ) -> None:
         self._rpcs = rpcs
@@ -78,7 +87,14 @@ class Streaming:
         self._acceptor = acceptor
         self._responder = responder
         self._strong = strong
+        self._budget = budget
         self._clock = clock
+        self._batches = Batches(self._view, registers)
+        self._filling: dict[int, tuple[int, float]] = {}
+        """For each new partition, the node that is sending its records, and until when the others wait for it."""
+        self._new: set[int] = set()
+        """The partitions in which this node becomes a replica of some keys."""
+        self._keys = self._bytes = 0
         self._expected = 0
         """Number of partitions that this node must receive in the current ring."""
         self._lacking: dict[int, set[Voters]] = {}
@@ -96,10 +112,12 @@ class Streaming:
         """Upper bound on the ballots that this node promised in earlier rings, excluding promises stored in rows."""
         self.leaving: list[int] = []
         """Partitions that still have rows to be dropped."""
+        self._unclaimed: deque[int] = deque()
+        """Those of `leaving` on which no task works yet."""
 
     def handlers(self) -> dict[type[m.Message], Any]:
         """Return the handlers of this component, by message type."""
-        return {m.PartitionStreamed: self.on_handed}
+        return {m.PartitionStreamed: self.on_handed, m.CheckCommits: self.on_check, m.Records: self.on_records}
 
     def start(self) -> None:
         """Resume the streaming or cleanup that a previous process left unfinished."""
@@ -112,7 +130,7 @@ class Streaming:
         self._received = dict(self._durable)
         self._expect()
         if self._view.membership.is_joint:
-            self._registers.when_written(self._begin)
+            self._registers.when_written(partial(self._begin, self._view.epoch))
         elif self._view.membership.number > EPOCH and self._engine.load_meta(_LEFT) != self._ring_number:
             self._start_cleanup()
 
@@ -151,7 +169,7 @@ class Streaming:
                             overlay=key_state.overlay
                         )  # an eventual write may exist only here
                         self._engine.put(key, stored, sync=False, callback=None)
-                yield from sleep(_PAUSE_S)
+                yield from self._pause()
                 if self._view.membership.number != number:
                     return
         callback()
@@ -165,12 +183,16 @@ class Streaming:
             self._engine.remove_meta(f"{_HANDED}{partition}", sync=False, callback=None)
         self._durable.clear()
         self._received.clear()
+        self._filling.clear()
+        self._batches.on_epoch()
+        if self._view.membership.is_joint:
+            self._keys = self._bytes = 0
         self._expect()
         with closing(self._engine.scan(RING_PREFIX, RING_PREFIX + b"\xff")) as scan:
             for key, _ in list(scan):
                 self._registers.drop(key)  # the ring is decided, so this key is no longer needed
         if self._view.membership.is_joint:
-            self._registers.when_written(self._begin)
+            self._registers.when_written(partial(self._begin, self._view.epoch))
         else:
             self._start_cleanup()
 
@@ -187,66 +209,102 @@ class Streaming:
 
     # -- sending
 
-    def _begin(self) -> None:
-        """Start streaming each partition that this node replicates to its new replicas."""
-        self._promised = self._registers.promised()
-        local = self._view.local
+    def _begin(self, epoch: int) -> None:
+        """Start streaming each partition that this node replicates to its new replicas.
+
+        Each old replica starts with the partitions in which it is preferred, so that the senders share the records.
+        """
+        view, local = self._view, self._view.local
+        if epoch != view.epoch:
+            return
+        self._promised, self._batches.is_flushed = self._registers.promised(), True
         outgoing: dict[int, list[int]] = {}
-        for partition in range(self._view.partitions):
+        for partition in range(view.partitions):
             joining = 0
-            for placement in self._view.placements(partition):
+            for placement in view.placements(partition):
                 if placement.voters.members >> local & 1:
                     joining |= placement.voters.joining
-            for index in self._view.others:
+            for index in view.others:
                 if joining >> index & 1:
                     outgoing.setdefault(index, []).append(partition)
         for index, partitions in outgoing.items():
-            first = len(partitions) * local // len(self._view.names)
-            left = iter(partitions[first:] + partitions[:first])
+            left = deque(sorted(partitions, key=lambda partition: view.preference[partition].index(local)))
             for _ in range(_STREAMS_PER_NODE):
                 rpc = self._rpcs.begin()
                 rpc.run(self._stream(Delivery(rpc, index), left))
 
-    def _stream(self, delivery: Delivery, partitions: Iterator[int]) -> Steps:
-        """Stream partitions to one node in sequence, retrying each until it succeeds or the ring changes.
+    def _stream(self, delivery: Delivery, partitions: deque[int]) -> Steps:
+        """Stream partitions to one node until none is left or the ring changes. One that fails goes to the back."""
+        while partitions and delivery.rpc.epoch == self._view.epoch:
+            partition = partitions.popleft()
+            if retry_s := (yield from self._stream_partition(delivery, partition)):
+                partitions.append(partition)
+                yield from sleep(retry_s)
 
-        Each old replica starts at a different partition, so that later senders mostly need to send only commit
-        notifications.
-        """
-        for partition in partitions:
-            while not (yield from self._stream_partition(delivery, partition)):
-                if delivery.rpc.epoch != self._view.epoch:
-                    return
-                yield from sleep(_RETRY_S)
-
-    def _stream_partition(self, delivery: Delivery, partition: int) -> Waiting[bool]:
-        """Stream this node's state of one partition to a new replica. Returns False if that must be retried."""
-        prefix, promised = partition.to_bytes(2, "big"), self._promised
-        after, is_last = prefix, False
-        while not is_last:
-            rows, is_last = self._registers.scans.some_rows(after, prefix + b"\xff", _ROWS, _BYTES, durable_only=True)
-            outgoing = [(key, key_state) for key, key_state in rows if self._is_for(key, delivery.index)]
-            undecided = {key: key_state.accepted_ballot for key, key_state in outgoing if key_state.accepted_ballot}
-            promised = max([promised, *[key_state.promised for _, key_state in rows]])
-            if undecided and not (yield from self._decide(delivery.rpc, undecided)):
-                return False
-            outgoing = [(key, self._registers.durable(key) if key in undecided else state) for key, state in outgoing]
-            settled = [_record_to_stream(key, key_state) for key, key_state in outgoing if key_state.settled]
-            if not (yield from self._responder.send_settled(delivery, settled)):
-                return False
-            records = [_record_to_stream(key, key_state) for key, key_state in outgoing if not key_state.settled]
-            if not (yield from self._responder.send(delivery, [record for record in records if any(record[1:])])):
-                return False
-            if not is_last:
-                after = rows[-1][0] + b"\0"
-                yield from sleep(_PAUSE_S)
+    def _stream_partition(self, delivery: Delivery, partition: int) -> Waiting[float]:
+        """Stream this node's state of one partition to a new replica. Returns 0, or the pause before a retry."""
+        peer, promised = self._rpcs.peers.nodes[delivery.index], self._promised
+        if peer.link is None:
+            return _RETRY_S
+        losses, has_digests = peer.losses, peer.version >= m.MIN_VERSION_TRANSFER
+        start, selection = partition.to_bytes(2, "big"), self._selection(partition, self._view.local, delivery.index)
+        while start:
+            batch, summary = None, self._batches.summary(start, selection)
+            if summary is None or not has_digests:
+                if (batch := (yield from self._read(delivery.rpc, start, selection))) is None:
+                    return _RETRY_S
+                summary = self._batches.remember(start, selection, batch)
+            held = b""
+            if summary.digest and has_digests:
+                reply = yield from self._responder.request(delivery, m.CheckCommits, [], start, summary.digest)
+                if not isinstance(reply, m.Digest):
+                    return _BUSY_S if isinstance(reply, m.Refused) and reply.code == _BUSY else _RETRY_S
+                held = reply.digest
+            if held != summary.digest:
+                if batch is None:
+                    if (batch := (yield from self._read(delivery.rpc, start, selection))) is None:
+                        return _RETRY_S
+                    summary = self._batches.remember(start, selection, batch)
+                if not (yield from self._send(delivery, batch, split_fingerprints(held), has_digests=has_digests)):
+                    return _RETRY_S
+            start, promised = summary.following, max(promised, summary.promised)
+        if self._may_have_restarted(delivery.index, losses):
+            # mark: partition-streamed-again
+            return _RETRY_S
         reply = yield from self._responder.request(delivery, m.PartitionStreamed, partition, promised)
-        return isinstance(reply, m.RecordsReply)
+        return 0.0 if isinstance(reply, m.RecordsReply) else _RETRY_S
 
-    def _is_for(self, key: bytes, index: int) -> bool:
-        """Return whether this node must stream `key` to node `index`."""
-        voters = self._view.of_key(key).voters
-        return bool(voters.joining >> index & 1 and voters.members >> self._view.local & 1)
+    def _may_have_restarted(self, index: int, losses: int) -> bool:
+        """Return whether node `index` may have lost batches that it acknowledged before they were durable (R143)."""
+        return self._rpcs.peers.nodes[index].losses != losses
+
+    def _selection(self, partition: int, sender: int, receiver: int) -> Selection:
+        """Return the keys of a partition that one node streams to another, or after the change hands over to it."""
+        if self._view.membership.is_joint:
+            return self._batches.select(partition, lambda it: bool(it.members >> sender & it.joining >> receiver & 1))
+        return self._batches.select(partition, lambda it: bool(~it.members >> sender & it.members >> receiver & 1))
+
+    def _read(self, rpc: Rpc, start: bytes, selection: Selection) -> Waiting[Batch | None]:
+        """Read a batch when the repair budget allows, and decide its proposals. Returns None if the ring changes."""
+        yield from self._responder.pace(0, 0)
+        began_s = self._clock.monotonic_s()
+        batch = self._batches.read(start, selection)
+        self._budget.rest_after(began_s)
+        if rpc.epoch != self._view.epoch or (batch.undecided and not (yield from self._decide(rpc, batch.undecided))):
+            return None
+        for key in batch.undecided:
+            batch.states[key] = self._registers.durable(key)
+        batch.undecided = {}
+        return batch
+
+    def _send(self, delivery: Delivery, batch: Batch, held: set[bytes], *, has_digests: bool) -> Waiting[bool]:
+        """Send the records of a batch whose fingerprints are not in `held`. Returns False if that fails."""
+        records, settled = batch.records(held, False), batch.records(held, True)
+        if not has_digests:  # release 0.4 gets commit notifications first
+            return (yield from self._responder.send(delivery, records + settled))
+        if not (yield from self._responder.stream(delivery, settled, are_settled=True)):
+            return False
+        return (yield from self._responder.stream(delivery, records, are_settled=False))
 
     def _decide(self, rpc: Rpc, undecided: dict[bytes, Ballot]) -> Waiting[bool]:
         """Wait until the given proposals are decided. Returns False if the ring changes first.
@@ -276,6 +334,58 @@ class Streaming:
 
     # -- receiving
 
+    def on_check(self, link: Link, message: m.CheckCommits) -> None:
+        """Reply whether this node holds a batch, and otherwise with the fingerprints of its own keys there (R143)."""
+        if not message.digest:
+            self._responder.on_check_commits(link, message)
+            return
+        number, start, digest = message.number, message.start, message.digest
+        partition = int.from_bytes(start[:2], "big")
+        if len(start) < 2 or partition >= self._view.partitions or start >= start[:2] + b"\xff":
+            raise m.MessageError(f"a batch starts at {m.short_repr(start)}, which is in no partition")
+        if not self._acceptor.takes(link, number, message.epoch):
+            return
+        if not self._batches.holds(digest):
+            began_s = self._clock.monotonic_s()
+            if link.index < 0 or not self._may_fill(partition, link.index, began_s):
+                # mark: partition-has-another-sender
+                link.send(m.Refused(number, _BUSY, "another node is streaming this partition"))
+                return
+            selection = self._selection(partition, link.index, self._view.local)
+            batch = self._batches.read(start, selection)
+            if self._batches.remember(start, selection, batch).digest != digest:
+                digest = b"".join(batch.fingerprints.values())
+            self._budget.rest_after(began_s)
+        self._responder.reply(link, m.Digest(number, digest), len(digest), 0)
+
+    def _may_fill(self, partition: int, index: int, now_s: float) -> bool:
+        """Return whether node `index` may send records of a partition. Two senders would send the same ones."""
+        sender, until_s = self._filling.get(partition, (index, now_s))
+        if sender != index and now_s < until_s:
+            return False
+        if partition in self._new and partition not in self._received:
+            self._filling[partition] = (index, now_s + _FILLING_S)
+        return True
+
+    def on_records(self, link: Link, message: m.Records) -> None:
+        """Apply records. Count those of a new partition, and remember their digest for the next sender's check."""
+        fields = message.fields
+        if not self._responder.on_records(link, message) or not fields:
+            return
+        partition = int.from_bytes(fields[0][:2], "big")
+        if partition not in self._new:
+            return
+        self._keys += len(fields) // m.RECORD_FIELDS
+        self._bytes += sum(map(len, fields))
+        # elsewhere the purge floor may have rejected a record
+        is_all_new = not any(placement.is_local for placement in self._view.placements(partition))
+        if is_all_new and not message.settled:
+            self._registers.when_written(partial(self._on_stored, message.epoch, digest_of_records(fields)))
+
+    def _on_stored(self, epoch: int, digest: bytes) -> None:
+        if epoch == self._view.epoch:
+            self._batches.note_held(digest)
+
     def on_handed(self, link: Link, message: m.PartitionStreamed) -> None:
         """Durably record that an old replica has finished streaming a partition to this node, then acknowledge it."""
         number, partition = message.number, message.partition
@@ -289,6 +399,7 @@ class Streaming:
             )
         received = {**self._received.get(partition, {}), self._view.names[link.index]: message.promised}
         self._received[partition] = received
+        self._filling.pop(partition, None)
         row = msgpack.packb([message.epoch, {name: bytes(promised) for name, promised in received.items()}])
 
         def on_durable() -> None:  # all earlier writes are now durable too
@@ -315,6 +426,15 @@ class Streaming:
             if voters:
                 lacking[partition] = voters
         self._lacking, self._expected = lacking, len(lacking)
+        self._new = set(filter(self._is_new_to_some, lacking))
+
+    def transferred(self) -> dict[str, int]:
+        """Return the keys and bytes that this process received in the latest change, and its new partitions.
+
+        A partition is filled once one old replica has streamed it. The others then send little more than digests.
+        """
+        filled = len(self._new & self._durable.keys())
+        return {"keys": self._keys, "received_bytes": self._bytes, "filled": filled, "to_fill": len(self._new)}
 
     @property
     def stored_bytes(self) -> int:
@@ -339,8 +459,10 @@ class Streaming:
             for partition in range(self._view.partitions)
             if is_gone or not all(placement.is_local for placement in self._view.placements(partition))
         ]
-        rpc = self._rpcs.begin()
-        self._registers.when_written(partial(rpc.run, self._remove_unowned(rpc, self._view.membership.number)))
+        self._unclaimed = deque(self.leaving)
+        for _ in range(_STREAMS_PER_NODE):
+            rpc = self._rpcs.begin()
+            self._registers.when_written(partial(rpc.run, self._remove_unowned(rpc, self._view.membership.number)))
 
     def _remove_unowned(self, rpc: Rpc, number: int) -> Steps:
         """Drop the rows that this node does not replicate in ring `number`.
@@ -349,23 +471,63 @@ class Streaming:
         """
         yield from sleep(0.0)
         local = self._view.local_bit
-        while self.leaving and self._view.membership.number == number:
-            for rows in self._scan_rows(self.leaving[0], lambda placement: not placement.members & local):
-                for entries in self._by_owners(rows):
-                    while entries and self._view.membership.number == number:
-                        entries = yield from self._return_entries(rpc, entries)
-                        if entries:
-                            yield from sleep(_RETRY_S)
+        while self._unclaimed and self._view.membership.number == number:
+            partition = self._unclaimed.popleft()
+            start = partition.to_bytes(2, "big")
+            while start:
+                began_s = self._clock.monotonic_s()
+                batch = self._batches.read(start, self._batches.select(partition, lambda it: not it.members & local))
+                self._budget.rest_after(began_s)
+                yield from self._hand_over(rpc, number, start, batch)
                 if self._view.membership.number != number:
                     return
-                for key, _ in rows:
+                for key in batch.states:
                     self._registers.drop(key)
-                yield from sleep(_PAUSE_S)
+                start = batch.following
+                yield from self._pause()
                 if self._view.membership.number != number:
                     return
-            self.leaving.pop(0)
-        if self._view.membership.number == number:
+            self.leaving.remove(partition)
+        if not self.leaving and self._view.membership.number == number:
             self._engine.put_meta(_LEFT, self._ring_number, sync=False, callback=None)
+
+    def _pause(self) -> Steps:
+        """Wait between two batches of removals, for as long as the clients and the disk need."""
+        yield from sleep(0.0)
+        while wait_s := self._budget.rest_s() or (_PAUSE_S if self._engine.groups.backlog_bytes > _BYTES else 0.0):
+            yield from sleep(wait_s)
+
+    def _hand_over(self, rpc: Rpc, number: int, start: bytes, batch: Batch) -> Steps:
+        """Wait until a majority of their replicas have a batch's eventual writes, or the ring is no longer `number`."""
+        for entries in self._by_owners(batch):
+            for key in (yield from self._find_held(rpc, start, batch, entries)):
+                del entries[key]
+            for some in _in_messages(entries):
+                left = some
+                while left and self._view.membership.number == number:
+                    left = yield from self._return_entries(rpc, left)
+                    if left:
+                        yield from sleep(_RETRY_S)
+
+    def _find_held(self, rpc: Rpc, start: bytes, batch: Batch, entries: dict[bytes, Entry]) -> Waiting[list[bytes]]:
+        """Return the keys of `entries` in which a majority of the replicas have had this node's state (R143)."""
+        placement, peers = rpc.place(next(iter(entries))), self._rpcs.peers
+        asked = tuple(index for index in placement.others if peers.nodes[index].version >= m.MIN_VERSION_TRANSFER)
+        majority, digest = len(placement.owners) // 2 + 1, batch.summarize().digest
+        if placement.voters.joining or len(asked) < majority:
+            return []
+        rpc.send(asked, self._clock.monotonic_s() + _CHECK_S, m.CheckCommits, [], start, digest)
+        whole, holders = 0, Counter[bytes]()
+        for _ in asked:
+            _, reply = yield NEXT_REPLY
+            if isinstance(reply, m.Digest) and reply.digest == digest:
+                whole += 1
+            elif isinstance(reply, m.Digest):
+                holders.update(split_fingerprints(reply.digest))
+            if whole >= majority:
+                # mark: handover-not-needed
+                return list(entries)
+        return [key for key in entries if whole + holders[batch.fingerprints[key]] >= majority]
 
     def _scan_rows(
         self, partition: int, matches: Callable[[Placement], bool]
@@ -379,10 +541,10 @@ class Streaming:
                 after = rows[-1][0] + b"\0"
                 yield [(key, key_state) for key, key_state in rows if matches(self._view.of_key(key))]
 
-    def _by_owners(self, rows: list[tuple[bytes, KeyState]]) -> list[dict[bytes, Entry]]:
-        """Return the overlay entries (eventual writes) in `rows`, grouped by replica set."""
+    def _by_owners(self, batch: Batch) -> list[dict[bytes, Entry]]:
+        """Return the overlay entries (eventual writes) in `batch`, grouped by replica set."""
         found: dict[Voters, dict[bytes, Entry]] = {}
-        for key, key_state in rows:
+        for key, key_state in batch.states.items():
             if key_state.overlay:
                 found.setdefault(self._view.of_key(key).voters, {})[key] = key_state.overlay
         return list(found.values())
@@ -392,7 +554,12 @@ class Streaming:
         placement = rpc.place(next(iter(entries)))
         majority = len(placement.owners) // 2 + 1
         fields = [field for key, entry in entries.items() for field in (key, NO_BALLOT, b"", b"", entry)]
-        rpc.send(placement.owners, self._clock.monotonic_s() + REPLY_TIMEOUT_S, m.Hints, fields)
+        version = min(self._rpcs.peers.nodes[index].version for index in placement.owners)
+
+        def make(number: int, epoch: int) -> m.Message:
+            return m.shaped(m.Hints(number, epoch, fields, m.NO_MARK), version)
+
+        rpc.send(placement.owners, self._clock.monotonic_s() + REPLY_TIMEOUT_S, make)
         stored = dict.fromkeys(entries, 0)
         for _ in placement.owners:
             index, reply = yield NEXT_REPLY
@@ -408,6 +575,7 @@ class Streaming:
         }
 
 
-def _record_to_stream(key: bytes, key_state: KeyState) -> list[bytes]:
-    """Return the record to stream for a key, even if it is a settled (ready to purge) tombstone."""
-    return make_repair_record(key, key_state._replace(settled=False))
+def _in_messages(entries: dict[bytes, Entry]) -> list[dict[bytes, Entry]]:
+    """Divide eventual writes into parts that fit a `Hints` message."""
+    items = list(entries.items())
+    return [dict(items[at : at + m.HINTS_MAX]) for at in range(0, len(items), m.HINTS_MAX)]

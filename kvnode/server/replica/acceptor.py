@@ -49,7 +49,7 @@ from kvnode.server.cluster.validation import (
     holds_only,
     promise_message,
 )
-from kvnode.server.cluster.view import View, store_of
+from kvnode.server.cluster.view import BadName, Placement, View, store_of
 from kvnode.server.messages import Message
 from kvnode.server.replica.batch_acks import BatchAcks
 from kvnode.server.replica.cached_register import LARGE_ROW_BYTES, CachedRegister
@@ -428,19 +428,23 @@ class Acceptor:
         are_taken = [not is_full or self._is_delete(record) for record in records]
         if not self.takes(link, hints.number, hints.epoch, frees_space=is_full and any(are_taken)):
             return
-        wait_ms = round(self._budget.charge_incoming(sum(map(len, hints.fields)), len(records)) * 1000)
+        began_s, count = self._clock.monotonic_s(), len(records)
         records = list(compress(records, are_taken))
-        results = iter(self.take(link, records, is_hint=True)[0])
+        results = iter(self.take(link, records, hints.mark, is_hint=True)[0])
         outcomes = bytes([next(results) if is_taken else m.HINT_LATER for is_taken in are_taken])
-        reply = m.HintsReply(hints.number, wait_ms, outcomes)
-        in_flight = [register for key, *_ in records if (register := self._registers.get(key)).pins]
-        if in_flight:
-            self._put(in_flight[-1], link, reply)  # the last pending row; group commits complete in order
+        self._budget.rest_after(began_s)
+        wait_ms = round(self._budget.charge_incoming(sum(map(len, hints.fields)), count) * 1000)
+        reply = m.shaped_reply(m.HintsReply(hints.number, wait_ms, outcomes, self._registers.removals.mark), hints.mark)
+        if any(self._registers.is_being_written(record[0]) for record in records):
+            self._registers.when_written(partial(_send, link, reply))
         else:
             link.send(reply)
 
-    def take(self, link: Link, records: list[list[bytes]], *, is_hint: bool) -> tuple[bytes, int]:
+    def take(self, link: Link, records: list[list[bytes]], mark: int, *, is_hint: bool) -> tuple[bytes, int]:
         """Store another replica's committed records (R12) and eventual writes (R29); see `make_repair_record`.
+
+        `mark` is the one that came with the records (R145). Unless they are hints, records of keys that this node does
+        not replicate are skipped. Raises MessageError for a malformed key.
 
         Returns one HINT_* status byte for each record, and the number of records that changed the local state.
 
@@ -450,8 +454,19 @@ class Acceptor:
         """
         outcomes, changed, now_ms = bytearray(), 0, self._clock.wall_ms()
         for key, ballot, body, dedup_table, held in records:
-            verdict = self._commit(link, key, Ballot(ballot), Record(body, dedup_table)) if ballot else Verdict.REPEAT
-            register, entry = self._registers.get(key), Entry(held)
+            placement, record, entry = self._owned(key), Record(body, dedup_table), Entry(held)
+            if placement is None and not is_hint:
+                continue
+            if placement is not None:
+                ignores_floor = bool(ballot) and self._ignores_floor(link, key, placement, mark)
+                if self._insert(key, Ballot(ballot), record, entry, ignores_floor, is_hint, now_ms):
+                    outcomes.append(m.HINT_TAKEN)
+                    changed += 1
+                    continue
+                if ignores_floor:
+                    self._registers.get(key).floor = NO_BALLOT
+            verdict = self._commit(link, key, Ballot(ballot), record) if ballot else Verdict.REPEAT
+            register = self._registers.get(key)
             outcome, is_stored = m.HINT_TAKEN, False
             if is_hint and verdict is Verdict.FLOOR:
                 # mark: hint-below-floor
@@ -468,6 +483,54 @@ class Acceptor:
             outcomes.append(outcome)
             changed += is_stored or verdict is _DONE
         return bytes(outcomes), changed
+
+    def _owned(self, key: bytes) -> Placement | None:
+        """Return the placement of a row key if this node is a current or future replica of it."""
+        view = self._view
+        try:
+            placement = view.of_key(key)
+        except BadName as error:
+            raise m.MessageError(str(error)) from None
+        is_owned = placement.members & view.local_bit and placement.epoch == view.epoch
+        return placement if is_owned and key.startswith(placement.prefix) else None
+
+    def _ignores_floor(self, link: Link, key: bytes, placement: Placement, mark: int) -> bool:
+        """Return whether a record from `link` cannot belong to a life of the key that was purged here.
+
+        That holds at a new replica, whose floor is from an earlier ring (R42), and for a replica's record that was read
+        after `mark`, unless the key was removed since (R145).
+        """
+        if not self._registers.floors:
+            return False
+        if placement.voters.joining_only & self._view.local_bit:
+            return True
+        is_from_replica = mark > 0 and link.index >= 0 and placement.voters.members >> link.index & 1 == 1
+        return is_from_replica and self._registers.removals.has_spared(key, mark)
+
+    def _insert(
+        self, key: bytes, ballot: Ballot, record: Record, entry: Entry, ignores_floor: bool, is_hint: bool, now_ms: int
+    ) -> bool:
+        """Store the state of a key of which this node holds nothing, without the register cache (R142).
+
+        Return False, and store nothing, if the general path must decide. A property test keeps the two equal.
+        """
+        register = self._registers.blank(key)
+        if register is None or not (ballot or entry):
+            return False
+        if ignores_floor:
+            register.floor = NO_BALLOT
+        if ballot and register.commit(ballot, record) is not _DONE:
+            return False
+        if entry:
+            if is_hint and self._is_stale(key, register, entry_version(entry), now_ms):
+                return False
+            self._hlc.observe(entry_timestamp(entry), now_ms)
+            if register.store(entry) is not _DONE:
+                return False
+        if not self._generation.is_noted:
+            self._generation.note()
+        self._registers.insert(register)
+        return True
 
     def _store(self, key: bytes, register: Register, entry: Entry) -> Verdict:
         before = register.latest

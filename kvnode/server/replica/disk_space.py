@@ -31,6 +31,11 @@ class DiskSpace:
         return self._is_too_slow or not (self._groups.has_space or self._engine.writable)
 
     @property
+    def backlog_bytes(self) -> int:
+        """Total size of the rows that are waiting to be written."""
+        return self._groups.backlog_bytes
+
+    @property
     def _is_too_slow(self) -> bool:
         groups = self._groups
         return groups.is_behind or groups.backlog_bytes > self.backlog_bytes_max

@@ -10,6 +10,9 @@ algorithm, and skips registers with writes in flight. Eviction loses no state th
   engine needs the remaining disk space (R68).
 - A promise that is not on disk is merged into the partition's `promise_base`, which applies to every row loaded later.
   Promising more than was requested is safe, because it can only cause rejections (R11).
+
+A transfer stores a key of which the node holds nothing without the cache (R142). Its register is *arriving* until the
+row is durable, and any lookup in that time moves it into the cache.
 """
 
 from __future__ import annotations
@@ -31,6 +34,7 @@ from kvnode.server.replica.cached_register import MISSED, CachedRegister, memory
 from kvnode.server.replica.deltas import Deltas
 from kvnode.server.replica.gaps import Gaps
 from kvnode.server.replica.purge_floors import load_floors, save_floor
+from kvnode.server.replica.removals import Removals
 from kvnode.server.replica.row_scans import RowScans
 from kvnode.server.replica.row_traits import held_bytes, is_plain
 from kvnode.server.replica.undecided import Undecided
@@ -67,6 +71,23 @@ OnChange = Callable[[bytes, KeyState, KeyState], None]
 """A change listener. It receives the row key, the previous state and the new state."""
 
 
+class _Arrival:
+    """The callback of an arriving register's row."""
+
+    __slots__ = ("arriving", "key_state", "register")
+
+    def __init__(self, arriving: dict[bytes, CachedRegister], register: CachedRegister) -> None:
+        self.arriving = arriving
+        self.register = register
+        self.key_state = register.latest
+
+    def __call__(self) -> None:
+        register = self.register
+        register.on_durable(self.key_state)
+        if self.arriving.get(register.key) is register:
+            del self.arriving[register.key]
+
+
 class Registers:
     """A bounded cache from row key to `Register`, which loads rows from the storage engine on demand."""
 
@@ -77,6 +98,7 @@ class Registers:
         owns: Callable[[bytes], bool],
         limits: Limits,
         restart_promise: Ballot,
+        incarnation: int = 1,
     ) -> None:
         """Create an empty cache.
 
@@ -84,11 +106,13 @@ class Registers:
         this node is a current or future replica of a key.
         """
         self._engine = engine
+        self._groups = engine.groups
         self.is_row_key = is_row_key
         self.owns = owns
         self._registers_max = limits.registers_max
         self._register_bytes_max = limits.register_bytes_max
         self._cache: dict[bytes, CachedRegister] = {}
+        self._arriving: dict[bytes, CachedRegister] = {}
         self._recent: CachedRegister | None = None
         """The cached register that `get` has returned last. The steps of a request look up one key several times."""
         self._clock_order: deque[bytes] = deque()
@@ -126,7 +150,8 @@ class Registers:
         self.undecided = Undecided(limits.undecided_max)
         self.deltas = Deltas(engine)
         self.gaps = Gaps()
-        self.scans = RowScans(engine, self.deltas, self._cache)
+        self.removals = Removals(incarnation)
+        self.scans = RowScans(engine, self.deltas, self._cache, self._arriving, self.get)
 
     @property
     def is_disk_full(self) -> bool:
@@ -148,16 +173,23 @@ class Registers:
 
     def peek(self, key: bytes) -> CachedRegister | None:
         """Return the key's register if it is cached, without marking it as used."""
+        if self._arriving and key in self._arriving:
+            return self._load(key)
         return self._cache.get(key)
+
+    def is_being_written(self, key: bytes) -> bool:
+        """Return whether a row of the key is on its way to the disk."""
+        register = self._cache.get(key)
+        return key in self._arriving if register is None else register.pins > 0
 
     def known(self, key: bytes) -> KeyState:
         """Return the key's latest state, which may not be durable yet, without caching it. Raises DamagedRow."""
-        register = self._cache.get(key)
+        register = self.peek(key)
         return register.latest if register is not None else self._stored(key)
 
     def durable(self, key: bytes) -> KeyState:
         """Return the key's durable state, which this node may expose (R6), without caching it. Raises DamagedRow."""
-        register = self._cache.get(key)
+        register = self.peek(key)
         return register.durable if register is not None else self._stored(key)
 
     def _stored(self, key: bytes) -> KeyState:
@@ -167,11 +199,23 @@ class Registers:
     def _load(self, key: bytes) -> CachedRegister:
         if not self.is_row_key(key):
             raise MessageError(f"invalid row key ({len(key)} bytes)")
+        if self._arriving and key in self._arriving:
+            # mark: arriving-row-looked-up
+            register = self._arriving.pop(key)
+            register.promised, register.floor = self._base_promise(key), self._floor(key)
+            return self._admit(register)
+        return self._admit(CachedRegister(key, self._stored(key), self._base_promise(key), self._floor(key)))
+
+    def _base_promise(self, key: bytes) -> Ballot:
+        """Return the ballot that every key of the partition counts as having promised when it is loaded."""
         promised = self._restart_promise
-        if self.promise_base:
-            promised = max(promised, self.promise_base.get(key[:2], NO_BALLOT))
-        floor = self.floors.get(key[:2], NO_BALLOT) if self.floors else NO_BALLOT
-        register = CachedRegister(key, self._stored(key), promised, floor)
+        return max(promised, self.promise_base.get(key[:2], NO_BALLOT)) if self.promise_base else promised
+
+    def _floor(self, key: bytes) -> Ballot:
+        return self.floors.get(key[:2], NO_BALLOT) if self.floors else NO_BALLOT
+
+    def _admit(self, register: CachedRegister) -> CachedRegister:
+        key = register.key
         if self.behind or self.awaited:
             register.needs_recovery = MISSED
         self._total_bytes += register.size_bytes
@@ -179,6 +223,30 @@ class Registers:
         self._cache[key] = self._recent = register
         self._clock_order.append(key)
         return register
+
+    def blank(self, key: bytes) -> CachedRegister | None:
+        """Return an empty register outside the cache, for `insert`, or None if this node holds anything of the key.
+
+        The key must be valid. Raises DamagedRow.
+        """
+        if key in self._cache or key in self._arriving or (self.deltas.held and key in self.deltas.held):
+            return None
+        row = self._engine.load(key)
+        if row is not None:
+            self._admit(CachedRegister(key, row, self._base_promise(key), self._floor(key)))  # the caller needs it next
+            return None
+        return CachedRegister(key, EMPTY_KEY_STATE, NO_BALLOT, self._floor(key))
+
+    def insert(self, register: CachedRegister) -> None:
+        """Write the first row of a key, with a sync, from a register that `blank` has just returned (R142)."""
+        key, key_state = register.key, register.latest
+        register.pins = 1
+        register.size_bytes = memory_bytes(key_state)
+        self._arriving[key] = register
+        if self.gaps.count:
+            self.gaps.on_put(key, key_state)
+        self._groups.put(key, key_state, sync=True, callback=_Arrival(self._arriving, register))
+        self.notify(key, EMPTY_KEY_STATE, key_state)
 
     def commit(self, key: bytes, ballot: Ballot, record: Record) -> tuple[Register, Verdict]:
         """Record in memory that `ballot` was chosen for `key`. The commit can wait for the key's next row write (R12).
@@ -219,7 +287,7 @@ class Registers:
     def commit_settled(self, key: bytes, ballot: Ballot, record: Record, now_ms: int) -> None:
         """Store a settled tombstone that was streamed to this new replica, without a sync (R42)."""
         register = self.get(key)
-        before = register.latest
+        before, register.floor = register.latest, NO_BALLOT
         if register.commit_settled(ballot, record, now_ms) is Verdict.DONE:
             # mark: settled-tombstone-streamed
             self.notify(key, before, register.latest)
@@ -243,7 +311,7 @@ class Registers:
         """Return the digest of a key's durable state, for a read that another node coordinates. Raises like `get`."""
         if len(self._cache) >= self._registers_max and key not in self._cache and self.is_row_key(key):
             self._passed_over = (self._passed_over + 1) % _ADMIT_EVERY
-            if self._passed_over:
+            if self._passed_over and key not in self._arriving:
                 return make_digest(self._stored(key), self.floors.get(key[:2], NO_BALLOT))
         return self.digest(self.get(key))
 
@@ -309,6 +377,8 @@ class Registers:
             self._dropped += 1
             if self._dropped > len(self._cache):
                 self._clock_order, self._dropped = deque(self._cache), 0
+        if self._arriving:
+            self._arriving.pop(key, None)
         self.undecided.forget(key)
         self.deltas.supersede(key)
         self.gaps.exclude(key)  # the caller may write the row again without the cache
@@ -320,6 +390,7 @@ class Registers:
         The partition's purge floor, which preserves the row's promise, is written first, so that no crash can lose both
         (R36).
         """
+        self.removals.note(register.key)
         prefix = register.key[:2]
         self.floors[prefix] = floor = max(register.floor, self.floors.get(prefix, NO_BALLOT))
         save_floor(self._engine, prefix, floor)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import closing
 from operator import itemgetter
 from typing import Final
@@ -23,18 +23,42 @@ _TESTS_MIN: Final = 8
 
 
 class RowScans:
-    """Scans of the rows on disk, corrected by the cached registers. It never changes `cache`."""
+    """Scans of the rows on disk, corrected by the cached registers."""
 
-    def __init__(self, engine: Engine, deltas: Deltas, cache: dict[bytes, CachedRegister]) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        deltas: Deltas,
+        cache: dict[bytes, CachedRegister],
+        arriving: dict[bytes, CachedRegister],
+        load: Callable[[bytes], CachedRegister],
+    ) -> None:
+        """`load` moves a register from `arriving` to `cache`. Scans change the two in no other way."""
         self._engine = engine
         self._deltas = deltas
         self._cache = cache
+        self._arriving = arriving
+        self._load = load
         self.rowless: dict[bytes, set[bytes]] = {}
         """By partition, the keys that were committed before their first row reached the local disk."""
 
-    def _scan(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[tuple[bytes, KeyState], None, None]:
+    def stored(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[tuple[bytes, KeyState], None, None]:
+        """Yield the rows with start <= key < end, like `Engine.scan`. One that may not be durable is in the cache."""
         scan = self._engine.scan(start, end, reverse)
+        if self._arriving:
+            scan = self._loading_arrivals(scan)
         return self._deltas.apply_all(scan) if self._deltas.held else scan
+
+    def _loading_arrivals(
+        self, scan: Generator[tuple[bytes, KeyState], None, None]
+    ) -> Generator[tuple[bytes, KeyState], None, None]:
+        try:
+            for key, key_state in scan:
+                if key in self._arriving:
+                    self._load(key)
+                yield key, key_state
+        finally:
+            scan.close()
 
     def unwritten(self) -> list[bytes] | None:
         """Return the keys whose latest rows a scan may not see yet, or None if there are too many to list."""
@@ -93,7 +117,7 @@ class RowScans:
         A key that other replicas have committed before its first row reached the local disk is included with an empty
         state. A client's scan, like its reads, therefore sees the keys that it has just written.
         """
-        scan = self._scan(start, end, reverse)
+        scan = self.stored(start, end, reverse)
         rowless = self.rowless.get(start[:2])
         keys = [] if rowless is None else [key for key in rowless if start <= key < end]
         return _with(scan, sorted(keys, reverse=reverse), reverse) if keys else scan
@@ -109,7 +133,7 @@ class RowScans:
         """
         rows: list[tuple[bytes, KeyState]] = []
         size_bytes = 0
-        with closing(self._scan(start, end)) as scan:
+        with closing(self.stored(start, end)) as scan:
             for key, key_state in scan:
                 size_bytes += held_bytes(key_state)  # after a crash, values may be only accepted and not committed
                 register = self._cache.get(key)

@@ -24,15 +24,18 @@ from kvnode.local import statefile
 from kvnode.local.statefile import LocalError
 from kvnode.tools.admin import output, survival, target
 from kvnode.tools.admin.advice import START_HINT
+from kvnode.tools.admin.transfer_meter import TransferMeter
 from kvnode.tools.cli.base import command
 from kvnode.tools.cli.options import ClusterOptions, json_option, target_options
 
 ABORTED, REFUSED = 1, 4
-POLL_S = 0.25
+POLL_S = 0.2
 START_S = 90.0
 """How long to wait for a newly started node to request admission. The supervisor's own timeout is shorter."""
 STUCK_S = 5.0
 """Without a progress bar, print what a change is waiting for after this long without progress."""
+REPORT_S = 10.0
+"""Without a progress bar, print the progress of a transfer this often."""
 NO_REPLY_S = 30.0
 """If no node replies for this long, assume that the cluster has stopped, and the change with it."""
 HEADERS = ("node", "state", "address", "zone", "weight", "partitions", "primary")
@@ -327,22 +330,32 @@ class ChangeRunner:
         from kvnode.tools.admin import probe
 
         title, done, is_reported = f"ring {stats['epoch']}: {stats['what']}", -1, False
-        moved_s = replied_s = time.monotonic()
+        moved_s = replied_s = reported_s = time.monotonic()
+        meter, is_transfer = TransferMeter(stats["epoch"], moved_s), stats["is_joint"]
         # The full title would not fit next to the reasons.
         with output.progress(f"ring {stats['epoch']}", None) as advance:
             while stats["is_joint"] or stats["waits_for"]:
                 before, done = done, max(done, percent_done(stats))
-                advance(done, f"% done; {reasons(stats)}")
-                moved_s = time.monotonic() if done != before else moved_s
+                transferred = meter.describe() if stats["is_joint"] else ""
+                advance(done, f"% done; {transferred if transferred and done < 100 else reasons(stats)}")
+                if transferred and time.monotonic() - reported_s > REPORT_S and not output.is_terminal(sys.stderr):
+                    reported_s = time.monotonic()
+                    output.notice(f"ring {stats['epoch']}: {done}% done; {transferred}")
+                moved_s = time.monotonic() if done != before or meter.is_advancing else moved_s
                 if time.monotonic() - moved_s > STUCK_S and not is_reported and not output.is_terminal(sys.stderr):
                     is_reported = True
                     output.notice(f"{title}; waiting: {reasons(stats)}")
                 time.sleep(POLL_S)
                 try:
                     stats, replied_s = send_change(self._found, QUERY), time.monotonic()
+                    meter.update(stats["progress"], replied_s)
                 except probe.ProbeError:  # the queried node may be the one that is leaving
                     if time.monotonic() - replied_s > NO_REPLY_S:
                         raise
+        if is_transfer:
+            self._extra["transferred"] = meter.to_json()
+            if meter.describe() and not self._as_json:
+                output.notice(f"transferred {meter.describe()}")
         return stats
 
     def _print_outcome(self, begun: Stats, ended: Stats) -> None:
@@ -366,8 +379,11 @@ def _child_state(name: str, reply: Stats) -> str:
 
 def percent_done(stats: Stats) -> int:
     """Return the percentage of the data transfer that is complete."""
-    have, wanted = (sum(report[name] for report in stats["progress"].values()) for name in ("have", "wanted"))
-    return 100 * have // wanted if wanted else 0
+    for fields in (("filled", "to_fill"), ("have", "wanted")):
+        done, total = (sum(report.get(name, 0) for report in stats["progress"].values()) for name in fields)
+        if total:
+            return int(100 * done // total)
+    return 0
 
 
 def reasons(stats: Stats) -> str:

@@ -19,10 +19,8 @@ from typing import Any, Final, NamedTuple
 
 from kvclient import Kv, KvError
 from kvclient.wire.values import Version, body_content
-from kvnode.config import Limits
 from kvnode.core.model.record import KeyState
 from kvnode.core.model.version import version_successor, version_text
-from kvnode.core.rate_limiter import RateLimiter
 from kvnode.server import messages as m
 from kvnode.testing.simulation.loop import EPOCH_S
 from kvnode.testing.simulation.world import SimHost, SimWorld
@@ -241,10 +239,9 @@ class AimedCheck:
     def end_slow_repair(self) -> None:
         """Give the nodes their usual repair budget, with which they converge in the time that the run allows."""
         if self._has_slow_repair:
-            per_s = Limits.repair_operations_per_s
             for host in self._world.members:
-                host.config = replace(host.config, limits=replace(host.config.limits, repair_operations_per_s=per_s))
-                host.node.budget.budget = RateLimiter(Limits.repair_bytes_per_s, per_s, host.clock.monotonic_s())
+                host.config = replace(host.config, limits=replace(host.config.limits, repair_operations_per_s=0))
+                host.node.budget.configure(host.config.limits)
 
     def check(self, began_s: float) -> None:
         """Raise Violation for the first wrong result. The faults' schedule began at `began_s`."""

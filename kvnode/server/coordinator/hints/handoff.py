@@ -15,8 +15,8 @@ The hint's row (see `store`) is written before the key's row, in the same group 
 therefore durable when the write is acknowledged, and needs no sync of its own.
 
 Hints are sent in batches, one batch at a time per node. The target applies a batch in one event-loop iteration and one
-group commit, and replies once. The next batch follows when the repair budgets of both nodes allow it. Neither side
-blocks for more than about a millisecond, and a slow target throttles the sender.
+group commit, and replies once. The next batch follows when the repair budgets of both nodes allow it. A node
+with clients blocks for about a millisecond, and a slow target throttles the sender.
 """
 
 from __future__ import annotations
@@ -48,6 +48,8 @@ from kvnode.server.storage.engine import Engine
 BATCH_HINTS: Final = 32
 """Hints per batch; about half a millisecond of work on each side."""
 _BATCH_BYTES: Final = 32 * 1024
+IDLE_FACTOR: Final = 8
+"""An idle node without a configured rate sends batches of this many times the size."""
 _REPLY_S: Final = 30.0
 """Timeout for the reply to a batch. The target may have dropped the reply because its outbox was full."""
 _EXAMINED_MAX: Final = 64
@@ -66,6 +68,10 @@ It must be short enough that the pass precedes the heartbeat reply that would ma
 """
 _LATER_S: Final = 1.0
 """Pause before the next batch after the target has deferred a hint."""
+
+
+def _hints_message(number: int, epoch: int, fields: list[bytes], mark: int, version: int) -> m.Message:
+    return m.shaped(m.Hints(number, epoch, fields, mark), version)
 
 
 class Hints:
@@ -102,6 +108,8 @@ class Hints:
         """Earliest monotonic time at which hints are next created for the nodes in `_refusing`."""
         self._delivering: set[int] = set()
         """Nodes to which hints are being delivered."""
+        self._marks: dict[int, int] = {}
+        """The latest mark of each target in this epoch, with which it takes records below its purge floors (R145)."""
         self._available = 0
         self._reported: dict[int, tuple[int, bool]] = {}
         """For each node, the state at the last PendingHints report to it.
@@ -113,6 +121,7 @@ class Hints:
 
     def on_epoch(self) -> None:
         """Create a hint queue for each new node."""
+        self._marks.clear()
         for index in self._view.others:
             self.queues.by_node.setdefault(index, HintQueue())
 
@@ -284,15 +293,20 @@ class Hints:
         queue = self.queues.by_node[target]
         while self._may_deliver(target):
             rpc.epoch = self._view.epoch  # each batch is built from the current placements
-            wait_s = self._budget.wait_s()
+            wait_s = self._budget.transfer_wait_s()
             if wait_s <= 0.0:
+                began_s = self._clock.monotonic_s()
                 records, size_bytes = self._gather(target, queue)
                 if not records:
                     break
                 fields = [field for record in records for field in record]
-                if rpc.send((target,), self._clock.monotonic_s() + _REPLY_S, m.Hints, fields):
-                    self._budget.charge(size_bytes, len(records))
+                version, mark = self._peers.nodes[target].version, self._marks.get(target, m.NO_MARK)
+                if rpc.send((target,), began_s + _REPLY_S, _hints_message, fields, mark, version):
+                    self._budget.charge_transfer(size_bytes, len(records))
+                self._budget.rest_after(began_s)
                 _, reply = yield NEXT_REPLY
+                if isinstance(reply, m.HintsReply) and rpc.epoch == self._view.epoch:
+                    self._marks[target] = max(m.NO_MARK, reply.mark)
                 wait_s = self._on_reply(target, [key for key, *_ in records], reply)
             if wait_s > 0.0:
                 yield from sleep(wait_s)
@@ -324,7 +338,7 @@ class Hints:
                 queue.delivered += 1
             self._complete(target, queue, key)
         is_refused = m.HINT_LATER in reply.outcomes
-        return max(min(reply.wait_ms / 1000, DEFICIT_MAX_S), self._budget.wait_s(), _LATER_S if is_refused else 0.0)
+        return max(min(reply.wait_ms / 1000, DEFICIT_MAX_S), _LATER_S if is_refused else 0.0)
 
     def _gather(self, target: int, queue: HintQueue) -> tuple[list[list[bytes]], int]:
         """Dequeue up to one batch of the oldest deliverable hints.
@@ -334,8 +348,9 @@ class Hints:
         now_ms, view = self._clock.wall_ms(), self._view
         records: list[list[bytes]] = []
         size_bytes = 0
-        for _ in range(min(_EXAMINED_MAX, len(queue.waiting))):
-            if len(records) >= BATCH_HINTS or size_bytes >= _BATCH_BYTES:
+        factor = IDLE_FACTOR if self._budget.is_idle and not self._budget.is_configured else 1
+        for _ in range(min(factor * _EXAMINED_MAX, len(queue.waiting))):
+            if len(records) >= factor * BATCH_HINTS or size_bytes >= factor * _BATCH_BYTES:
                 break
             taken = queue.take()
             if taken is None:

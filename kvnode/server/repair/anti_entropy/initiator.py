@@ -6,9 +6,14 @@ hints for them, so it initiates with all peers once it has space again. A node r
 
 1. Send the roots of all shared ranges in one message. If none differ, the session is complete.
 2. Repeat a moment later, to rule out updates in flight (commit notifications trail their writes by about 20 ms).
-3. For each range that still differs, descend both trees, then list the keys under the differing tree nodes. The peer
-   sends its newer records and reports the keys that it lacks, which this node then sends.
-4. Repeat for the ranges that differed, until none differ or no progress is made.
+3. For each range that still differs, descend both trees. Under write load some leaves always differ, so compare those
+   again after a pause, and keep the ones that still differ and have not changed.
+4. List the keys under these leaves, which reads the range once. The peer sends its newer records and reports the keys
+   that it lacks, which this node then sends.
+5. Repeat for the ranges that were listed, until none differ or no progress is made.
+
+A leaf that changes in every pause holds a busy key, and might hide another that differs. It is listed only in a
+*thorough* session: a manual or early one, one that makes up for dropped hints, and every `_THOROUGH_EVERY`th.
 
 Hinted handoff is cheaper, so a session with a reconnected peer waits a limited time for its hints to be delivered. See
 `responder` for the other side. The receiver's rules decide which of two states is newer (R12, R29).
@@ -17,7 +22,9 @@ Hinted handoff is cheaper, so a session with a reconnected peer waits a limited 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
 
 from kvclient.wire.status import AntiEntropyStatus
 from kvnode.config import Limits
@@ -34,6 +41,10 @@ from kvnode.server.runtime import Clock
 HINTS_S = 60.0
 """Maximum time for which a session is postponed while hints for the peer are pending."""
 _SETTLE_S = 0.5
+_LOOK_S = 0.1
+_LOOKS_MAX = 4
+"""How often the differing leaves are compared again, each time after `_LOOK_S`."""
+_THOROUGH_EVERY = 6
 _ROUNDS_MAX = 6
 _KEYS_MAX = 16_384
 """Target number of keys per list: about 450 KiB on the wire, and a few MiB of memory while it is built."""
@@ -49,6 +60,16 @@ _TRIES_MAX = 30
 
 Range = tuple[int, int]
 """The keys that one Merkle tree covers, identified by (replication factor, partition)."""
+
+
+class _Leaves(NamedTuple):
+    """Tree nodes of one range that differ from the peer's."""
+
+    level: int
+    differing: list[int]
+    """The nodes whose keys must be listed."""
+    changing: dict[int, int]
+    """The nodes that may differ only by writes in flight, each with its local hash at the latest comparison."""
 
 
 class AntiEntropy:
@@ -236,6 +257,9 @@ class AntiEntropy:
 
     def _until_equal(self, delivery: Delivery, ranges: list[Range], store: str, manual: ManualRepair) -> Waiting[bool]:
         """Repair `ranges` until they match or no progress is made. Returns False if the peer is silent or not ready."""
+        partner = self._partners[delivery.index]
+        has_dropped = self._hints.is_on and self._hints.backlog(delivery.index)[1]
+        is_thorough = manual.is_running or partner.is_thorough_due or has_dropped
         for attempt in range(_ROUNDS_MAX):
             differing = yield from self._differing(delivery, ranges)
             if differing is None:
@@ -247,11 +271,18 @@ class AntiEntropy:
                 yield from sleep(_SETTLE_S)
             else:
                 changed = delivery.changed
+                found = yield from self._find_leaves(delivery, differing, includes_busy=is_thorough and attempt == 1)
+                if found is None:
+                    return False
+                manual.current += (len(differing) - len(found)) * (attempt == 1)
+                differing = list(found)
+                if not differing:
+                    return True
                 if attempt == 1:
                     self.differing += len(differing)
                     manual.differing += len(differing)
-                for range_id in differing:
-                    if not (yield from self._repair_range(delivery, range_id, store, sends_all=attempt > 2)):
+                for range_id, leaves in found.items():
+                    if not (yield from self._repair_range(delivery, range_id, leaves, store, sends_all=attempt > 2)):
                         return False
                     manual.current += attempt == 1
                 if changed == delivery.changed and attempt > 2:
@@ -275,54 +306,104 @@ class AntiEntropy:
         self._partners[delivery.index].bits = reply.bits
         return [ranges[number] for number in codec.unpack_numbers(reply.numbers, len(ranges))]
 
-    def _repair_range(self, delivery: Delivery, range_id: Range, store: str, *, sends_all: bool) -> Waiting[bool]:
-        """Descend both trees of one range and exchange the differing keys. Returns False if that fails."""
+    def _find_leaves(
+        self, delivery: Delivery, ranges: list[Range], *, includes_busy: bool
+    ) -> Waiting[dict[Range, _Leaves] | None]:
+        """Return the ranges that differ by more than writes in flight, with their leaves. Returns None on a failure."""
+        found: dict[Range, _Leaves] = {}
+        for range_id in ranges:
+            leaves = yield from self._descend(delivery, range_id)
+            if leaves is None:
+                return None
+            found[range_id] = leaves
+        for _ in range(_LOOKS_MAX):
+            if changing := [range_id for range_id, leaves in found.items() if leaves.changing]:
+                yield from sleep(_LOOK_S)
+            for range_id in changing:
+                if not (yield from self._look_again(delivery, range_id, found[range_id])):
+                    return None
+        if includes_busy:
+            for leaves in found.values():
+                leaves.differing.extend(leaves.changing)
+        return {range_id: leaves for range_id, leaves in found.items() if leaves.differing}
+
+    def _descend(self, delivery: Delivery, range_id: Range) -> Waiting[_Leaves | None]:
+        """Descend both trees of one range, and return the lowest nodes that differ. Returns None on a failure."""
         tree = self._trees.get(*range_id)
         if tree is None:
+            return None
+        level, hashes = 0, {0: 0}
+        for below in comparison_levels(min(tree.bits, self._partners[delivery.index].bits), tree.count):
+            lower = yield from self._compare_nodes(delivery, range_id, level, below, list(hashes))
+            if lower is None:
+                return None
+            level, hashes = below, lower
+        return _Leaves(level, [], hashes)
+
+    def _look_again(self, delivery: Delivery, range_id: Range, leaves: _Leaves) -> Waiting[bool]:
+        """Compare the changing leaves. Drop those that match now, and count the unchanged ones as differing."""
+        parents = sorted({number >> 1 for number in leaves.changing})
+        hashes = yield from self._compare_nodes(delivery, range_id, leaves.level - 1, leaves.level, parents)
+        if hashes is None:
             return False
-        self._salt = salt = (self._salt + _SALT) % (1 << 64) | 1
-        level, numbers, count = 0, [0], tree.count
-        for below in comparison_levels(min(tree.bits, self._partners[delivery.index].bits), count):
-            tree = self._trees.get(*range_id) or tree
-            nodes = [shorten(node, salt) for node in tree.nodes(below, children(level, below, numbers))]
-            reply = yield from self._responder.request(
-                delivery,
-                m.TreeNodes,
-                *range_id,
-                level,
-                below,
-                salt,
-                codec.pack_numbers(numbers),
-                codec.pack_nodes(nodes),
-            )
-            if not isinstance(reply, m.TreeDiff):
-                return False
-            level, numbers = below, codec.unpack_numbers(reply.numbers, 1 << below)
-        per_list = max(1, _KEYS_MAX * (1 << level) // max(1, count))
+        for number, before in list(leaves.changing.items()):
+            del leaves.changing[number]
+            if hashes.get(number) == before:
+                leaves.differing.append(number)
+            elif number in hashes:
+                leaves.changing[number] = hashes[number]
+        return True
+
+    def _compare_nodes(
+        self, delivery: Delivery, range_id: Range, level: int, below: int, parents: list[int]
+    ) -> Waiting[dict[int, int] | None]:
+        """Return the descendants of `parents` at depth `below` that differ, with their local hashes, or None."""
+        tree = self._trees.get(*range_id)
+        if tree is None:
+            return None
+        if not parents:
+            return {}
+        salt, numbers = self._next_salt(), children(level, below, parents)
+        hashes = dict(zip(numbers, tree.nodes(below, numbers), strict=True))
+        nodes = codec.pack_nodes([shorten(node, salt) for node in hashes.values()])
+        reply = yield from self._responder.request(
+            delivery, m.TreeNodes, *range_id, level, below, salt, codec.pack_numbers(parents), nodes
+        )
+        if not isinstance(reply, m.TreeDiff):
+            return None
+        return {
+            number: hashes[number] for number in codec.unpack_numbers(reply.numbers, 1 << below) if number in hashes
+        }
+
+    def _next_salt(self) -> int:
+        self._salt = (self._salt + _SALT) % (1 << 64) | 1
+        return self._salt
+
+    def _repair_range(
+        self, delivery: Delivery, range_id: Range, leaves: _Leaves, store: str, *, sends_all: bool
+    ) -> Waiting[bool]:
+        """Exchange the differing keys of one range. Returns False if that fails.
+
+        Release 0.4 cannot divide the lists by key. They are divided by leaf instead, and each reads the whole range.
+        """
+        tree, numbers = self._trees.get(*range_id), sorted(leaves.differing)
+        if tree is None:
+            return False
+        is_divisible = self._peers.nodes[delivery.index].version >= m.MIN_VERSION_TRANSFER
+        per_list = len(numbers) if is_divisible else max(1, _KEYS_MAX * (1 << leaves.level) // max(1, tree.count))
         for at in range(0, len(numbers), per_list):
-            some = numbers[at : at + per_list]
-            if not (yield from self._exchange(delivery, range_id, level, some, store, salt, sends_all=sends_all)):
+            some = codec.pack_numbers(numbers[at : at + per_list])
+            head = m.TreeKeys(0, 0, *range_id, leaves.level, self._next_salt(), int(sends_all), store, some, b"")
+            if not (yield from self._list_keys(delivery, head, is_divisible=is_divisible)):
                 return False
         return True
 
-    def _exchange(
-        self,
-        delivery: Delivery,
-        range_id: Range,
-        level: int,
-        numbers: list[int],
-        store: str,
-        salt: int,
-        *,
-        sends_all: bool,
-    ) -> Waiting[bool]:
-        """Exchange the records that differ under the given tree nodes.
-
-        This node lists its keys, the peer sends its newer records, and this node then sends those that the peer lacks.
-        """
+    def _list_keys(self, delivery: Delivery, head: m.TreeKeys, *, is_divisible: bool) -> Waiting[bool]:
+        """Read the keys under the tree nodes that `head` names, and exchange them in lists like it."""
         keys: dict[int, bytes] = {}
         summaries: list[bytes] = []
-        for rows in self._responder.read(*range_id, level, frozenset(numbers), store):
+        numbers, after = frozenset(codec.unpack_numbers(head.numbers)), b""
+        for rows in self._responder.read(head.copies, head.partition, head.level, numbers, head.store, (b"", b"")):
             if isinstance(rows, float):
                 yield from sleep(rows)
                 continue
@@ -330,22 +411,35 @@ class AntiEntropy:
                 item = item_hash(key, key_state)
                 if item:
                     keys[position] = key
-                    summaries.append(codec.pack_key(position, shorten(item, salt), key_state))
-        reply = yield from self._responder.request(
-            delivery,
-            m.TreeKeys,
-            *range_id,
-            level,
-            salt,
-            int(sends_all),
-            store,
-            codec.pack_numbers(numbers),
-            b"".join(summaries),
-        )
+                    summaries.append(codec.pack_key(position, shorten(item, head.salt), key_state))
+            if is_divisible and len(summaries) >= _KEYS_MAX:
+                last = rows[-1][0]
+                if not (yield from self._exchange(delivery, head, keys, summaries, (after, last))):
+                    return False
+                keys, summaries, after = {}, [], last
+        return (yield from self._exchange(delivery, head, keys, summaries, (after, b"")))
+
+    def _exchange(
+        self,
+        delivery: Delivery,
+        head: m.TreeKeys,
+        keys: dict[int, bytes],
+        summaries: list[bytes],
+        bounds: tuple[bytes, bytes],
+    ) -> Waiting[bool]:
+        """Send one list of keys. The peer sends its newer records, and this node then sends those that it lacks."""
+        mark = self._responder.mark
+
+        def make(number: int, epoch: int) -> m.TreeKeys:
+            listed = b"".join(summaries)
+            return replace(head, number=number, epoch=epoch, keys=listed, after=bounds[0], last=bounds[1], mark=mark)
+
+        reply = yield from self._responder.request(delivery, make)
         if not isinstance(reply, m.TreeKeysReply):
             return False
         delivery.sent += reply.sent
         delivery.changed += reply.changed
+        delivery.mark = max(m.NO_MARK, reply.mark)
         lacked = [keys[position] for position in codec.unpack_positions(reply.lacking) if position in keys]
         records = self._responder.read_records(lacked)
         return (yield from self._responder.send(delivery, records, self._clock.monotonic_s()))
@@ -379,7 +473,7 @@ class AntiEntropy:
 class Partner:
     """The anti-entropy schedule for one peer."""
 
-    __slots__ = ("_every_s", "_failures", "bits", "compared_s", "due_s", "returned_s")
+    __slots__ = ("_every_s", "_failures", "_quick", "bits", "compared_s", "due_s", "returned_s")
 
     def __init__(self, every_s: float) -> None:
         """Create a schedule with a session every `every_s` seconds.
@@ -388,6 +482,8 @@ class Partner:
         """
         self._every_s = every_s
         self._failures = 0
+        self._quick = 0
+        """Number of sessions before the next thorough one."""
         self.bits = 0
         """The peer's trees have 2 ** bits leaves, according to its latest reply."""
         self.due_s = 0.0 if every_s < NEVER_S else NEVER_S
@@ -395,15 +491,21 @@ class Partner:
         """Monotonic time of the last call of `soon`, typically the peer's reconnection."""
         self.compared_s: float | None = None
 
+    @property
+    def is_thorough_due(self) -> bool:
+        """Whether the next session must also list the leaves that keep changing."""
+        return not self._quick
+
     def soon(self, now_s: float) -> None:
         """Schedule a session in RECONNECT_DELAY_S seconds and reset the backoff."""
-        self.returned_s = now_s
+        self.returned_s, self._quick = now_s, 0
         self.due_s = now_s + RECONNECT_DELAY_S
         self._failures = 0
 
     def on_compared(self, now_s: float) -> None:
         """Record a completed session over all stores, and schedule the next."""
         self.compared_s = now_s
+        self._quick = (self._quick - 1) % _THOROUGH_EVERY
         self.due_s = now_s + self._every_s
         self._failures = 0
 

@@ -1,8 +1,8 @@
 """The responding side of anti-entropy, and the rate-limited transfer of records between replicas.
 
 Records are sent in batches. Each is acknowledged before the next is sent, so a transfer has at most one batch in
-flight. The receiver charges a batch to its own repair budget and delays the acknowledgement until that budget is no
-longer overdrawn, so it is never overrun.
+flight. The receiver delays the acknowledgement while its repair budget asks for a rest or its disk is behind, so it is
+never overrun.
 
 A batch is preceded by its commit notifications. A node that was killed has durably accepted most of the records that it
 appears to lack, and has lost only the in-memory knowledge that they were chosen (R12). It replies with the records that
@@ -17,13 +17,17 @@ Invariants:
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator
+from functools import partial
+from itertools import chain
 from math import inf
 from typing import Any
 
 from kvclient.wire import codes
 from kvclient.wire.frames import pack
-from kvclient.wire.values import NO_BALLOT, Ballot
+from kvclient.wire.values import Ballot
+from kvnode.config import Limits
 from kvnode.core.merkle import children, item_hash, key_position, shorten
 from kvnode.core.model.crdt import is_crdt
 from kvnode.core.model.record import NO_RECORD, KeyState, Record
@@ -43,6 +47,11 @@ from kvnode.server.runtime import Runtime
 REPLY_TIMEOUT_S = 120.0
 """Reply timeout. It is long because the peer may have to read a partition and wait for its repair budget."""
 _BATCH_BYTES = 64 * 1024
+_LARGE_BATCH_BYTES = 1 << 20
+"""The limit in place of `_BATCH_BYTES` while no rate is configured."""
+_IN_FLIGHT_BYTES = 4 << 20
+"""Size of the unacknowledged records for one node, and of the receiver's unwritten rows, from which a batch waits."""
+_IN_FLIGHT_S = 0.005
 _SESSION_IDLE_S = 5.0
 """How long the current initiator may be silent before another may start a session with this node."""
 _REREAD_AFTER_S = 0.5
@@ -56,11 +65,13 @@ _SKIPPED_BATCHES_MAX = 15
 class Delivery:
     """The state and counters of one transfer of records to node `index`."""
 
-    __slots__ = ("changed", "index", "rpc", "sent", "skip_commits", "skip_commits_next")
+    __slots__ = ("changed", "index", "mark", "rpc", "sent", "skip_commits", "skip_commits_next")
 
     def __init__(self, rpc: Rpc, index: int) -> None:
         self.rpc = rpc
         self.index = index
+        self.mark = m.NO_MARK
+        """A mark that the receiver gave before the records that are sent from now on were read (R145)."""
         self.sent = 0
         """Number of records sent, plus commit notifications that made sending the record unnecessary."""
         self.changed = 0
@@ -81,6 +92,7 @@ class Responder:
         registers: Registers,
         budget: RepairBudget,
         runtime: Runtime,
+        limits: Limits,
     ) -> None:
         self._rpcs = rpcs
         self._view = rpcs.peers.view
@@ -89,6 +101,8 @@ class Responder:
         self._registers = registers
         self._budget = budget
         self._clock, self._timers = runtime.clock, runtime.timers
+        self._in_flight_bytes_max = min(_IN_FLIGHT_BYTES, limits.outbox_bytes_max // 4)
+        self._in_flight_bytes: Counter[int] = Counter()
         self._listing: set[int] = set()
         """Indexes of the nodes whose key lists are being processed."""
         self._initiator = -1
@@ -112,6 +126,11 @@ class Responder:
             m.Records: self.on_records,
             m.CheckCommits: self.on_check_commits,
         }
+
+    @property
+    def mark(self) -> int:
+        """This replica's current mark (R145)."""
+        return self._registers.removals.mark
 
     # -- responding
 
@@ -166,6 +185,8 @@ class Responder:
             return
         if not 0 <= level <= 16 or not 0 <= partition < self._view.partitions:
             raise m.MessageError(f"invalid key list for partition {partition} at level {level}")
+        if any(bound and bound[:2] != partition.to_bytes(2, "big") for bound in (message.after, message.last)):
+            raise m.MessageError(f"the bounds of a key list are not in its partition {partition}")
         if link.index in self._listing or link.index < 0:
             link.send(m.Refused(number, "busy", "a key list from the same node is already being processed"))
             return
@@ -187,7 +208,9 @@ class Responder:
         lacked: list[int] = []
         batch: list[list[bytes]] = []
         read_s = self._clock.monotonic_s()
-        for rows in self.read(message.copies, message.partition, message.level, tree_nodes, message.store):
+        delivery.mark = max(m.NO_MARK, message.mark)
+        bounds = (message.after, message.last)
+        for rows in self.read(message.copies, message.partition, message.level, tree_nodes, message.store, bounds):
             if isinstance(rows, float):
                 yield from sleep(rows)
                 continue
@@ -199,7 +222,7 @@ class Responder:
                     batch.append(make_repair_record(key, key_state))
                 if should_fetch:
                     lacked.append(position)
-            if _is_full(len(batch), sum(map(_size_bytes, batch))):
+            if self._is_full(delivery, len(batch), sum(map(_size_bytes, batch))):
                 full, batch = batch, []
                 if not (yield from self.send(delivery, full, read_s)):
                     break
@@ -208,23 +231,30 @@ class Responder:
             if (yield from self.send(delivery, batch, read_s)):
                 lacked.extend(theirs)
                 packed = codec.pack_positions(lacked)
-                self._send_reply(link, m.TreeKeysReply(message.number, delivery.sent, delivery.changed, packed))
+                reply = m.TreeKeysReply(message.number, delivery.sent, delivery.changed, packed, self.mark)
+                self._send_reply(link, m.shaped_reply(reply, message.mark))
                 return
         link.send(m.Refused(message.number, codes.NOT_CONNECTED, "the initiating node did not acknowledge the records"))
 
     def read(
-        self, copies: int, partition: int, level: int, tree_nodes: frozenset[int], store: str
+        self,
+        copies: int,
+        partition: int,
+        level: int,
+        tree_nodes: frozenset[int],
+        store: str,
+        bounds: tuple[bytes, bytes],
     ) -> Generator[float | list[tuple[bytes, int, KeyState]], None, None]:
         """Yield lists of (key, position, state) for the keys under the given tree nodes of a range.
 
-        Between lists, yields a float: the number of seconds for which the caller should pause.
+        `bounds` are `after` and `last`, as in `TreeKeys`. Between lists, yields the seconds for which to pause.
         """
         trees = self._trees
         prefix = partition.to_bytes(2, "big")
         head = prefix + store.encode() + b"\0" if store else b""
-        after, is_last, shift = prefix, False, 64 - level
+        after, is_last, shift = bounds[0] or prefix, False, 64 - level
         while not is_last:
-            rows, is_last = trees.slice(prefix, after, is_shown=True)
+            rows, is_last = trees.slice(prefix, after, is_shown=True, last=bounds[1])
             found = []
             for key, key_state in rows:
                 position = key_position(key)
@@ -242,25 +272,40 @@ class Responder:
 
         `read_s` is when the first record was read. It may be left out only while nothing is purged, as in a joint ring.
         """
+        for batch in self._in_batches(delivery, records):
+            if not (yield from self._send_batch(delivery, batch, read_s)):
+                return False
+        return True
+
+    def stream(self, delivery: Delivery, records: list[list[bytes]], *, are_settled: bool) -> Waiting[bool]:
+        """Like `send` in a joint ring, for records that the peer is known to lack (R42)."""
+        for batch in self._in_batches(delivery, records):
+            if not (yield from self._send_records(delivery, batch, inf, are_settled=are_settled)):
+                return False
+        return True
+
+    def _in_batches(self, delivery: Delivery, records: Iterable[list[bytes]]) -> Iterator[list[list[bytes]]]:
+        records_max, bytes_max = self._batch_limits(delivery)
         batch: list[list[bytes]] = []
         batch_bytes = 0
         for record in records:
             batch.append(record)
-            batch_bytes += _size_bytes(record)
-            if _is_full(len(batch), batch_bytes):
-                if not (yield from self._send_batch(delivery, batch, read_s)):
-                    return False
+            batch_bytes += len(record[0]) + len(record[2]) + len(record[3]) + len(record[4])
+            if len(batch) >= records_max or batch_bytes >= bytes_max:
+                yield batch
                 batch, batch_bytes = [], 0
-        return not batch or (yield from self._send_batch(delivery, batch, read_s))
+        if batch:
+            yield batch
 
-    def send_settled(self, delivery: Delivery, records: list[list[bytes]]) -> Waiting[bool]:
-        """Stream settled tombstones to a new replica (R42). Returns False if it does not reply."""
-        for record in records:
-            yield from self._pace(_size_bytes(record), 1)
-            reply = yield from self.request(delivery, m.Records, record, codec.pack_numbers([0]))
-            if not isinstance(reply, m.RecordsReply):
-                return False
-        return True
+    def _batch_limits(self, delivery: Delivery) -> tuple[int, int]:
+        """Return the number of records and the bytes at which a batch is full."""
+        if self._budget.is_configured or self._rpcs.peers.nodes[delivery.index].version < m.MIN_VERSION_TRANSFER:
+            return m.EARLIER_RECORDS_MAX, _BATCH_BYTES
+        return m.RECORDS_MAX, min(_LARGE_BATCH_BYTES, self._in_flight_bytes_max)
+
+    def _is_full(self, delivery: Delivery, records: int, size_bytes: int) -> bool:
+        records_max, bytes_max = self._batch_limits(delivery)
+        return records >= records_max or size_bytes >= bytes_max
 
     def read_records(self, keys: list[bytes]) -> Iterator[list[bytes]]:
         """Yield the current record of each key, reading it lazily."""
@@ -275,14 +320,26 @@ class Responder:
             if rest is None:
                 return False
             batch = rest
-        if batch:
-            yield from self._pace(sum(map(_size_bytes, batch)), len(batch))
-            if self._clock.monotonic_s() - read_s > _REREAD_AFTER_S:
-                batch = self._reread(batch)
-            reply = yield from self.request(delivery, m.Records, [field for record in batch for field in record])
-            if not isinstance(reply, m.RecordsReply):
-                return False
-            self._on_sent(delivery, len(batch), reply.changed)
+        return not batch or (yield from self._send_records(delivery, batch, read_s, are_settled=False))
+
+    def _send_records(
+        self, delivery: Delivery, batch: list[list[bytes]], read_s: float, *, are_settled: bool
+    ) -> Waiting[bool]:
+        fields = list(chain.from_iterable(batch))
+        size_bytes = _size_bytes(fields)
+        yield from self.pace(size_bytes, len(batch))
+        while self._in_flight_bytes[delivery.index] >= self._in_flight_bytes_max:
+            yield from sleep(_IN_FLIGHT_S)
+        if self._clock.monotonic_s() - read_s > _REREAD_AFTER_S:
+            batch = self._reread(batch)
+            fields = list(chain.from_iterable(batch))
+        settled = codec.pack_numbers(list(range(len(batch)))) if are_settled else b""
+        self._in_flight_bytes[delivery.index] += size_bytes
+        reply = yield from self.request(delivery, m.Records, fields, settled, delivery.mark)
+        self._in_flight_bytes[delivery.index] -= size_bytes
+        if not isinstance(reply, m.RecordsReply):
+            return False
+        self._on_sent(delivery, len(batch), reply.changed)
         return True
 
     def _reread(self, batch: list[list[bytes]]) -> list[list[bytes]]:
@@ -304,7 +361,7 @@ class Responder:
         if not notified:
             return batch
         commits = [part for record in notified for part in record[:2]]
-        yield from self._pace(_size_bytes(commits), _operations(len(notified)))
+        yield from self.pace(_size_bytes(commits), _operations(len(notified)))
         reply = yield from self.request(delivery, m.CheckCommits, commits)
         if not isinstance(reply, m.CheckCommitsReply):
             return None
@@ -320,38 +377,34 @@ class Responder:
         self._on_sent(delivery, reply.changed, reply.changed)
         return [record for record in batch if not record[1] or record[4]] + [notified[number] for number in lacking]
 
-    def _pace(self, size_bytes: int, operations: int) -> Steps:
+    def pace(self, size_bytes: int, operations: int) -> Steps:
         """Wait until the repair budget allows a request of this cost."""
-        while not self._budget.take(size_bytes, operations):
-            yield from sleep(self._budget.wait_s())
+        while not self._budget.take_transfer(size_bytes, operations):
+            yield from sleep(self._budget.transfer_wait_s())
 
     def _on_sent(self, delivery: Delivery, count: int, changed: int) -> None:
         self.sent += count
         delivery.sent += count
         delivery.changed += changed
 
-    def on_records(self, link: Link, message: m.Records) -> None:
-        """Apply received records (R12, R29), and acknowledge them once the repair budget is no longer overdrawn."""
+    def on_records(self, link: Link, message: m.Records) -> bool:
+        """Apply received records (R12, R29) and acknowledge them. Returns False if the message is rejected."""
+        began_s = self._clock.monotonic_s()
         records = check_records(message.fields)
         if not self._acceptor.takes(link, message.number, message.epoch):
-            return
-        owned = [record for record in records if self._is_owned(record[0])]
+            return False
         if self._view.membership.is_joint:
-            self._lift_floors(owned)
             self._take_settled([records[at] for at in codec.unpack_numbers(message.settled, len(records))])
-        _, changed = self._acceptor.take(link, owned, is_hint=False)
+        _, changed = self._acceptor.take(link, records, message.mark, is_hint=False)
         self.repaired += changed
-        self._reply(link, m.RecordsReply(message.number, changed), _size_bytes(message.fields), len(records))
-
-    def _lift_floors(self, records: list[list[bytes]]) -> None:
-        """Clear the purge floor of streamed keys for which this node is a new replica.
-
-        The floor is the ballot up to which commits of absent keys are rejected. One from an earlier ring does not apply
-        to these keys, because nothing is purged during a membership change (R42).
-        """
-        for key, ballot, *_ in records:
-            if ballot and self._is_new_replica(key):
-                self._registers.get(key).floor = NO_BALLOT
+        self._budget.rest_after(began_s)
+        reply = m.RecordsReply(message.number, changed)
+        acknowledge = partial(self.reply, link, reply, _size_bytes(message.fields), len(records))
+        if self._acceptor.disk.backlog_bytes > min(_IN_FLIGHT_BYTES, self._acceptor.disk.backlog_bytes_max // 4):
+            self._registers.when_written(acknowledge)
+        else:
+            acknowledge()
+        return True
 
     def _take_settled(self, records: list[list[bytes]]) -> None:
         """Store streamed tombstones as settled, if this node is a new replica of their keys (R42)."""
@@ -376,7 +429,7 @@ class Responder:
         if not self._acceptor.takes(link, message.number, message.epoch):
             return
         lacking: list[int] = []
-        changed = 0
+        changed, began_s = 0, self._clock.monotonic_s()
         for at in range(0, len(fields), 2):
             key, ballot = fields[at], fields[at + 1]
             check_ballot(key, ballot)
@@ -389,7 +442,8 @@ class Responder:
                 lacking.append(at // 2)
         reply = m.CheckCommitsReply(message.number, changed, codec.pack_numbers(lacking))
         self.repaired += changed
-        self._reply(link, reply, _size_bytes(fields), _operations(len(fields) // 2))
+        self._budget.rest_after(began_s)
+        self.reply(link, reply, _size_bytes(fields), _operations(len(fields) // 2))
 
     def _is_owned(self, key: bytes) -> bool:
         """Return whether this node is a replica of `key`. Raises MessageError if the key is malformed."""
@@ -399,10 +453,10 @@ class Responder:
             raise m.MessageError(str(error)) from None
         return placement.prefix == key[:2] and bool(placement.members & self._view.local_bit)
 
-    def _reply(self, link: Link, reply: m.Message, size_bytes: int, operations: int) -> None:
-        """Charge a received batch to the repair budget, and send `reply` once the budget is no longer overdrawn."""
-        self._budget.charge(size_bytes, operations)
-        wait_s = self._budget.wait_s()
+    def reply(self, link: Link, reply: m.Message, size_bytes: int, operations: int) -> None:
+        """Charge a received batch to the repair budget, and send `reply` once the budget allows the next one."""
+        self._budget.charge_transfer(size_bytes, operations)
+        wait_s = self._budget.transfer_wait_s()
         if wait_s:
             self._timers.call_later(wait_s, lambda: self._send_reply(link, reply))
         else:
@@ -439,10 +493,6 @@ def _operations(commits: int) -> int:
 
 def _size_bytes(record: list[bytes]) -> int:
     return sum(map(len, record))
-
-
-def _is_full(records: int, size_bytes: int) -> bool:
-    return records >= m.RECORDS_MAX or size_bytes >= _BATCH_BYTES
 
 
 def _sync_directions(

@@ -53,9 +53,9 @@ SLICE_ROWS: Final = 128
 SLICE_BYTES: Final = 1 << 20
 """Maximum bytes of row data read per loop iteration. These rows stay in memory while they are sent."""
 PAUSE_S: Final = 0.002
-"""Pause between two slices (batches) of rows in a tree build. At this pace, a million rows take 20 seconds.
+"""Pause between two slices (batches) of rows on a node with clients. At this pace, a million rows take 20 seconds.
 
-The pause grows while client latency is raised or this node is receiving hints.
+The pause grows while client latency is raised or this node is receiving hints. Otherwise an idle node makes none.
 """
 LAGGING_MAX: Final = 16_384
 """Maximum number of keys whose latest change is not in a tree yet. Each takes about 250 bytes."""
@@ -296,8 +296,8 @@ class Trees:
     def build_all(self) -> Steps:
         """Build all missing trees, pausing between steps. Raises DamagedRow."""
         while missing := self.missing:
-            if not (yield from self.build(missing[0])):
-                yield from sleep(1.0)
+            is_built = yield from self.build(missing[0])
+            yield from sleep(0.0 if is_built else 1.0)
 
     def build(self, partition: int) -> Waiting[bool]:
         """Build or rebuild a partition's trees. Returns False if the ring or too many keys changed meanwhile."""
@@ -358,14 +358,21 @@ class Trees:
 
     # -- reading a partition
 
-    def slice(self, prefix: bytes, after: bytes, *, is_shown: bool) -> tuple[list[tuple[bytes, KeyState]], bool]:
+    def slice(
+        self, prefix: bytes, after: bytes, *, is_shown: bool, last: bytes = b""
+    ) -> tuple[list[tuple[bytes, KeyState]], bool]:
         """Return the next slice of a partition's rows after the key `after`, and whether it is the last slice.
 
-        With `is_shown`, only durable state is returned, as required for anything that is sent to a peer (R6).
+        With `is_shown`, only durable state is returned, as required for anything that is sent to a peer (R6). With
+        `last`, the rows end with that key.
         """
         start = after + b"\0" if after != prefix else prefix
-        return self._registers.scans.some_rows(start, prefix + b"\xff", SLICE_ROWS, SLICE_BYTES, durable_only=is_shown)
+        end = last + b"\0" if last else prefix + b"\xff"
+        if start >= end:
+            return [], True
+        return self._registers.scans.some_rows(start, end, SLICE_ROWS, SLICE_BYTES, durable_only=is_shown)
 
     def pause_s(self) -> float:
         """Return the pause between two batches of scanned rows, which grows when the repair budget is throttled."""
-        return PAUSE_S * self._budget.slowness
+        slowness = self._budget.slowness
+        return 0.0 if self._budget.is_idle and slowness == 1.0 else PAUSE_S * slowness

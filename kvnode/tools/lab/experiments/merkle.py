@@ -96,8 +96,8 @@ async def repair(lab: Lab) -> None:
         result = json.loads((await command.communicate())[0])["nodes"][0]
     lab.narrate("""
         n1 first sends its roots, twice, because a write may still be in flight. For each range that differs, it sends
-        the hashes below the root (tree nodes), then the keys under the differing hashes (tree keys), then the records
-        that n2 lacks. Finally it compares the roots again.
+        the hashes below the root (tree nodes) and repeats those that differ. Then it sends the keys under them (tree
+        keys), and the records that n2 lacks. Finally it compares the roots again.
     """)
     values = [await lab.value(n2, key) for key in missed]
     lab.claim(

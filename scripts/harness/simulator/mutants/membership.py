@@ -17,11 +17,11 @@ from kvnode.server.cluster.identity import Identities
 from kvnode.server.cluster.view import View, ring_key
 from kvnode.server.coordinator.hints.handoff import Hints
 from kvnode.server.coordinator.scan import Scans
+from kvnode.server.rebalance.batches import Batch
 from kvnode.server.rebalance.reconfiguration import Reconfiguration
 from kvnode.server.rebalance.streaming import Streaming
-from kvnode.server.repair.anti_entropy.responder import Responder
 from kvnode.server.repair.purge import Purge
-from kvnode.server.replica.acceptor import Acceptor, make_repair_record
+from kvnode.server.replica.acceptor import Acceptor
 from kvnode.server.replica.register_cache import Registers
 from scripts.harness.simulator.patching import Patcher
 
@@ -159,18 +159,19 @@ def streaming_skips_undecided_proposals(patch: Patcher) -> None:
 
 def streaming_skips_records_without_value(patch: Patcher) -> None:
     """Streaming skips the record of a key that has no value, as if the receiver did not need it."""
+    summarize = Batch.summarize
 
-    def whole(key: bytes, key_state: Any) -> list[bytes]:
-        known = key_state._replace(settled=False)
-        return make_repair_record(key, EMPTY_KEY_STATE if version_is_absent(known.committed.version) else known)
+    def mutated(batch: Any) -> Any:
+        for key, state in batch.states.items():
+            if version_is_absent(state.committed.version):
+                batch.states[key] = EMPTY_KEY_STATE
+        return summarize(batch)
 
-    patch.setattr("kvnode.server.rebalance.streaming._record_to_stream", whole)
+    patch.setattr(Batch, "summarize", mutated)
 
 
 def streaming_sends_no_records(patch: Patcher) -> None:
-    patch.setattr(
-        "kvnode.server.rebalance.streaming._record_to_stream", lambda key, _: make_repair_record(key, EMPTY_KEY_STATE)
-    )
+    patch.setattr(Batch, "records", lambda batch, held, is_settled: [])
 
 
 def streaming_skips_pending_writes(patch: Patcher) -> None:
@@ -214,7 +215,7 @@ def streamed_bound_omits_floors(patch: Patcher) -> None:
 
 
 def old_floors_reject_streamed_records(patch: Patcher) -> None:
-    patch.setattr(Responder, "_lift_floors", lambda records, fields: None)
+    patch.setattr(Acceptor, "_ignores_floor", lambda *arguments: False)
 
 
 def stored_write_is_rejected_after_ring_change(patch: Patcher) -> None:

@@ -41,6 +41,7 @@ from scripts.harness.simulator.mutants import (
     space,
     store_settings,
     transactions,
+    transfers,
     watches,
     zones,
 )
@@ -106,6 +107,18 @@ CONTENDED: Final = Bias(
     key_kinds=("strong",), keys=1, operations=100, is_steered=True, fs=("put", "get", "cas"), horizon_ms=1000.0
 )
 """Several coordinators contend for one key."""
+TRANSFERS: Final = Bias(
+    key_kinds=("strong", "eventual", "mixed"),
+    keys=12,
+    operations=100,
+    changes=3,
+    faults=("crash", "partition", "reset"),
+    fault_count=8,
+    value_bytes=(0, 0, 200_000),
+    limits={"hint_bytes_max": 0},
+    sync_ms=8.0,
+)
+"""Membership changes while senders and receivers crash and writes are in flight. Large values make several batches."""
 CRASHES: Final = replace(CONTENDED, faults=("crash", "one-way", "slow link", "slow node"), fault_count=14)
 PARTITIONS: Final = replace(CONTENDED, faults=("one-way", "partition", "crash", "reset"), fault_count=14)
 SLOW: Final = replace(CONTENDED, faults=("slow link", "slow node", "slow disk", "one-way"), fault_count=10)
@@ -606,6 +619,8 @@ MUTANTS: Final = (
     Mutant(recreated_keys.own_commit_ignores_floor, "R12, R36", LOST, 150, AIMED),
     Mutant(recreated_keys.purged_base_is_rejected, "R7", "a valid put is rejected as invalid", 60, AIMED),
     Mutant(recreated_keys.watch_waits_for_a_greater_version, "R80", "a watch is late after a purge", 200, AIMED),
+    Mutant(transfers.arriving_rows_are_not_looked_up, "R142", LOST, 60, TRANSFERS),
+    Mutant(transfers.stored_keys_count_as_new, "R142", LOST, 60, TRANSFERS),
     Mutant(space.usage_ignores_overwrites, "R133", "a store's size drifts", 30, CONTENDED),
     Mutant(fairness.displaced_request_still_starts, "R135", FALSE_FAILURE, 20, OVERLOADED),
     Mutant(sessions.stale_replica_serves_session_read, "R49", SESSION_REGRESSED, 100, SESSIONS),

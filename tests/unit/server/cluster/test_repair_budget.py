@@ -80,3 +80,29 @@ def test_background_work_slows_down_while_hints_arrive() -> None:
     assert pace.slowness == 16.0
     clock.now_s += 1.0
     assert pace.slowness == 2.0
+
+
+def test_transfers_have_no_ceiling_by_default_and_keep_to_a_configured_one() -> None:
+    """R144: only the rate that is configured applies."""
+    clock = ManualClock(0.0)
+    free = RepairBudget(Limits(), clock, Statistics(clock))
+    assert all(free.take_transfer(1 << 30, 1 << 20) for _ in range(3))
+    assert free.take(100), "the other repair keeps its rate"
+    limited = RepairBudget(Limits(repair_operations_per_s=100), clock, Statistics(clock))
+    assert all(limited.take_transfer(1 << 30, 1) for _ in range(3))
+    assert limited.take_transfer(0, 207)
+    assert not limited.take_transfer(0, 1)
+    assert round(limited.transfer_wait_s(), 2) == 2.0
+
+
+def test_transfers_rest_only_on_a_node_with_clients_and_longer_as_their_latency_rises() -> None:
+    """R144."""
+    clock = ManualClock(0.0)
+    statistics = Statistics(clock)
+    pace = RepairBudget(Limits(), clock, statistics)
+    for requests, latency_s, rest_ms in ((0, 0.0, 0), (800, 0.01, 5), (800, 0.05, 9), (0, 0.0, 0)):
+        clock.now_s += 1.0
+        _record_replies(statistics, clock, requests, latency_s)
+        pace.tick(clock.now_s)
+        pace.rest_after(clock.now_s - 0.004)
+        assert round(pace.transfer_wait_s() * 1000) == rest_ms

@@ -24,6 +24,7 @@ from kvnode.config import Limits, StoreConfig
 from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState
 from kvnode.core.model.version import ballot_make, ballot_ms
 from kvnode.server import messages as m
+from kvnode.server.cluster.repair_budget import BYTES_PER_S
 from kvnode.server.repair import proposal_resolver
 
 STEPS = [m.Anchor, m.Settle, m.Remove]
@@ -492,7 +493,7 @@ def test_records_below_a_floor_are_repaired_in_batches_from_a_bounded_queue(
         put(world, b"v", a, f"k{number}")
     world.run(1.0)
     rounds = catch(world, m.Accept, source=a, target=c)
-    world.hosts[a].node.budget.charge(world.config.limits.repair_bytes_per_s)
+    world.hosts[a].node.budget.charge(BYTES_PER_S)
     for number in range(60):
         world.post(c, a, m.BelowFloor(world.row_key(f"k{number}"), ballot_make(1 << 40, 9, 1, 1)))
     world.run()

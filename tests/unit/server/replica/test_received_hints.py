@@ -13,6 +13,7 @@ from kvnode.core.model.hlc import timestamp_to_ms
 from kvnode.core.model.record import entry_make
 from kvnode.core.model.version import ballot_make, version_eventual, version_strong
 from kvnode.server import messages as m
+from kvnode.server.replica.removals import Removals
 
 
 class Sender:
@@ -31,13 +32,13 @@ class Sender:
 
 def send_hint(world: World, at: int, *parts: Any, epoch: int = EPOCH, key: str = "k") -> list[Any]:
     sender = Sender()
-    world.hosts[at].node.on_batch(sender, [m.Hints(7, epoch, [world.row_key(key), *parts])])
+    world.hosts[at].node.on_batch(sender, [m.Hints(7, epoch, [world.row_key(key), *parts], m.NO_MARK)])
     return sender.replies
 
 
 def taken(*outcomes: int, wait_ms: int = 0) -> tuple[Any, ...]:
     """Return the expected reply with these outcomes."""
-    return m.HintsReply(7, wait_ms, bytes(outcomes))
+    return m.HintsReply(7, wait_ms, bytes(outcomes), Removals(1).mark)
 
 
 def make_entry(world: World, age_ms: int = 0, base_ballot: bytes = b"") -> bytes:
@@ -180,7 +181,7 @@ def test_a_batch_gets_one_reply_with_an_outcome_for_each_hint() -> None:
     fields: list[bytes] = []
     for number, age_ms in enumerate((0, 61_000, 59_000)):
         fields += [world.row_key(f"key{number}"), b"", b"", b"", make_entry(world, age_ms)]
-    world.hosts[0].node.on_batch(sender, [m.Hints(7, EPOCH, fields)])
+    world.hosts[0].node.on_batch(sender, [m.Hints(7, EPOCH, fields, m.NO_MARK)])
     assert sender.replies == [], "they are not durable yet"
     world.run()
     assert sender.replies == [taken(m.HINT_TAKEN, m.HINT_STALE, m.HINT_TAKEN)]

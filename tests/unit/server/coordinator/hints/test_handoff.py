@@ -26,9 +26,12 @@ def pending(world: World, index: int) -> int:
     return int(world.hosts[index].node.hints.queues.total)
 
 
-def with_pending(keys: int, value: bytes = b"v") -> tuple[World, int, int]:
+def with_pending(keys: int, value: bytes = b"v", *, is_limited: bool = True) -> tuple[World, int, int]:
     """Return a world, a node with `keys` pending hints, and their target, which has just become reachable again."""
     world, a, _, c = trio()
+    world.hosts[a].node.budget.configure(
+        Limits(repair_bytes_per_s=is_limited << 24, repair_operations_per_s=6000 * is_limited)
+    )
     with isolated(world, c):
         for number in range(keys):
             write(world, value, a, f"key{number}")
@@ -420,6 +423,15 @@ def test_only_one_batch_is_in_flight_at_a_time(monkeypatch: pytest.MonkeyPatch) 
     settle(world, 0.5)
     assert pending(world, a) == 0
     assert all(read_local(world, c, f"key{number}") == b"v" for number in range(10))
+
+
+def test_an_idle_node_without_a_configured_rate_sends_large_batches_at_once() -> None:
+    """R144: other repair has spent the default rate."""
+    world, a, c = with_pending(300, is_limited=False)
+    world.hosts[a].node.budget.charge(0, 60_000)
+    sent = watch(world, m.Hints)
+    world.run(0.2)
+    assert [len(message.fields) // m.RECORD_FIELDS for _, target, message in sent if target == c] == [256, 44]
 
 
 def test_a_batch_is_also_limited_by_its_size_in_bytes() -> None:

@@ -9,7 +9,9 @@ from msgspec.structs import replace
 from schedule import catch, isolated, put, settle, trio
 from world import WorldLink
 
+from kvnode.config import Limits
 from kvnode.server import messages as m
+from kvnode.server.cluster.repair_budget import BYTES_PER_S
 from kvnode.server.coordinator.strong import commits
 
 
@@ -75,7 +77,8 @@ def test_a_repair_becomes_a_hint_while_the_repair_budget_is_spent() -> None:
     lost, records = catch(world, m.Accept, target=c), catch(world, m.Commit)
     put(world, b"v", a)
     lost.stop()
-    world.hosts[a].node.budget.charge(2 * world.config.limits.repair_bytes_per_s)
+    world.hosts[a].node.budget.configure(Limits(repair_bytes_per_s=BYTES_PER_S))  # so that the hint waits too
+    world.hosts[a].node.budget.charge(2 * BYTES_PER_S)
     world.run(1.0)
     assert records.messages == []
     assert world.hosts[a].node.hints.queues.by_node[c].waiting

@@ -18,8 +18,11 @@ from world import World, name_of
 
 from kvclient.wire.values import Ballot
 from kvnode.config import Limits
+from kvnode.core.model.hlc import timestamp_from_ms
 from kvnode.core.model.record import EMPTY_KEY_STATE, Record
+from kvnode.core.model.version import ballot_greatest_at
 from kvnode.server import messages as m
+from kvnode.server.coordinator.hints import handoff
 from kvnode.server.repair.anti_entropy import initiator, trees
 from kvnode.server.storage.errors import DamagedRow
 
@@ -548,3 +551,69 @@ def test_record_dropped_on_a_full_disk_is_fetched_once_there_is_space(at: int) -
     world.hosts[at].engine.writable = True
     world.run(10.0)
     assert read_local(world, at) == b"v"
+
+
+def write_steadily(world: World, keys: list[str], elapsed_s: float) -> None:
+    """Write the keys in turn, so that a commit notification is nearly always in flight."""
+    for step in range(round(elapsed_s / 0.01)):
+        world.put(keys[step % len(keys)], b"v", 0)
+        world.run(0.01)
+
+
+@pytest.mark.parametrize("keys", [1, 200], ids=["one busy key", "many keys"])
+def test_writes_in_flight_cause_no_key_list(keys: int) -> None:
+    world = repairing_world(replace(LIMITS, repair_interval_s=1.0, tree_leaves_max=1 << 16))
+    world.run(1.5)  # the first session is thorough
+    descents, lists = watch(world, m.TreeNodes), watch(world, m.TreeKeys)
+    write_steadily(world, [f"k{number}" for number in range(keys)], 2.5)
+    assert descents or keys > 1
+    assert lists == []
+
+
+def test_a_manual_repair_also_lists_the_leaves_of_busy_keys() -> None:
+    world = repairing_world()
+    lists = watch(world, m.TreeKeys)
+    world.hosts[0].node.background.anti_entropy.repair("")
+    write_steadily(world, ["k"], 2.0)
+    assert 0 < len(lists) <= 2
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("version", [7, m.VERSION])
+def test_long_key_lists_are_divided_by_key(monkeypatch: pytest.MonkeyPatch, version: int) -> None:
+    """Each list then reads only its own part of the partition. Release 0.4 gets lists that are divided by leaf."""
+    monkeypatch.setattr(initiator, "_KEYS_MAX", 2)
+    monkeypatch.setattr(trees, "SLICE_ROWS", 2)
+    world = repairing_world()
+    for host in world.hosts:
+        for peer in host.node.peers.nodes:
+            peer.version = version
+    behind(world, 2, 100, strong=True, outage=unnoticed_loss)
+    lists = watch(world, m.TreeKeys)
+    world.run(8.0)
+    assert differing(world, 100) == []
+    assert any(message.after and message.last for _, _, message in lists) == (version == m.VERSION)
+
+
+@pytest.mark.parametrize("away", [0, 2])
+@pytest.mark.parametrize("has_hints", [False, True])
+def test_a_returning_node_takes_records_below_its_floors_without_rounds(away: int, has_hints: bool) -> None:
+    """R145: only the first batch of hints has no mark."""
+    world = repairing_world(replace(LIMITS, hint_bytes_max=has_hints << 20, repair_operations_per_s=6000))
+    behind(world, away, 200, strong=True)
+    floor = ballot_greatest_at(timestamp_from_ms(world.now_ms()))
+    world.hosts[away].node.registers.floors |= {partition.to_bytes(2, "big"): floor for partition in range(16)}
+    rejected = watch(world, m.BelowFloor)
+    world.run(10.0)
+    assert differing(world, 200) == []
+    assert len({message.key for _, _, message in rejected}) <= 2 * handoff.BATCH_HINTS * has_hints
+
+
+def test_an_idle_node_builds_its_trees_without_pauses() -> None:
+    world = World(1, limits=LIMITS)
+    for number in range(3 * trees.SLICE_ROWS):
+        world.hosts[0].engine.put(b"\0\1default\0%d" % number, EMPTY_KEY_STATE, sync=True, callback=None)
+    world.run(0.1)
+    world.hosts[0].node.background.anti_entropy.start()
+    world.run()
+    assert world.hosts[0].node.background.trees.is_ready

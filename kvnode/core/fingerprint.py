@@ -1,0 +1,38 @@
+"""Fingerprints of streamed state, by which two replicas find that they hold the same batch of keys (R143).
+
+A Merkle tree compares versions. Streaming must compare ballots, because equal values do not prove equal state (J2).
+
+A batch ends at a key that is chosen by its hash, as in content-defined chunking. Replicas that differ in a few keys
+therefore still agree on the other batches.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from xxhash import xxh3_64_digest, xxh3_128_digest
+
+FINGERPRINT_BYTES: Final = 8
+_digest: Final = xxh3_64_digest
+
+
+def fingerprint(key: bytes, ballot: bytes, entry: bytes, is_settled: bool) -> bytes:
+    """Return the hash of a key's committed ballot and overlay entry. A ballot has only one record (R18)."""
+    seed = len(key) << 2 | (2 if ballot else 0) | (1 if is_settled else 0)
+    return _digest(b"%b%b%b" % (key, ballot, entry), seed)
+
+
+def batch_digest(fingerprints: list[bytes]) -> bytes:
+    """Return the hash of a batch's fingerprints, which must be in key order."""
+    return xxh3_128_digest(b"".join(fingerprints))
+
+
+def split_fingerprints(joined: bytes) -> set[bytes]:
+    """Return the fingerprints of which `joined` is the concatenation."""
+    return {joined[at : at + FINGERPRINT_BYTES] for at in range(0, len(joined), FINGERPRINT_BYTES)}
+
+
+def ends_batch(key: bytes) -> bool:
+    """Return whether a batch ends with `key`, which is true of one key in 512."""
+    digest = _digest(key)
+    return digest[0] == 0 and digest[1] < 128

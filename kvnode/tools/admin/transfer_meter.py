@@ -1,0 +1,49 @@
+"""The keys, bytes, rate and remaining time of a membership change, from the nodes' progress reports."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from kvnode.tools.admin import output
+
+
+class TransferMeter:
+    """Sums what the new replicas have received since one ring began. Nodes of release 0.4 do not report that."""
+
+    def __init__(self, epoch: int, now_s: float) -> None:
+        self._epoch = epoch
+        self._began_s = now_s
+        self._received: dict[str, tuple[int, int]] = {}
+        self._fraction = 0.0
+        self._elapsed_s = 0.0
+        self.is_advancing = False
+        """Whether keys have arrived between the last two updates."""
+
+    def update(self, progress: Mapping[str, Mapping[str, Any]], now_s: float) -> None:
+        """Take the latest reports, by node name. A node that restarts counts from zero, so the greater counts stay."""
+        reports = {name: report for name, report in progress.items() if report.get("epoch", 0) >= self._epoch}
+        before = dict(self._received)
+        for name, report in reports.items():
+            received = (report.get("keys", 0), report.get("received_bytes", 0))
+            self._received[name] = max(received, self._received.get(name, (0, 0)))
+        self.is_advancing = any(keys > before.get(name, (0, 0))[0] for name, (keys, _) in self._received.items())
+        filled, total = (sum(report.get(name, 0) for report in reports.values()) for name in ("filled", "to_fill"))
+        self._fraction = filled / total if total else 1.0
+        self._elapsed_s = now_s - self._began_s
+
+    def to_json(self) -> dict[str, float]:
+        """Return the totals so far."""
+        keys, size_bytes = (sum(each[at] for each in self._received.values()) for at in (0, 1))
+        return {"keys": keys, "bytes": size_bytes, "seconds": round(self._elapsed_s, 3)}
+
+    def describe(self) -> str:
+        """Return a text such as "9,000 keys, 2.5 MiB, 3,000 keys/s, 6 s left", or "" before the first key."""
+        totals = self.to_json()
+        if not totals["keys"] or not self._elapsed_s:
+            return ""
+        parts = [output.counted(int(totals["keys"]), "key"), output.size(totals["bytes"])]
+        parts.append(f"{totals['keys'] / self._elapsed_s:,.0f} keys/s")
+        if 0 < self._fraction < 1:
+            parts.append(f"{output.duration(self._elapsed_s * (1 / self._fraction - 1))} left")
+        return ", ".join(parts)
