@@ -178,8 +178,12 @@ class RocksEngine:
         self.space.compact(start, end, all_blobs, report)
 
     def _track(self, scan: Generator[T, None, None]) -> Generator[T, None, None]:
-        self._scans.add(scan)
-        return scan
+        def delegate() -> Generator[T, None, None]:  # A compiled generator cannot have a weak reference.
+            yield from scan
+
+        tracked = delegate()
+        self._scans.add(tracked)
+        return tracked
 
     async def close(self) -> None:
         """Complete pending writes, move all rows to RocksDB, and close it. After a failure, only close it."""
