@@ -20,7 +20,9 @@ from kvnode.server.runtime import Clock
 BYTES_PER_S: Final = 16 << 20
 OPERATIONS_PER_S: Final = 6000
 """The rates of the repair that is not a transfer, unless others are configured."""
-_WORK_S_MAX: Final = 0.02
+_REST_FACTOR_MAX: Final = 3.0
+"""Transfers keep a quarter of the time however slow the clients are, because a replica is missing until they end."""
+_WORK_S_MAX: Final = 0.01
 """The most work that one batch counts as. A longer time means that the process was not running."""
 _IDLE_SAMPLES_MAX: Final = 1
 """A node with at most this many latency samples in a second, or about 15 requests, is idle."""
@@ -87,12 +89,12 @@ class RepairBudget:
     def rest_after(self, began_s: float) -> None:
         """Make transfers rest after work that began at the monotonic time `began_s`, unless the node is idle.
 
-        They get half of the node's time at most, and less as client latency rises.
+        They get half of the node's time at most, and down to a quarter as client latency rises.
         """
         if not self.is_idle:
             now_s = self._clock.monotonic_s()
             self.charge(0, 0)  # the limiter attributes a rise in latency only to repair that it knows of
-            rest_s = min(now_s - began_s, _WORK_S_MAX) / self.budget.share
+            rest_s = min(now_s - began_s, _WORK_S_MAX) * min(1.0 / self.budget.share, _REST_FACTOR_MAX)
             self._rests_until_s = max(self._rests_until_s, now_s) + rest_s
 
     def transfer_wait_s(self) -> float:

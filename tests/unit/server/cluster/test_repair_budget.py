@@ -100,7 +100,7 @@ def test_transfers_rest_only_on_a_node_with_clients_and_longer_as_their_latency_
     clock = ManualClock(0.0)
     statistics = Statistics(clock)
     pace = RepairBudget(Limits(), clock, statistics)
-    for requests, latency_s, rest_ms in ((0, 0.0, 0), (800, 0.01, 5), (800, 0.05, 9), (0, 0.0, 0)):
+    for requests, latency_s, rest_ms in ((0, 0.0, 0), (800, 0.01, 5), (800, 0.05, 9), (800, 0.05, 13), (0, 0.0, 0)):
         clock.now_s += 1.0
         _record_replies(statistics, clock, requests, latency_s)
         pace.tick(clock.now_s)
