@@ -360,7 +360,7 @@ def print_verdict(verdict: Verdict) -> None:
 
 
 def _call(act: Action) -> str:
-    if act.f in ("promise", "outage", "aimed"):
+    if act.f in ("promise", "outage", "aimed", "budgets"):
         return f"{act.f} ({act.option})"
     return f"{'' if act.strong else 'eventual '}{act.f} {' '.join(act.keys)}"
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Final
 
-from msgspec import Meta, defstruct
+from msgspec import Meta, Struct, defstruct
 from msgspec.structs import astuple
 
 from kvclient.wire.client_messages import *  # noqa: F403
@@ -39,6 +39,8 @@ MIN_VERSION_PEER: Final = 6
 """The oldest version with which a node links: that of release 0.3 (R137)."""
 MIN_VERSION_CATCH_UP: Final = 7
 """First version in which nodes answer `BacklogQuery` (R113)."""
+MIN_VERSION_BUDGETS: Final = 8
+"""First version in which nodes exchange `BudgetReport` (R157)."""
 MIN_VERSION_TRANSFER: Final = 8
 """First version in which nodes accept the fields that have a default; see `shaped`."""
 MIN_VERSION_PURGE_BATCH: Final = 8
@@ -318,11 +320,35 @@ class Commits(Message, tag=46):
     commits: Annotated[list[bytes], Meta(max_length=2 * COMMITS_MAX)]
 
 
+BUDGET_READY, BUDGET_COUNTING, BUDGET_BEHIND = 0, 1, 2
+"""Values of `BudgetReport.state`: the sender can lead, is still counting its rows, or is behind (R159)."""
+
+
+class BudgetReport(Struct, array_like=True, forbid_unknown_fields=True, gc=False):
+    """What the sender knows about one store with a budget (R157, R158). It is a part of `GenerationUpdate`."""
+
+    store: str
+    state: int
+    sizes: Annotated[list[tuple[int, int]], Meta(max_length=4096)]
+    """The number and the live bytes of each partition that the sender leads."""
+    growing_bytes: int
+    """What the sender's writes in flight add to the store."""
+    shrinking_bytes: int
+    """What its writes in flight free, in a store that refuses."""
+    leaving_bytes: int
+    """The size of the led keys that are being evicted or have expired."""
+    unlisted_bytes: int
+    """The size of the led keys whose last use is unknown."""
+    oldest: Annotated[list[tuple[int, int]], Meta(max_length=257)]
+    """The other led keys, oldest first, as pairs of a time and the size of the keys that are unused for that long."""
+
+
 class GenerationUpdate(Message, tag=47):
-    """Announces the sender's process id and the current generation of its data directory (R1). No reply."""
+    """Announces the sender's process id, the generation of its data directory (R1), and sizes of stores. No reply."""
 
     process: int
     generation: int
+    budgets: list[BudgetReport] = []  # noqa: RUF012
 
 
 class ReadMany(Message, tag=48):

@@ -183,10 +183,10 @@ async def test_a_held_lock_survives_a_full_store_and_a_change_to_eviction(world)
 
 @pytest.mark.parametrize(
     ("consistency", "listed_bytes"),
-    [("strong", 1 << 20), ("eventual", 1 << 20), pytest.param("strong", 700, marks=pytest.mark.patches)],
+    [("strong", 1 << 20), ("eventual", 1 << 20), pytest.param("strong", 1300, marks=pytest.mark.patches)],
 )
 def test_the_keys_that_are_read_stay_and_the_oldest_go(monkeypatch, consistency, listed_bytes):
-    """With 700 bytes, a node lists four keys, and must find the others on its disk."""
+    """With 1300 bytes, a node lists four keys, and must find the others on its disk."""
     monkeypatch.setattr(gate, "_RECENCY_BYTES_MAX", listed_bytes)
 
     @cluster()

@@ -49,6 +49,20 @@ class DiskStatus(TypedDict, total=False):
     is_full: bool
 
 
+class BudgetStatus(TypedDict, total=False):
+    """A store with a budget, as one node sees it."""
+
+    bytes: int
+    bytes_max: int
+    when_full: str
+    is_measured: bool
+    """Whether the node has compared the whole store with this budget yet."""
+    is_refusing: bool
+    """Whether the store has no room at all, or none for a write that it has refused in the last minute."""
+    lowered_from_bytes: int
+    """The store's size when the node got a budget well below that, for ten minutes; otherwise 0."""
+
+
 class CompactionStatus(TypedDict, total=False):
     """The compactions that free disk space. `done` is the finished fraction of the current pass over all keys."""
 
@@ -230,6 +244,8 @@ class NodeStatus(TypedDict, total=False):
     bytes: int
     """The size of the node's files, including the log."""
     disk: DiskStatus
+    budgets: dict[str, BudgetStatus]
+    """The stores that have a budget and that the user may read."""
     compaction: CompactionStatus
     syncs: int
     last_backup_ms: int

@@ -255,7 +255,7 @@ class Node:
         scans = Scans(rpcs, registers, recovery, slow_requests, runtime, limits, self.clients.send_ring, eventual)
         self.snapshots = Snapshots(view, engine, slow_requests, runtime)
         self.prefix_watches = PrefixWatches(rpcs, registers, runtime, limits, self.clients.send_ring)
-        self.budgets = Budgets(rpcs, registers, strong, self.usage, clock)
+        self.budgets = Budgets(rpcs, registers, strong, self.usage, clock, self._broadcast_budget)
         self.admission = Admission(
             rpcs, strong, eventual, crdts, self.transactions, scans, self.snapshots, Explanations(rpcs, clock),
             slow_requests, self.background, statistics, runtime, limits, self.stats, self._authorizer,
@@ -272,6 +272,8 @@ class Node:
     def _on_generation(self, link: peers.Link, update: m.GenerationUpdate) -> None:
         self.identities.on_generation(self.view.names[link.index], update.process, update.generation)
         self._readiness.on_linked(link)
+        for report in update.budgets:
+            self.budgets.on_report(link.index, report)
 
     def _handlers(self) -> dict[type[Message], Callable[[Any, Any], None]]:
         return {
@@ -488,14 +490,20 @@ class Node:
         self.peers.nodes[index].version = link.greeting["version"]
         self.health.on_peer_up(index, link)
         self.background.anti_entropy.on_peer_up(index)
-        link.send(m.GenerationUpdate(self.identities.own.process, self.generation.durable))
+        update = m.GenerationUpdate(self.identities.own.process, self.generation.durable)
+        link.send(m.shaped(update, link.greeting["version"]))
         _log.log(logging.WARNING if self.peers.nodes[index].losses else logging.INFO, "node %s is up", name)
         self.lifecycle.serve_if_allowed()
 
     def _broadcast_generation(self, generation: int) -> None:
+        update = m.GenerationUpdate(self.identities.own.process, generation)
         for link in self.dialer.links:
             if link is not None:
-                link.send(m.GenerationUpdate(self.identities.own.process, generation))
+                link.send(m.shaped(update, link.greeting["version"]))
+
+    def _broadcast_budget(self, report: m.BudgetReport) -> None:
+        nodes = [index for index in self.view.others if self.peers.nodes[index].version >= m.MIN_VERSION_BUDGETS]
+        self.peers.send(nodes, m.GenerationUpdate(self.identities.own.process, self.generation.durable, [report]))
 
     def _outage(self, index: int) -> Unreachable | None:
         return self.dialer.outage(index) if self.peers.nodes[index].link is None else None
@@ -550,6 +558,7 @@ class Node:
             "linked": self._readiness.linked_names,
             "rejected": dict(self._handshakes.rejected),
             **self.hints.stats(),
+            "budgets": self.budgets.stats(),
             "settings": {**self.store_file.stats(), **self._file.stats()},
             "watchers": self.eventual.watches.count + self.prefix_watches.count,
             "last_backup_ms": self.snapshots.last_backup_ms,

@@ -12,7 +12,7 @@ the value's space and needs only a quorum, so these keys have their own queue, w
 queue and the sweep pause during a bulk delete (`kvnode.server.repair.delete_bursts`), unless the disk is full. The
 other queue also pauses while many values expire at once.
 
-Expired values would keep a store that refuses writes full (R130). The next replica therefore runs those rounds while
+Expired values would take the room of a store with a budget (R130). The next replica therefore runs those rounds while
 the primary is unavailable, and they continue during a membership change.
 
 At most `purge_keys_max` keys are tracked, and at most half of them are tombstones. The others are left to
@@ -78,9 +78,8 @@ def _holds_value(key_state: KeyState) -> bool:
     return not (body_is_absent(key_state.committed.body) and body_is_absent(key_state.overlay, ENTRY_BODY_AT))
 
 
-def _refuses(store: StoreConfig) -> bool:
-    """Return whether a store refuses writes at its budget."""
-    return store.bytes_max > 0 and store.when_full == "refuse"
+def _has_budget(store: StoreConfig) -> bool:
+    return store.bytes_max > 0
 
 
 class Purge:
@@ -132,7 +131,7 @@ class Purge:
         """For each blocked key, the index of the replica that it is waiting for."""
         self._followed = (0, 0)
         """The epoch and the responsive nodes for which `_follow_peers` last ran."""
-        self._has_refusing_store = False
+        self._has_budgets = False
         self.purged = 0
         self.overflowed = 0
 
@@ -182,7 +181,7 @@ class Purge:
 
     def _replaces_primary(self, placement: Placement) -> bool:
         """Return whether this node removes the expired values of a partition, because its primary is unavailable."""
-        if not (placement.is_local and _refuses(placement.store)):
+        if not (placement.is_local and _has_budget(placement.store)):
             return False
         before = placement.owners[: placement.owners.index(self._view.local)]
         return bool(before) and not any(self._peers.responsive >> index & 1 for index in before)
@@ -194,9 +193,9 @@ class Purge:
             return
         self._followed = current
         # stores with equally many replicas have the same ones
-        refusing = {store.replicas: name for name, store in view.stores.items() if _refuses(store)}
-        self._has_refusing_store = bool(refusing)
-        for name in refusing.values():
+        limited = {store.replicas: name for name, store in view.stores.items() if _has_budget(store)}
+        self._has_budgets = bool(limited)
+        for name in limited.values():
             for at in range(view.partitions):
                 if self._replaces_primary(placement := view.of_partition(name, at)):
                     self._sweep.note(placement.prefix, now_s)
@@ -251,7 +250,7 @@ class Purge:
         """Start the purges that are due, as far as the concurrency limit and the repair budget allow."""
         # streamed data may predate the delete (R42), and a purge needs all N replicas (R35)
         may_purge = not (self._view.membership.is_joint or self._view.membership.dead)
-        if not (may_purge or self._has_refusing_store):
+        if not (may_purge or self._has_budgets):
             return
         self._rpcs.batcher.hold()  # the rounds share their messages (R97)
         try:
@@ -271,7 +270,7 @@ class Purge:
             key = due[0][1]
             placement = self._view.of_key(key)
             missing = self._missing(placement)
-            is_left_to_primary = _refuses(placement.store) and placement.owners[0] != self._view.local
+            is_left_to_primary = _has_budget(placement.store) and placement.owners[0] != self._view.local
             is_purgeable = may_purge and missing < 0 and not is_left_to_primary
             may_begin = is_purgeable or _holds_value(self._registers.known(key))  # it may have been overwritten
             if may_begin and not self._is_urgent(placement) and not self._budget.take(_STEP_BYTES):

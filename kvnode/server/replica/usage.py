@@ -123,8 +123,8 @@ class StoreUsage:
     def share(self, store: str) -> float:
         """Return the fraction of the cluster's partitions that `of` covers.
 
-        It grows from 0 while a node counts its rows, after a start or a ring change. Keys are spread evenly, so a
-        store's size on this node may be compared with the same fraction of its budget at any time.
+        It grows from 0 while a node counts its rows, after a start or a ring change. If keys are spread evenly, this
+        node holds about that fraction of the store.
         """
         return self._counted.get(self._view.of_partition(store, 0).store.replicas, 0) / len(self.partitions)
 

@@ -10,7 +10,7 @@ from itertools import islice
 
 from kvclient import Health
 from kvclient.internal import SERVING, UNRESPONSIVE, UP, Table, degraded_nodes, describe_cause, evaluate
-from kvclient.wire.status import CATCHING_UP, NO_QUORUM, SLOW_DISK, SLOW_LOOP, SLOW_NETWORK, NodeStatus
+from kvclient.wire.status import CATCHING_UP, NO_QUORUM, SLOW_DISK, SLOW_LOOP, SLOW_NETWORK, BudgetStatus, NodeStatus
 from kvnode.config import is_loopback
 from kvnode.tools.admin import file_differences, survival
 from kvnode.tools.admin.advice import START_HINT
@@ -27,6 +27,7 @@ DISK_WARN_RESERVES = 4
 
 The reserve is the free space below which a node rejects writes.
 """
+_RAISE_BUDGET = 'raise bytes_max, which is in bytes unless it has a unit such as "MiB", and run `kvnode apply`'
 _REMEDIES = {
     NO_QUORUM: "check the other nodes and the network",
     CATCHING_UP: "wait until it has them",
@@ -60,6 +61,7 @@ def problems(table: Table | None, nodes: Sequence[NodeStatus], *, is_local: bool
         *_degraded(nodes),
         *(_fault_tolerance(table, nodes) if table else ()),
         *(message for node in nodes for message in _disk(node)),
+        *budget_problems(nodes),
         *_rejections(nodes),
         *_links(nodes, is_local),
         *file_differences.problems(nodes),
@@ -202,6 +204,28 @@ def _disk(node: NodeStatus) -> Iterator[str]:
             yield f"{node['node']} cannot free disk space: {problem}"
     elif 0 <= free < DISK_WARN_RESERVES * reserve:
         yield f"the disk of {node['node']} is nearly full: {size(free)} free; it rejects writes below {size(reserve)}"
+
+
+def budget_problems(nodes: Sequence[NodeStatus]) -> Iterator[str]:
+    """Yield a message for each store that refuses writes, or that has just got a budget well below its size."""
+    views: dict[str, list[BudgetStatus]] = {}
+    for node in nodes:
+        for name, budget in node.get("budgets", {}).items():
+            views.setdefault(name, []).append(budget)
+    for name, budgets in sorted(views.items()):
+        refusing = next((budget for budget in budgets if budget["is_refusing"]), None)
+        lowered = max(budgets, key=lambda budget: budget["lowered_from_bytes"])
+        if refusing is not None:
+            remedy = "start the nodes that are down" if refusing["when_full"] == "evict" else "delete keys"
+            yield (
+                f"store {name!r} is full and refuses writes: it holds {size(refusing['bytes'])} with a budget of"
+                f" {size(refusing['bytes_max'])}; {remedy}, or {_RAISE_BUDGET}"
+            )
+        elif lowered["lowered_from_bytes"] and lowered["when_full"] == "evict":
+            yield (
+                f"store {name!r} held {size(lowered['lowered_from_bytes'])} when it got a budget of"
+                f" {size(lowered['bytes_max'])}, and evicts the difference: if that is not intended, {_RAISE_BUDGET}"
+            )
 
 
 def _rejected_pairs(nodes: Sequence[NodeStatus]) -> dict[str, list[tuple[str, ...]]]:

@@ -43,6 +43,7 @@ from kvclient import (
 from kvclient.internal import BYTES_IN_FLIGHT_MAX, CONNECT_TIMEOUT_S
 from kvnode.tools.admin import error_text, output, probe
 from kvnode.tools.admin.advice import warn_if_unknown_store
+from kvnode.tools.admin.budget_notices import noting_evictions
 from kvnode.tools.admin.target import Target
 from kvnode.tools.bulk import checkpoint, exporter, formats, jsonl, redis_source, streams
 from kvnode.tools.bulk.checkpoint import Checkpoint, Source
@@ -310,7 +311,7 @@ class Importer:
         name = self._job.file if self._is_redis else Path(self._job.file).name
         try:
             with output.progress(f"{title} {name}", total, self._checkpoint.done) as self._advance:
-                async with asyncio.TaskGroup() as group:
+                async with noting_evictions(self._kv, self.report.stores), asyncio.TaskGroup() as group:
                     for _ in range(self._job.concurrency):
                         group.create_task(self._work())
             self._finish_report()

@@ -401,6 +401,7 @@ def _print_processes(directory: Path, reply: dict[str, Any], warn: Callable[[str
 
 def _up_detached(planned: Config, config: Path | None, nodes: int | None, extra_options: list[str]) -> None:
     from kvnode.local import daemon
+    from kvnode.tools.admin.budget_notices import warn_about_budgets
 
     directory = planned.data_dir
     options = ["--data-dir", str(directory)]
@@ -409,6 +410,7 @@ def _up_detached(planned: Config, config: Path | None, nodes: int | None, extra_
     reply = daemon.start(planned, options + extra_options)
     if _print_processes(directory, reply, output.notice):
         _echo(f"stop it with `kvnode down --data-dir {directory}`")
+        warn_about_budgets(directory)
     if any(child.state != "serving" for child in statefile.parse_children(reply)):
         sys.exit(FAILED)
 

@@ -113,6 +113,8 @@ def reload(node: str, config: Path | None, data_dir: Path | None) -> None:
     Clients that are no longer authorized are disconnected immediately. Edits of store settings apply to the whole
     cluster, as after a restart. On other hosts, send SIGHUP to each node.
     """
+    from kvnode.tools.admin.budget_notices import warn_about_budgets
+
     directory = target.find_directory(config, data_dir)
     file = plan.find_source(config, data_dir) or directory / statefile.CONFIG_FILE
     reply = statefile.send_request(directory, 10.0, do="reload", config=str(file.absolute()), node=node)
@@ -122,6 +124,7 @@ def reload(node: str, config: Path | None, data_dir: Path | None) -> None:
     for each in reply["nodes"]:
         if each["state"] in ("down", "paused") and node in ("", each["id"]):
             output.notice(f"{each['id']} is {each['state']} and will reload when it is running again")
+    warn_about_budgets(directory)
 
 
 COMMANDS = (certs, token, reload)

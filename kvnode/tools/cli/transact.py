@@ -8,10 +8,12 @@ import click
 
 from kvclient import InvalidRequest
 from kvnode.tools.admin import output
+from kvnode.tools.admin.advice import warn_if_unknown_store
 from kvnode.tools.cli.base import command
 from kvnode.tools.cli.options import ClusterOptions, json_option, store_options
 
 if TYPE_CHECKING:
+    from kvclient import Item, Kv
     from kvclient.internal import Operation
 
 INPUT_BYTES_MAX = 48 << 20
@@ -37,8 +39,17 @@ def transact(file: IO[bytes], cluster: ClusterOptions, as_json: bool) -> None:
     Prints each changed key with its new ETag, or "deleted". If a check fails, nothing is applied and the exit code is
     3.
     """
+    from kvnode.tools.admin.budget_notices import noting_evictions
+
     lines = read_lines(file)
-    results = cluster.use(lambda store: store.transact(parse_operations(lines, store.value_bytes_max)), writes=True)
+
+    async def work(kv: Kv) -> dict[Any, Item | None]:
+        await warn_if_unknown_store(kv, cluster.store, writes=True)
+        operations = parse_operations(lines, kv.value_bytes_max)
+        async with noting_evictions(kv, {key[0] if isinstance(key, tuple) else cluster.store for key in operations}):
+            return await kv.store(cluster.store).transact(operations)
+
+    results = cluster.run(work)
     for key, item in results.items():
         store, name = key if isinstance(key, tuple) else (cluster.store, key)
         if as_json:

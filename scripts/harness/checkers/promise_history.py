@@ -88,12 +88,12 @@ class Call:
 
 
 class Kind(Enum):
-    """What an outage does to the cluster. The first three affect one node of three."""
+    """What an outage does to the cluster. The first three affect one node."""
 
     UNREACHABLE = "killed or frozen"
     CUT_OFF = "cut off from its peers, but not from clients"
     SLOW = "slow, but reachable"
-    TWO_DOWN = "two nodes of three are down"
+    TWO_DOWN = "two nodes are down"
     FULL_DISK = "a disk is full"
     OTHER = "any other fault"
 

@@ -1,7 +1,7 @@
 """Runs `promise_workload` in the simulator, and checks the promises of the default level (`checkers.promises`).
 
 Some ordinary scenarios include the workload, under their arbitrary faults. Others have just one of `OUTAGES`, with
-three nodes and the product's own timeouts, so that the checker knows exactly which replicas a client can reach.
+three replicas and the product's own timeouts, so that the checker knows which replicas a client can reach.
 """
 
 from __future__ import annotations
@@ -61,18 +61,20 @@ OUTAGES: Final = {
 }
 
 
-def with_outage(rng: random.Random, seed: int, name: str, bytes_max: int = 0) -> Scenario:
+def with_outage(rng: random.Random, seed: int, name: str, bytes_max: int = 0, size: int = 3) -> Scenario:
     """Return a scenario in which clients run the workload before, during and after one of `OUTAGES`.
 
-    With `bytes_max`, their store evicts.
+    With `bytes_max`, their store evicts. `size` is the number of nodes.
     """
     plan = OUTAGES[name]
-    onset_ms, nodes = round(ONSET_MS * rng.uniform(1, 1.3), 3), tuple(sorted(rng.sample(range(3), plan.nodes)))
+    onset_ms, nodes = round(ONSET_MS * rng.uniform(1, 1.3), 3), tuple(sorted(rng.sample(range(size), plan.nodes)))
     faults = [Fault(plan.fault, onset_ms, OUTAGE_MS, nodes, rng.choice(plan.amounts))]
     if plan.kind in (Kind.UNREACHABLE, Kind.CUT_OFF) and rng.random() < 0.5:
-        links = [(other, nodes[0]) for other in range(3) if other != nodes[0]]
+        links = [(other, nodes[0]) for other in range(size) if other != nodes[0]]
         faults += [Fault("narrow link", onset_ms + OUTAGE_MS, AFTER_MS, link, _BACKLOG_BYTES_PER_S) for link in links]
-    cluster = Cluster(is_fifo=rng.random() < 0.5, delay_ms=rng.choice(((0.1, 1.0), (2.0, 5.0))), bytes_max=bytes_max)
+    cluster = Cluster(
+        size, is_fifo=rng.random() < 0.5, delay_ms=rng.choice(((0.1, 1.0), (2.0, 5.0))), bytes_max=bytes_max
+    )
     return Scenario(seed, cluster, ((Action("outage", (PREFIX,), option=name),),) * CLIENTS, tuple(faults))
 
 

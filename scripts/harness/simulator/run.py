@@ -30,6 +30,7 @@ from scripts.harness.checkers.operation import describe
 from scripts.harness.simulator.aimed import CACHE
 from scripts.harness.simulator.backup_check import small_pages
 from scripts.harness.simulator.batch_counts import count_batches
+from scripts.harness.simulator.budget_check import QUEUE
 from scripts.harness.simulator.busy_nodes import busy_nodes
 from scripts.harness.simulator.compiled import PassiveOracle, without_patches
 from scripts.harness.simulator.crdt_check import TYPES
@@ -161,6 +162,8 @@ def make_config(cluster: Cluster) -> Config:
     stores = {"default": store}
     if cluster.cache_bytes:
         stores[CACHE] = replace(store, name=CACHE, bytes_max=cluster.cache_bytes, when_full="evict")
+    if cluster.queue_bytes:
+        stores[QUEUE] = replace(store, name=QUEUE, bytes_max=cluster.queue_bytes)
     if cluster.merges:
         stores |= {name: replace(store, name=name, type=name) for name in TYPES}
     return Config("sim", nodes, Path("nowhere"), cluster.partitions, stores, Limits(**limits))

@@ -50,6 +50,8 @@ class Cluster:
     """If not 0, the default store has this budget, and evicts."""
     cache_bytes: int = 0
     """If not 0, a second store has this budget, and evicts (`aimed`)."""
+    queue_bytes: int = 0
+    """If not 0, a further store has this budget, and refuses (`budget_check`)."""
     cut_ms: float = 0.0
     """If not 0, one node is cut off for this long when it receives a step of a background protocol (`aimed`)."""
     start_ms: float = 0.0
@@ -118,7 +120,7 @@ class Scenario:
     @property
     def keys(self) -> tuple[str, ...]:
         """The sorted keys that the calls use, except those of locks, CRDTs and workloads with own checkers."""
-        others = ("aimed", "backup", "join", "ledger", "lock", "watch prefix", "promise", "outage")
+        others = ("aimed", "backup", "budgets", "join", "ledger", "lock", "watch prefix", "promise", "outage")
         acts = [act for acts in self.clients for act in acts if act.f not in others]
         return tuple(sorted({key for act in acts for key in act.keys}))
 

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from scripts.harness.simulator import aimed, faults, promise_check, sick_node
+from scripts.harness.simulator import aimed, budget_check, faults, promise_check, sick_node
 from scripts.harness.simulator.backup_check import with_backups
 from scripts.harness.simulator.calls_check import with_calls
 from scripts.harness.simulator.crdt_check import TYPES
@@ -128,9 +128,11 @@ class Bias:
     patterns: tuple[str, ...] = ()
     """Choices among `promise_workload.PATTERNS`. If there are any, they replace most calls."""
     outages: tuple[str, ...] = ()
-    """Choices among `promise_check.OUTAGES`. If there are any, the other fields do not apply."""
+    """Choices among `promise_check.OUTAGES`. If there are any, only `shapes` and `budgets` also apply."""
     budgets: tuple[int, ...] = ()
     """With `outages`, choices for the budget of a store that evicts."""
+    budget_fraction: float = 0.0
+    """Fraction of scenarios that fill stores with a budget (`budget_check`). The other fields apply to the rest."""
     start_ms: float = 0.0
     """Time that a node needs to start a request (`busy_nodes`)."""
     aimed_fraction: float = 0.0
@@ -141,15 +143,17 @@ class Bias:
 
 NO_BIAS: Final = Bias()
 """No bias: everything is drawn, including whether the run has purges or disables anti-entropy."""
-ORDINARY: Final = Bias(aimed_fraction=0.35)
+ORDINARY: Final = Bias(aimed_fraction=0.35, budget_fraction=0.01)
 """The bias of a campaign without a mutant."""
 
 
 def draw(seed: int, bias: Bias = NO_BIAS) -> Scenario:
     """Generate the scenario for `seed`, subject to `bias`."""
+    if (rng := random.Random(f"full stores {seed}")).random() < bias.budget_fraction:
+        return budget_check.with_budgets(rng, seed)
     if (rng := random.Random(f"aimed {seed}")).random() < bias.aimed_fraction:
         return aimed.with_aim(rng, seed, rng.choice(bias.themes), STEADY)
-    bias = replace(bias, aimed_fraction=0.0)
+    bias = replace(bias, aimed_fraction=0.0, budget_fraction=0.0)
     scenario = _draw_without_zones(seed, bias)
     # A canary with a zone would send all its calls over the slow links of a node that is not degraded.
     is_free = bias == NO_BIAS and scenario.clients[-1][0].f != "canary"
@@ -170,7 +174,9 @@ def _draw_without_zones(seed: int, bias: Bias) -> Scenario:
     if bias.outages or (bias == NO_BIAS and promises.random() < OUTAGE_FRACTION):
         outage = promises.choice(bias.outages or tuple(promise_check.OUTAGES))
         bytes_max = random.Random(f"budgets {seed}").choice(BUDGETS if bias == NO_BIAS else bias.budgets or (0,))
-        return promise_check.with_outage(promises, seed, outage, bytes_max)
+        shapes = OUTAGE_SHAPES if bias == NO_BIAS else bias.shapes or OUTAGE_SHAPES[:1]
+        nodes = random.Random(f"outage nodes {seed}").choice(shapes)[0]
+        return promise_check.with_outage(promises, seed, outage, bytes_max, nodes)
     rng = random.Random(f"write bursts {seed}")
     scenario, share = _draw(seed, bias), rng.choice(WRITE_BURSTS) if bias == NO_BIAS else bias.write_bursts
     keys = [key for key in scenario.keys if key[0] in "me"]
@@ -198,6 +204,8 @@ PROMISES_FRACTION: Final = 0.3
 """Fraction of scenarios in which most calls mix levels, TTLs and deletes on a few keys (`promise_check`)."""
 OUTAGE_FRACTION: Final = 0.06
 """Fraction of scenarios with only such calls and a single outage. Each takes as long as several others."""
+OUTAGE_SHAPES: Final = ((3, 3, 2, 2), (3, 3, 2, 2), (5, 3, 2, 2))
+"""Choices for the cluster in such a scenario. Only the number of nodes may vary."""
 BUDGETS: Final = (*[0] * 6, 100, 300, 1000)
 """Choices for the budget in such a scenario. A key and its value take about 30 bytes."""
 EVERYDAY_CALLS: Final = (0, 0, 0, 0, 5)

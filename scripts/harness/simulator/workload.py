@@ -27,6 +27,7 @@ from scripts.harness.checkers.history import Recorder
 from scripts.harness.checkers.operation import Function, Value
 from scripts.harness.simulator.aimed import AimedCheck
 from scripts.harness.simulator.backup_check import BackupWorkload
+from scripts.harness.simulator.budget_check import run_budgets
 from scripts.harness.simulator.calls_check import CallsWorkload
 from scripts.harness.simulator.crdt_check import CrdtWorkload
 from scripts.harness.simulator.lock_check import LockChecker
@@ -187,7 +188,7 @@ class Worker:
             await _CALLS[act.f](self, act, act.keys[0])
         if act.f == "lock":
             return  # holding and releasing a lock has no time limit while the holder is alive
-        if act.f in ("promise", "outage", "aimed"):
+        if act.f in ("promise", "outage", "aimed", "budgets"):
             return  # they consist of several calls
         if act.option in ("count", "delete prefix"):
             return  # their timeout applies to each page
@@ -411,6 +412,10 @@ class Worker:
         """Run that workload before, during and after the scenario's outage."""
         await self._context.promises.run_through_outage(self._kv, self._name)
 
+    async def budgets(self, act: Action, key: str) -> None:
+        """Fill and empty the stores that have a budget, around the scenario's outage."""
+        await run_budgets(self._kv, self._context.promises.began_s)
+
     async def aimed(self, act: Action, key: str) -> None:
         """Start an episode that aims calls at a step of a background protocol."""
         self._observer = self._observer or await self._connect()
@@ -591,4 +596,5 @@ _CALLS: Final[dict[str, Callable[[Worker, Action, str], Awaitable[None]]]] = {
     "promise": Worker.promise,
     "outage": Worker.outage,
     "aimed": Worker.aimed,
+    "budgets": Worker.budgets,
 }

@@ -1,8 +1,12 @@
-"""Evict the least recently used keys of a store that is over its budget (R131).
+"""Evict the least recently used keys of a store that is over its budget (R131, R158).
 
 A replica must not drop a row by itself: it would forget a promise, and another replica could bring back an older value.
 An eviction is therefore an early expiry: a Paxos round that replaces one version of a value with a tombstone. The purge
 removes the tombstone later.
+
+Each leader evicts its next key only if the keys that the other leaders would evict before it do not cover the excess.
+They all apply that rule to each other's reports, which approximates one LRU list for the whole store. The leader of the
+store's oldest key always proceeds, so they cannot wait for each other.
 
 At most `_RUNNING_MAX` rounds of a store run at once, and those that start together share their messages (R97). They do
 not count as repair traffic, because they must keep up with the clients' writes.
@@ -10,6 +14,7 @@ not count as repair traffic, because they must keep up with the clients' writes.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -19,13 +24,15 @@ from kvnode.core.model.operation import EVICT, Result
 from kvnode.core.model.record import KeyState
 from kvnode.core.model.version import version_successor
 from kvnode.core.paxos.register import visible_body
+from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import RpcTable
 from kvnode.server.coordinator.budget.gauge import Gauge
 from kvnode.server.coordinator.budget.lock_records import is_lock_internal, is_lock_record
-from kvnode.server.coordinator.budget.recency import Recency, partition_of
+from kvnode.server.coordinator.budget.recency import Recency, bytes_used_before, partition_of
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.replica.usage import StoreUsage
+from kvnode.server.runtime import Clock
 
 _RUNNING_MAX: Final = 512
 _RUNNING_BYTES_MAX: Final = 4 << 20
@@ -36,107 +43,170 @@ _SCANNED_MAX: Final = 2048
 """Number of rows that may be scanned between two ticks. Beyond that, listed keys are evicted instead."""
 _RESCAN_S: Final = 10.0
 """Minimum time between two scans of a store that is over its budget, but has no known key to evict."""
+_FAILED_S: Final = 1.0
+"""How long after a failed round a node offers no keys, so that the other leaders make room instead."""
 
 
 class Evictor:
     """Evicts the keys of one store in the partitions that this node leads."""
 
-    def __init__(self, gauge: Gauge, rpcs: RpcTable, registers: Registers, strong: Strong, usage: StoreUsage) -> None:
+    def __init__(
+        self,
+        gauge: Gauge,
+        rpcs: RpcTable,
+        registers: Registers,
+        strong: Strong,
+        usage: StoreUsage,
+        clock: Clock,
+        wake: Callable[[], None],
+    ) -> None:
+        """`wake` has `evict` called in the next loop iteration."""
         self.gauge = gauge
         self.recency = Recency(gauge.name, registers)
         self._rpcs = rpcs
         self._registers = registers
         self._strong = strong
         self._usage = usage
+        self._wake = wake
+        self._led: set[int] = set()
+        self._latest = b""
+        """The row key of the store's latest write, if this node leads it."""
         self._running = 0
         self._running_bytes = 0
         self._scanned = 0
         self._rescan_s = 0.0
-        self._is_armed = False
+        self._offers_after_s = 0.0
         self._is_paused = False
         """True from a failed round until the next tick."""
-        self.is_stopped = False
+        self._clock = clock
 
     def on_read(self, key: bytes) -> None:
-        """Note that a client reads a row key."""
-        if partition_of(key) in self.gauge.led:
-            self.recency.use(key)
+        """Note that a client reads a row key. Raises DamagedRow."""
+        if partition_of(key) in self._led:
+            self.recency.on_read(key, self._clock.monotonic_s())
 
-    def on_change(self, key: bytes, after: KeyState) -> None:
+    def on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
         """Note that a row key was written or deleted, through any coordinator."""
-        if partition_of(key) not in self.gauge.led:
+        if (at := partition_of(key)) not in self._led:
             return
-        if live_size(key, after):
-            self.recency.use(key)
-        else:
-            self.recency.forget(key)
+        size_bytes = live_size(key, after)
+        self.gauge.on_change(at, size_bytes - live_size(key, before))
+        self.recency.use(key, after, self._clock.monotonic_s())
+        if size_bytes:
+            self._latest = key if size_bytes <= self.gauge.bytes_max else b""
+        self._wake()
+
+    def on_other_write(self) -> None:
+        """Note that the partitions of another leader have grown."""
+        self._latest = b""
 
     def tick(self, now_s: float) -> None:
-        """Take over the partitions of replicas that have failed, and evict if necessary."""
-        self.recency.rescan(self.gauge.follow_peers())
+        """Follow the gauge's led partitions, and evict if necessary."""
+        if self._led is not self.gauge.led:
+            self.recency.follow(self._led, self.gauge.led)
+            self._led = self.gauge.led
         self._scanned, self._is_paused = 0, False
-        if not self._evict() and not self._running and now_s >= self._rescan_s:
+        if not self.evict() and not self._running and now_s >= self._rescan_s:
             self._rescan_s = now_s + _RESCAN_S
-            self.recency.rescan(self.gauge.led)
+            self.recency.rescan(self._led)
 
-    def wake(self) -> None:
-        """Evict in the next loop iteration, if necessary. Several calls share one pass."""
-        if not self._is_armed:
-            self._is_armed = True
-            self._rpcs.pause(self._on_wake, 0.0)
+    def offer(self, report: m.BudgetReport, now_s: float) -> None:
+        """Describe in `report` what this node would evict first."""
+        if now_s >= self._offers_after_s and not self._is_behind():
+            wanted_bytes = max(0, self.gauge.excess_bytes()) + self.gauge.bytes_max // 4
+            report.leaving_bytes = self._running_bytes + self.recency.expired_bytes
+            report.unlisted_bytes = self._unlisted_bytes()
+            report.oldest = self.recency.oldest(now_s, wanted_bytes)
 
-    def _on_wake(self) -> None:
-        self._is_armed = False
-        if not (self._is_paused or self.is_stopped or self._rpcs.is_stopped):
-            self._evict()
+    def _unlisted_bytes(self) -> int:
+        if not self.recency.may_have_unlisted:
+            return 0
+        return max(0, self.gauge.own_bytes - self.recency.listed_bytes - self._running_bytes)
 
-    def _evict(self) -> bool:
-        """Start rounds for the excess that the running ones do not cover. Return False if no key is left to evict."""
-        excess_bytes, recency = min(self.gauge.excess_bytes(), _RUNNING_BYTES_MAX), self.recency
+    def _is_behind(self) -> bool:
+        """Return whether this node may count values that were deleted or evicted in its absence (R159)."""
+        return self.gauge.state == m.BUDGET_BEHIND or bool(self._registers.behind or self._registers.awaited)
+
+    def evict(self) -> bool:
+        """Start rounds for this node's part of the excess. Return False if it has no key left to evict."""
+        excess_bytes, recency, now_ms = self.gauge.excess_bytes(), self.recency, self._clock.wall_ms()
+        recency.expire(now_ms)
+        if excess_bytes <= 0 or self.gauge.awaits_reports or self._is_behind():
+            return True
         self._rpcs.batcher.hold()
         try:
             for _ in range(_CHECKED_MAX):
-                if self._running_bytes >= excess_bytes or self._running >= _RUNNING_MAX or self._is_paused:
+                if self._running_bytes >= _RUNNING_BYTES_MAX or self._running >= _RUNNING_MAX or self._is_paused:
                     return True
-                if recency.needs_scan and self._scanned < _SCANNED_MAX:
-                    self._scanned += recency.scan()
-                elif not (key := recency.pop()):
+                may_scan = self._scanned < _SCANNED_MAX and not recency.expired_bytes
+                if may_scan and recency.needs_scan and self._unlisted_bytes():
+                    self._scanned += recency.scan(now_ms)
+                elif self._running_bytes + self._bytes_ahead() >= excess_bytes:
+                    return True
+                elif not (recency.listed_bytes or (recency.may_have_unlisted and not recency.needs_scan)):
                     return recency.needs_scan
-                elif not self._begin(key):
+                elif (key := recency.pop()) and not self._begin(key):
                     return True  # all keys may be busy, so wait for the next event
-            self.wake()
+            self._wake()
             return True
         finally:
             self._rpcs.batcher.release()
 
+    def _bytes_ahead(self) -> int:
+        """Return the size of the keys that the other leaders evict before this node's next one."""
+        if self.recency.expired_bytes:
+            return 0
+        used_s, ahead_bytes = self.recency.next_used_s, 0
+        for received in self.gauge.reports:
+            report = received.report
+            ahead_bytes += report.leaving_bytes
+            if used_s is None:  # unlisted keys have no order, so each leader evicts the same fraction of its own
+                ahead_bytes += report.unlisted_bytes * self._running_bytes // max(1, self._unlisted_bytes())
+            else:
+                ahead_bytes += report.unlisted_bytes + bytes_used_before(report.oldest, 1000 * (received.at_s - used_s))
+        return ahead_bytes
+
     def _begin(self, key: bytes) -> bool:
-        """Start the round that evicts a key's value, unless it has none or belongs to a lock. Return False if busy."""
+        """Start the round that evicts a key's value, unless it has none or belongs to a lock.
+
+        Return False, and keep the key as the most recently used one, if it is busy or is the store's latest write.
+        """
         placement = self._rpcs.peers.view.of_key(key)
-        if partition_of(key) not in self.gauge.led or not placement.is_local or is_lock_internal(key[2:]):
+        if partition_of(key) not in self._led or not placement.is_local or is_lock_internal(key[2:]):
             return True
         state = self._registers.get(key).latest
         body, size_bytes = visible_body(state), live_size(key, state)
         if not size_bytes or (body_expires_ms(body) and is_lock_record(body_content(body))):
             return True
+        is_expired = 0 < body_expires_ms(body) <= self._clock.wall_ms()
+        if key == self._latest and size_bytes <= self.gauge.bytes_max and not is_expired:
+            # mark: eviction-spares-latest-write
+            self._keep(key)
+            return False
         version = body_version(body)
         self._running += 1
         self._running_bytes += size_bytes
-        if self._strong.resolve(key, placement, EVICT, partial(self._on_round, key, version, size_bytes), version):
+        on_round = partial(self._on_round, key, version, size_bytes, is_expired)
+        if self._strong.resolve(key, placement, EVICT, on_round, version):
             return True
         # mark: eviction-finds-key-busy
         self._running -= 1
         self._running_bytes -= size_bytes
-        self.recency.use(key)
+        self._keep(key)
         return False
 
-    def _on_round(self, key: bytes, version: Version, size_bytes: int, result: Result) -> None:
+    def _keep(self, key: bytes) -> None:
+        if partition_of(key) in self._led:
+            self.recency.use(key, self._registers.get(key).latest, self._clock.monotonic_s())
+
+    def _on_round(self, key: bytes, version: Version, size_bytes: int, is_expired: bool, result: Result) -> None:
         self._running -= 1
         self._running_bytes -= size_bytes
         if result.code or not body_is_absent(result.body):
             # mark: eviction-spares-key
-            self.recency.use(key)
+            self._keep(key)
             if result.code or body_version(result.body) == version:  # no quorum, or a transaction has locked the key
-                self._is_paused = True
-        elif body_version(result.body) == version_successor(version):
+                self._is_paused, self._offers_after_s = True, self._clock.monotonic_s() + _FAILED_S
+        elif body_version(result.body) == version_successor(version) and not is_expired:
             self._usage.count_eviction(self.gauge.store.name)
-        self.wake()
+        self._wake()

@@ -1,28 +1,38 @@
-"""Admit, delay or refuse the writes to stores that have a budget (R130).
+"""Admit, delay or refuse the writes to stores that have a budget (R130, R160).
 
-A store that refuses rejects a write that would take it over `bytes_max`. A store that evicts admits the write, and its
-`Evictor` then makes room.
+A store that refuses rejects a write that would take it over `bytes_max`. A store that evicts admits the write, and the
+leaders of its partitions then make room.
 
 Writes in flight are not in a store's size yet, and eviction can fall behind. A write therefore waits while either could
-take the store well over its budget. It waits at most `_WAIT_S`, and `requests_in_flight_max` bounds the number of such
-writes.
+take the store well over its budget, or while deletes in flight could make room for it. It waits at most `_WAIT_S`, and
+`requests_in_flight_max` bounds the number of such writes.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from kvclient.wire import codes
+from kvclient.wire.status import BudgetStatus
 from kvnode.config import StoreConfig
 from kvnode.core.model.record import KeyState
 from kvnode.server import messages as m
-from kvnode.server.cluster.rpc import RpcTable
+from kvnode.server.cluster.rpc import Rpc, RpcTable, Steps
 from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.budget.eviction import Evictor
 from kvnode.server.coordinator.budget.gauge import Gauge
-from kvnode.server.coordinator.budget.growth import Step, growth_bytes, steps_of
+from kvnode.server.coordinator.budget.growth import (
+    Step,
+    fetch_held_bytes,
+    growth_bytes,
+    held_bytes,
+    steps_of,
+    written_bytes,
+)
+from kvnode.server.coordinator.budget.lock_allowance import LockAllowance
+from kvnode.server.coordinator.budget.lock_records import is_lock_record
+from kvnode.server.coordinator.budget.store_budget import POLL_S, StoreBudget
 from kvnode.server.coordinator.request import Request
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.coordinator.validation import BadField, is_token_counter
@@ -30,13 +40,11 @@ from kvnode.server.replica.register_cache import Registers
 from kvnode.server.replica.usage import StoreUsage
 from kvnode.server.runtime import Clock
 
-_MARGIN: Final = 0.05
-_MARGIN_BYTES_MIN: Final = 64 * 1024
-"""A store that evicts may exceed its budget by the fraction `_MARGIN`, or by this much, before its writes wait."""
 _WAIT_S: Final = 1.0
-_POLL_S: Final = 0.005
-_RECENCY_BYTES_MAX: Final = 32 << 20
-"""Memory for the recently used keys of all stores, in equal shares: about 170,000 keys of 40 bytes."""
+_RECENCY_BYTES_MAX: Final = 48 << 20
+"""Memory for the recently used keys of all stores, in equal shares: about 150,000 keys of 40 bytes."""
+_DELETE: Final = "delete keys"
+_WRITE_LESS: Final = "write less at once"
 
 Resume = Callable[[Request, Any], None]
 
@@ -49,60 +57,28 @@ class _Waiting(NamedTuple):
     resume: Resume
 
 
-class _Budget:
-    """The state of one store with a budget."""
+class _Demand:
+    """What one request does to one store with a budget."""
 
-    def __init__(self, gauge: Gauge) -> None:
-        self.gauge = gauge
-        self.evictor: Evictor | None = None
-        self.waiting: list[_Waiting] = []
-        self._admitted: deque[tuple[Request, int]] = deque()
-        self._admitted_bytes = 0
-        self._answered_bytes = 0
-        self.backlog_bytes = -1
-        """The smallest excess since the settings changed, or -1. Writes do not wait for a lowered budget."""
-
-    def add(self, request: Request, size_bytes: int) -> None:
-        """Count the growth of an admitted write until it is answered."""
-        self._admitted.append((request, size_bytes))
-        self._admitted_bytes += size_bytes
-
-    def must_wait(self, size_bytes: int, nodes: int) -> bool:
-        """Return whether a write should wait that takes the store to `size_bytes`, not counting those in flight.
-
-        Each of the cluster's `nodes` is assumed to have as much in flight as this one. A store that refuses cannot
-        undo an excess, so its writes count for one more tick, in which the other nodes' commits arrive (R16).
-        """
-        if self.evictor is None:
-            return size_bytes + nodes * (self._admitted_bytes + self._answered_bytes) > self.ceiling_bytes
-        while self._admitted and not self._admitted[0][0].is_open:
-            self._admitted_bytes -= self._admitted.popleft()[1]
-        return size_bytes + nodes * self._admitted_bytes > self.ceiling_bytes
-
-    @property
-    def ceiling_bytes(self) -> int:
-        """The size beyond which writes wait."""
-        bytes_max = self.gauge.bytes_max
-        if self.evictor is None:
-            return bytes_max
-        return bytes_max + max(_MARGIN_BYTES_MIN, int(_MARGIN * bytes_max)) + max(0, self.backlog_bytes)
-
-    def tick(self, now_s: float) -> None:
-        """Forget the answered writes, and evict if necessary."""
-        self._admitted = deque([each for each in self._admitted if each[0].is_open])
-        open_bytes = sum([each[1] for each in self._admitted])
-        self._admitted_bytes, self._answered_bytes = open_bytes, self._admitted_bytes - open_bytes
-        if self.evictor is not None:
-            excess_bytes = max(0, self.gauge.size_bytes() - self.gauge.bytes_max)
-            if self.backlog_bytes < 0 or excess_bytes < self.backlog_bytes:
-                self.backlog_bytes = excess_bytes
-            self.evictor.tick(now_s)
+    def __init__(self, placement: Placement) -> None:
+        self.placement = placement
+        """The placement of one of the keys."""
+        self.growth_bytes = 0
+        self.written_bytes = 0
 
 
 class Budgets:
     """Enforces the budgets of all stores on this node."""
 
-    def __init__(self, rpcs: RpcTable, registers: Registers, strong: Strong, usage: StoreUsage, clock: Clock) -> None:
+    def __init__(
+        self,
+        rpcs: RpcTable,
+        registers: Registers,
+        strong: Strong,
+        usage: StoreUsage,
+        clock: Clock,
+        broadcast: Callable[[m.BudgetReport], None],
+    ) -> None:
         self._rpcs = rpcs
         self._peers = rpcs.peers
         self._view = rpcs.peers.view
@@ -110,55 +86,75 @@ class Budgets:
         self._strong = strong
         self._usage = usage
         self._clock = clock
+        self._broadcast = broadcast
         self._stores: dict[str, StoreConfig] = {}
         """The settings from which `_budgets` was built. The view replaces them at every change."""
-        self._budgets: dict[str, _Budget] = {}
+        self._budgets: dict[str, StoreBudget] = {}
         self._evictors: dict[bytes, Evictor] = {}
+        self._waiting: dict[StoreBudget, list[_Waiting]] = {}
+        self._fetched: dict[Request, dict[bytes, int]] = {}
+        """The sizes of a transaction's keys on other replicas, while it is being admitted again."""
         self._listener: Callable[[bytes, KeyState, KeyState], None] = self._on_change
-        self._nodes = 1
 
     def tick(self, now_s: float) -> None:
-        """Follow the store settings, and evict from the stores that are over their budgets."""
+        """Follow the store settings, report the sizes of the stores, and evict from those over their budgets."""
         self._follow_settings()
-        for budget in self._budgets.values():
-            if self._registers.behind or self._registers.awaited:
-                budget.backlog_bytes = -1  # this node may count values that were evicted during its absence
-            budget.tick(now_s)
+        if self._budgets:
+            is_behind, is_cut_off = bool(self._registers.behind or self._registers.awaited), self._peers.is_cut_off()
+            for budget in self._budgets.values():
+                budget.tick(now_s, is_behind=is_behind, is_cut_off=is_cut_off)
+
+    def on_report(self, index: int, report: m.BudgetReport) -> None:
+        """Take a report of node `index`, unless this node knows of no such budget. Raises MessageError."""
+        self._follow_settings()
+        budget = self._budgets.get(report.store)
+        if budget is not None:
+            budget.on_report(index, report)
+
+    def stats(self) -> dict[str, BudgetStatus]:
+        """Return the status of each store with a budget."""
+        return {name: budget.stats(self._clock.monotonic_s()) for name, budget in self._budgets.items()}
 
     def _follow_settings(self) -> None:
         if self._stores is self._view.stores:
             return
-        self._stores, self._nodes = self._view.stores, 1 + len(self._view.others)
-        budgets, evictors = self._budgets, self._evictors
+        self._stores = self._view.stores
+        budgets, had_evictors = self._budgets, bool(self._evictors)
         self._budgets, self._evictors = {}, {}
         for name, store in self._stores.items():
-            if not store.bytes_max:
-                continue
-            gauge = Gauge(store, self._peers, self._usage)
-            budget = self._budgets[name] = budgets.get(name) or _Budget(gauge)
-            gauge.led = budget.gauge.led if budget.evictor is not None else set()
-            budget.gauge, budget.backlog_bytes = gauge, -1
-            if store.when_full != "evict":
-                budget.evictor = None
-                continue
-            evictor = budget.evictor or Evictor(gauge, self._rpcs, self._registers, self._strong, self._usage)
-            budget.evictor = self._evictors[gauge.name] = evictor
-            evictor.gauge = gauge
-            evictor.recency.rescan(gauge.follow_peers())
+            if store.bytes_max:
+                self._budgets[name] = self._configured(budgets.pop(name, None), store)
+        for budget in budgets.values():
+            budget.is_stopped = True
         for evictor in self._evictors.values():
             evictor.recency.bytes_max = _RECENCY_BYTES_MAX // len(self._evictors)
-        for key, evictor in evictors.items():
-            evictor.is_stopped = key not in self._evictors
         # The listener runs for every change in any store, so it is registered only while it is needed.
-        if evictors and not self._evictors:
+        if had_evictors and not self._evictors:
             self._registers.listeners.remove(self._listener)
-        elif self._evictors and not evictors:
+        elif self._evictors and not had_evictors:
             self._registers.listeners.append(self._listener)
+
+    def _configured(self, budget: StoreBudget | None, store: StoreConfig) -> StoreBudget:
+        rpcs, registers, clock = self._rpcs, self._registers, self._clock
+        if budget is None:
+            gauge = Gauge(store, self._peers, self._usage, clock.monotonic_s())
+            budget = StoreBudget(gauge, LockAllowance(registers), rpcs, clock, self._broadcast)
+        else:
+            budget.gauge.configure(store)
+            budget.on_settings()
+        if store.when_full == "evict":
+            evictor = budget.evictor or Evictor(
+                budget.gauge, rpcs, registers, self._strong, self._usage, clock, budget.wake
+            )
+            budget.evictor = self._evictors[budget.gauge.name] = evictor
+        else:
+            budget.evictor = None
+        return budget
 
     def _on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
         evictor = self._evictors.get(key[2 : key.find(0, 2)])
         if evictor is not None:
-            evictor.on_change(key, after)
+            evictor.on_change(key, before, after)
 
     def admit(self, request: Request, placement: Placement, message: Any, timeout_s: float, resume: Resume) -> bool:
         """Return whether a request may run now. If not, it was refused, or will be passed to `resume` after a wait.
@@ -171,26 +167,41 @@ class Budgets:
             if evictor is not None and isinstance(message, m.Get | m.SessionGet):
                 evictor.on_read(placement.prefix + message.name)
             return True
-        growths = self._growths(steps_of(message), placement, message.name)
-        for budget, (grown_bytes, one_key) in growths.items():
+        steps, fetched = steps_of(message), self._fetched.get(request)
+        demands = self._demands(steps, placement, message.name, fetched)
+        wait_s = min(_WAIT_S, timeout_s / 2)
+        for budget, demand in demands.items():
+            if demand.growth_bytes <= 0:
+                continue
             size_bytes = budget.gauge.size_bytes()
-            if reason := self._refusal(budget, size_bytes, grown_bytes, one_key):
-                request.fail(codes.STORE_FULL, reason)
-                return False
-            if budget.evictor is not None and size_bytes + grown_bytes > budget.gauge.bytes_max:
-                budget.evictor.wake()
-            until_s = request.started_s + min(_WAIT_S, timeout_s / 2)
-            if self._must_wait(budget, size_bytes, grown_bytes) and self._clock.monotonic_s() < until_s:
+            remedy = self._remedy(budget, size_bytes, demand)
+            must_wait = budget.must_wait(size_bytes, demand.growth_bytes)
+            if not (remedy or must_wait) or self._fits_lock_allowance(budget, request, steps, demand):
+                continue
+            if remedy and fetched is None and (remote := self._remote_steps(message, steps)):
+                # mark: full-store-fetches-sizes
                 request.weigh(message.content)
-                self._wait(budget, _Waiting(request, message, grown_bytes, until_s, resume))
+                rpc = self._rpcs.begin(request)
+                rpc.run(self._fetch(rpc, request, message, remote, self._clock.monotonic_s() + wait_s / 2, resume))
                 return False
-        for budget, (grown_bytes, _) in growths.items():
-            budget.add(request, grown_bytes)
+            until_s = request.started_s + wait_s
+            if must_wait and remedy in ("", _DELETE) and self._clock.monotonic_s() < until_s:
+                request.weigh(message.content)
+                self._wait(budget, _Waiting(request, message, demand.growth_bytes, until_s, resume))
+                return False
+            if remedy:
+                self._refuse(budget, request, size_bytes, demand, remedy)
+                return False
+        for budget, demand in demands.items():
+            if demand.growth_bytes:
+                budget.on_admitted(request, demand.growth_bytes)
         return True
 
-    def _growths(self, steps: list[Step], first: Placement, first_name: bytes) -> dict[_Budget, tuple[int, Placement]]:
-        """Return, for each budget that `steps` draw on, the bytes and the placement of one key. Raises BadField."""
-        growths: dict[_Budget, tuple[int, Placement]] = {}
+    def _demands(
+        self, steps: list[Step], first: Placement, first_name: bytes, fetched: dict[bytes, int] | None
+    ) -> dict[StoreBudget, _Demand]:
+        """Return what `steps` do to each store with a budget. Raises BadField."""
+        demands: dict[StoreBudget, _Demand] = {}
         for step in steps:
             placement = first if step.name == first_name else self._view.of(step.name)
             if not placement.store.bytes_max:
@@ -201,47 +212,98 @@ class Budgets:
                     f'store {placement.store.name!r} has when_full = "evict", so it cannot hold locks; use a store that'
                     " does not evict"
                 )
-            if grown_bytes := growth_bytes(step, placement, self._registers):
-                growths[budget] = (grown_bytes + (growths[budget][0] if budget in growths else 0), placement)
-        return growths
+            held = -1 if fetched is None else fetched.get(step.name, -1)
+            if held < 0:
+                held = held_bytes(step.name, placement, self._registers)
+            if budget not in demands:
+                demands[budget] = _Demand(placement)
+            demands[budget].growth_bytes += growth_bytes(step, placement.store.type, held)
+            demands[budget].written_bytes += written_bytes(step)
+        return demands
 
-    def _refusal(self, budget: _Budget, size_bytes: int, grown_bytes: int, placement: Placement) -> str:
-        """Return why a store of `size_bytes` must not grow by `grown_bytes`, or "" if it may."""
+    def _remedy(self, budget: StoreBudget, size_bytes: int, demand: _Demand) -> str:
+        """Return what must happen before a store of `size_bytes` has room for `demand`, or "" if it has."""
         bytes_max = budget.gauge.bytes_max
-        if grown_bytes > bytes_max:
-            remedy = "write less at once"
-        elif budget.evictor is None and size_bytes + grown_bytes > bytes_max:
-            remedy = "delete keys"
-        elif size_bytes > budget.ceiling_bytes and not placement.voters.can_complete_round(self._peers.up):
-            remedy = "eviction needs a quorum, so start the nodes that are down"
-        else:
-            return ""
-        return (
+        if max(demand.growth_bytes, demand.written_bytes) > bytes_max:
+            return _WRITE_LESS
+        if budget.evictor is None:
+            return _DELETE if size_bytes + demand.growth_bytes > bytes_max else ""
+        if size_bytes > budget.ceiling_bytes and not demand.placement.voters.can_complete_round(self._peers.up):
+            return "eviction needs a quorum, so start the nodes that are down"
+        return ""
+
+    def _refuse(self, budget: StoreBudget, request: Request, size_bytes: int, demand: _Demand, remedy: str) -> None:
+        if remedy != _WRITE_LESS:
+            budget.on_refused(demand.growth_bytes)
+        request.fail(
+            codes.STORE_FULL,
             f"store {budget.gauge.store.name!r} is full: it holds about {size_bytes} bytes, the write adds"
-            f" {grown_bytes}, and its budget is bytes_max = {bytes_max}; {remedy}, or raise bytes_max in the cluster"
-            " file and run `kvnode apply`"
+            f" {demand.growth_bytes}, and its budget is bytes_max = {budget.gauge.bytes_max}; {remedy}, or raise"
+            " bytes_max in the cluster file and run `kvnode apply`",
         )
 
-    def _must_wait(self, budget: _Budget, size_bytes: int, grown_bytes: int) -> bool:
-        """A store that evicts makes room only after a write, so the write's own size does not count there."""
-        return budget.must_wait(size_bytes + (grown_bytes if budget.evictor is None else 0), self._nodes)
+    def _fits_lock_allowance(self, budget: StoreBudget, request: Request, steps: list[Step], demand: _Demand) -> bool:
+        step, gauge = steps[0], budget.gauge
+        if budget.evictor is not None or len(steps) > 1 or not is_lock_record(step.content):
+            return False
+        key = demand.placement.prefix + step.name
+        return budget.locks.take(request, key, demand.written_bytes, gauge.bytes_max // gauge.nodes)
 
-    def _wait(self, budget: _Budget, waiting: _Waiting) -> None:
-        if not budget.waiting:
-            self._rpcs.pause(lambda: self._resume(budget), _POLL_S)
-        budget.waiting.append(waiting)
+    # -- the keys of a transaction on other replicas
 
-    def _resume(self, budget: _Budget) -> None:
+    def _remote_steps(self, message: Any, steps: list[Step]) -> list[tuple[Step, Placement, int]]:
+        """Return the steps of a transaction that may free more than this node knows, each with the replica to ask."""
+        remote: list[tuple[Step, Placement, int]] = []
+        if isinstance(message, m.Mutate) and message.action == m.ATOMIC:
+            for step in steps:
+                placement = self._view.of(step.name)
+                replicas = [index for index in placement.owners if self._peers.responsive >> index & 1]
+                may_exist = placement.store.bytes_max > 0 and step.check != m.CHECK_ABSENT
+                if may_exist and replicas and replicas[0] != self._view.local:
+                    remote.append((step, placement, replicas[0]))
+        return remote
+
+    def _fetch(
+        self,
+        rpc: Rpc,
+        request: Request,
+        message: Any,
+        remote: list[tuple[Step, Placement, int]],
+        until_s: float,
+        resume: Resume,
+    ) -> Steps:
+        """Read the sizes of the keys in `remote`, one at a time to bound memory, and begin the transaction again."""
+        fetched: dict[bytes, int] = {}
+        for step, placement, replica in remote:
+            if self._clock.monotonic_s() < until_s:
+                fetched[step.name] = yield from fetch_held_bytes(rpc, step.name, placement, replica, until_s)
+        self._resume_fetched(request, message, fetched, resume)
+
+    def _resume_fetched(self, request: Request, message: Any, fetched: dict[bytes, int], resume: Resume) -> None:
+        self._fetched[request] = fetched
+        try:
+            resume(request, message)
+        finally:
+            del self._fetched[request]
+        self._strong.start_ready()
+
+    # -- waiting
+
+    def _wait(self, budget: StoreBudget, waiting: _Waiting) -> None:
+        if budget not in self._waiting:
+            self._waiting[budget] = []
+            self._rpcs.pause(lambda: self._resume(budget), POLL_S)
+        self._waiting[budget].append(waiting)
+
+    def _resume(self, budget: StoreBudget) -> None:
         """Begin the waiting writes again, in order, if there is room, their time is up, or they will be refused."""
         if self._rpcs.is_stopped:
             return
-        waiting, budget.waiting = budget.waiting, []
         now_s, size_bytes = self._clock.monotonic_s(), budget.gauge.size_bytes()
         self._rpcs.batcher.hold()
         try:
-            for each in waiting:
-                is_full = budget.evictor is None and size_bytes + each.growth_bytes > budget.gauge.bytes_max
-                if now_s < each.until_s and not is_full and self._must_wait(budget, size_bytes, each.growth_bytes):
+            for each in self._waiting.pop(budget):
+                if now_s < each.until_s and not budget.is_stopped and budget.must_wait(size_bytes, each.growth_bytes):
                     self._wait(budget, each)
                 else:
                     each.resume(each.request, each.message)

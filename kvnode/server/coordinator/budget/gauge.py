@@ -1,7 +1,10 @@
-"""Estimate the size of a store from this node's own counts, and the part of an excess that this node must evict (R130).
+"""The size of a store with a budget, as the sum of the sizes that the leaders of its partitions report (R157).
 
-Keys are spread evenly over the partitions, so a node extrapolates from those that it replicates, and no request waits
-for another node's count. The estimate is exact if the node replicates every partition.
+The *leader* of a partition is its first replica that reports and is not behind. A node takes the partitions that it
+leads from its own counts, and the others from the latest reports, so no request waits for another node. A partition
+whose replicas are all unavailable keeps its last size.
+
+Nodes of release 0.4 do not report. A partition that only they replicate is assumed to have the average size.
 """
 
 from __future__ import annotations
@@ -9,65 +12,179 @@ from __future__ import annotations
 from typing import Final
 
 from kvnode.config import StoreConfig
+from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Peers
-from kvnode.server.replica.usage import StoreUsage
+from kvnode.server.replica.usage import StoreUsage, Usage
 
-_SAMPLE_KEYS_MIN: Final = 1000
-"""Number of keys from which a node extrapolates while it is still counting its rows."""
+REFRESH_S: Final = 0.5
+"""The longest time between two reports of a node."""
+_SILENCE_S: Final = 4 * REFRESH_S
+"""The time without a report after which other replicas lead a node's partitions."""
+_NUMBER_MAX: Final = 1 << 56
+
+
+class Received:
+    """The latest report of another node."""
+
+    def __init__(self, report: m.BudgetReport, at_s: float) -> None:
+        self.report = report
+        self.at_s = at_s
 
 
 class Gauge:
-    """The size of one store with a budget. It is valid until the ring or the store settings change."""
+    """The size of one store with a budget, and the partitions that this node leads."""
 
-    def __init__(self, store: StoreConfig, peers: Peers, usage: StoreUsage) -> None:
-        view = peers.view
+    def __init__(self, store: StoreConfig, peers: Peers, usage: StoreUsage, now_s: float) -> None:
         self.store = store
         self.name = store.name.encode()
         self.bytes_max: int = store.bytes_max
+        self.nodes = 1
+        self.state = m.BUDGET_COUNTING
+        """This node's state, as one of the BUDGET_* values."""
+        self.led: set[int] = set()
+        """The partitions that this node leads. It reports their sizes and evicts their keys."""
+        self.own_bytes = 0
+        """The size of the partitions that this node takes from its own counts, as of the latest `size_bytes`."""
+        self.reports: list[Received] = []
+        """The reports of the nodes that may lead partitions, as of the latest tick."""
+        self.awaits_reports = True
+        """Whether the budget is so new that some node has yet to send its first report."""
         self._peers = peers
         self._usage = usage
+        self._created_s = now_s
+        self._received: dict[int, Received] = {}
+        self._has_counted = False
+        self._owners: list[tuple[int, ...]] = []
+        self._local: list[int] = []
+        self._own: set[int] = set()
+        """The led partitions, and the local ones that have no leader."""
+        self._sizes: list[int] = []
+        self._total_bytes = 0
+        self._unreported = 0
+        """Number of partitions that only nodes of release 0.4 can count."""
+        self._followed = (-1, -1, -1)
+        self._counted = Usage()
+        """The store's usage on this node when `_own` was last read."""
+        self.configure(store)
+
+    def configure(self, store: StoreConfig) -> None:
+        """Adopt other store settings or another ring. The next tick finds the leaders."""
+        view = self._peers.view
         placements = [view.of_partition(store.name, at) for at in range(view.partitions)]
-        self._owners = {at: each.owners for at, each in enumerate(placements) if each.is_local}
-        self._partitions = view.partitions
-        self._available = 0
-        self.led: set[int] = set()
-        """The partitions of which this node is the first available replica. It evicts their keys."""
+        self.store, self.bytes_max, self.nodes = store, store.bytes_max, 1 + len(view.others)
+        self._owners = [each.owners for each in placements]
+        self._local = [at for at, each in enumerate(placements) if each.is_local]
+        self._followed = (-1, -1, -1)
+        if len(self._sizes) != len(placements):
+            self._sizes, self._total_bytes, self._own = [0] * len(placements), 0, set(self._local)
+            self._count()
 
-    def follow_peers(self) -> set[int]:
-        """Update `led` for the nodes that are available now, and return the partitions that were added."""
-        peers, before = self._peers, self.led
-        available = peers.responsive | peers.view.local_bit
-        if available == self._available:
-            return set()
-        self._available = available
-        self.led = {at for at, owners in self._owners.items() if _first(owners, available) == peers.view.local}
-        return self.led - before
+    def on_report(self, index: int, report: m.BudgetReport, now_s: float) -> bool:
+        """Take the report of node `index`, and return whether that node needs one in return. Raises MessageError."""
+        numbers = [report.growing_bytes, report.shrinking_bytes, report.leaving_bytes, report.unlisted_bytes]
+        numbers += [number for pairs in (report.sizes, report.oldest) for pair in pairs for number in pair]
+        if min(numbers) < 0 or max(numbers) > _NUMBER_MAX:
+            raise m.MessageError("a budget report has a number that is out of range")
+        for at, size_bytes in report.sizes:
+            if at < len(self._sizes) and at not in self._own:
+                self._set(at, size_bytes)
+        before = self._received.get(index)
+        if before is None:
+            self._received[index] = Received(report, now_s)
+            return True
+        is_new = before.report.state != report.state or now_s > before.at_s + _SILENCE_S
+        before.report, before.at_s = report, now_s
+        return is_new
 
-    def size_bytes(self) -> int:
-        """Return the estimated size of one copy of the store. It may be too low while the node counts its rows."""
-        usage, share = self._usage.of(self.store.name), self._usage.share(self.store.name)
-        if usage.keys < _SAMPLE_KEYS_MIN:
-            share = max(share, len(self._owners) / self._partitions)
-        return round(usage.live_bytes / share) if share else 0
+    def tick(self, now_s: float, *, is_behind: bool) -> None:
+        """Find the leaders among the nodes that are available now, and read this node's counts."""
+        peers, partitions = self._peers, self._usage.partitions
+        self._has_counted = self._has_counted or all(partitions[at] is not None for at in self._local)
+        self.state = m.BUDGET_BEHIND if is_behind else m.BUDGET_READY if self._has_counted else m.BUDGET_COUNTING
+        states, old = {peers.view.local: self.state}, 0
+        self.reports, self.awaits_reports = [], False
+        for index in peers.view.others:
+            received = self._received.get(index)
+            if not peers.responsive >> index & 1:
+                continue
+            if peers.nodes[index].version < m.MIN_VERSION_BUDGETS:
+                old |= 1 << index
+            elif received is None and now_s < self._created_s + _SILENCE_S:
+                states[index], self.awaits_reports = m.BUDGET_READY, True
+            elif received is not None and now_s < received.at_s + _SILENCE_S:
+                states[index] = received.report.state
+                self.reports.append(received)
+        ready = sum([1 << index for index, state in states.items() if state == m.BUDGET_READY])
+        counting = sum([1 << index for index, state in states.items() if state == m.BUDGET_COUNTING])
+        if (ready, counting, old) != self._followed:
+            self._followed = (ready, counting, old)
+            self._find_leaders(ready, counting, old)
+        self._count()
 
-    def excess_bytes(self) -> int:
-        """Return how many bytes this node should evict; 0 or less if none.
+    def _find_leaders(self, ready: int, counting: int, old: int) -> None:
+        local, replicated = self._peers.view.local, set(self._local)
+        self.led, self._own, self._unreported = set(), set(), 0
+        for at, owners in enumerate(self._owners):
+            leader = _first(owners, ready)
+            if leader < 0:
+                leader = _first(owners, counting)
+            if at in replicated and leader in (local, -1):
+                self._own.add(at)
+                if leader == local:
+                    self.led.add(at)
+            elif leader < 0 and _first(owners, old) >= 0:
+                # mark: budget-partition-on-old-nodes
+                self._unreported += 1
+                self._set(at, 0)
 
-        Both the store and the led partitions must be over their budgets. Without the second condition, every node would
-        remove the whole excess, and the fastest would empty its partitions.
-        """
-        excess_bytes = self.size_bytes() - self.bytes_max
-        if excess_bytes <= 0:
-            return 0
-        led_bytes = counted = 0
-        for at in self.led:
+    def _count(self) -> None:
+        """Read the sizes of `_own`. A partition keeps its last size while it is being counted again."""
+        self._counted, own_bytes = self._usage.of(self.store.name), 0
+        for at in self._own:
             partition = self._usage.partitions[at]
             if partition is not None:
-                counted += 1
                 counts = partition.stores.get(self.name)
-                led_bytes += 0 if counts is None else counts.live_bytes
-        return min(excess_bytes, led_bytes - self.bytes_max * counted // self._partitions)
+                self._set(at, 0 if counts is None else counts.live_bytes)
+            own_bytes += self._sizes[at]
+        self.own_bytes = own_bytes
+
+    def _set(self, at: int, size_bytes: int) -> None:
+        self._total_bytes += size_bytes - self._sizes[at]
+        self._sizes[at] = size_bytes
+
+    def on_change(self, at: int, grown_bytes: int) -> None:
+        """Follow a change in a led partition that is being counted again, so that its evictions reduce the size."""
+        if self._usage.partitions[at] is None:
+            grown_bytes = max(grown_bytes, -self._sizes[at])
+            self._set(at, self._sizes[at] + grown_bytes)
+            self.own_bytes += grown_bytes
+
+    def size_bytes(self) -> int:
+        """Return the size of one copy of the store. Far from the budget, it may lack this tick's changes."""
+        usage = self._usage.of(self.store.name)
+        if usage != self._counted:
+            drift_bytes = abs(usage.live_bytes - self._counted.live_bytes)
+            if 2 * self.nodes * drift_bytes + self.bytes_max // 8 >= abs(self.bytes_max - self._extrapolated_bytes()):
+                self._count()
+        return self._extrapolated_bytes()
+
+    def _extrapolated_bytes(self) -> int:
+        partitions = len(self._sizes)
+        return self._total_bytes * partitions // max(1, partitions - self._unreported)
+
+    def excess_bytes(self) -> int:
+        """Return how many bytes the leaders should evict together; 0 or less if none."""
+        partitions = len(self._sizes)
+        return (self.size_bytes() - self.bytes_max) * (partitions - self._unreported) // partitions
+
+    def led_sizes(self) -> list[tuple[int, int]]:
+        """Return the number and size of each led partition whose size this node knows."""
+        self._count()
+        return [(at, self._sizes[at]) for at in self.led if self._sizes[at] or self._usage.partitions[at] is not None]
 
 
-def _first(owners: tuple[int, ...], available: int) -> int:
-    return next(index for index in owners if available >> index & 1)
+def _first(owners: tuple[int, ...], nodes: int) -> int:
+    for index in owners:
+        if nodes >> index & 1:
+            return index
+    return -1

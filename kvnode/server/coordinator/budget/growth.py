@@ -1,11 +1,14 @@
-"""Determine by how much a client's write would grow the stores that it touches (R130)."""
+"""Determine by how much a client's write would grow the stores that it touches (R130, R160)."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
+from kvclient.wire.values import body_content
 from kvnode.core.merkle import live_size
 from kvnode.server import messages as m
+from kvnode.server.cluster.rpc import NEXT_REPLY, Rpc, Waiting
+from kvnode.server.cluster.validation import parse_promise, to_key_state
 from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.budget.lock_records import is_lock_internal, is_lock_record
 from kvnode.server.coordinator.validation import parse_steps, parse_transaction
@@ -42,20 +45,47 @@ def steps_of(message: m.Mutate | m.Write | m.Merge) -> list[Step]:
     return list(last.values())
 
 
-def growth_bytes(step: Step, placement: Placement, registers: Registers) -> int:
-    """Return the bytes that a step would add to its store, by this node's copy of the key. Raises DamagedRow.
+def held_bytes(name: bytes, placement: Placement, registers: Registers) -> int:
+    """Return the live size of a key by this node's copy, or 0 if it has none. Raises DamagedRow."""
+    key = placement.prefix + name
+    return live_size(key, registers.get(key).latest) if placement.is_local else 0
+
+
+def fetch_held_bytes(rpc: Rpc, name: bytes, placement: Placement, replica: int, until_s: float) -> Waiting[int]:
+    """Return the live size of a key on another replica, or -1 if that does not reply."""
+    key, rpc.epoch = placement.prefix + name, placement.epoch
+    rpc.send((replica,), until_s, m.Read, key, m.READ_STATE)
+    _, reply = yield NEXT_REPLY
+    if not isinstance(reply, m.Promise):
+        return -1
+    if reply.accepted_ballot and not reply.overlay:  # a commit is written to disk lazily (R12)
+        return _size_bytes(name, body_content(reply.accepted_body))
+    return live_size(key, to_key_state(parse_promise(reply)))
+
+
+def written_bytes(step: Step) -> int:
+    """Return the live size of the value that a step puts, or 0 for another step."""
+    return _size_bytes(step.name, step.content) if step.action in (m.PUT, m.PUT_KEEP_TTL) else 0
+
+
+def _size_bytes(name: bytes, content: bytes) -> int:
+    return len(name) + len(content) - 1 if content else 0  # the content starts with a tag
+
+
+def growth_bytes(step: Step, store_type: str, held: int) -> int:
+    """Return the bytes that a step would add to a key of the size `held`. They are negative if it frees some.
 
     A step that only keeps a lock working adds none. Neither does an increment of an existing number, which is bounded.
     """
     name, action, content = step.name, step.action, step.content
+    if action == m.DELETE:
+        return -held if store_type == "value" else 0
     if action not in (m.PUT, m.PUT_KEEP_TTL, m.ADD) or is_lock_internal(name):
         return 0
     if step.check == m.CHECK_ETAG and is_lock_record(content):
         return 0
-    key, store_type = placement.prefix + name, placement.store.type
-    held_bytes = live_size(key, registers.get(key).latest) if placement.is_local else 0
-    if held_bytes and action == m.ADD and store_type != "set":
+    if held and action == m.ADD and store_type != "set":
         return 0
-    if held_bytes and (action == m.ADD or store_type == "siblings"):
+    if held and (action == m.ADD or store_type == "siblings"):
         return len(content)
-    return max(0, len(name) + len(content) - 1 - held_bytes)  # the content starts with a tag
+    return _size_bytes(name, content) - held

@@ -1,22 +1,44 @@
-"""Choose the least recently used (LRU) keys of a store, with bounded memory and without writes (R131).
+"""Choose the least recently used (LRU) keys of a store, with bounded memory and without writes (R131, R158).
 
-The most recently used keys are listed in memory, in the order of their last use. A key that is not listed was used
-before all of those, or before this node began to lead its partition. Such keys go first, and a scan of the partitions
-that may have some finds them. The order is therefore exact while the list has room for all keys.
+The most recently used keys of the led partitions are listed in memory, in the order of their last use. Listed keys that
+have expired go first. A key that is not listed was used before all the listed ones, or before this node began to lead
+its partition. Such keys go next, and a scan of the partitions that may have some finds them. The order is therefore
+exact while the list has room for all keys.
+
+`Recency.oldest` summarizes the start of the list for the other leaders, and `bytes_used_before` reads such a summary.
 """
 
 from __future__ import annotations
 
+import heapq
 from collections import OrderedDict
 from typing import Final
 
+from kvclient.wire.values import body_expires_ms
 from kvnode.core.merkle import live_size
+from kvnode.core.model.record import KeyState
+from kvnode.core.paxos.register import visible_body
 from kvnode.server.replica.register_cache import Registers
 
-_ENTRY_BYTES: Final = 150
+_ENTRY_BYTES: Final = 300
 """Memory overhead of one listed key."""
 _SCAN_ROWS: Final = 256
 _SCAN_BYTES: Final = 1 << 20
+_EXPIRED_MAX: Final = 1024
+"""Maximum number of expiry times examined at a time."""
+_SUMMARIZED_MAX: Final = 256
+"""Maximum number of keys that a summary describes one by one or in small groups."""
+
+
+class _Use:
+    """The last use of a listed key, and its value at that time."""
+
+    __slots__ = ("at_s", "expires_ms", "size_bytes")
+
+    def __init__(self, at_s: float, size_bytes: int, expires_ms: int) -> None:
+        self.at_s = at_s
+        self.size_bytes = size_bytes
+        self.expires_ms = expires_ms
 
 
 class Recency:
@@ -27,8 +49,15 @@ class Recency:
         self._registers = registers
         self.bytes_max = 0
         """Limit of the list's memory. Beyond it, the oldest keys are left to the scan."""
-        self._listed: OrderedDict[bytes, None] = OrderedDict()
+        self.listed_bytes = 0
+        """The live size of the listed keys, including the expired ones."""
+        self.expired_bytes = 0
+        self._listed: OrderedDict[bytes, _Use] = OrderedDict()
+        """The expired keys, and then the others from the oldest."""
         self._bytes = 0
+        self._expiries: list[tuple[int, bytes]] = []
+        """Heap of the listed keys that expire. It may also have entries for their earlier values."""
+        self._expired: set[bytes] = set()
         self._unscanned: set[int] = set()
         """The partitions that may have unlisted keys."""
         self._cursor = b""
@@ -36,32 +65,81 @@ class Recency:
         self._found: list[bytes] = []
         """Keys from the latest batch of the scan."""
 
-    def use(self, key: bytes) -> None:
-        """Make a row key the most recently used one."""
-        if key in self._listed:
+    def on_read(self, key: bytes, now_s: float) -> None:
+        """Make a row key the most recently used one, if it has a value that has not expired. Raises DamagedRow."""
+        use = self._listed.get(key)
+        if use is None:
+            self.use(key, self._registers.get(key).latest, now_s)
+        elif key not in self._expired:
+            use.at_s = now_s
             self._listed.move_to_end(key)
-            return
-        self._listed[key] = None
-        self._bytes += len(key) + _ENTRY_BYTES
-        while self._bytes > self.bytes_max:
-            self._unscanned.add(partition_of(self._pop_listed()))
 
-    def forget(self, key: bytes) -> None:
-        """Remove a key that has no value from the list."""
+    def use(self, key: bytes, state: KeyState, now_s: float) -> None:
+        """Make a row key the most recently used one, or remove it from the list if it has no value."""
         if key in self._listed:
-            del self._listed[key]
-            self._bytes -= len(key) + _ENTRY_BYTES
+            self._remove(key)
+        if not (size_bytes := live_size(key, state)):
+            return
+        expires_ms = body_expires_ms(visible_body(state))
+        self._listed[key] = _Use(now_s, size_bytes, expires_ms)
+        self._bytes += len(key) + _ENTRY_BYTES
+        self.listed_bytes += size_bytes
+        if expires_ms:
+            heapq.heappush(self._expiries, (expires_ms, key))
+        while self._bytes > self.bytes_max:
+            self._unscanned.add(partition_of(self._remove(next(iter(self._listed)))))
+        if len(self._expiries) > 2 * len(self._listed):
+            self._expiries = [(use.expires_ms, listed) for listed, use in self._listed.items() if use.expires_ms]
+            heapq.heapify(self._expiries)
+
+    def _remove(self, key: bytes) -> bytes:
+        size_bytes = self._listed.pop(key).size_bytes
+        self._bytes -= len(key) + _ENTRY_BYTES
+        self.listed_bytes -= size_bytes
+        if key in self._expired:
+            self._expired.remove(key)
+            self.expired_bytes -= size_bytes
+        return key
+
+    def expire(self, now_ms: int) -> None:
+        """Move the listed keys that have expired to the start of the list."""
+        for _ in range(_EXPIRED_MAX):
+            if not self._expiries or self._expiries[0][0] > now_ms:
+                return
+            expires_ms, key = heapq.heappop(self._expiries)
+            use = self._listed.get(key)
+            if use is not None and use.expires_ms == expires_ms and key not in self._expired:
+                self._listed.move_to_end(key, last=False)
+                self._expired.add(key)
+                self.expired_bytes += use.size_bytes
+
+    def follow(self, before: set[int], led: set[int]) -> None:
+        """Change from the led partitions `before` to `led`."""
+        if before - led:
+            for key in [key for key in self._listed if partition_of(key) not in led]:
+                self._remove(key)
+        self._unscanned = (self._unscanned & led) | (led - before)
 
     def rescan(self, partitions: set[int]) -> None:
         """Note that `partitions` may have keys that are not listed."""
         self._unscanned |= partitions
 
     @property
+    def may_have_unlisted(self) -> bool:
+        """Whether the scan has found, or may still find, keys that are not listed."""
+        return bool(self._found or self._cursor or self._unscanned)
+
+    @property
     def needs_scan(self) -> bool:
         """Whether there may be unlisted keys that `pop` does not know yet."""
         return not self._found and bool(self._cursor or self._unscanned)
 
-    def scan(self) -> int:
+    @property
+    def next_used_s(self) -> float | None:
+        """When the key that `pop` returns next was last used. None if it is unlisted, or if there is no key."""
+        return None if self._found or not self._listed else self._listed[next(iter(self._listed))].at_s
+
+    def scan(self, now_ms: int) -> int:
         """Search one batch of rows for unlisted keys, and return its length. Requires `needs_scan`.
 
         Raises DamagedRow.
@@ -71,20 +149,51 @@ class Recency:
         end = start[:2] + self._store + b"\1"
         rows, is_end = self._registers.scans.some_rows(start, end, _SCAN_ROWS, _SCAN_BYTES)
         self._cursor = b"" if is_end else rows[-1][0] + b"\0"
-        self._found = [key for key, state in rows if key not in self._listed and live_size(key, state)]
+        found = [
+            (0 < body_expires_ms(visible_body(state)) <= now_ms, key)
+            for key, state in rows
+            if key not in self._listed and live_size(key, state)
+        ]
+        self._found = [key for _, key in sorted(found)]  # `pop` takes the expired ones first
         return len(rows)
 
     def pop(self) -> bytes:
-        """Remove and return the least recently used of the known keys, or empty bytes. It may have no value."""
-        while self._found:
-            if (key := self._found.pop()) not in self._listed:
-                return key
-        return self._pop_listed() if self._listed else b""
+        """Remove and return the next of the known keys to evict, or empty bytes. It may have no value."""
+        if self._found and not self._expired:
+            key = self._found.pop()
+            return b"" if key in self._listed else key
+        return self._remove(next(iter(self._listed))) if self._listed else b""
 
-    def _pop_listed(self) -> bytes:
-        key, _ = self._listed.popitem(last=False)
-        self._bytes -= len(key) + _ENTRY_BYTES
-        return key
+    def oldest(self, now_s: float, wanted_bytes: int) -> list[tuple[int, int]]:
+        """Summarize the listed keys that have not expired, as in `BudgetReport.oldest`.
+
+        The summary is detailed for about `wanted_bytes`. Each pair adds at least a quarter to the one before it.
+        """
+        pairs: list[tuple[int, int]] = []
+        total_bytes = 0
+        for count, (key, use) in enumerate(self._listed.items()):
+            if count >= _SUMMARIZED_MAX or total_bytes >= wanted_bytes:
+                break
+            if key not in self._expired:
+                total_bytes += use.size_bytes
+                if not pairs or 4 * total_bytes >= 5 * pairs[-1][1]:
+                    pairs.append((max(0, round(1000 * (now_s - use.at_s))), total_bytes))
+        return [*pairs, (0, self.listed_bytes - self.expired_bytes)]
+
+
+def bytes_used_before(oldest: list[tuple[int, int]], idle_ms: float) -> int:
+    """Return the size of the keys in the summary `oldest` that have been unused for longer than `idle_ms`.
+
+    The keys that only the last pair covers are assumed to have been used at an even pace.
+    """
+    before_ms = before_bytes = 0
+    for at, (pair_ms, total_bytes) in enumerate(oldest):
+        if pair_ms <= idle_ms:
+            if at and at == len(oldest) - 1:
+                return before_bytes + int((total_bytes - before_bytes) * (before_ms - idle_ms) / (before_ms - pair_ms))
+            break
+        before_ms, before_bytes = pair_ms, total_bytes
+    return before_bytes
 
 
 def partition_of(key: bytes) -> int:

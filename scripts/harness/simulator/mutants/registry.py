@@ -17,6 +17,7 @@ from typing import Final
 from scripts.harness.simulator.mutants import (
     backups,
     batches,
+    budgets,
     calls,
     crdt,
     degraded,
@@ -265,6 +266,7 @@ HOUSEKEEPING: Final = Bias(
 CUT_OFF: Final = Bias(outages=("cut off",))
 SLOW_PEER: Final = Bias(outages=("slow links",))
 RETURNS: Final = Bias(outages=("cut off", "frozen"))
+FULL_STORES: Final = Bias(budget_fraction=1.0)
 EVICTING: Final = Bias(outages=("cut off", "slow links", "killed"), budgets=(100, 300))
 
 MUTANTS: Final = (
@@ -616,6 +618,11 @@ MUTANTS: Final = (
     Mutant(lost_writes.node_serves_without_catching_up, "R113", "a node serves old values after a fault", 90, RETURNS),
     Mutant(lost_writes.eviction_takes_the_rounds_ballot, "R131", LOST, 20, EVICTING),
     Mutant(lost_writes.store_evicts_below_its_budget, "R131", LOST, 20, replace(EVICTING, budgets=(2000,))),
+    Mutant(budgets.size_is_extrapolated, "R157", "a half-empty store is full", 20, FULL_STORES),
+    Mutant(budgets.each_leader_evicts_the_whole_excess, "R158", "recently used keys are evicted", 20, FULL_STORES),
+    Mutant(budgets.node_that_is_behind_leads, "R159", "a store evicts below its budget", 10, FULL_STORES),
+    Mutant(budgets.full_store_refuses_locks, "R160", "a full store cannot drain", 20, FULL_STORES),
+    Mutant(budgets.remote_keys_of_a_transaction_count_as_new, "R160", "a full store cannot drain", 20, FULL_STORES),
     Mutant(recreated_keys.own_commit_ignores_floor, "R12, R36", LOST, 150, AIMED),
     Mutant(recreated_keys.purged_base_is_rejected, "R7", "a valid put is rejected as invalid", 60, AIMED),
     Mutant(recreated_keys.watch_waits_for_a_greater_version, "R80", "a watch is late after a purge", 200, AIMED),

@@ -32,6 +32,7 @@ SPECIAL: dict[tuple[type[m.Message], str], Any] = {
     (m.CountedInPart, "undecided"): [["k", b"header"]],
     (m.SnapshotPage, "rows"): [[b"key", b"ballot", b"body", b"", b"", 0]],
     (m.ChangedKeys, "changes"): [["k", b"version"]],
+    (m.GenerationUpdate, "budgets"): [["s", 0, [[1, 2]], 3, 4, 5, 6, [[7, 8]]]],
     (m.UsageRequest, "ranges"): [[3, 0]],
     (m.Forward, "request"): [16, 3, b"default\0k"],
     (m.ForwardReply, "answer"): [22, 3, b""],

@@ -67,6 +67,7 @@ def test_a_key_is_evicted_later_if_it_is_busy_or_its_round_fails() -> None:
     put(world, b"v", a)
     settle(world)
     evictor, key = world.hosts[a].node.budgets._evictors[b"default"], world.row_key("k")
+    evictor.on_other_write()
     world.get("k", a)
     assert not evictor._begin(key)
     with isolated(world, a):

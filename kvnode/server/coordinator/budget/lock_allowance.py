@@ -1,0 +1,50 @@
+"""The room that a full store keeps for locks, because a worker may need a lock to make room (R160).
+
+The allowance limits the locks that a node has admitted beyond the budget, and not the store's size. It is therefore
+also available in a store that is far above a lowered budget.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvclient.wire.values import body_content
+from kvnode.core.paxos.register import visible_body
+from kvnode.server.coordinator.budget.lock_records import is_lock_record
+from kvnode.server.coordinator.request import Request
+from kvnode.server.replica.register_cache import Registers
+
+_SHARE: Final = 0.05
+"""The fraction of the budget that all nodes together allow, within the following limits for each node."""
+_BYTES_MIN: Final = 4 * 1024
+_BYTES_MAX: Final = 64 * 1024
+
+
+class LockAllowance:
+    """The locks of one store that this node has admitted although the store was full."""
+
+    def __init__(self, registers: Registers) -> None:
+        self._registers = registers
+        self._locks: dict[bytes, tuple[Request, int]] = {}
+        self._bytes = 0
+
+    def take(self, request: Request, key: bytes, size_bytes: int, share_bytes: int) -> bool:
+        """Return whether there is room for a lock, and count it if so. Raises DamagedRow.
+
+        `share_bytes` is the budget divided by the number of nodes.
+        """
+        bytes_max = max(_BYTES_MIN, min(_BYTES_MAX, int(_SHARE * share_bytes)))
+        if self._bytes + size_bytes > bytes_max:
+            self._locks = {each: lock for each, lock in self._locks.items() if lock[0].is_open or self._is_held(each)}
+            self._bytes = sum([lock[1] for lock in self._locks.values()])
+        if self._bytes + size_bytes > bytes_max:
+            # mark: lock-allowance-spent
+            return False
+        before = self._locks.get(key)
+        before_bytes = 0 if before is None else before[1]
+        self._locks[key] = (request, max(size_bytes, before_bytes))
+        self._bytes += max(0, size_bytes - before_bytes)
+        return True
+
+    def _is_held(self, key: bytes) -> bool:
+        return is_lock_record(body_content(visible_body(self._registers.get(key).latest)))

@@ -1,0 +1,261 @@
+"""The budget of one store on one node: its writes in flight, its reports to the other nodes, and its status (R157).
+
+A node reports every `REFRESH_S`, and sooner the more its partitions or its writes in flight have changed. Near the
+budget, the changes that all nodes together have not reported stay below `1 / _PRECISION` of the budget.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable
+from math import inf
+from typing import Final
+
+from kvclient.wire.status import BudgetStatus
+from kvnode.server import messages as m
+from kvnode.server.cluster.rpc import RpcTable
+from kvnode.server.coordinator.budget.eviction import Evictor
+from kvnode.server.coordinator.budget.gauge import REFRESH_S, Gauge
+from kvnode.server.coordinator.budget.lock_allowance import LockAllowance
+from kvnode.server.coordinator.request import Request
+from kvnode.server.runtime import Clock
+
+POLL_S: Final = 0.005
+_MARGIN: Final = 0.05
+_MARGIN_BYTES_MIN: Final = 8 * 1024
+"""A store that evicts may exceed its budget by the fraction `_MARGIN`, or by this much, before its writes wait."""
+_PRECISION: Final = 50
+_MESSAGE_S: Final = 0.005
+"""The reports of small changes are spaced by this time for each node that receives them."""
+_REFUSING_S: Final = 60.0
+"""How long after a refusal a store counts as refusing, unless it has room for that write."""
+_LOWERED_S: Final = 600.0
+"""How long the status says that a store was larger than a new budget."""
+
+_log: Final = logging.getLogger("kvnode")
+
+
+class _InFlight:
+    """The sum of some bytes of admitted writes, each counted until the write is answered."""
+
+    def __init__(self) -> None:
+        self._writes: deque[tuple[Request, int]] = deque()
+        self._bytes = 0
+        self._answered_bytes = 0
+
+    def add(self, request: Request, size_bytes: int) -> None:
+        self._writes.append((request, size_bytes))
+        self._bytes += size_bytes
+
+    def recent_bytes(self) -> int:
+        """Return the sum, including the writes that were answered in this tick or the previous one."""
+        return self._bytes + self._answered_bytes
+
+    def open_bytes(self) -> int:
+        """Return the sum from the oldest write that is not answered."""
+        while self._writes and not self._writes[0][0].is_open:
+            self._bytes -= self._writes.popleft()[1]
+        return self._bytes
+
+    def tick(self) -> None:
+        self._writes = deque([each for each in self._writes if each[0].is_open])
+        open_bytes = sum([each[1] for each in self._writes])
+        self._bytes, self._answered_bytes = open_bytes, self._bytes - open_bytes
+
+
+class StoreBudget:
+    """The state of one store with a budget."""
+
+    def __init__(
+        self, gauge: Gauge, locks: LockAllowance, rpcs: RpcTable, clock: Clock, send: Callable[[m.BudgetReport], None]
+    ) -> None:
+        self.gauge = gauge
+        self.locks = locks
+        self.evictor: Evictor | None = None
+        self.is_stopped = False
+        self._rpcs = rpcs
+        self._clock = clock
+        self._send = send
+        self._growing, self._shrinking = _InFlight(), _InFlight()
+        self._backlog_bytes = -1
+        """The smallest excess since the settings changed, or -1. Writes do not wait for a lowered budget."""
+        self._sent = m.BudgetReport(gauge.store.name, m.BUDGET_BEHIND, [], 0, 0, 0, 0, [])
+        self._sent_bytes = 0
+        self._sent_s = -inf
+        self._sent_led: set[int] = set()
+        self._is_armed = self._is_polling = False
+        self._checked_bytes_max = 0
+        """The budget with which the store's size was last compared."""
+        self._lowered_from_bytes, self._lowered_s = 0, -inf
+        self._refused_bytes, self._refused_s = 0, -inf
+
+    def on_settings(self) -> None:
+        """Begin to use the gauge's new settings or ring."""
+        self._backlog_bytes, self._sent_s = -1, -inf
+
+    # -- writes
+
+    @property
+    def ceiling_bytes(self) -> int:
+        """The size beyond which writes wait."""
+        if self.evictor is None:
+            return self.gauge.bytes_max
+        margin_bytes = max(_MARGIN_BYTES_MIN, int(_MARGIN * self.gauge.bytes_max))
+        return self.gauge.bytes_max + margin_bytes + max(0, self._backlog_bytes)
+
+    def _growing_bytes(self) -> int:
+        """A store that refuses cannot undo an excess, so its writes count until their leaders have reported them."""
+        return self._growing.recent_bytes() if self.evictor is None else self._growing.open_bytes()
+
+    def must_wait(self, size_bytes: int, growth_bytes: int) -> bool:
+        """Return whether the writes in flight decide if a store of `size_bytes` has room for `growth_bytes`.
+
+        Other nodes may just have admitted as much as this one. A store that evicts makes room only after a write, so
+        the write's own size does not count there.
+        """
+        reports = self.gauge.reports
+        if self.evictor is None:
+            size_bytes += growth_bytes
+            if size_bytes > self.gauge.bytes_max:
+                freed_bytes = self._shrinking.recent_bytes() + sum([each.report.shrinking_bytes for each in reports])
+                return size_bytes - freed_bytes <= self.gauge.bytes_max
+        own_bytes = self._growing_bytes()
+        others_bytes = max((self.gauge.nodes - 1) * own_bytes, sum([each.report.growing_bytes for each in reports]))
+        return size_bytes + own_bytes + others_bytes > self.ceiling_bytes
+
+    def on_admitted(self, request: Request, growth_bytes: int) -> None:
+        """Count the growth of an admitted write, which may be negative, until it is answered."""
+        if growth_bytes > 0:
+            self._growing.add(request, growth_bytes)
+        elif self.evictor is None:
+            self._shrinking.add(request, -growth_bytes)
+        self.wake()
+
+    def on_refused(self, growth_bytes: int) -> None:
+        """Note that the store had no room for a write."""
+        self._refused_bytes, self._refused_s = growth_bytes, self._clock.monotonic_s()
+
+    # -- reports and eviction
+
+    def on_report(self, index: int, report: m.BudgetReport) -> None:
+        """Take the report of node `index`. Raises MessageError."""
+        before_bytes = self.gauge.size_bytes()
+        if self.gauge.on_report(index, report, self._clock.monotonic_s()):
+            self._sent_s = -inf
+        if self.evictor is not None:
+            if self.gauge.size_bytes() > before_bytes:
+                self.evictor.on_other_write()
+            self.wake()
+
+    def tick(self, now_s: float, *, is_behind: bool, is_cut_off: bool) -> None:
+        """Follow the other nodes, evict if necessary, and report if that is due."""
+        gauge = self.gauge
+        gauge.tick(now_s, is_behind=is_behind or is_cut_off)
+        self._growing.tick()
+        self._shrinking.tick()
+        size_bytes = gauge.size_bytes()
+        excess_bytes = max(0, size_bytes - gauge.bytes_max)
+        if self._backlog_bytes < 0 or excess_bytes < self._backlog_bytes or is_behind or gauge.awaits_reports:
+            self._backlog_bytes = excess_bytes
+        self._check_new_budget()
+        if self.evictor is not None:
+            self.evictor.tick(now_s)
+        sent = self._sent
+        has_changed = gauge.own_bytes != self._sent_bytes or bool(sent.growing_bytes or sent.shrinking_bytes)
+        wait_s = REFRESH_S
+        if gauge.state != sent.state or gauge.led is not self._sent_led:
+            wait_s = 0.0
+        elif (has_changed or (excess_bytes and self.evictor is not None)) and size_bytes > gauge.bytes_max // 2:
+            wait_s = min(REFRESH_S, _MESSAGE_S * gauge.nodes)
+        if now_s >= self._sent_s + wait_s or self._is_report_urgent():
+            self._report()
+
+    def wake(self) -> None:
+        """Evict and report in the next loop iteration, if necessary. Several calls share one pass."""
+        if not self._is_armed:
+            self._is_armed = True
+            self._rpcs.pause(self._on_wake, 0.0)
+
+    def _on_wake(self) -> None:
+        self._is_armed = False
+        if self.is_stopped or self._rpcs.is_stopped:
+            return
+        self._check_new_budget()
+        if self.evictor is not None:
+            self.evictor.evict()
+        if self._is_report_urgent():
+            self._report()
+        # Other nodes' writes may wait for the reported ones, whose answers cause no event here.
+        if self.evictor is not None and self._sent.growing_bytes and not self._is_polling:
+            self._is_polling = True
+            self._rpcs.pause(self._on_poll, POLL_S)
+
+    def _on_poll(self) -> None:
+        self._is_polling = False
+        if self._growing_bytes() or self._is_report_urgent():
+            self.wake()
+
+    def _is_report_urgent(self) -> bool:
+        gauge, sent = self.gauge, self._sent
+        room_bytes = gauge.bytes_max - gauge.size_bytes()
+        changed_bytes = abs(gauge.own_bytes - self._sent_bytes) + abs(self._growing_bytes() - sent.growing_bytes)
+        if gauge.nodes * changed_bytes > max(gauge.bytes_max // _PRECISION, abs(room_bytes) // 2):
+            return True
+        # A client that deletes a key from a full store may at once write another one through another node.
+        shrinking_bytes = self._shrinking.recent_bytes()
+        if shrinking_bytes <= 2 * sent.shrinking_bytes:
+            return False
+        room_bytes -= self._growing_bytes() + sum([each.report.growing_bytes for each in gauge.reports])
+        return room_bytes < shrinking_bytes + gauge.bytes_max // _PRECISION
+
+    def _report(self) -> None:
+        gauge, now_s = self.gauge, self._clock.monotonic_s()
+        growing_bytes, shrinking_bytes = self._growing_bytes(), self._shrinking.recent_bytes()
+        report = m.BudgetReport(
+            gauge.store.name, gauge.state, gauge.led_sizes(), growing_bytes, shrinking_bytes, 0, 0, []
+        )
+        if self.evictor is not None:
+            self.evictor.offer(report, now_s)
+        self._sent, self._sent_bytes, self._sent_s, self._sent_led = report, gauge.own_bytes, now_s, gauge.led
+        self._send(report)
+
+    # -- status
+
+    def _check_new_budget(self) -> None:
+        """Warn once if the store is clearly larger than a budget that is new to this process. Precedes eviction."""
+        gauge = self.gauge
+        if self._checked_bytes_max == gauge.bytes_max or gauge.awaits_reports or gauge.state == m.BUDGET_BEHIND:
+            return
+        size_bytes = gauge.size_bytes()
+        is_above = size_bytes > (1 + 2 * _MARGIN) * gauge.bytes_max
+        if not is_above and gauge.state == m.BUDGET_COUNTING:
+            return
+        self._checked_bytes_max = gauge.bytes_max
+        self._lowered_from_bytes, self._lowered_s = size_bytes if is_above else 0, self._clock.monotonic_s()
+        if is_above:
+            _log.warning(
+                "store %r holds %d bytes, which is more than its budget of bytes_max = %d, so it %s; if that is not"
+                ' intended, raise bytes_max, which counts bytes unless it has a unit such as "512 MiB"',
+                gauge.store.name,
+                size_bytes,
+                gauge.bytes_max,
+                "refuses the writes that grow it" if self.evictor is None else "evicts the difference",
+            )
+
+    def stats(self, now_s: float) -> BudgetStatus:
+        """Return the store's fields of STATUS."""
+        size_bytes, bytes_max = self.gauge.size_bytes(), self.gauge.bytes_max
+        is_recent = now_s < self._refused_s + _REFUSING_S
+        if self.evictor is None:
+            is_refusing = size_bytes + (self._refused_bytes if is_recent else 1) > bytes_max
+        else:
+            is_refusing = is_recent and size_bytes > self.ceiling_bytes
+        return {
+            "bytes": size_bytes,
+            "bytes_max": bytes_max,
+            "when_full": self.gauge.store.when_full,
+            "is_measured": self._checked_bytes_max == bytes_max,
+            "is_refusing": is_refusing,
+            "lowered_from_bytes": self._lowered_from_bytes if now_s < self._lowered_s + _LOWERED_S else 0,
+        }
