@@ -6,7 +6,7 @@ The client is itself the store "default". It also provides the other stores and 
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Callable, Generator, Iterable
+from collections.abc import AsyncIterator, Callable, Generator, Iterable, Sequence
 from dataclasses import asdict
 from math import inf
 from typing import Any, Literal, NoReturn, TypeVar, Unpack, cast, overload
@@ -560,9 +560,12 @@ class Partitions:
         # The listing may miss a store that has its own quorum settings, so include every configured one.
         return sorted({*pool.table.stores, *names}, key=str.encode)
 
-    def sizes(self, store: str) -> AsyncIterator[list[tuple[str, int]]]:
-        """Yield pages of a store's keys in order, each with its live size (R133), without transferring the values."""
-        return scans.sizes(self._kv._pool, store, self._kv._defaults.timeout_s)
+    def sizes(self, store: str, partitions: Sequence[int] = ()) -> AsyncIterator[list[tuple[str, int]]]:
+        """Yield pages of a store's keys in order, each with its live size (R133), without transferring the values.
+
+        Only `partitions` are read, or all if it is empty.
+        """
+        return scans.sizes(self._kv._pool, store, self._kv._defaults.timeout_s, partitions)
 
     async def count_undecided(self, store: str, prefix: str) -> int:
         """Count the keys that may have an undecided write newer than the value that an eventual scan returns.

@@ -48,6 +48,7 @@ class StoreSettings:
     concurrency: str = "last-write"
     ttl_s: float = 0.0
     type: str = "value"
+    hash_tags: bool = False
 
     @property
     def quorum(self) -> int:

@@ -302,6 +302,9 @@ class Store(Generic[V]):
         A complete scan reads each partition from a read quorum, and reads the keys on which the replicas disagree
         strongly. This takes about twice the work.
 
+        A scan reads every partition, however few keys match. In a store with `hash_tags`, a prefix that contains a
+        whole tag, such as `"user:{42}:"`, reads only one. The same holds for `count` and `delete_prefix`.
+
         Args:
             prefix: Return only keys that start with this prefix.
             after: Return only keys greater than this one, which need not exist. Pass the last key of a page to get the

@@ -29,6 +29,7 @@ from kvnode.config.schema import (
     check_mapping,
     choice,
     first_duplicate,
+    flag,
     integer,
     is_store,
     number,
@@ -227,6 +228,7 @@ class StoreConfig:
     bytes_max: int = integer(0, 0, 1024 * TIB, "bytes")
     """The budget for one copy of the store's keys and values, or 0 for none (R130)."""
     when_full: str = choice("refuse", "evict")
+    hash_tags: bool = flag()
 
     def __post_init__(self) -> None:
         """Replace each quorum size of 0 (not set) with a majority of the replicas."""
@@ -236,7 +238,7 @@ class StoreConfig:
 
     def inherited_by(self, name: str) -> StoreConfig:
         """Return the settings of the undeclared store `name`, given that these are the default store's."""
-        return replace(self, name=name, bytes_max=0, when_full=StoreConfig.when_full)
+        return replace(self, name=name, bytes_max=0, when_full=StoreConfig.when_full, hash_tags=False)
 
     def with_quorums(self, replicas: int, q1: int, q2: int) -> StoreConfig:
         """Return a copy with another replication factor and quorum sizes; `r` and `w` are capped at `replicas`."""
@@ -575,12 +577,13 @@ def _gateway(raw: object, folder: Path) -> GatewayConfig:
 def _stores(raw: Mapping[str, Any]) -> dict[str, StoreConfig]:
     """Parse the [stores.*] tables.
 
-    Each store inherits the keys that [stores.default] sets explicitly, but neither its budget nor derived values such
-    as its quorum sizes. A store that evicts leaves a tombstone for most puts, so it defaults to the shortest gc_grace.
+    Each store inherits the keys that [stores.default] sets explicitly, but not its budget, `hash_tags` or derived
+    values such as its quorum sizes. A store that evicts leaves a tombstone for most puts, so it defaults to the
+    shortest gc_grace.
     """
     shared = read_table(StoreConfig, raw.get(DEFAULT_STORE, {}), f"[stores.{DEFAULT_STORE}]")
     stores = {DEFAULT_STORE: StoreConfig(**shared)}
-    shared = {key: value for key, value in shared.items() if key not in BUDGET_KEYS}
+    shared = {key: value for key, value in shared.items() if key not in (*BUDGET_KEYS, "hash_tags")}
     for name, table in raw.items():
         own = read_table(StoreConfig, table, _store_heading(name))
         if own.get("when_full") == "evict" and name != DEFAULT_STORE:  # undeclared stores share the default's gc_grace
@@ -775,7 +778,8 @@ def _file_keys(table: object) -> dict[str, Any]:
 
 def _store_keys(store: StoreConfig) -> dict[str, Any]:
     """Return the keys of a store's table. A budget is omitted unless it is set, because release 0.3 rejects it."""
-    return {key: value for key, value in _file_keys(store).items() if store.bytes_max or key not in BUDGET_KEYS}
+    unset = {*(() if store.bytes_max else BUDGET_KEYS), *(() if store.hash_tags else ("hash_tags",))}
+    return {key: value for key, value in _file_keys(store).items() if key not in unset}
 
 
 def format_store(name: str, keys: Mapping[str, Any]) -> str:
@@ -792,6 +796,8 @@ def _store_heading(name: str) -> str:
 def _toml(value: object) -> str:
     if isinstance(value, str):  # JSON string escapes are valid TOML, but TOML also requires DEL to be escaped
         return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+    if isinstance(value, bool):
+        return json.dumps(value)
     if isinstance(value, Rule):
         return f"{{ {', '.join(f'{key} = {_toml(each)}' for key, each in vars(value).items())} }}"
     if isinstance(value, tuple):

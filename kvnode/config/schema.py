@@ -47,6 +47,8 @@ class Spec:
         """Describe the accepted values, for error messages."""
         if self.choices:
             return " or ".join(f'"{choice}"' for choice in self.choices)
+        if self.kind is bool:
+            return "true or false"
         if self.kind is tuple:
             return f"an array of at most {self.high:.16g} strings"
         bounds = f"{self.low:.16g} to {self.high:.16g}"
@@ -89,6 +91,11 @@ def optional_integer(low: int, high: int, unit: str = "") -> Any:
 def number(default: float, low: float, high: float, unit: str = "", key: str = "") -> Any:
     """Declare a float field with inclusive bounds. An integer in the file is also accepted."""
     return field(default=default, metadata={_SPEC: Spec(float, low, high, unit=unit, key=key)})
+
+
+def flag() -> Any:
+    """Declare a boolean field, which is false by default."""
+    return field(default=False, metadata={_SPEC: Spec(bool, 0, 1)})
 
 
 def choice(default: str, *others: str) -> Any:

@@ -69,6 +69,14 @@ def without_defaults(tables: Mapping[str, Table]) -> dict[str, Table]:
     }
 
 
+def portable(tables: Mapping[str, Table]) -> dict[str, dict[str, Any]]:
+    """Return `tables` without `hash_tags = false`, because release 0.4 rejects that key in requests and backups."""
+    return {
+        store: {key: value for key, value in table.items() if value or key != "hash_tags"}
+        for store, table in tables.items()
+    }
+
+
 def check_table(store: str, table: Table, limits: Limits) -> None:
     """Raise ConfigError unless a node with `limits` would accept `table` in its cluster file."""
     where = f"[stores.{store}]"
@@ -93,7 +101,7 @@ def check_size(tables: Mapping[str, Table], limits: Limits) -> None:
 def to_toml(tables: Mapping[str, Table]) -> str:
     """Format tables with their ring keys for a cluster file, leaving out the keys that a store would get anyway."""
     shared = _needed_keys(tables[DEFAULT_STORE], {})
-    inherited = {key: value for key, value in shared.items() if key not in BUDGET_KEYS}
+    inherited = {key: value for key, value in shared.items() if key not in (*BUDGET_KEYS, "hash_tags")}
     own = {store: _needed_keys(table, inherited) for store, table in sorted(tables.items()) if store != DEFAULT_STORE}
     return "\n\n".join(format_store(store, keys) for store, keys in {DEFAULT_STORE: shared, **own}.items())
 

@@ -1,7 +1,7 @@
 """The store settings that the cluster has decided, and the three-way merge of a node's file into them (R120, R122).
 
 The settings are plain tables, as in the cluster file: `{"sessions": {"ttl": 60, ...}, ...}`. This module knows only the
-type and the budget, so a new setting needs no change here. `replicas`, `q1` and `q2` belong to the ring instead.
+type, `hash_tags` and the budget, so a new setting needs no change here. `replicas`, `q1` and `q2` belong to the ring.
 
 The record is part of the epoch (`core.membership`). It notes the epoch in which each setting last changed. A comparison
 of values could not tell a setting that never changed from one that was changed and then changed back.
@@ -22,7 +22,10 @@ ChangedIn = Mapping[str, Mapping[str, int]]
 DECLARED: Final = "declared"
 """The pseudo-key whose value says whether a store has a table."""
 NO_BUDGET: Final[Mapping[str, Value]] = {"bytes_max": 0, "when_full": "refuse"}
-"""The settings that an undeclared store does not take from "default" (R130)."""
+NOT_INHERITED: Final[Mapping[str, Value]] = {**NO_BUDGET, "hash_tags": False}
+"""The settings that an undeclared store does not take from "default" (R130, R162)."""
+LAYOUT_KEYS: Final = ("type", "hash_tags")
+"""The settings that decide how rows are read and where they are, and so change only in an empty store (R121, R163)."""
 _REMOVED_MAX: Final = 256
 """Number of removed stores whose removal the record remembers. The oldest are forgotten first."""
 _AGREED_MAX: Final = 4096
@@ -36,7 +39,7 @@ class StoreRecord(NamedTuple):
     """Empty until the first change. Until then, each node uses its own settings (R122)."""
     changed_in: ChangedIn
     fenced: tuple[str, ...] = ()
-    """The stores that accept no writes, because their type is about to change (R121)."""
+    """The stores that serve no requests, because their type or `hash_tags` is about to change (R121)."""
 
     @property
     def added(self) -> list[str]:
@@ -71,10 +74,10 @@ class Change(NamedTuple):
 
 
 def _setting(tables: Tables, store: str, key: str) -> Value:
-    """Return the value of a setting. An undeclared store has the values of "default", except for its budget."""
+    """Return the value of a setting. An undeclared store has the values of "default", or else `NOT_INHERITED`."""
     if key == DECLARED:
         return store in tables
-    return tables[store][key] if store in tables else NO_BUDGET.get(key, tables["default"][key])
+    return tables[store][key] if store in tables else NOT_INHERITED.get(key, tables["default"][key])
 
 
 def _keys(tables: Tables) -> list[str]:
@@ -92,8 +95,13 @@ def differences(before: Tables, after: Tables) -> list[Change]:
 
 
 def retyped(before: Tables, after: Tables) -> list[str]:
-    """Return the stores whose type `after` changes. That includes adding or removing a CRDT store."""
-    return [change.store for change in differences(before, after) if change.key == "type"]
+    """Return the stores whose `LAYOUT_KEYS` differ. That includes adding or removing a store with CRDTs or tags."""
+    return sorted({change.store for change in differences(before, after) if change.key in LAYOUT_KEYS})
+
+
+def tagged(tables: Tables) -> list[str]:
+    """Return the stores that have hash tags, in order of name."""
+    return sorted(store for store, table in tables.items() if table.get("hash_tags"))
 
 
 def except_stores(wanted: Tables, current: Tables, stores: Iterable[str]) -> Tables:

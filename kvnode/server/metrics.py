@@ -13,6 +13,7 @@ from itertools import islice
 from typing import Final
 
 from kvclient.wire import codes
+from kvclient.wire.values import tag_name
 from kvnode.core.hot_keys import HotKeys
 from kvnode.server.runtime import Clock
 
@@ -125,6 +126,7 @@ class Statistics:
         self.durations: dict[str, Histogram] = {}
         self.queued, self.lateness = Histogram(), Histogram()
         self.hot = HotKeys(clock.monotonic_s())
+        self.hot_tags = HotKeys(clock.monotonic_s())
         self.until_sample = 1
         """Requests until the next sample. The caller decrements it for each request and calls `sample` at 0."""
         self._gap, self._phase, self._spread, self._sampled_s = 1, 0.0, 0.0, 0.0
@@ -153,6 +155,11 @@ class Statistics:
         self.queued.add(now_s - started_s, weight)
         self.hot.add(name, weight, now_s)
         return weight
+
+    def sample_tag(self, name: bytes, weight: int) -> None:
+        """Record the hash tag, if there is one, of a wire name or prefix that represents `weight` requests."""
+        if weight and (tag := tag_name(name)):
+            self.hot_tags.add(tag, weight, self._monotonic_s())
 
     def time(self, kind: str, started_s: float, weight: int) -> None:
         """Record the duration of a sampled request."""

@@ -18,7 +18,7 @@ from kvclient.net.connection import NodeConnection
 from kvclient.net.hedging import Hedging
 from kvclient.net.routing import Table
 from kvclient.wire.client_messages import VERSION
-from kvclient.wire.values import name_hash
+from kvclient.wire.values import name_hash, tag_name
 
 PINS_MAX: Final = 1024
 PIN_TICKS: Final = 4
@@ -37,6 +37,7 @@ class Router:
         """The lowest feature version (`client_messages.VERSION`) among the connected nodes."""
         self.hedging = Hedging()
         self._best: list[NodeConnection | None] = [None] * table.partitions
+        self._tagged: tuple[bytes, ...] | None = table.tagged or None
         self._pins: dict[bytes, tuple[NodeConnection, int]] = {}
         """For each pinned key, its connection and the tick at which the pin ends."""
         self._adds: dict[bytes, int] = {}
@@ -46,6 +47,7 @@ class Router:
     def refresh(self) -> None:
         """Recompute the best connections. Call it whenever a connection or the table changes."""
         table = self.table
+        self._tagged = table.tagged or None
         self.version = min((link.version for link in self.links.values()), default=VERSION)
         links = [self.links.get(name) for name in table.names]
         ranked = by_health(links)
@@ -103,7 +105,13 @@ class Router:
         if self._pins and (pin := self._pins.get(name)) is not None and pin[0].is_usable and not pin[0].is_avoided:
             return pin[0]
         best = self._best
-        return best[hashed % len(best)]
+        return best[(hashed if self._tagged is None else self._placing_hash(name, hashed)) % len(best)]
+
+    def _placing_hash(self, name: bytes, hashed: int) -> int:
+        """Return the hash that places `name`, whose own hash is `hashed` (R162)."""
+        tagged = self._tagged
+        tag = tag_name(name) if tagged is not None and name.startswith(tagged) else b""
+        return name_hash(tag) if tag else hashed
 
     def pick_for_add(self, name: bytes) -> NodeConnection | None:
         """Return the connection for an eventual add to the counter `name`.

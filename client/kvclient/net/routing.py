@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import cached_property
 from itertools import chain
 from typing import Any
 
-from xxhash import xxh3_64_intdigest
-
 from kvclient.errors import NotConnected
 from kvclient.net.addresses import Address
 from kvclient.options import StoreSettings, parse_settings
+from kvclient.wire.values import name_hash, tag_name
 
 
 class Table:
@@ -51,10 +51,12 @@ class Table:
             raise NotConnected(f"node {welcome['name']} sent an invalid cluster description: {error}") from error
         if not fits or len(self.preference) != self.partitions or not self.partitions:
             raise NotConnected(f"node {welcome['name']} sent a partition table that does not match its node list")
-        self._default = self._stores.get("default", StoreSettings())
+        self._default = replace(self._stores.get("default", StoreSettings()), hash_tags=False)
+        self.tagged = tuple(f"{name}\0".encode() for name, settings in self._stores.items() if settings.hash_tags)
+        """The start of the wire names of each store with hash tags (R162)."""
 
     def settings(self, store: str) -> StoreSettings:
-        """Return the settings of a store. A store that is not configured has those of "default"."""
+        """Return the settings of a store. A store that is not configured has those of "default", but no hash tags."""
         return self._stores.get(store, self._default)
 
     @property
@@ -88,4 +90,13 @@ class Table:
 
     def partition(self, name: bytes) -> int:
         """Return the partition of a wire name (store, NUL, key)."""
-        return int(xxh3_64_intdigest(name)) % self.partitions
+        return name_hash(self.tag_name(name) or name) % self.partitions
+
+    def tag_name(self, name: bytes) -> bytes:
+        """Return the `values.tag_name` of a wire name or prefix, or empty bytes if its store has no hash tags."""
+        return tag_name(name) if name.startswith(self.tagged) else b""
+
+    def prefix_partitions(self, store: str, prefix: str) -> Sequence[int]:
+        """Return the one partition that has all keys with `prefix`, or nothing if they may be in any (R164)."""
+        tag = self.tag_name(f"{store}\0{prefix}".encode())
+        return (name_hash(tag) % self.partitions,) if tag else ()

@@ -78,7 +78,8 @@ class ZoneRouter(Router):
         nearest = self._nearest.get(self.table.copies(name))
         if nearest is None or name in self._pins or name in self._contended:
             return super().route(name, hashed)
-        return nearest[hashed % len(nearest)] or super().route(name, hashed)
+        placing = hashed if self._tagged is None else self._placing_hash(name, hashed)
+        return nearest[placing % len(nearest)] or super().route(name, hashed)
 
     def pick_for_add(self, name: bytes) -> NodeConnection | None:
         """Return the connection for an eventual add. The zones already spread a hot counter over its replicas."""

@@ -38,7 +38,8 @@ async def pages(
     `timestamps` asks an eventual scan for the timestamp of each key's delete, which saves the delete one round trip.
     """
     scan = scans.headers(pool, store, prefix, timeout_s, complete=complete, timestamps=timestamps)
-    nodes = [_listed_by(pool, node, store, prefix, timeout_s, held) for node, held in _holdings(pool, store).items()]
+    holdings = _holdings(pool, store, prefix)
+    nodes = [_listed_by(pool, node, store, prefix, timeout_s, held) for node, held in holdings.items()]
     async with AsyncExitStack() as stack:  # an error in one listing leaves the others suspended
         listings = [await stack.enter_async_context(aclosing(listing)) for listing in (scan, *nodes)]
         async for scanned, *by_node in await stack.enter_async_context(aclosing(_aligned(listings))):
@@ -81,11 +82,11 @@ def _newest(headers: set[bytes]) -> Version:
     return max((body_version(header) for header in visible if header), default=NO_VERSION)
 
 
-def _holdings(pool: ConnectionPool, store: str) -> dict[str, list[int]]:
-    """Return the partitions of `store` that each usable node replicates."""
+def _holdings(pool: ConnectionPool, store: str, prefix: str) -> dict[str, list[int]]:
+    """Return the partitions with keys under `prefix` that each usable node replicates."""
     replicas = pool.table.settings(store).replicas
     held: dict[str, list[int]] = defaultdict(list)
-    for first, group in pool.table.grouped().items():
+    for first, group in pool.table.grouped(pool.table.prefix_partitions(store, prefix)).items():
         for link in pool.router.owners(first, replicas):
             held[link.name] += group
     return held

@@ -69,9 +69,10 @@ async def _count_on_nodes(
     context: ClientContext, own: OwnWrites, store: str, prefix: str, timeout_s: float
 ) -> int | None:
     """Have the best replica of each partition count it. Return None if a partition could not be counted."""
-    replicas = context.router.table.settings(store).replicas
+    table = context.router.table
+    replicas, tagged = table.settings(store).replicas, table.prefix_partitions(store, prefix)
     shares: dict[NodeConnection, list[int]] = {}
-    for first, group in context.router.table.grouped().items():
+    for first, group in table.grouped(tagged).items():
         owners = context.router.owners(first, replicas)
         if not owners or owners[0].version < MIN_VERSION_NO_VALUES:
             return None
@@ -93,7 +94,8 @@ async def _count_on_nodes(
         return total
 
     counts = await asyncio.gather(*(count_share(*share) for share in shares.items()))
-    return None if None in counts else sum(filter(None, counts))
+    has_moved = context.router.table.prefix_partitions(store, prefix) != tagged  # `hash_tags` has changed
+    return None if None in counts or has_moved else sum(filter(None, counts))
 
 
 def check_deletable(prefix: str, *, everything: bool) -> None:

@@ -7,6 +7,8 @@ per stream is held in memory. Such a scan is eventually consistent; see `Store.s
 A complete scan reads each partition from a read quorum, and reads a key strongly if the replicas disagree on it. This
 is necessary because a node that was down lacks acknowledged writes until it is repaired (R71).
 
+A prefix with a hash tag selects one partition (R164).
+
 A reverse scan works the same way. "After" and "last" then refer to the order of the scan, not to that of the keys.
 
 Invariant: a stream requests its next page only after all keys up to the end of its previous page have been yielded. The
@@ -192,10 +194,12 @@ async def marked_headers(
             yield listing.listed(rows)
 
 
-async def sizes(pool: ConnectionPool, store: str, timeout_s: float) -> AsyncIterator[list[tuple[str, int]]]:
+async def sizes(
+    pool: ConnectionPool, store: str, timeout_s: float, partitions: Sequence[int] = ()
+) -> AsyncIterator[list[tuple[str, int]]]:
     """Yield pages of a store's keys with their live sizes, including internal keys (R134)."""
     listing = _Scan(pool, store, "", SCAN_VALUES | SCAN_HEADERS | SCAN_SIZES, None, timeout_s)
-    async for rows in listing.rows(""):
+    async for rows in listing.rows("", partitions):
         if any(len(size) != 4 for _, size in rows):  # an older node ignores SCAN_SIZES
             raise InvalidRequest("a node runs a release before 0.4, which cannot list the sizes of keys; upgrade it")
         yield [(key, int.from_bytes(size, "big")) for key, size in rows]
@@ -306,8 +310,9 @@ class _Scan:
         return [row for row in rows if row[0] != hidden and not is_queue_key(row[0])]
 
     def _take_ring(self, partitions: Sequence[int]) -> None:
-        self._ring = self.pool.table.ring
-        self._groups = self.pool.table.grouped(partitions)
+        table = self.pool.table
+        self._epoch, self._ring = table.epoch, table.ring
+        self._groups = table.grouped(partitions or table.prefix_partitions(self.store, self.prefix))
         """The partitions to read. Those with the same replicas are always read together, from the same nodes."""
         self.copies = read_quorum(self.pool, self.store) if self.options & SCAN_COMPLETE else 1
         """Number of replicas from which each partition is read."""
@@ -429,7 +434,8 @@ class _Scan:
             options |= SCAN_UNDECIDED
         partitions = [partition for group in stream.groups for partition in self._groups[group]]
         after, before = (self.stop, stream.after) if options & SCAN_REVERSE else (stream.after, self.stop)
-        message = Scan(0, self.store, self.prefix, partitions, after, limit, options, before)
+        epoch = self._epoch if len(partitions) == 1 == len(self._groups) else 0  # R164
+        message = Scan(0, self.store, self.prefix, partitions, after, limit, options, before, epoch)
         return stream.link.send_request(message.for_version(stream.link.version), deadline_s)
 
     def _refused(self, stream: _Stream, reply: Reply) -> KvError:

@@ -1,5 +1,7 @@
 """The subscriptions of one prefix watch: a long poll at every node, whose replies name the keys that changed (R108).
 
+If the prefix contains a hash tag, only the replicas of its partition are polled (R164).
+
 A subscription *counts* if it was confirmed before the latest scan began and has lost no notification since. While the
 subscriptions that count include a quorum of every partition, no change can go unnoticed, and no scan is needed. One
 failed or slow node therefore neither delays the watch nor causes a scan.
@@ -54,12 +56,13 @@ class Subscriptions:
         self.quorum = 0
         """The number of each partition's replicas whose subscriptions must count."""
         self._pool = pool
-        self._store = store
+        self._store, self._prefix = store, prefix
         self._name = f"{store}\0{prefix}".encode()
         self._by_node: dict[str, _Subscription] = {}
         self._epoch = -1
         self._ring = (0, -1)
         self._replica_sets: set[frozenset[str]] = set()
+        self._nodes: list[str] = []
         self._timer: asyncio.TimerHandle | None = None
 
     @property
@@ -101,7 +104,7 @@ class Subscriptions:
             self._take_ring()
         if pool.idle_closed:
             pool.wake()
-        for name in pool.table.names:
+        for name in self._nodes:
             link = pool.links.get(name)
             if name not in self._by_node and link is not None and _can_subscribe(link):
                 self._by_node[name] = subscription = _Subscription(link)
@@ -125,8 +128,10 @@ class Subscriptions:
         table = self._pool.table
         settings = table.settings(self._store)
         self._epoch, self._ring = table.epoch, table.ring
-        orders = {tuple(order[: settings.replicas]) for order in table.preference}
+        groups = table.grouped(tagged := table.prefix_partitions(self._store, self._prefix))
+        orders = {table.preference[first][: settings.replicas] for first in groups}
         self._replica_sets = {frozenset(table.names[index] for index in order) for order in orders}
+        self._nodes = [name for name in table.names if not tagged or any(name in each for each in self._replica_sets)]
         # A read quorum has a replica that accepted each chosen write. A majority also intersects the watch's own reads,
         # which therefore see an eventual write once the last of these replicas has reported it.
         self.quorum = max(read_quorum(self._pool, self._store), settings.majority)

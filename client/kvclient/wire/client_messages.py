@@ -56,6 +56,8 @@ MIN_VERSION_USAGE: Final = 7
 """First version in which nodes accept `UsageRequest` and SCAN_SIZES (R134)."""
 MIN_VERSION_RANGES: Final = 8
 """First version in which nodes accept SCAN_REVERSE, and the fields of `Scan` that `ShortScan` lacks (R161)."""
+MIN_VERSION_TAGS: Final = 8
+"""First version in which nodes and clients place keys by their hash tags (R162)."""
 MIN_VERSION_STORES: Final = 7
 """First version in which nodes accept `StoreQuery`, and can read an epoch with store settings (R120)."""
 MIN_VERSION_HOSTS: Final = 7

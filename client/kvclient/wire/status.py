@@ -210,6 +210,14 @@ class HotKey(TypedDict):
     per_s: float
 
 
+class HotTag(TypedDict):
+    """A frequently requested hash tag, with its estimated request rate."""
+
+    store: str
+    tag: str
+    per_s: float
+
+
 class NodeStatus(TypedDict, total=False):
     """The status of one node. Each component of a node returns its own fields in this type."""
 
@@ -272,6 +280,10 @@ class NodeStatus(TypedDict, total=False):
     defects: int
     """Requests that failed with an internal error."""
     hot: list[HotKey]
+    hot_tags: list[HotTag]
+    """Present only if a store has hash tags."""
+    clients_without_tags: list[str]
+    """Addresses of clients that are too old to find the replicas of keys with hash tags, if that matters (R165)."""
     writable: list[list[str]]
     """For a user who is no admin, the [store, key prefix] pairs that this user may write."""
 

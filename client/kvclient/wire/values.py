@@ -58,7 +58,7 @@ A longer one suggests a unit error, and expiry times must stay well within 48 bi
 """
 
 name_hash: Final[Callable[[bytes], int]] = xxh3_64_intdigest
-"""The 64-bit hash of a wire name, which determines the key's partition. The node's `View` uses the same function."""
+"""The 64-bit hash of a wire name or its `tag_name`, which determines the partition. The node's `View` uses it too."""
 
 _TIMES: Final = struct.Struct(">QQ")
 _pack_times: Final = _TIMES.pack
@@ -68,6 +68,17 @@ _NEVER: Final = bytes(8)
 _PLACES: Final = 1 << 32
 _TO_URL: Final = bytes.maketrans(b"+/", b"-_")
 _FROM_URL: Final = bytes.maketrans(b"-_", b"+/")
+
+
+def tag_name(name: bytes) -> bytes:
+    """Return the store, a zero byte and the hash tag of a wire name or prefix; empty bytes if it has no tag (R162).
+
+    The tag is the text between the key's first "{" and the next "}", unless that is empty.
+    """
+    key_at = name.find(b"\0") + 1
+    start = name.find(b"{", key_at) + 1
+    end = name.find(b"}", start) if start else -1
+    return name[:key_at] + name[start:end] if end > start else b""
 
 
 def body_pack(version: Version, expires_at_ms: int, created_at_ms: int, content: bytes) -> bytes:

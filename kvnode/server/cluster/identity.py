@@ -26,6 +26,7 @@ from typing import Any, Final, NamedTuple
 import msgpack  # type: ignore[import-untyped]
 
 from kvclient.wire import codes
+from kvclient.wire.client_messages import MIN_VERSION_TAGS
 from kvnode.config import Config
 from kvnode.core.membership import Candidate
 from kvnode.core.ring import RingNode
@@ -225,6 +226,8 @@ class Identities:
                 f"{name} runs a release that cannot read the store settings that this cluster has decided; upgrade it"
                 " to 0.4 or later"
             )
+        if _version(fields) < MIN_VERSION_TAGS and (refusal := self._check_without_tags(name)) is not None:
+            return refusal
         if fields["epoch"] > self._view.membership.number:
             return None  # a peer with a newer ring has newer membership information, and is about to send that ring
         if (refusal := self._check_member(fields)) is not None:
@@ -234,7 +237,7 @@ class Identities:
                 return codes.WRONG_CLUSTER, self._describe_other_backup(name, fields.get("restored_from"))
             return codes.WRONG_CLUSTER, (
                 f"nodes {self.own.name!r} and {name!r} have different cluster files: nodes (with zones and weights),"
-                " partitions, and the replicas, q1, q2 and type of each store must be the same on all nodes"
+                " partitions, and the replicas, q1, q2, type and hash_tags of each store must be the same on all nodes"
             )
         other = ProcessIdentity(name, fields["node_id"], fields["incarnation"], fields["process"])
         return self._check_identity(other) or self._check_generation(other, fields, is_welcome=bool(expected_name))
@@ -245,6 +248,17 @@ class Identities:
             f"nodes {self.own.name!r} and {name!r} were not restored from the same backup and cluster file ({own} and"
             f" {other}); start every node of a restored cluster with the same `--restore FILE`, unless it joins later"
         )
+
+    def _check_without_tags(self, name: str) -> tuple[str, str] | None:
+        """Return the rejection for a node whose release would hash whole keys in every store (R163), or None."""
+        if self._view.tagged:
+            return codes.IDENTITY_REJECTED, (
+                f'{name} runs a release that does not know the hash tags of store "{min(self._view.tagged)}"; upgrade'
+                " it to 0.5 or later"
+            )
+        if self._view.membership.stores.fenced and self.last_version(name) >= MIN_VERSION_TAGS:
+            return codes.PROTOCOL_ERROR, f"{name} went back to an older release during a change of store settings"
+        return None
 
     def _check_member(self, fields: dict[str, Any]) -> tuple[str, str] | None:
         """Return the rejection for a node that is not a member or is no longer one (R44), or None."""

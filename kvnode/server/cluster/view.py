@@ -9,6 +9,9 @@ and partition are computed when an epoch begins, so routing a request costs one 
 not configured share the placements of "default". Store and key names are validated (length and UTF-8) during the
 lookup.
 
+A change of `hash_tags` moves the keys of an empty store to other partitions. A read, a watch or a hint may still hold
+a *stale* row key, with the earlier partition number. No node replicates it, so it gets no vote and no row (R163).
+
 The next ring is chosen by Paxos on a special key (`ring_key`), which is replicated on all nodes and exists only in its
 own epoch (R39). See also `core.membership` and `core.ring`.
 """
@@ -22,14 +25,14 @@ from typing import Any, Final, NamedTuple
 from xxhash import xxh3_64_digest, xxh3_64_intdigest
 
 from kvclient.wire.crdt import TYPES
-from kvclient.wire.values import KEY_BYTES_MAX, STORE_BYTES_MAX
+from kvclient.wire.values import KEY_BYTES_MAX, STORE_BYTES_MAX, tag_name
 from kvnode.config import DEFAULT_STORE, Config, StoreConfig, store_tables
 from kvnode.core.membership import Epoch
 from kvnode.core.model.unsigned import u64_modulo
 from kvnode.core.placement import spread_over_hosts
 from kvnode.core.quorum import NO_QUORUMS, Quorums, Voters
 from kvnode.core.ring import RingNode, RingRecord, get_ring
-from kvnode.core.store_record import Tables
+from kvnode.core.store_record import Tables, tagged
 from kvnode.server.cluster.write_fence import WriteFence
 from kvnode.server.metrics import StoreTraffic
 
@@ -106,8 +109,13 @@ class View:
         self.fence = WriteFence()
         self.newly_strong_only: set[str] = set()
         """Stores that have just become strong-only, and accept eventual writes until the clients know that (R120)."""
-        self.refuses_undeclared = config.undeclared_stores == "refuse"
-        """Whether the names in client requests must pass `check_declared`."""
+        self.tagged: set[str] = set()
+        """The stores with hash tags (R162)."""
+        self._retagged: set[bytes] = set()
+        """The stores whose `hash_tags` has changed since this process started."""
+        self._refuses_undeclared = config.undeclared_stores == "refuse"
+        self.checks_names = False
+        """Whether the names in client requests must pass `check_name`."""
         self.max_offset_ms = config.limits.max_offset_ms
         self.adopt(epoch or initial_epoch(config))
 
@@ -123,8 +131,8 @@ class View:
         self._placement_digest = old.table.digest(epoch.ring.stores)
         self._adopt_stores(epoch)
         self.digest = self.digest_with(self.store_tables)
-        """A hash of the replica placement, quorum sizes and store types. Two nodes in the same epoch compare it to
-        check that they agree on these (R89).
+        """A hash of the replica placement, quorum sizes, store types and hash tags. Two nodes in the same epoch
+        compare it to check that they agree on these (R89).
         """
         self.preference = old.preference
         """For each partition, all nodes that serve clients, in preference order."""
@@ -145,6 +153,7 @@ class View:
         self._default = [each._replace(store=undeclared, traffic=None) for each in self._tables[b"default"]]
         self._recent_store, self._recent_table = b"\0", self._default
         """The latest store that was looked up, with its zero byte, and its placements. The next is usually the same."""
+        self._recent_has_tags = False
         self.ranges = [
             {store.replicas: self._tables[name.encode()][partition] for name, store in self.stores.items()}
             for partition in range(self.partitions)
@@ -166,6 +175,10 @@ class View:
             self.stores[name] = store.with_quorums(*epoch.ring.quorums(name))
             if before and store.mix == "strong-only" and before.get(name, before[DEFAULT_STORE]).mix != store.mix:
                 self.newly_strong_only.add(name)
+        had_tags, self.tagged = self.tagged, set(tagged(self.store_tables))
+        if before:
+            self._retagged |= {name.encode() for name in had_tags ^ self.tagged}
+        self.checks_names = self._refuses_undeclared or bool(epoch.stores.fenced)
         self.unsynced = {name.encode() for name, store in self.stores.items() if store.durability == "os"}
         """Names of the stores whose writes are acknowledged without a disk sync."""
         self.has_budgets: bool = any(store.bytes_max for store in self.stores.values())
@@ -247,10 +260,14 @@ class View:
         """Return the placement of a row key. Raises BadName.
 
         Each epoch has a key on which Paxos chooses the next ring. Such a key from another epoch gets a placement with
-        that epoch, so that every node rejects requests for it.
+        that epoch, so that every node rejects requests for it. A stale row key gets one without replicas.
         """
         if not key.startswith(RING_PREFIX):
-            return self.of(key[2:])
+            placement = self.of(key[2:])
+            if self._retagged and not key.startswith(placement.prefix):
+                # mark: stale-row-key
+                return _without_replicas(placement)
+            return placement
         number = key[len(RING_PREFIX) + len(_RINGS) :]
         if not key.startswith(_RINGS, 2) or not number.isdigit() or len(number) > _DIGITS_MAX:
             raise BadName("invalid ring key")
@@ -267,16 +284,25 @@ class View:
         if not is_recent:
             self._recent_store = name[: store_bytes + 1]
             self._recent_table = self._tables.get(name[:store_bytes], self._default)
+            self._recent_has_tags = bool(self.tagged) and self._recent_table[0].store.hash_tags
+        if self._recent_has_tags:
+            name = tag_name(name) or name
         return self._recent_table[u64_modulo(_name_digest(name), self.partitions)]
 
-    def check_declared(self, name: bytes) -> None:
-        """Raise BadName unless the store of a valid name is declared in the store settings or in the ring."""
+    def check_name(self, name: bytes) -> None:
+        """Raise BadName if the store of a valid name is undeclared and that is refused, or StoreFenced (R163)."""
         store = name.partition(b"\0")[0]
-        if store not in self._tables:
+        if self.is_fenced(store.decode()):
+            self.fence.check(name)
+        if self._refuses_undeclared and store not in self._tables:
             raise BadName(
                 f'store {store.decode()!r} is not declared, and the cluster has undeclared_stores = "refuse"; check'
                 " the name, or add a [stores.NAME] table to the cluster file and run `kvnode apply`"
             )
+
+    def is_fenced(self, store: str) -> bool:
+        """Return whether the keys of `store` may be about to move, or have moved in an epoch that this node lacks."""
+        return store in self.membership.stores.fenced
 
     def of_store(self, store: str) -> list[Placement]:
         """Return the placement of each partition of a store."""
@@ -300,6 +326,19 @@ class View:
             return key.startswith(self.of_key(key).prefix)
         except BadName:
             return False
+
+    def may_load(self, key: bytes) -> bool:
+        """Return whether `key` may have a register: it is a row key, or may be a stale one, which stays empty."""
+        return self.is_row_key(key) or (bool(self._retagged) and self._is_stale(key))
+
+    def _is_stale(self, key: bytes) -> bool:
+        name = key[2:]
+        if name.partition(b"\0")[0] not in self._retagged:
+            return False
+        numbers = [u64_modulo(_name_digest(placed), self.partitions) for placed in (name, tag_name(name) or name)]
+        return any(self.is_row_key(number.to_bytes(2, "big") + name) for number in numbers) and (
+            int.from_bytes(key[:2], "big") in numbers
+        )
 
     def grace_ms(self, key: bytes) -> int:
         """Return the tombstone retention time (gc_grace) of the key's store, in milliseconds.
@@ -332,6 +371,11 @@ class _Layout:
         order = self._orders[partition][: quorums.n]
         living = tuple(at for at in order if at >= 0)
         return living, quorums.without(len(order) - len(living))
+
+
+def _without_replicas(placement: Placement) -> Placement:
+    voters = Voters(0, placement.quorums)
+    return placement._replace(preference=(), owners=(), members=0, others=(), is_local=False, voters=voters)
 
 
 def store_of(key: bytes) -> bytes:
@@ -380,8 +424,8 @@ def crdt_types(tables: Tables) -> dict[str, str]:
 
 
 def types_digest(tables: Tables) -> int:
-    """Return a digest of the store types for comparing two configurations; 0 if there are no CRDT stores."""
-    typed = sorted(crdt_types(tables).items())
+    """Return a digest of the store types and hash tags for comparing two configurations; 0 if no store has any."""
+    typed = sorted(crdt_types(tables).items()) + [(store, "hash_tags") for store in tagged(tables)]
     return xxh3_64_intdigest(repr(typed).encode()) if typed else 0
 
 

@@ -1,4 +1,4 @@
-"""The fence that keeps clients' writes out of a store while its type changes (R121).
+"""The fence that keeps clients' writes out of a store while its type or `hash_tags` changes (R121).
 
 A write is validated against the store's type once, when it is admitted, and may then be retried in later epochs. The
 fence therefore holds new writes back, and counts those that were admitted before it was raised. It counts the writes of
@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 
 class StoreFenced(Exception):
-    """A write cannot begin now, because the type of its store is changing."""
+    """A request cannot begin now, because the type or `hash_tags` of its store is changing."""
 
 
 class OpenWrites:
@@ -62,7 +62,9 @@ class WriteFence:
         """Raise StoreFenced if the store of the wire name `name` is fenced."""
         if self.blocks(name):
             store = name.partition(b"\0")[0].decode()
-            raise StoreFenced(f"the type of store {store!r} is being changed; retry, or see `kvnode status`")
+            raise StoreFenced(
+                f"the type or hash_tags of store {store!r} is being changed; retry, or see `kvnode status`"
+            )
 
     def admit(self, name: bytes) -> OpenWrites:
         """Count a write to `name`. The caller must decrement the result when the write ends. Raises StoreFenced."""

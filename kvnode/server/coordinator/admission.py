@@ -17,7 +17,7 @@ from msgspec.structs import astuple
 
 from kvclient.wire import codes
 from kvclient.wire.crdt import TAG_COUNTER
-from kvclient.wire.status import HotKey, NodeStatus
+from kvclient.wire.status import HotKey, HotTag, NodeStatus
 from kvclient.wire.values import NO_VERSION, STAMP_BYTES, VERSION_BYTES, Version
 from kvnode.config import Limits, StoreConfig
 from kvnode.core.acl import READ, User
@@ -210,8 +210,8 @@ class Admission:
             view = self._peers.view
             name: bytes = message.name
             placement = view.of(name)
-            if view.refuses_undeclared:
-                view.check_declared(name)
+            if view.checks_names:
+                view.check_name(name)
             request.store_class = placement.store.type if placement.is_crdt else _PLAIN_TYPE
             if placement.is_local:
                 request.traffic = placement.traffic
@@ -222,6 +222,8 @@ class Admission:
                 statistics.until_sample -= 1
                 if not statistics.until_sample:
                     request.sample_weight = statistics.sample(request.kind, name, request.started_s)
+                    if placement.store.hash_tags:
+                        statistics.sample_tag(name, request.sample_weight)
                 path(self, request, placement, message)
             else:
                 self._forward(request, placement, message)
@@ -252,7 +254,7 @@ class Admission:
         return self._budgets.admit(request, placement, message, timeout_s, self._begin)
 
     def _hold(self, request: Request, message: Any, reason: str) -> None:
-        """Begin a write to a fenced store again shortly, or reject it if it has waited too long (R121)."""
+        """Begin a request to a fenced store again shortly, or reject it if it has waited too long (R121)."""
         if request.open_writes is not None:  # a transaction whose primary is in another store
             request.open_writes.count -= 1
             request.open_writes = None
@@ -273,7 +275,8 @@ class Admission:
             self._slow_requests.submit(request, partial(self._status, request))
         elif isinstance(message, m.Scan):
             request.sample_weight = 1
-            self._slow_requests.submit(request, partial(self._scans.scan, request, message))
+            is_short = len(message.partitions) == 1
+            self._slow_requests.submit(request, partial(self._scans.scan, request, message), is_short)
         elif isinstance(message, m.CompactionRequest):
             self._slow_requests.submit(request, partial(self._compact, request, message))
         elif isinstance(message, m.ChangeMembership):
@@ -290,6 +293,8 @@ class Admission:
             budgets = stats.get("budgets", {})
             stats["budgets"] = {name: budgets[name] for name in budgets if user.is_allowed(READ, f"{name}\0".encode())}
             stats["writable"] = [name_prefix.decode().split("\0", 1) for name_prefix in user.writable]
+        if self._peers.view.tagged and not request.is_forwarded:
+            stats["hot_tags"] = self._hot_tags(user)
         request.reply(m.Result(request.number, {**stats, "hot": [] if request.is_forwarded else self._hot_keys(user)}))
 
     def _hot_keys(self, user: User | None) -> list[HotKey]:
@@ -299,6 +304,15 @@ class Admission:
             if len(hot) < _HOT_KEYS_MAX and (user is None or user.is_allowed(READ, name)):
                 store, _, key = name.decode().partition("\0")
                 hot.append({"store": store, "key": key, "per_s": round(per_s, 1)})
+        return hot
+
+    def _hot_tags(self, user: User | None) -> list[HotTag]:
+        """Return the most requested hash tags of the stores that `user` may read in full (S6)."""
+        hot: list[HotTag] = []
+        for name, per_s in self._statistics.hot_tags.rates(self._clock.monotonic_s()):
+            store, _, tag = name.decode().partition("\0")
+            if len(hot) < _HOT_KEYS_MAX and (user is None or user.is_allowed(READ, f"{store}\0".encode())):
+                hot.append({"store": store, "tag": tag, "per_s": round(per_s, 1)})
         return hot
 
     def _report_usage(self, request: Request, message: m.UsageRequest) -> None:

@@ -140,6 +140,9 @@ class PrefixWatches:
         if not self._send_ring(request.link) or message.epoch != view.membership.number or not view.is_active:
             request.fail(codes.QUORUM_UNREACHABLE, _OTHER_RING)
             return
+        if view.is_fenced(store.decode()):  # its keys may have moved to other nodes (R163)
+            request.fail(codes.QUORUM_UNREACHABLE, _OTHER_RING)
+            return
         if self.count >= limit:
             request.fail(codes.OVERLOADED, f"node limit of {limit} prefix watches reached (prefix_watches_max)")
             return

@@ -100,17 +100,23 @@ class Scans:
         if (scan.before or scan.options & m.SCAN_REVERSE) and (scan.options & m.SCAN_COUNT or not scan.store):
             request.fail(codes.INVALID_REQUEST, "only a listing of keys can have an upper bound or be reversed")
             return
+        if scan.store in self._view.tagged:
+            request.statistics.sample_tag(f"{scan.store}\0{scan.prefix}".encode(), 1)
         resume = partial(self._errors.run, request, partial(self._scan, request, scan))
         self._recovery.when_caught_up(request.started_s + _CAUGHT_UP_PART * self._timeout_s, resume)
 
     def _scan(self, request: Request, scan: m.Scan) -> None:
-        view = self._view
-        is_clients_ring = scan.epoch == view.epoch and view.is_active and not view.membership.is_joint
-        if scan.options & m.SCAN_COMPLETE and not is_clients_ring:  # R164
+        if scan.options & m.SCAN_COMPLETE and not self._is_confirmed_by_client(scan):
             rpc = self._rpcs.begin(request)
             rpc.run(self._confirm_ring(rpc, request, scan))
         else:
             self._dispatch(request, scan)
+
+    def _is_confirmed_by_client(self, scan: m.Scan) -> bool:
+        """Return whether the replies that the client collects from a quorum confirm this node's ring (R164)."""
+        view = self._view
+        is_stable = view.is_active and not view.membership.is_joint and not view.is_fenced(scan.store)
+        return is_stable and scan.epoch == view.epoch
 
     def _confirm_ring(self, rpc: Rpc, request: Request, scan: m.Scan) -> Steps:
         """Continue the scan once enough replicas confirm that they use the same ring as this node [J18].
@@ -132,7 +138,7 @@ class Scans:
                 if isinstance(reply, m.Digests):
                     agreeing |= 1 << index
                 is_changing = is_changing or rpc.has_moved(reply)
-            if not lacking and view.is_active:
+            if not lacking and view.is_active and not view.is_fenced(scan.store):
                 self._slow_requests.submit(request, partial(self._dispatch, request, scan))
                 return
             is_cut_off = bool([voters for voters in lacking if not voters.old.can_scan(agreeing)]) and not is_changing

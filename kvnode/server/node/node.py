@@ -210,7 +210,7 @@ class Node:
         self.usage = StoreUsage(view)
         self.registers = registers = Registers(
             engine,
-            view.is_row_key,
+            view.may_load,
             view.owns,
             limits,
             max(ceiling.restart_promise, view.membership.base),

@@ -6,6 +6,7 @@ from statistics import median_low
 from typing import Final
 
 from kvclient.wire import codes
+from kvclient.wire.client_messages import MIN_VERSION_TAGS
 from kvclient.wire.status import NodeStatus
 from kvnode.config import Config
 from kvnode.server.cluster.cluster_time import ClusterClock
@@ -19,6 +20,7 @@ from kvnode.server.node.background import BackgroundTasks
 from kvnode.server.replica.acceptor import Acceptor
 from kvnode.server.storage.engine import Engine
 
+_LISTED_MAX: Final = 8
 _REJECTIONS: Final = (
     codes.WRONG_CLUSTER, codes.IDENTITY_REJECTED, codes.CANDIDATE, codes.DENIED, codes.TLS_FAILED, codes.PROTOCOL_ERROR,
 )  # fmt: skip
@@ -66,6 +68,14 @@ class StatusReport:
                 stats["links"][self._view.names[index]]["rejection"] = reason
         return stats
 
+    def _clients_without_tags(self) -> NodeStatus:
+        """Return the clients that may take a node for a replica of a tagged key although it only forwards (R165)."""
+        view = self._view
+        if not any(view.stores[store].replicas <= len(view.others) for store in view.tagged):
+            return {}
+        old = {link.address for link in self._listener.clients if link.greeting.get("version", 1) < MIN_VERSION_TAGS}
+        return {"clients_without_tags": sorted(old)[:_LISTED_MAX]}
+
     def stats(self, state: str, why_not_ready: str) -> NodeStatus:
         """Return the fields for a node that is in `state`. `why_not_ready` is empty if it is ready."""
         clock, statistics, config = self._clock, self._statistics, self._config
@@ -110,6 +120,7 @@ class StatusReport:
             "latency_buckets": statistics.latency_buckets(),
             "syncs": self._engine.syncs,
             **self._peer_stats(),
+            **self._clients_without_tags(),
             **self._background.stats(),
             "repairs": statistics.repairs + self._background.responder.repaired,
             "superseded": self._acceptor.superseded,

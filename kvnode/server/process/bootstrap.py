@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -40,6 +40,8 @@ _UNKNOWN_ADDRESS = ("", 0)
 """Placeholder address of a node that is in neither the snapshot nor the file. It is replaced when that
 node connects.
 """
+
+_TAGS_META = "hash-tags"
 
 Snapshot = dict[str, Any]
 
@@ -89,10 +91,13 @@ def open_storage(
     return opened, engine
 
 
-def make_snapshot(epoch: Epoch) -> Snapshot:
-    """Return a JSON-compatible snapshot of the ring. During a membership change it lists the nodes of both rings."""
+def make_snapshot(epoch: Epoch, tagged: Sequence[str] = ()) -> Snapshot:
+    """Return a JSON-compatible snapshot of the ring. During a membership change it lists the nodes of both rings.
+
+    `tagged` are the stores with hash tags.
+    """
     nodes = {node.id: node for ring in (epoch.ring, epoch.next or epoch.ring) for node in ring.nodes}
-    return {
+    snapshot: Snapshot = {
         "epoch": epoch.number,
         "partitions": epoch.ring.partitions,
         "nodes": [
@@ -102,6 +107,7 @@ def make_snapshot(epoch: Epoch) -> Snapshot:
         ],
         "stores": {name: {"replicas": n, "q1": q1, "q2": q2} for name, (n, q1, q2) in epoch.ring.stores.items()},
     } | ({} if epoch.stores == NO_RECORD else {"has_store_record": True})
+    return snapshot | ({"hash_tags": list(tagged)} if tagged else {})
 
 
 def latest_snapshot(data_dir: Path, cluster: str, started_with: Config | None = None) -> Snapshot | None:
@@ -212,12 +218,13 @@ def keep_value_stores_of(config: Config, node_id: str) -> Config:
 
 
 def check_store_types(config: Config, engine: Engine) -> None:
-    """Record the type of each store in the storage engine, if the node is going to take its types from `config`.
+    """Record each store's type and hash tags in the storage engine, if the node is going to take them from `config`.
 
-    Raises StorageError if a store's type changed while it has rows, because they cannot be read as the new type (R89).
+    Raises StorageError if they changed while the store has rows, which could not be read or found (R89, R163).
     """
     if _has_record(engine) or load_saved(engine) is not None:
         return
+    _check_hash_tags(config, engine)
     was = json.loads(engine.load_meta(TYPES_META) or b"{}")
     now = {name: store.type for name, store in config.stores.items() if store.type != StoreConfig.type}
     for store in sorted({*was, *now}):
@@ -230,6 +237,19 @@ def check_store_types(config: Config, engine: Engine) -> None:
             )
     if was != now:
         engine.put_meta(TYPES_META, json.dumps(now).encode(), sync=True, callback=None)
+
+
+def _check_hash_tags(config: Config, engine: Engine) -> None:
+    was = set(json.loads(engine.load_meta(_TAGS_META) or b"[]"))
+    now = {name for name, store in config.stores.items() if store.hash_tags}
+    for store in sorted(was ^ now):
+        if has_data(engine, config.partitions, store):
+            raise StorageError(
+                f'store "{store}" holds data that was placed with hash_tags = {json.dumps(store in was)}; restore that'
+                " setting, or use a new store (`kvnode export` and `kvnode import` can copy the values)"
+            )
+    if was != now:
+        engine.put_meta(_TAGS_META, json.dumps(sorted(now)).encode(), sync=True, callback=None)
 
 
 def _has_record(engine: RowReader) -> bool:

@@ -356,7 +356,7 @@ def _warn_of_exposure(node: Node) -> None:
 def _save_ring(node: Node, directory: DataDirectory) -> None:
     if node.view.unsynced:  # it stays set until a restart, because unsynced writes may outlive their setting
         directory.set_volatile(True)
-    directory.save_ring(bootstrap.make_snapshot(node.view.membership))
+    directory.save_ring(bootstrap.make_snapshot(node.view.membership, sorted(node.view.tagged)))
 
 
 def _announce(node: Node, directory: DataDirectory) -> None:

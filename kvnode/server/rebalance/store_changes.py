@@ -3,7 +3,8 @@
 The settings are part of the epoch, so a change is an epoch with the same ring. It is chosen, stored, passed on and
 announced to clients like any other (`reconfiguration`, `kvnode.server.cluster.epochs`).
 
-A change of a store's type takes three epochs, and needs every node, because one node may hold the only copy of a write:
+A change of a store's type or `hash_tags` takes three epochs. It needs every node, because one node may hold the only
+copy of a write:
 
 1. The store is fenced. Each node finishes the writes that it has admitted, and reports that it holds no data of it.
 2. The epoch advances, so that replicas reject the messages that those writes left in flight. Each node reports again.
@@ -14,6 +15,7 @@ The node that was asked runs these steps. If it fails, any node lifts the fence 
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from contextlib import closing
 from math import inf
@@ -22,6 +24,7 @@ from typing import Any, Final, NamedTuple, cast
 import msgpack  # type: ignore[import-untyped]
 
 from kvclient.errors import ConfigError
+from kvclient.wire.client_messages import MIN_VERSION_TAGS
 from kvnode.config import DEFAULT_STORE, Limits, store_tables
 from kvnode.core import membership, store_record
 from kvnode.core.membership import ChangeRejected, Epoch, OutdatedPlan
@@ -43,7 +46,7 @@ _POLL_S: Final = 0.02
 
 
 class StoreHasData(ChangeRejected):
-    """The type of a store cannot change, because the store has data."""
+    """The type or `hash_tags` of a store cannot change, because the store has data."""
 
     def __init__(self, text: str, store: str) -> None:
         super().__init__(text)
@@ -224,6 +227,7 @@ class StoreChanges:
         if not (is_forced or retyped) and self._others_use(wanted, reports):
             raise NoRecordYet("the other nodes already use these settings; choose them with `kvnode apply`")
         epoch = self._check_ready(epoch, reports, retyped)
+        self._check_versions(wanted)
         if is_dry:
             return changes
         if retyped:
@@ -240,7 +244,7 @@ class StoreChanges:
 
     def _check_ready(self, epoch: Epoch, reports: Reports, retyped: list[str]) -> Epoch:
         """Return `epoch` with its node ids (R44). Raises ChangeRejected if the settings cannot change now."""
-        if not epoch.stores.tables and (outdated := self._outdated()):
+        if not epoch.stores.tables and (outdated := self._outdated(m.MIN_VERSION_STORES)):
             raise NoRecordYet(
                 "the cluster can decide store settings only when every node runs release 0.4 or later; upgrade and"
                 f" start {' and '.join(outdated)} first"
@@ -249,20 +253,28 @@ class StoreChanges:
         membership.check_idle(epoch)
         if retyped and (missing := self._missing(reports)):
             raise ChangeRejected(
-                f'the type of store "{retyped[0]}" can be set only while every node is up, because a node may hold the'
-                f" only copy of a write; start {' and '.join(missing)}, or remove a lost node with `kvnode leave NODE"
-                " --dead`"
+                f'the type or hash_tags of store "{retyped[0]}" can be set only while every node is up, because a node'
+                f" may hold the only copy of a write; start {' and '.join(missing)}, or remove a lost node with"
+                " `kvnode leave NODE --dead`"
             )
         return self._reconfiguration.bind(epoch, {name: {"ids": report.ids} for name, report in reports.items()})
 
-    def _outdated(self) -> list[str]:
-        """Return the nodes that could not read an epoch with settings, judging by their latest handshake."""
+    def _check_versions(self, wanted: Tables) -> None:
+        """Raise ChangeRejected if `wanted` adds hash tags that a node would ignore (R163)."""
+        added = sorted(set(store_record.tagged(wanted)) - self._view.tagged)
+        if added and (outdated := self._outdated(MIN_VERSION_TAGS)):
+            raise ChangeRejected(
+                f'store "{added[0]}" can have hash_tags only when every node runs release 0.5 or later; upgrade'
+                f" {' and '.join(outdated)} first"
+            )
+
+    def _outdated(self, version: int) -> list[str]:
+        """Return the nodes below the feature version `version`, judging by their latest handshake."""
         peers = [self._peers.nodes[index] for index in self._view.others]
         return [
             peer.name
             for peer in peers
-            if (peer.version if peer.link is not None else self._identities.last_version(peer.name))
-            < m.MIN_VERSION_STORES
+            if (peer.version if peer.link is not None else self._identities.last_version(peer.name)) < version
         ]
 
     def _missing(self, reports: Reports) -> list[str]:
@@ -285,6 +297,7 @@ class StoreChanges:
         while self._view.membership.number <= epoch.number:
             reports = yield from self._gather(rpc, list(epoch.stores.fenced))
             _check_no_data(reports, self._view.store_tables, wanted)
+            self._check_versions(wanted)
             ready = {name: each for name, each in reports.items() if each.epoch == epoch.number and each.is_drained}
             if not (missing := self._missing(ready)):
                 return
@@ -353,15 +366,18 @@ def _overridden(changes: list[Change], wanted: Tables, reports: Reports, *, is_f
 
 
 def _check_no_data(reports: Reports, current: Tables, wanted: Tables) -> None:
-    """Raise StoreHasData if a node has data of a store whose type `wanted` changes."""
+    """Raise StoreHasData if a node has data of a store whose type or hash tags `wanted` changes."""
     for store, key, was, now in store_record.differences(current, wanted):
-        if key == "type" and (holders := sorted(name for name, report in reports.items() if store in report.holds)):
-            remedy = f'set type = "{was}" in [stores.{store}] of the cluster file'
+        holders = sorted(name for name, report in reports.items() if store in report.holds)
+        if key in store_record.LAYOUT_KEYS and holders:
+            what, fate = ("type", "be read as the new type") if key == "type" else ("setting", "be found afterwards")
+            remedy = f"set {key} = {json.dumps(was)} in [stores.{store}] of the cluster file"
             if store in wanted:
-                remedy += ", and use another store for the new type (`kvnode export` and `import` can copy the values)"
+                remedy += f", and use another store for the new {what}"
+                remedy += " (`kvnode export` and `import` can copy the values)"
             raise StoreHasData(
-                f'the type of store "{store}" cannot change from "{was}" to "{now}", because the store has data on'
-                f" {', '.join(holders)}, which could not be read as the new type (deleted keys count until they are"
+                f'the {key} of store "{store}" cannot change from {json.dumps(was)} to {json.dumps(now)}, because the'
+                f" store has data on {', '.join(holders)}, which could not {fate} (deleted keys count until they are"
                 f" purged); {remedy}",
                 store,
             )

@@ -196,6 +196,7 @@ class StoreFile:
         stores = store_record.retyped(view.store_tables, wanted)
         if (
             fields.get("placing") == view.digest_with(wanted)
+            and set(store_record.tagged(wanted)) == view.tagged  # keys move only behind a decided fence (R163)
             and view.fence.is_drained
             and not any(has_data(self._engine, view.partitions, store) for store in stores)
         ):

@@ -54,11 +54,17 @@ HOSTS_FORMAT = 6
 """Format of a directory whose node has used a ring with host labels or store settings. It locks out releases up to 0.3,
 which would look for keys on other nodes (R124), or use the settings of the cluster file (R120).
 """
+TAGS_FORMAT = 8
+"""Format of a directory whose node has had a store with hash tags, with or without a log. It locks out releases up to
+0.4, which would look for keys in other partitions (R163).
+"""
 RESTORED_FORMAT = 9
 """Format of a directory that was built from a backup, with or without a log. It locks out releases up to 0.4, which
 would serve an unfinished build, or vote with nodes that lack the backup (R147, R148).
 """
-_LOGGED_FORMATS = {FORMAT: 4, CHANGED_FORMAT: 5, HOSTS_FORMAT: 7, RESTORED_FORMAT: RESTORED_FORMAT}
+_LOGGED_FORMATS = {
+    FORMAT: 4, CHANGED_FORMAT: 5, HOSTS_FORMAT: 7, TAGS_FORMAT: TAGS_FORMAT, RESTORED_FORMAT: RESTORED_FORMAT,
+}  # fmt: skip
 """What each format becomes while the write-ahead log may hold rows. Older releases would ignore those rows (R93)."""
 _CLOSED_FORMATS = {logged: closed for closed, logged in _LOGGED_FORMATS.items()}
 NODE_ID_BITS = 64
@@ -215,6 +221,8 @@ class DataDirectory:
         """Durably save the ring that this node serves in `ring.json`, if it has changed."""
         is_newer = "has_store_record" in fields or any("host" in node for node in fields.get("nodes", ()))
         needed = HOSTS_FORMAT if is_newer else CHANGED_FORMAT if fields["epoch"] > 1 else FORMAT
+        if "hash_tags" in fields:
+            needed = TAGS_FORMAT
         if needed > _CLOSED_FORMATS.get(self.identity.format, self.identity.format):
             self._replace(format=_LOGGED_FORMATS[needed] if self.identity.format in _CLOSED_FORMATS else needed)
         if read_ring(self.path) != fields:

@@ -76,6 +76,8 @@ def _setting(change: Change) -> str:
         if key == "consistency" and _LEVELS.index(str(now)) < _LEVELS.index(str(was)):
             return f"gets a weaker default level, {now} instead of {was}, so reads can be stale and updates can be lost"
         return _SWITCHES.get((key, str(now)), "")
+    if key == "hash_tags" and now:
+        return "gets hash tags, so the nodes can no longer be rolled back to release 0.4"
     if key == "ttl" and not now:
         return "loses its default TTL, so values that are written from now on never expire"
     if key == "ttl" and (not was or now < was):

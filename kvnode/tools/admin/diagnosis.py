@@ -69,6 +69,7 @@ def problems(table: Table | None, nodes: Sequence[NodeStatus], *, is_local: bool
         *_clocks(nodes),
         *(message for node in nodes for message in _load(node)),
         *_versions(nodes),
+        *_old_clients(nodes),
         *_security(nodes),
     ]
 
@@ -325,3 +326,11 @@ def _versions(nodes: Sequence[NodeStatus]) -> Iterator[str]:
     if len(versions) > 1:
         listed = "; ".join(f"{version} on {', '.join(names)}" for version, names in sorted(versions.items()))
         yield f"the nodes run different versions ({listed}): finish the upgrade"
+
+
+def _old_clients(nodes: Sequence[NodeStatus]) -> Iterator[str]:
+    if addresses := sorted({address for node in nodes for address in node.get("clients_without_tags", ())}):
+        yield (
+            f"clients at {', '.join(addresses)} run a release before 0.5, so they may miss their own default writes to"
+            " keys with hash tags; upgrade kvclient there"
+        )

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 from kvclient.wire.status import NodeStatus, SettingsStatus
 from kvnode.config import Config, Limits, store_tables
-from kvnode.core.store_record import differences
+from kvnode.core.store_record import LAYOUT_KEYS, differences
 
 T = TypeVar("T")
 Reports = Mapping[str, SettingsStatus]
@@ -83,8 +83,8 @@ def _own_stores(reports: Reports) -> Iterator[str]:
     for odd, usual, own, others in _minorities(undecided, lambda report: report["own_stores"]):
         changes = differences(store_tables.with_defaults(others), store_tables.with_defaults(own))
         remedy = (
-            "nodes with different store types reject each other, so correct the file and restart"
-            if any(change.key == "type" for change in changes)
+            "nodes with different types or hash tags reject each other, so correct the file and restart"
+            if any(change.key in LAYOUT_KEYS for change in changes)
             else "choose the right ones with `kvnode apply`"
         )
         listed = _some([change.contrast(odd, usual) for change in changes])

@@ -1,7 +1,8 @@
 """Finds the largest keys and prefixes of a store in one pass over its sorted keys, with bounded memory.
 
 A prefix ends with one of the separators ":", "/" and "|". The keys under a prefix are adjacent in sorted order, so
-only the prefixes of the latest key are open, and the results are exact.
+only the prefixes of the latest key are open, and the results are exact. Hash tags take a second pass, which holds the
+tags of one partition at a time.
 """
 
 from __future__ import annotations
@@ -10,6 +11,8 @@ import heapq
 import re
 from dataclasses import dataclass
 from typing import Any
+
+from kvclient.wire.values import tag_name
 
 _SEPARATORS = re.compile(r"[:/|]")
 
@@ -68,3 +71,28 @@ class Largest:
             heapq.heappush(heap, (size_bytes, text, keys))
         elif size_bytes > heap[0][0]:
             heapq.heapreplace(heap, (size_bytes, text, keys))
+
+
+class LargestTags:
+    """The `limit` largest hash tags. The keys of a tag need not be adjacent, but they are in one partition (R162)."""
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._largest: list[tuple[int, str, int]] = []
+        self._open: dict[bytes, tuple[int, int]] = {}
+
+    def add(self, key: str, size_bytes: int) -> None:
+        """Add a key of the current partition."""
+        if tag := tag_name(b"\0" + key.encode()):
+            size, keys = self._open.get(tag, (0, 0))
+            self._open[tag] = size + size_bytes, keys + 1
+
+    def end_partition(self) -> None:
+        """Forget all tags of the current partition but the largest."""
+        ended = [(size, tag[1:].decode(), keys) for tag, (size, keys) in self._open.items()]
+        self._largest = heapq.nsmallest(self._limit, self._largest + ended, key=lambda row: (-row[0], row[1]))
+        self._open = {}
+
+    def finish(self) -> dict[str, list[dict[str, Any]]]:
+        """Return `largest_tags`, largest first."""
+        return {"largest_tags": [{"tag": tag, "keys": keys, "bytes": size} for size, tag, keys in self._largest]}

@@ -37,7 +37,7 @@ class Outcome(NamedTuple):
 
 def message(what: str, tables: Mapping[str, Mapping[str, Any]], options: int = 0) -> m.ChangeMembership:
     """Return the request for SET_STORES or DECLARE_STORES."""
-    return m.ChangeMembership(1, what, "", "", options, msgpack.packb(tables))
+    return m.ChangeMembership(1, what, "", "", options, msgpack.packb(store_tables.portable(tables)))
 
 
 def parse_reply(stats: Mapping[str, Any]) -> Outcome:
@@ -65,6 +65,6 @@ async def replace(
 
 def compare(table: Table, file: Tables) -> list[Change]:
     """Return how `file` differs from the settings in a node's routing table, as far as the node has sent them."""
-    sent = store_tables.from_welcome(table.store_fields)
+    sent = {name: {"hash_tags": False} | each for name, each in store_tables.from_welcome(table.store_fields).items()}
     known = {store: {key: each[key] for key in sent["default"]} for store, each in file.items()}
     return differences(sent, known)

@@ -104,8 +104,10 @@ class Summary(msgspec.Struct, omit_defaults=True):
     """True if `kvnode salvage` wrote the backup."""
     snapshot_at: datetime | None = None
     """If the backup is a snapshot, its instant in cluster time (R115)."""
-    settings: dict[str, dict[str, int | float | str]] = msgspec.field(default_factory=dict)
-    """The settings of each declared store, by the keys of the cluster file. Older and salvaged backups have none."""
+    settings: dict[str, dict[str, bool | int | float | str]] = msgspec.field(default_factory=dict)
+    """The settings of each declared store, by the keys of the cluster file. Older backups have none, and salvaged ones
+    only `hash_tags`.
+    """
 
     @property
     def keys(self) -> int:

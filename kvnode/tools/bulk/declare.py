@@ -28,7 +28,7 @@ _LISTED_MAX = 5
 
 def current_settings(kv: Kv) -> dict[str, dict[str, Any]]:
     """Return the settings of each declared store, by the keys of the cluster file."""
-    return store_tables.from_welcome(Partitions(kv).table.store_fields, with_ring=True)
+    return store_tables.portable(store_tables.from_welcome(Partitions(kv).table.store_fields, with_ring=True))
 
 
 def cluster_tables(kv: Kv) -> Tables:
@@ -51,7 +51,7 @@ def missing_tables(declared: Tables, summary: Summary, names: Iterable[str]) -> 
         tally, saved = summary.stores[name], summary.settings.get(name)
         if name not in declared and (saved is not None or (tally.keys and tally.type != "value")):
             own = {key: value for key, value in (saved or {}).items() if key not in store_tables.RING_KEYS}
-            found[name] = {**declared[DEFAULT_STORE], **own, **NO_BUDGET, "type": tally.type}
+            found[name] = {**declared[DEFAULT_STORE], "hash_tags": False, **own, **NO_BUDGET, "type": tally.type}
     return found
 
 
@@ -67,12 +67,13 @@ def note_differences(declared: Tables, summary: Summary) -> None:
 async def declare(kv: Kv, target: Target, summary: Summary, tables: Tables, *, dry_run: bool = False) -> list[str]:
     """Declare the stores of `tables`, wait until `kv` knows them, and return the names that the cluster has accepted.
 
-    If the cluster or the user cannot declare stores at all, it only warns, unless a store's keys need its type. It also
-    only warns about empty CRDT stores, which cannot be declared while a node is down.
+    If the cluster or the user cannot declare stores at all, it only warns, unless a store with keys has a CRDT type or
+    hash tags, which cannot be set afterwards. It also only warns about empty stores of those kinds, which cannot be
+    declared while a node is down.
 
     Raises InvalidRequest for any other refusal, and NotConnected if no node replies.
     """
-    typed = [name for name, table in tables.items() if table["type"] != "value"]
+    typed = [name for name, table in tables.items() if table["type"] != "value" or table.get("hash_tags")]
     needed = [name for name in typed if summary.stores[name].keys]
     plain = [name for name in tables if name not in typed]
     declared: list[str] = []

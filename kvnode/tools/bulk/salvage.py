@@ -116,16 +116,16 @@ def salvage(directories: Sequence[Path], path: Path) -> Salvaged:
             salvage_sources.check_settings(unique)
             nodes = {directory: stack.enter_context(read_stopped(directory)) for directory in unique}
             salvage_sources.check_node_ids(nodes)
-            outdated = salvage_sources.outdated(unique)
+            outdated, tagged = salvage_sources.outdated(unique), salvage_sources.tagged_stores(unique)
         except StorageError as error:
             raise ConfigError(str(error)) from error
         except OSError as error:
             raise ConfigError(f"cannot read the data directories: {error}") from error
         with archive.writing(path, "salvage") as file:
-            return _merge(nodes, outdated, file)
+            return _merge(nodes, outdated, tagged, file)
 
 
-def _merge(nodes: dict[Path, OfflineRows], outdated: list[Path], file: IO[bytes]) -> Salvaged:
+def _merge(nodes: dict[Path, OfflineRows], outdated: list[Path], tagged: list[str], file: IO[bytes]) -> Salvaged:
     backup, transactions = _Backup(Writer(file)), Transactions()
     hinted: defaultdict[bytes, list[Entry]] = defaultdict(list)
     for rows in nodes.values():
@@ -148,7 +148,9 @@ def _merge(nodes: dict[Path, OfflineRows], outdated: list[Path], file: IO[bytes]
             transactions.examine(key, survivors)
     for key, survivors, intent in locked:
         backup.add(key, *transactions.resolve(survivors, intent))
-    return Salvaged(backup.end(), backup.unconfirmed, list(transactions.doubts()), damage, backup.expired, outdated)
+    return Salvaged(
+        backup.end(tagged), backup.unconfirmed, list(transactions.doubts()), damage, backup.expired, outdated
+    )
 
 
 def _keys(nodes: list[OfflineRows], hinted: dict[bytes, list[Entry]]) -> Iterator[tuple[bytes, Survivors]]:
@@ -182,5 +184,7 @@ class _Backup:
             tally.type = _TYPE_NAMES.get(body_tag(body), tally.type)
             self.writer.add([item], tally.add(store, [item]))
 
-    def end(self) -> Summary:
-        return self.writer.end(self.since, datetime.now(UTC), dict(sorted(self.stores.items())), salvaged=True)
+    def end(self, tagged: list[str]) -> Summary:
+        stores = dict(sorted(self.stores.items()))
+        settings = {store: {"hash_tags": True} for store in tagged if store in stores}
+        return self.writer.end(self.since, datetime.now(UTC), stores, salvaged=True, settings=settings)

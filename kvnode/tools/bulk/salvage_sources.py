@@ -83,6 +83,12 @@ def outdated(directories: Iterable[Path]) -> list[Path]:
     return sorted(behind | {path for path, start in starts.items() if start.incarnation < latest[start.node_id]})
 
 
+def tagged_stores(directories: Iterable[Path]) -> list[str]:
+    """Return the stores that have hash tags in the latest ring of the directories (R162)."""
+    rings = filter(None, map(data_dir.read_ring, directories))
+    return list(max(rings, key=lambda ring: ring["epoch"], default={}).get("hash_tags", ()))
+
+
 def _identity(path: Path) -> _Identity | None:
     is_intact = data_dir.cluster_name(path) is not None
     return msgspec.convert(read_json(path / data_dir.IDENTITY_FILE), _Identity) if is_intact else None

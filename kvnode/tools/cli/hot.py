@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, Literal
 
 import click
 
@@ -23,6 +23,7 @@ from kvnode.tools.cli.status import fetch_status
 def hot(cluster: ClusterOptions, as_json: bool, limit: int) -> None:
     """Show the most requested keys of the last 5 to 10 seconds, and the nodes that served them.
 
+    If a store has hash tags, it also shows the busiest tags, with each replica's share of a scan as one request.
     The rates are estimates and cover only keys that you may read. The exit code is 1 if no node replies.
     """
     from kvnode.tools.admin.probe import ProbeError
@@ -33,22 +34,28 @@ def hot(cluster: ClusterOptions, as_json: bool, limit: int) -> None:
         output.notice(f"{name} is not counted: {why}")
     if len(missing) == len(nodes):
         raise ProbeError("no node reported its hot keys; see `kvnode status`")
-    keys = hottest(nodes)[:limit]
+    keys, tags = hottest(nodes)[:limit], hottest(nodes, "tag")[:limit]
     if as_json:
-        output.echo(json.dumps({"hot": keys, "not_counted": list(missing)}))
-    elif keys:
-        rows = [(key["store"], key["key"], key["per_s"], ", ".join(key["nodes"])) for key in keys]
-        output.echo(output.table(("store", "key", "requests/s", "nodes"), rows))
-    else:
-        output.echo("no hot keys in the last few seconds")
+        output.echo(json.dumps({"hot": keys, "hot_tags": tags, "not_counted": list(missing)}))
+        return
+    output.echo(_table(keys, "key") if keys else "no hot keys in the last few seconds")
+    if tags:
+        output.echo()
+        output.echo(_table(tags, "tag"))
 
 
-def hottest(nodes: Sequence[NodeStatus]) -> list[dict[str, Any]]:
-    """Merge the nodes' hot keys into entries with `store`, `key`, `per_s` and `nodes`, highest rate first."""
+def _table(entries: list[dict[str, Any]], kind: str) -> str:
+    rows = [(each["store"], each[kind], each["per_s"], ", ".join(each["nodes"])) for each in entries]
+    return output.table(("store", kind, "requests/s", "nodes"), rows)
+
+
+def hottest(nodes: Sequence[NodeStatus], kind: Literal["key", "tag"] = "key") -> list[dict[str, Any]]:
+    """Merge the nodes' hot keys or tags into entries with `store`, `kind`, `per_s` and `nodes`, highest rate first."""
     found: dict[tuple[str, str], dict[str, Any]] = {}
     for node in nodes:
-        for key in node.get("hot", ()):
-            total = found.setdefault((key["store"], key["key"]), {**key, "per_s": 0.0, "nodes": []})
-            total["per_s"] = round(total["per_s"] + key["per_s"], 1)
+        entries: Sequence[Mapping[str, Any]] = node.get("hot", ()) if kind == "key" else node.get("hot_tags", ())
+        for entry in entries:
+            total = found.setdefault((entry["store"], entry[kind]), {**entry, "per_s": 0.0, "nodes": []})
+            total["per_s"] = round(total["per_s"] + entry["per_s"], 1)
             total["nodes"].append(node["node"])
-    return sorted(found.values(), key=lambda key: -key["per_s"])
+    return sorted(found.values(), key=lambda entry: -entry["per_s"])

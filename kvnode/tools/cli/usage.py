@@ -11,7 +11,7 @@ import click
 
 from kvnode.tools.admin import output
 from kvnode.tools.admin.advice import warn_if_unknown_store
-from kvnode.tools.admin.largest import Largest
+from kvnode.tools.admin.largest import Largest, LargestTags
 from kvnode.tools.cli.base import command
 from kvnode.tools.cli.options import ClusterOptions, json_option, target_options, timeout_option
 
@@ -39,7 +39,7 @@ def usage(cluster: ClusterOptions, name: str | None, limit: int, as_json: bool) 
 
     The size is that of one copy of the keys and values. Evictions and hit rates count from each node's start. With
     --store, the nodes also scan the store for its largest keys and prefixes, without sending the values. A prefix ends
-    with ":", "/" or "|".
+    with ":", "/" or "|". In a store with hash tags, a second scan finds the largest tags.
 
     The exit code is 1 if the counts are too low, because no replica of some partitions has reported.
     """
@@ -71,7 +71,7 @@ async def _report(kv: Kv, cluster: ClusterOptions, name: str | None, limit: int,
 async def _scan(kv: Kv, store: str, keys: int | None, limit: int) -> Stats:
     from kvclient.internal import Partitions
 
-    largest, done, done_bytes = Largest(limit), 0, 0
+    largest, done, done_bytes, table = Largest(limit), 0, 0, Partitions(kv).table
     with output.progress("scan", keys) as advance:
         async for page in Partitions(kv).sizes(store):
             for key, size_bytes in page:
@@ -79,6 +79,20 @@ async def _scan(kv: Kv, store: str, keys: int | None, limit: int) -> Stats:
                 done_bytes += size_bytes
             done += len(page)
             advance(done, f"keys, {output.size(done_bytes)}")
+    return largest.finish() | (await _scan_tags(kv, store, limit) if table.settings(store).hash_tags else {})
+
+
+async def _scan_tags(kv: Kv, store: str, limit: int) -> Stats:
+    from kvclient.internal import Partitions
+
+    largest, partitions = LargestTags(limit), Partitions(kv)
+    with output.progress("tags", partitions.table.partitions) as advance:
+        for partition in range(partitions.table.partitions):
+            async for page in partitions.sizes(store, [partition]):
+                for key, size_bytes in page:
+                    largest.add(key, size_bytes)
+            largest.end_partition()
+            advance(partition + 1, "partitions")
     return largest.finish()
 
 
@@ -127,7 +141,12 @@ def _counts(store: Stats, mark: str) -> list[str]:
 def _print_largest(report: Stats) -> None:
     keys = [(row["key"], output.size(row["bytes"])) for row in report["largest_keys"]]
     prefixes = [(row["prefix"], f"{row['keys']:,}", output.size(row["bytes"])) for row in report["largest_prefixes"]]
-    for headers, rows in ((("largest keys", "size"), keys), (("largest prefixes", "keys", "size"), prefixes)):
+    tags = [(row["tag"], f"{row['keys']:,}", output.size(row["bytes"])) for row in report.get("largest_tags", ())]
+    for headers, rows in (
+        (("largest keys", "size"), keys),
+        (("largest prefixes", "keys", "size"), prefixes),
+        (("largest tags", "keys", "size"), tags),
+    ):
         if rows:
             output.echo()
             output.echo(output.table(headers, rows))

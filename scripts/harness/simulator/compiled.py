@@ -16,8 +16,8 @@ from scripts.harness.simulator.scenario import Scenario
 
 
 def without_patches(scenario: Scenario) -> Scenario:
-    """Return the scenario without quick purges and small deduplication tables, and with anti-entropy on."""
-    return replace(scenario, cluster=replace(scenario.cluster, gc_grace_s=0, outcomes=0, compares=True))
+    """Return the scenario without quick purges, small deduplication tables and tags, and with anti-entropy on."""
+    return replace(scenario, cluster=replace(scenario.cluster, gc_grace_s=0, outcomes=0, has_tags=False, compares=True))
 
 
 class PassiveOracle(Oracle):

@@ -226,6 +226,11 @@ class QuiescenceCheck:
         expire.
         """
         scanned = {item.key: self._context.history_value(item) async for item in kv.scan("")}
+        for prefix in sorted({key[0] for key in final_values} - {"t"}) if self._scenario.cluster.has_tags else ():
+            listed = [item.key async for item in kv.scan(prefix, reverse=True) if item.key in final_values]
+            present = [key for key, value in final_values.items() if key.startswith(prefix) and value is not None]
+            if listed != sorted(present, reverse=True):
+                fail_check("scan differs from read", f"the reverse scan of the tag {prefix} returned {listed}")
         for key, observed in final_values.items():
             if not key.startswith("t") and scanned.get(key) != observed:
                 fail_check(

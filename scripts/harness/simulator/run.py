@@ -32,9 +32,11 @@ from scripts.harness.simulator.backup_check import small_pages
 from scripts.harness.simulator.batch_counts import count_batches
 from scripts.harness.simulator.budget_check import QUEUE
 from scripts.harness.simulator.busy_nodes import busy_nodes
+from scripts.harness.simulator.calls_check import STORE as CALLS_STORE
 from scripts.harness.simulator.compiled import PassiveOracle, without_patches
 from scripts.harness.simulator.crdt_check import TYPES
 from scripts.harness.simulator.faults import clocks_are_correct
+from scripts.harness.simulator.hash_tags import first_character_tags
 from scripts.harness.simulator.hints_only import disable_anti_entropy
 from scripts.harness.simulator.lock_check import QueueChecker, is_queue_workload
 from scripts.harness.simulator.membership import END_S, Operator
@@ -151,6 +153,7 @@ def make_config(cluster: Cluster) -> Config:
         gc_grace_s=cluster.gc_grace_s or StoreConfig.gc_grace_s,
         bytes_max=cluster.bytes_max,
         when_full="evict" if cluster.bytes_max else "refuse",
+        hash_tags=cluster.has_tags,
     )
     nodes = tuple(NodeConfig(node.id, node.host, node.port) for node in local(cluster.nodes).nodes)
     if zones := cluster.zones:
@@ -164,6 +167,8 @@ def make_config(cluster: Cluster) -> Config:
         stores[CACHE] = replace(store, name=CACHE, bytes_max=cluster.cache_bytes, when_full="evict")
     if cluster.queue_bytes:
         stores[QUEUE] = replace(store, name=QUEUE, bytes_max=cluster.queue_bytes)
+    if cluster.has_tags:
+        stores[CALLS_STORE] = replace(store.inherited_by(CALLS_STORE), hash_tags=True)
     if cluster.merges:
         stores |= {name: replace(store, name=name, type=name) for name in TYPES}
     return Config("sim", nodes, Path("nowhere"), cluster.partitions, stores, Limits(**limits))
@@ -237,6 +242,7 @@ class Trial:
         """Run the scenario and check its history. Raises Violation if a check fails."""
         cluster = self.scenario.cluster
         with (
+            first_character_tags(is_on=cluster.has_tags),
             short_timeouts(is_purged=cluster.gc_grace_s > 0, outcomes=cluster.outcomes),
             small_chunks(self.scenario),
             small_pages(),

@@ -54,6 +54,8 @@ class Cluster:
     """If not 0, a further store has this budget, and refuses (`budget_check`)."""
     cut_ms: float = 0.0
     """If not 0, one node is cut off for this long when it receives a step of a background protocol (`aimed`)."""
+    has_tags: bool = False
+    """Whether the stores have hash tags (`hash_tags`)."""
     start_ms: float = 0.0
     """If not 0, each node starts only one client request in this time, and queues the others."""
 

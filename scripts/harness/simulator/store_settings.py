@@ -1,8 +1,9 @@
-"""A simulated operator that changes store settings during the workload, and the checks of R120-R122.
+"""A simulated operator that changes store settings during the workload, and the checks of R120-R122 and R163.
 
-The changes concern stores of their own, so the other checkers see only the new epochs. There are two kinds:
+The changes concern stores of their own, so the other checkers see only the new epochs. There are three kinds:
 
 - "retype" declares a counter store while a client writes a plain value to it. At most one of the two may succeed.
+- "retag" does the same with a store that has hash tags. Both may succeed, but no row may be in its former partition.
 - "outdate" edits a TTL in one node's file, applies another TTL, and then reloads that node. The file must not win.
 """
 
@@ -69,17 +70,21 @@ class SettingsOperator:
                 await asyncio.sleep(max(0.0, (start_ms + change.at_ms - world.now_ms) / 1000))
                 world.emit_event("change", change.what, str(change.node))
                 if change.what == "retype":
-                    await asyncio.gather(self._retype(kv, f"typed{number}"), self._write(kv, f"typed{number}"))
+                    name = f"typed{number}"
+                    await asyncio.gather(self._declare(kv, name, type="counter"), self._write(kv, name))
+                elif change.what == "retag":
+                    name = f"tagged{number}"
+                    await asyncio.gather(self._declare(kv, name, hash_tags=True), self._write(kv, name, "{t}"))
                 else:
                     await self._outdate(kv, world.hosts[change.node], 1000 + 2 * number)
 
-    async def _retype(self, kv: kvclient.Kv, store: str) -> None:
+    async def _declare(self, kv: kvclient.Kv, store: str, **settings: Any) -> None:
         for _ in range(_TRIES):
-            if await self._request(kv, m.DECLARE_STORES, {store: {**self._tables()["default"], "type": "counter"}}):
+            if await self._request(kv, m.DECLARE_STORES, {store: {**self._tables()["default"], **settings}}):
                 return
             await asyncio.sleep(_POLL_S)
 
-    async def _write(self, kv: kvclient.Kv, name: str) -> None:
+    async def _write(self, kv: kvclient.Kv, name: str, tag: str = "") -> None:
         store, how = kv.store(name), self._rng.choice(("eventual", "strong", "strong", "transaction"))
         epoch, end_s = self._view().epoch + self._rng.randrange(3), self._world.loop.now_s + 0.5
         while self._view().epoch < epoch and self._world.loop.now_s < end_s:  # aim at one step of the change
@@ -87,9 +92,11 @@ class SettingsOperator:
         await asyncio.sleep(self._rng.uniform(0, 0.03))
         with suppress(kvclient.KvError):
             if how == "transaction":
-                await store.transact(dict.fromkeys("ab", kvclient.Put("plain")), timeout=1.0)
+                await store.transact(dict.fromkeys((f"a{tag}", f"b{tag}"), kvclient.Put("plain")), timeout=1.0)
             else:
-                await store.put("k", "plain", consistency="strong" if how == "strong" else "eventual", timeout=1.0)
+                await store.put(
+                    f"k{tag}", "plain", consistency="strong" if how == "strong" else "eventual", timeout=1.0
+                )
             self._written.add(name)
 
     async def _outdate(self, kv: kvclient.Kv, host: SimHost, ttl_s: int) -> None:
@@ -141,6 +148,8 @@ class SettingsOperator:
         for host in self._world.members:
             for key, row in host.engine.scan(b"", b"\xff\xfe") if host.is_serving else ():
                 bodies = (row.accepted.body, row.committed.body, row.overlay[ENTRY_BODY_AT:])
+                if any(bodies) and not host.node.view.is_row_key(key):
+                    fail_check("store with data changes its hash tags", f"{host.name} cannot find {key[2:]!r}")
                 if key[2:].partition(b"\0")[0].decode() in counters and any(map(_is_plain, bodies)):
                     fail_check("store with data changes its type", f"{host.name} has a plain value of {key[2:]!r}")
 

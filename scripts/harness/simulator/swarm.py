@@ -20,6 +20,7 @@ from scripts.harness.simulator.backup_check import with_backups
 from scripts.harness.simulator.calls_check import with_calls
 from scripts.harness.simulator.crdt_check import TYPES
 from scripts.harness.simulator.faults import CLOCK_FAULTS, PERMANENT
+from scripts.harness.simulator.hash_tags import with_tags
 from scripts.harness.simulator.lock_check import QUEUE_TTL_MS
 from scripts.harness.simulator.scenario import Action, Change, Cluster, Fault, Scenario
 from scripts.harness.simulator.store_settings import with_settings
@@ -139,11 +140,13 @@ class Bias:
     """Fraction of scenarios that aim calls at background protocols (`aimed`). The other fields apply to the rest."""
     themes: tuple[str, ...] = aimed.THEMES
     """Choices among `aimed.THEMES` for those scenarios."""
+    tagged_fraction: float = 0.0
+    """Fraction of all scenarios whose stores have hash tags (`hash_tags`)."""
 
 
 NO_BIAS: Final = Bias()
 """No bias: everything is drawn, including whether the run has purges or disables anti-entropy."""
-ORDINARY: Final = Bias(aimed_fraction=0.35, budget_fraction=0.01)
+ORDINARY: Final = Bias(aimed_fraction=0.35, budget_fraction=0.01, tagged_fraction=0.25)
 """The bias of a campaign without a mutant."""
 
 
@@ -151,6 +154,9 @@ def draw(seed: int, bias: Bias = NO_BIAS) -> Scenario:
     """Generate the scenario for `seed`, subject to `bias`."""
     if (rng := random.Random(f"full stores {seed}")).random() < bias.budget_fraction:
         return budget_check.with_budgets(rng, seed)
+    if bias.tagged_fraction:
+        scenario = draw(seed, replace(bias, tagged_fraction=0.0))
+        return with_tags(scenario) if random.Random(f"tags {seed}").random() < bias.tagged_fraction else scenario
     if (rng := random.Random(f"aimed {seed}")).random() < bias.aimed_fraction:
         return aimed.with_aim(rng, seed, rng.choice(bias.themes), STEADY)
     bias = replace(bias, aimed_fraction=0.0, budget_fraction=0.0)

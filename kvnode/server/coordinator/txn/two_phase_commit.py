@@ -149,8 +149,8 @@ class Transactions:
         count = 0
         for name, first_incomplete, packed in parts:
             place = view.of(name)
-            if view.refuses_undeclared:
-                view.check_declared(name)
+            if view.checks_names:
+                view.check_name(name)
             view.fence.check(name)
             steps = self._edits.parse_packed(place, name, packed, mutate.issued_at_ms)
             if any(step.amount is not None or (step.crdt_op and step.crdt_op.action not in _SETTING) for step in steps):

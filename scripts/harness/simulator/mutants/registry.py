@@ -24,6 +24,7 @@ from scripts.harness.simulator.mutants import (
     durability,
     eventual_writes,
     fairness,
+    hash_tags,
     hedging,
     hints,
     locks,
@@ -205,6 +206,8 @@ QUEUED: Final = replace(
 AIMED: Final = Bias(aimed_fraction=1.0, themes=("purge",))
 WATCHED: Final = replace(PARTITIONS, is_steered=False, fs=("put", "delete"), watchers=3)
 RETYPING: Final = Bias(shapes=((3, 3, 2, 2),), faults=(), operations=4, settings=("retype",) * 4)
+RETAGGING: Final = replace(RETYPING, settings=("retag",) * 4)
+TAGGED: Final = replace(RETYPING, settings=(), operations=24, keys=6, fs=("put",), tagged_fraction=1.0)
 OUTDATED: Final = replace(RETYPING, settings=("outdate",))
 PREFIX_WATCHED: Final = Bias(
     key_kinds=("strong",),
@@ -588,6 +591,9 @@ MUTANTS: Final = (
     ),
     Mutant(watches.watch_polls_random_replica, "R80", "a watch goes backwards", seeds=100, bias=WATCHED),
     Mutant(store_settings.type_changes_without_a_fence, "R121", "a counter store holds a plain value", 100, RETYPING),
+    Mutant(hash_tags.reverse_scan_reads_partitions_forwards, "R161", "a scan is out of order", 20, TAGGED),
+    Mutant(hash_tags.nodes_hash_whole_keys, "R162", "a scan of a tag misses keys", 20, TAGGED),
+    Mutant(hash_tags.hash_tags_change_like_a_ttl, "R163", "a row is in its former partition", 30, RETAGGING),
     Mutant(store_settings.file_is_merged_by_value_alone, "R122", "an outdated file undoes a change", 20, OUTDATED),
     Mutant(prefix_watches.prefix_watch_scans_before_subscribing, "R108", MISSED, 100, PREFIX_WATCHED),
     Mutant(prefix_watches.prefix_watch_trusts_new_subscription, "R108", MISSED, 100, PREFIX_WATCHES_LOST),

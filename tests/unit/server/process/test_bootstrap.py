@@ -168,6 +168,19 @@ def test_store_type_cannot_change_while_it_has_rows() -> None:
         bootstrap.check_store_types(plain, engine)
 
 
+@pytest.mark.parametrize("has_tags", [False, True])
+def test_hash_tags_cannot_change_while_a_store_has_rows(has_tags: bool) -> None:
+    """R163"""
+    engine, plain = MemoryEngine(lambda then: then(), lambda error: None), Config("c", (), Path("x"))
+    was, now = (with_store(plain, StoreConfig("s", hash_tags=each)) for each in (has_tags, not has_tags))
+    for config in (now, was):
+        bootstrap.check_store_types(config, engine)
+    engine.put(b"\0\7s\0k", EMPTY_KEY_STATE._replace(overlay=Entry(b"\1" + bytes(61))), sync=True, callback=None)
+    bootstrap.check_store_types(was, engine)
+    with pytest.raises(StorageError, match=f"placed with hash_tags = {str(has_tags).lower()}; restore"):
+        bootstrap.check_store_types(now, engine)
+
+
 def test_store_type_cannot_change_while_hints_hold_its_writes() -> None:
     """R89: the replicas would receive a plain value in a counter store."""
     engine, plain = MemoryEngine(lambda then: then(), lambda error: None), Config("c", (), Path("x"))

@@ -7,6 +7,7 @@ import logging
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
+import msgpack
 import pytest
 from simulation.small import CONFIG, inside, serving
 
@@ -316,7 +317,8 @@ async def test_a_fence_delays_writes_and_is_lifted_if_its_node_dies(world, monke
 @inside(serving)
 async def test_invalid_settings_are_refused(world, table, text):
     async with client(world) as kv:
-        assert text in (await send(kv, store_settings.message(m.SET_STORES, table)))["refused"]
+        request = m.ChangeMembership(1, m.SET_STORES, "", "", 0, msgpack.packb(table))
+        assert text in (await send(kv, request))["refused"]
 
 
 def disagreeing(config=MINUTE):

@@ -20,12 +20,14 @@ from kvclient.errors import ConfigError
 from kvclient.net.addresses import parse_seeds
 from kvclient.wire.lock_keys import queue_key
 from kvclient.wire.values import NO_BALLOT, body_pack
+from kvnode.config import StoreConfig
 from kvnode.core.model import dedup
 from kvnode.core.model.intents import make_commit_record
 from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, Record, entry_make
 from kvnode.core.model.version import ballot_make, version_eventual, version_strong
 from kvnode.server import messages as m
 from kvnode.server.cluster.view import ring_key
+from kvnode.server.process.bootstrap import make_snapshot
 from kvnode.server.storage import row_codec
 from kvnode.server.storage.data_dir import DataDirectory
 from kvnode.tools.admin.target import Target
@@ -275,6 +277,21 @@ def member(path: Path, node_id: int, *others: int, epoch: int = 1) -> Path:
         database[key] = row_codec.encode_meta(key, msgpack.packb([f"n{other}", other, 1, 1]))
     database.close()
     return path
+
+
+def test_a_salvaged_backup_keeps_the_hash_tags_of_its_stores(tmp_path: Path) -> None:
+    """R162, R163: the directory also has a format that release 0.4 refuses."""
+    world = World(store=StoreConfig(hash_tags=True))
+    world.put("a{t}", b"1")
+    world.run(5.0)
+    (path,) = disks(world, tmp_path, 0)
+    directory = open_directory(path)
+    directory.save_ring(make_snapshot(world.hosts[0].node.view.membership, ["default"]))
+    directory.mark_clean()
+    directory.close()
+    assert directory.identity.format == 8
+    summary = salvage([path], tmp_path / "out.gz").summary
+    assert (summary.keys, summary.settings) == (1, {"default": {"hash_tags": True}})
 
 
 def test_clusters_with_the_same_name_are_told_apart_by_node_ids(tmp_path: Path) -> None:
