@@ -33,6 +33,7 @@ from scripts.benchmarks import (
     frameworks,
     impaired,
     large,
+    listings,
     membership,
     overload,
     prefix_calls,
@@ -104,6 +105,11 @@ def _degraded(arguments: argparse.Namespace) -> Report:
 def _degraded_soak(arguments: argparse.Namespace) -> Report:
     found = uvloop.run(degraded.soak(arguments.degraded_soak))
     return Report(found, ("measure", "value"), [(name, f"{value:,.1f}") for name, value in found.items()])
+
+
+def _listings(arguments: argparse.Namespace) -> Report:
+    found = uvloop.run(listings.measure(arguments))
+    return Report(found, listings.HEADERS, listings.rows(found))
 
 
 def _space(arguments: argparse.Namespace) -> Report:
@@ -208,6 +214,12 @@ COMMANDS = {
         partial(_calls, prefix_calls),
         "nodes value-bytes repeat",
         {"type": _at_least(1), "nargs": "?", "default": prefix_calls.KEYS, "metavar": "KEYS"},
+    ),
+    "listings": Command(
+        "Measure listings with and without a hash tag, and those of etcd if it is installed.",
+        _listings,
+        "concurrency value-bytes seconds",
+        {"type": _at_least(1), "nargs": "?", "default": listings.LARGE_KEYS, "metavar": "KEYS"},
     ),
     "django": Command(
         "Compare Django's cache on kvnode and on Redis.",

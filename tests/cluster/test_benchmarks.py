@@ -22,6 +22,7 @@ BRIEF = {
     "transactions": ("--seconds 0.5 --concurrency 2", "transactions._REPEATS = 3"),
     "prefix-watch": (f"{LOAD} --repeat 1", "prefix_watch._SAMPLES = prefix_watch.WATCHES = 3"),
     "prefix-calls": ("50 --repeat 1", "prefix_calls.SETTLE_S = prefix_calls.SETTLE_S_MAX = 0.1"),
+    "listings": ("50 --seconds 0.5 --concurrency 2", ""),
     "django": ("--repeat 1", "django_cache.SAMPLE_S = 0.05"),
     "backends": ("--repeat 1", "frameworks.CHORD_SIZES, frameworks.REQUESTS = (2, 3), 2"),
     "gateway": (f"{LOAD} --repeat 1", "gateway.WORKLOADS = gateway.WORKLOADS[:1]"),

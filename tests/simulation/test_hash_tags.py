@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from io import BytesIO
 from itertools import count
+from pathlib import Path
 
 import pytest
 from restoring import start_from
@@ -276,9 +277,9 @@ async def test_an_older_node_cannot_link_while_a_store_has_hash_tags(world):
 def test_the_setting_is_saved_only_if_it_is_set_and_must_be_a_boolean():
     text = tagged().to_toml()
     assert text.count("hash_tags") == 1, "release 0.4 rejects the key"
-    assert parse(text).stores["s"].hash_tags
+    assert parse(text, Path()).stores["s"].hash_tags
     with pytest.raises(kvclient.ConfigError, match="expected true or false"):
-        parse(text.replace("hash_tags = true", "hash_tags = 1"))
+        parse(text.replace("hash_tags = true", "hash_tags = 1"), Path())
 
 
 def test_nodes_compare_their_hash_tags():

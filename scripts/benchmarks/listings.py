@@ -1,0 +1,136 @@
+"""`bench.py listings`: complete listings of ten keys with and without a hash tag, and the latest keys of one tag.
+
+Each listing reads the keys of a random user. If etcd is installed, it serves the same keys as ranges, set up as in
+`compare.py`. The CPU time is that of the client and all nodes together.
+"""
+
+from __future__ import annotations
+
+import argparse
+import random
+import tempfile
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import psutil  # type: ignore[import-untyped]
+
+import kvclient
+from kvnode import config as configuration
+from kvnode.local import daemon, plan
+from kvnode.local.statefile import State
+from scripts.benchmarks import other_stores
+from scripts.benchmarks.common import closed_loop, cpu_s, fill, progress, quantile_ms
+
+LARGE_KEYS: Final = 1_000_000
+USER_KEYS: Final = 10
+PAGE_KEYS: Final = 20
+HEADERS: Final = ("measure", "value")
+
+Stats = dict[str, float]
+
+
+async def measure(arguments: argparse.Namespace) -> Stats:
+    """Return the rates, times and ratios. The small cluster has a 50th of the large one's keys, and one tag a 10th."""
+    large, value = arguments.listings, b"v" * arguments.value_bytes
+    users, stats = max(1, large // 50 // USER_KEYS), Stats()
+    with _cluster(256) as state:
+        async with kvclient.connect([node.address for node in state.nodes], timeout=30) as kv:
+            for name in ("tagged", "default"):
+                store, label = kv.store(name), "with a tag" if name == "tagged" else "without a tag"
+                await fill(_keys(users), partial(_put, store, value))
+                rate, cpu_us = await _listings(arguments, partial(_scan, store), users, state)
+                stats |= {f"listings/s {label}": rate, f"CPU µs per listing {label}": cpu_us}
+            stats |= await _both_ends(arguments, kv.store("tagged"), max(PAGE_KEYS, large // 10), value)
+    small_rate = stats["listings/s with a tag"]
+    if missing := other_stores.PEERS["etcd"].missing():
+        progress(missing)
+    else:
+        stats["listings/s in etcd"] = rate = await _etcd(arguments, users, value)
+        stats["with a tag / etcd (target: at least 1.25)"] = small_rate / rate
+    users = max(1, large // USER_KEYS)
+    with _cluster(4096) as state:
+        async with kvclient.connect([node.address for node in state.nodes], timeout=30) as kv:
+            await fill(_keys(users), partial(_put, kv.store("tagged"), value))
+            rate, _ = await _listings(arguments, partial(_scan, kv.store("tagged")), users, state)
+    stats[f"listings/s with a tag, 4,096 partitions and {large:,} keys"] = rate
+    return stats | {"large / small cluster (target: at least 0.7)": rate / small_rate}
+
+
+@contextmanager
+def _cluster(partitions: int) -> Iterator[State]:
+    with tempfile.TemporaryDirectory(prefix="kvnode-bench-") as directory:
+        config = configuration.local(3, directory)
+        stores = {**config.stores, "tagged": configuration.StoreConfig("tagged", hash_tags=True)}
+        with daemon.cluster(plan.on_free_ports(replace(config, partitions=partitions, stores=stores))) as state:
+            yield state
+
+
+def _keys(users: int) -> Iterator[str]:
+    return (f"user:{{{user}}}:{number}" for user in range(users) for number in range(USER_KEYS))
+
+
+async def _put(store: kvclient.Store, value: bytes, key: str) -> None:
+    await store.put(key, value, consistency="strong", w=3)
+
+
+async def _scan(store: kvclient.Store, prefix: str) -> int:
+    return len([item async for item in store.scan(prefix, complete=True)])
+
+
+async def _listings(
+    arguments: argparse.Namespace, listing: Callable[[str], Awaitable[int]], users: int, state: State | None = None
+) -> tuple[float, float]:
+    """Return the listings per second, and the CPU microseconds of one."""
+    processes, count = [psutil.Process(), *(psutil.Process(node.pid) for node in (state.nodes if state else ()))], 0
+
+    async def one(rng: random.Random, key: str) -> None:
+        nonlocal count
+        if (found := await listing(f"user:{{{rng.randrange(users)}}}:")) != USER_KEYS:
+            raise SystemExit(f"a listing has {found} keys instead of {USER_KEYS}")
+        count += 1
+
+    before_s = sum(map(cpu_s, processes))
+    latencies_s, _ = await closed_loop(one, arguments.concurrency, 1, arguments.seconds)
+    return len(latencies_s) / arguments.seconds, (sum(map(cpu_s, processes)) - before_s) / count * 1e6
+
+
+async def _both_ends(arguments: argparse.Namespace, store: kvclient.Store, keys: int, value: bytes) -> Stats:
+    """Return the median time to list the first and the last `PAGE_KEYS` of the keys with one tag."""
+    await fill((f"log:{{one}}:{number:09}" for number in range(keys)), partial(_put, store, value))
+
+    async def page(reverse: bool, rng: random.Random, key: str) -> None:
+        if (
+            len([item async for item in store.scan("log:{one}:", reverse=reverse, limit=PAGE_KEYS, complete=True)])
+            != PAGE_KEYS
+        ):
+            raise SystemExit(f"a page has fewer than {PAGE_KEYS} keys")
+
+    first_ms, last_ms = [
+        quantile_ms((await closed_loop(partial(page, reverse), 1, 1, arguments.seconds))[0], 0.5)
+        for reverse in (False, True)
+    ]
+    return {
+        f"first {PAGE_KEYS} of {keys:,} keys, ms": first_ms,
+        f"latest {PAGE_KEYS} of {keys:,} keys, ms": last_ms,
+        "latest / first (target: at most 2)": last_ms / first_ms,
+    }
+
+
+async def _etcd(arguments: argparse.Namespace, users: int, value: bytes) -> float:
+    with tempfile.TemporaryDirectory(prefix="kvnode-bench-etcd-") as directory:
+        async with other_stores.etcd(Path(directory)) as calls:
+
+            async def listing(prefix: str) -> int:
+                return len(list(await calls.client.get_prefix(prefix.encode())))
+
+            await fill(_keys(users), lambda key: calls.put(key, value))
+            return (await _listings(arguments, listing, users))[0]
+
+
+def rows(stats: Stats) -> list[tuple[object, ...]]:
+    """Return the rows of the result table."""
+    return [(name, f"{value:,.0f}" if value >= 100 else f"{value:.2f}") for name, value in stats.items()]
