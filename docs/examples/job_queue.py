@@ -46,7 +46,7 @@ async def submit(jobs: kvclient.Store, name: str, work: Any) -> None:
             number = last.value + 1 if last else 1
             tx.put("submitted", number)
             tx.put(f"name/{name}", number)
-            tx.put(key_of(number), {"name": name, "work": work, "tries": 0})
+            tx.put(key_of(number), {"name": name, "work": work, "tries": 1})
 
     await jobs.atomically(enqueue)
 
@@ -57,21 +57,42 @@ def count_attempt(job: Any) -> Any:
     return {**job, "tries": job["tries"] + 1}
 
 
-async def run(jobs: kvclient.Store, key: str, handler: Handler) -> None:
-    """Run a job, unless another worker has or had it."""
-    with suppress(kvclient.LockNotAcquired, kvclient.EtagMismatch, Done):
+async def run(jobs: kvclient.Store, job: kvclient.Item, handler: Handler) -> None:
+    """Run a job and delete it. A job that fails stays queued."""
+    if job.value["tries"] > TRIES_MAX:
+        await jobs.put(f"failed/{job.key}", job.value)
+    else:
+        try:
+            await handler(job.value["work"])
+        except Exception as error:
+            print("will retry", job.value["name"], "after", repr(error), file=sys.stderr)
+            return
+    await jobs.delete(f"name/{job.value['name']}")  # first, so that a name never outlives its job
+    with suppress(kvclient.EtagMismatch):  # another worker has restarted the job
+        await jobs.delete(job.key, etag=job.etag)
+
+
+async def run_first_attempt(jobs: kvclient.Store, key: str, handler: Handler) -> None:
+    """Run a job that this worker has taken. A short one ends before any retry, so it needs no lock."""
+
+    async def lock_soon() -> None:
+        await asyncio.sleep(RETRY_S / 4)
+        async with jobs.lock(f"worker/{key}", ttl=3):
+            await asyncio.Event().wait()
+
+    locking = asyncio.create_task(lock_soon())
+    try:
+        if job := await jobs.get(key):
+            await run(jobs, job, handler)
+    finally:
+        locking.cancel()
+
+
+async def retry(jobs: kvclient.Store, key: str, handler: Handler) -> None:
+    """Run a job again, unless another worker has locked or finished it."""
+    with suppress(kvclient.LockNotAcquired, Done):
         async with jobs.lock(f"worker/{key}", ttl=3, wait=0):
-            job = await jobs.update(key, count_attempt)
-            if job.value["tries"] > TRIES_MAX:
-                await jobs.put(f"failed/{key}", job.value)
-            else:
-                try:
-                    await handler(job.value["work"])
-                except Exception as error:
-                    print("will retry", job.value["name"], "after", repr(error), file=sys.stderr)
-                    return
-            await jobs.delete(f"name/{job.value['name']}")  # first, so that a name never outlives its job
-            await jobs.delete(key, etag=job.etag)  # unless another worker has restarted it
+            await run(jobs, await jobs.update(key, count_attempt), handler)
 
 
 async def take_next(jobs: kvclient.Store, submitted: int) -> int | None:
@@ -92,24 +113,27 @@ async def run_new(jobs: kvclient.Store, handler: Handler) -> None:
         except TimeoutError:
             return
         while submitted and (number := await take_next(jobs, submitted.value)):
-            await run(jobs, key_of(number), handler)
+            await run_first_attempt(jobs, key_of(number), handler)
             if loop.time() >= until:
                 return
 
 
-async def run_unfinished(jobs: kvclient.Store, handler: Handler) -> None:
-    """Retry the jobs that were taken and still exist. A job that this scan misses is found by a later one."""
-    if taken := await jobs.get("taken"):
-        async for job in jobs.scan("job/", before=key_of(taken.value + 1), values=False, complete=False):
-            await run(jobs, job.key, handler)
+async def list_unfinished(jobs: kvclient.Store) -> list[str]:
+    """Return the keys of the jobs that were taken and still exist. If the scan misses one, a later scan finds it."""
+    taken = await jobs.get("taken")
+    end = key_of(taken.value + 1 if taken else 1)
+    return [job.key async for job in jobs.scan("job/", before=end, values=False, complete=False)]
 
 
 async def work(jobs: kvclient.Store, handler: Handler) -> None:
     """Run jobs as they are submitted, until cancelled."""
     while True:
         try:
-            await run_new(jobs, handler)
-            await run_unfinished(jobs, handler)
+            unfinished = await list_unfinished(jobs)
+            await run_new(jobs, handler)  # meanwhile, a live worker finishes or locks each of those jobs
+            for key in unfinished:
+                if await jobs.exists(key):
+                    await retry(jobs, key, handler)
         except kvclient.KvError as error:  # there is no quorum, for example; the jobs stay queued
             print("will retry after", repr(error), file=sys.stderr)
             await asyncio.sleep(1)

@@ -64,7 +64,7 @@ def test_eight_workers_are_at_least_four_times_as_fast_as_one():
 @pytest.mark.patches
 @pytest.mark.slow
 def test_the_cost_of_a_job_does_not_grow_with_the_queue(monkeypatch):
-    """Counts requests and the rows that scans return, for long enough that the worker looks for unfinished jobs."""
+    """Counts requests and the rows that scans return, including the search for unfinished jobs."""
     costs, send, scan = Counter(), NodeConnection.send_request, kvclient.Store.scan
 
     def counted_send(*arguments):
@@ -79,12 +79,27 @@ def test_the_cost_of_a_job_does_not_grow_with_the_queue(monkeypatch):
 
     monkeypatch.setattr(NodeConnection, "send_request", counted_send)
     monkeypatch.setattr(kvclient.Store, "scan", counted_scan)
-    measure(1, 100, 90, costs.clear)
+    measure(1, 50, 50, costs.clear)
     short = costs.copy()
-    measure(1, 500, 90, costs.clear)
-    print(f"90 of 100 jobs cost {dict(short)}, and 90 of 500 {dict(costs)}")
+    measure(1, 500, 50, costs.clear)
+    print(f"50 of 50 jobs cost {dict(short)}, and 50 of 500 {dict(costs)}")
     assert costs["scans"] > 0
     assert costs.total() <= 1.05 * short.total()
+
+
+def test_a_long_job_is_not_restarted_while_its_worker_lives():
+    async def scenario(sim):
+        started = []
+
+        async def handler(number):
+            started.append(number)
+            await asyncio.sleep(8)
+
+        await submit(sim, 1)
+        await asyncio.gather(*(sim.crash(worker(sim, handler), after=13) for _ in range(3)))
+        assert started == [0]
+
+    simulate(scenario, seeds=1)
 
 
 def test_no_job_is_lost_when_workers_die_and_a_job_that_always_fails_is_abandoned():
