@@ -1,11 +1,11 @@
 """Fixtures for the tests of the framework backends, which run on real clusters."""
 
 import pytest
-from processes import cluster, own_packages, shared_cluster
+from processes import cluster, new_cluster, own_packages, shared_cluster
 
 from kvclient.integrations import _common
 
-__all__ = ["cluster", "own_packages", "shared_cluster"]
+__all__ = ["cluster", "new_cluster", "own_packages", "shared_cluster"]
 
 
 @pytest.fixture(scope="module", autouse=True)

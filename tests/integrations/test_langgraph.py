@@ -58,6 +58,16 @@ async def test_the_conformance_suite_passes_without_hash_tags(saver):
     await assert_conforms(saver)
 
 
+async def test_the_conformance_suite_passes_with_hash_tags_and_a_thread_has_one_partition(new_cluster):
+    with new_cluster("tags", store={"hash_tags": True}) as cluster:
+        saver = saver_at(url_of(cluster))
+        await one_step_graph(saver).ainvoke({"log": []}, thread("a}/{b"))
+        partitions = [saver._kv.explain(item.key)["partition"] for item in saver._kv.scan()]
+        assert len(partitions) > 3
+        assert len(set(partitions)) == 1
+        await assert_conforms(saver)
+
+
 @pytest.mark.usefixtures("own_packages")
 def test_a_graph_resumes_after_its_process_and_a_node_are_killed(cluster):
     """A step whose writes were saved does not run again, even if its parallel step was interrupted."""
