@@ -21,6 +21,7 @@ KEY_QUOTED_MAX = 1024
 """Maximum characters of an unvalidated key or store name that an error message quotes. No valid key is longer."""
 FAILURES_LISTED_MAX = 8
 """Maximum number of failed items listed in a bulk call's error message. `StateError.items` has all of them."""
+NOT_SERVED = "this gateway serves only Dapr's state, lock and configuration APIs; the others need a Dapr sidecar"
 _TYPE = "type.googleapis.com/google.rpc."
 
 Outcome = Literal["not applied", "unknown", "applied", "partial"]
@@ -28,7 +29,7 @@ Result = TypeVar("Result")
 
 
 class Call(Enum):
-    """A state API operation. The value is the `errorCode` used for failures whose kind has no code of its own."""
+    """An API operation. The value is the `errorCode` used for failures whose kind has no code of its own."""
 
     GET = "ERR_STATE_GET"
     SAVE = "ERR_STATE_SAVE"
@@ -37,6 +38,10 @@ class Call(Enum):
     BULK_DELETE = "ERR_STATE_BULK_DELETE"
     TRANSACTION = "ERR_STATE_TRANSACTION"
     LIST = "ERR_STATE_LIST"
+    LOCK = "ERR_TRY_LOCK"
+    UNLOCK = "ERR_UNLOCK"
+    GET_CONFIGURATION = "ERR_CONFIGURATION_GET"
+    SUBSCRIBE = "ERR_CONFIGURATION_SUBSCRIBE"
 
 
 class Kind(Enum):
@@ -44,6 +49,8 @@ class Kind(Enum):
 
     NOT_CONFIGURED = auto()
     NOT_FOUND = auto()
+    NO_LOCK_STORE = auto()
+    NO_CONFIGURATION_STORE = auto()
     ILLEGAL_KEY = auto()
     MALFORMED = auto()
     TOO_MANY_OPERATIONS = auto()
@@ -74,6 +81,8 @@ class Row(NamedTuple):
 TABLE: Mapping[Kind, Row] = {
     Kind.NOT_CONFIGURED: Row(500, "FAILED_PRECONDITION", "ERR_STATE_STORE_NOT_CONFIGURED", "DAPR_STATE_NOT_CONFIGURED"),
     Kind.NOT_FOUND: Row(400, "INVALID_ARGUMENT", "ERR_STATE_STORE_NOT_FOUND", "DAPR_STATE_NOT_FOUND"),
+    Kind.NO_LOCK_STORE: Row(400, "INVALID_ARGUMENT", "ERR_LOCK_STORE_NOT_FOUND"),
+    Kind.NO_CONFIGURATION_STORE: Row(400, "INVALID_ARGUMENT", "ERR_CONFIGURATION_STORE_NOT_FOUND"),
     Kind.ILLEGAL_KEY: Row(400, "INVALID_ARGUMENT", "ERR_MALFORMED_REQUEST", "DAPR_STATE_ILLEGAL_KEY"),
     Kind.MALFORMED: Row(400, "INVALID_ARGUMENT", "ERR_MALFORMED_REQUEST"),
     Kind.TOO_MANY_OPERATIONS: Row(
@@ -155,10 +164,15 @@ class StateError(Exception):
 # -- constructors for each kind of error
 
 
-def no_store(store: str, app_id: str = "", *, has_stores: bool = False) -> StateError:
+def no_store(store: str, app_id: str = "", *, has_stores: bool = False, call: Call | None = None) -> StateError:
     """Return the error for an unknown store: NOT_FOUND if the gateway serves any store, otherwise NOT_CONFIGURED."""
     kind, adjective = (Kind.NOT_FOUND, "found") if has_stores else (Kind.NOT_CONFIGURED, "configured")
     store = store[:KEY_QUOTED_MAX]
+    remedy = "use the name of a state store of this gateway"
+    if call in (Call.LOCK, Call.UNLOCK):
+        return StateError(Kind.NO_LOCK_STORE, f"lock store {store} not found: {remedy}")
+    if call in (Call.GET_CONFIGURATION, Call.SUBSCRIBE):
+        return StateError(Kind.NO_CONFIGURATION_STORE, f"configuration store {store} not found: {remedy}")
     return StateError(kind, f"state store {store} is not {adjective}", store=store, metadata={"appID": app_id})
 
 
@@ -304,5 +318,9 @@ def _message(kind: Kind, call: Call, store: str, key: str, detail: str) -> str:
         Call.BULK_DELETE: f"failed deleting state in state store {store}: ",
         Call.TRANSACTION: "error while executing state transaction: ",
         Call.LIST: f"failed to list keys of state store {store}: ",
+        Call.LOCK: "failed to try acquiring lock: ",
+        Call.UNLOCK: "failed to release lock: ",
+        Call.GET_CONFIGURATION: f"failed to get from Configuration store {store}: ",
+        Call.SUBSCRIBE: f"failed to subscribe to Configuration store {store}: ",
     }
     return prefixes[call] + mismatch_prefix + detail

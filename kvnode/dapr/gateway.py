@@ -108,6 +108,7 @@ async def serve(
                 await stopped.wait()
             _log.info("draining")
             api.end()
+            calls.end()
         http.should_exit = True  # Drain HTTP concurrently with gRPC instead of after it.
 
 

@@ -6,8 +6,10 @@ An unknown option value is rejected, so that a request never gets a weaker guara
 from __future__ import annotations
 
 import json
+import logging
 import re
 from collections.abc import Mapping
+from functools import cache
 from typing import Literal, NamedTuple
 
 from kvclient import Concurrency, Consistency, InvalidRequest, RawJson, Ttl
@@ -31,6 +33,11 @@ _CONSISTENCIES: dict[str, Consistency] = {
 }  # fmt: skip
 _CONCURRENCIES: dict[str, Concurrency] = {"first-write": "first-write", "last-write": "last-write"}
 _INTEGER = re.compile(r"[+-]?[0-9]{1,20}", re.ASCII)
+BOUNDS = ("least", "min", "max")
+"""The metadata that bounds the sum of an add. `least` is another name for `min`."""
+_LIKE_ADD = frozenset({"add", "inc", "incr", "incrby", "increment", "dec", "decr", "decrby", "decrement", "subtract"})
+
+_log = logging.getLogger("kvnode.dapr")
 
 
 class Save(NamedTuple):
@@ -50,6 +57,7 @@ class Save(NamedTuple):
     least: int | None = None
     removes: bool = False
     """Whether to remove the elements in `amount` from the set instead of adding them."""
+    most: int | None = None
 
 
 class Delete(NamedTuple):
@@ -135,17 +143,34 @@ def with_operation(save: Save, metadata: Mapping[str, str]) -> Save:
     if value and value != "add" and _INTEGER.fullmatch(least):
         raise errors.malformed(f"metadata.operation must be 'add' if metadata.least is set, not {value!r:.80}")
     if value not in ("add", "remove"):
+        if value and value.lower() in _LIKE_ADD:
+            _warn_of_overwrite(value.lower())
         return save
     amount = save.value if isinstance(save.value, str) else save.value.decode(errors="replace")
     if amount.lstrip().startswith("{"):
         return save
     if save.etag or save.concurrency == "first-write":
-        raise errors.malformed("an add or remove cannot use an ETag or first-write: use metadata.least to bound a sum")
+        raise errors.malformed("an add or remove cannot use an ETag or first-write: use metadata.min to bound a sum")
     if value == "remove" or amount.lstrip().startswith("["):
-        if _INTEGER.fullmatch(least):
-            raise errors.malformed("metadata.least bounds a sum, and has no effect on a list or set: remove it")
+        for name in BOUNDS:
+            if _INTEGER.fullmatch(metadata.get(name, "")):
+                raise errors.malformed(f"metadata.{name} bounds a sum, and has no effect on a list or set: remove it")
         return save._replace(amount=_elements(amount), removes=value == "remove")
-    return save._replace(amount=_integer("value", amount), least=_integer("metadata.least", least) if least else None)
+    bounds = {name: _integer(f"metadata.{name}", metadata[name]) for name in BOUNDS if metadata.get(name)}
+    most = bounds.pop("max", None)
+    minimum = max(bounds.values(), default=None)
+    if minimum is not None and most is not None and minimum > most:
+        raise errors.malformed(f"the min of an add ({minimum}) must not be greater than its max ({most})")
+    return save._replace(amount=_integer("value", amount), least=minimum, most=most)
+
+
+@cache  # Each word is logged once.
+def _warn_of_overwrite(operation: str) -> None:
+    _log.warning(
+        "a save with metadata.operation like %r overwrites its key, because that counts as the program's own metadata:"
+        ' to change a number, send exactly "add"',
+        operation,
+    )
 
 
 def _elements(text: str) -> list[str]:

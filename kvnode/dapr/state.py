@@ -23,12 +23,13 @@ import binascii
 import copy
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import NamedTuple, TypeVar
 
 import kvclient
 from kvclient import Consistency, Item, KvError, RawJson
 from kvclient.content import checked_json, encode
-from kvclient.internal import IN_FLIGHT_MAX, OPERATIONS_MAX, each
+from kvclient.internal import IN_FLIGHT_MAX, OPERATIONS_MAX, Partitions, each
 from kvclient.wire.values import KEY_BYTES_MAX
 from kvnode.dapr import errors
 from kvnode.dapr.errors import Call, StateError
@@ -74,12 +75,12 @@ class States:
         self._served = settings.stores
         self._stores = {name: StateStore(kv, store) for name, store in settings.stores.items()}
 
-    def store(self, name: str) -> StateStore:
-        """Return the store with the Dapr name `name`. Raises StateError if there is none."""
+    def store(self, name: str, call: Call | None = None) -> StateStore:
+        """Return the store with the Dapr name `name`. Raises the StateError of `call`'s API if there is none."""
         settings = self._served.get(name)
         if settings is None:
             self._stores.pop(name, None)
-            raise errors.no_store(name, self._app_id, has_stores=bool(self._served))
+            raise errors.no_store(name, self._app_id, has_stores=bool(self._served), call=call)
         store = self._stores.get(name)
         if store is None:
             store = self._stores[name] = StateStore(self._kv, settings)
@@ -133,6 +134,23 @@ class StateStore:
         view._returns_siblings = True
         return view
 
+    def with_consistency(self, consistency: Consistency) -> StateStore:
+        """Return a view of this store with another default consistency, which also applies to listings."""
+        view = copy.copy(self)
+        view.settings = replace(self.settings, consistency=consistency)
+        view._store = view._open_store(self._session or self._kv)
+        return view
+
+    @property
+    def cluster_store(self) -> kvclient.Store:
+        """The client's handle for the store. It adds no key prefix, and raises KvError."""
+        return self._store
+
+    @property
+    def max_offset_s(self) -> float:
+        """The difference between clocks that the cluster tolerates (R5)."""
+        return Partitions(self._kv).table.max_offset_s
+
     @property
     def session_token(self) -> str:
         """The token with which the caller continues the session after this request, or "" if there is no session."""
@@ -150,6 +168,20 @@ class StateStore:
         limited._ends_at_s = asyncio.get_running_loop().time() + timeout_s
         return limited
 
+    def left_s(self) -> float | None:
+        """Return the timeout in seconds for the next operation, or None if the caller set no deadline.
+
+        Raises kvclient.DeadlineExceeded if the deadline or the time limit of a bulk call has passed.
+        """
+        if self._ends_at_s is None:
+            if self._begins_until_s is not None and asyncio.get_running_loop().time() >= self._begins_until_s:
+                raise kvclient.DeadlineExceeded(f"the bulk call exceeded {BULK_S_MAX:g} s before this item was started")
+            return None
+        left_s = self._ends_at_s - asyncio.get_running_loop().time()
+        if left_s <= 0:
+            raise kvclient.DeadlineExceeded("the deadline passed before the operation started; nothing was sent")
+        return min(left_s, self._store.timeout_max)
+
     # -- reads
 
     async def get(
@@ -158,7 +190,7 @@ class StateStore:
         """Return the current entry of `key`, or None if the key is missing, deleted or expired."""
         name = self._name(key)
         try:
-            item = await self._store.get(name, consistency=consistency, timeout=self._left_s(), max_age=max_age_s)
+            item = await self._store.get(name, consistency=consistency, timeout=self.left_s(), max_age=max_age_s)
             return None if item is None else self._entry(item)
         except KvError as error:
             raise errors.failed(Call.GET, self.name, key, error) from error
@@ -183,7 +215,7 @@ class StateStore:
 
         async def one(key: str) -> Entry | None:
             read.add(0)
-            item = await self._store.get(names[key], consistency=consistency, timeout=limited._left_s())
+            item = await self._store.get(names[key], consistency=consistency, timeout=limited.left_s())
             if item is None:
                 return None
             entry = self._entry(item)
@@ -265,6 +297,14 @@ class StateStore:
         except KvError as error:
             raise errors.failed(Call.SAVE, self.name, save.key, error) from error
 
+    async def increment(self, save: Save, amount: int) -> Entry:
+        """Add `amount` within the bounds of `save`, and return the sum."""
+        name = self._name(save.key)
+        try:
+            return self._entry(await self._change(name, save, amount))
+        except KvError as error:
+            raise errors.failed(Call.SAVE, self.name, save.key, error) from error
+
     async def save_all(self, saves: Sequence[Save]) -> str:
         """Write the items independently, and raise one error if any fails. Return the ETag of a single item, otherwise
         "".
@@ -309,7 +349,7 @@ class StateStore:
         for operation in operations:
             steps[self._name(operation.key)] += _steps(operation)
         try:
-            await self._store.transact(steps, timeout=self._left_s())
+            await self._store.transact(steps, timeout=self.left_s())
         except KvError as error:
             key = keys.get(getattr(error, "key", ""), "")  # The key whose condition failed, if any.
             raise errors.failed(Call.TRANSACTION, self.name, key, error) from error
@@ -335,14 +375,16 @@ class StateStore:
             consistency=save.consistency,
             concurrency=save.concurrency,
             ttl=save.ttl,
-            timeout=self._left_s(),
+            timeout=self.left_s(),
         )
         return item.etag
 
     async def _change(self, name: str, save: Save, what: int | list[str]) -> kvclient.Item:
-        left_s, consistency = self._left_s(), save.consistency
+        left_s, consistency = self.left_s(), save.consistency
         if save.removes and isinstance(what, list):
             return await self._store.remove(name, what, consistency=consistency, timeout=left_s)
+        if save.most is not None and isinstance(what, int):
+            return await self._store.incr(name, what, min=save.least, max=save.most, ttl=save.ttl, timeout=left_s)
         return await self._store.add(
             name, what, least=save.least, consistency=consistency, ttl=save.ttl, timeout=left_s
         )
@@ -350,7 +392,7 @@ class StateStore:
     async def _remove(self, name: str, delete: Delete) -> None:
         if delete.concurrency == "first-write" and not delete.etag:
             # First-write without an ETag asserts that the key does not exist, so there is nothing to delete.
-            if (item := await self._store.get(name, consistency="strong", timeout=self._left_s())) is not None:
+            if (item := await self._store.get(name, consistency="strong", timeout=self.left_s())) is not None:
                 raise kvclient.EtagMismatch("a first-write delete needs the ETag", item)
             return
         await self._store.delete(
@@ -358,7 +400,7 @@ class StateStore:
             etag=delete.etag or None,
             consistency=delete.consistency,
             concurrency=delete.concurrency,
-            timeout=self._left_s(),
+            timeout=self.left_s(),
         )
 
     async def _each(
@@ -395,20 +437,6 @@ class StateStore:
         if self._returns_siblings:
             return Entry(_array(item), True, item.etag, expires)
         return Entry(item.raw, item.is_json, item.etag, expires)
-
-    def _left_s(self) -> float | None:
-        """Return the timeout in seconds for the next operation, or None if the caller set no deadline.
-
-        Raises kvclient.DeadlineExceeded if the deadline or the time limit of a bulk call has passed.
-        """
-        if self._ends_at_s is None:
-            if self._begins_until_s is not None and asyncio.get_running_loop().time() >= self._begins_until_s:
-                raise kvclient.DeadlineExceeded(f"the bulk call exceeded {BULK_S_MAX:g} s before this item was started")
-            return None
-        left_s = self._ends_at_s - asyncio.get_running_loop().time()
-        if left_s <= 0:
-            raise kvclient.DeadlineExceeded("the deadline passed before the operation started; nothing was sent")
-        return min(left_s, self._store.timeout_max)
 
     def _convert_error(self, call: Call, key: str, result: Result | KvError) -> Result | StateError:
         return errors.failed(call, self.name, key, result) if isinstance(result, KvError) else result
@@ -477,7 +505,7 @@ def _steps(operation: Operation) -> Iterable[kvclient.Put | kvclient.Delete | kv
             "a transaction cannot change a set, which is a CRDT: send the operation as a separate save"
         )
     if isinstance(operation, Save) and isinstance(operation.amount, int):
-        return [kvclient.Add(operation.amount, operation.least, operation.ttl)]
+        return [kvclient.Add(operation.amount, operation.least, operation.ttl, max=operation.most)]
     if isinstance(operation, Save):
         create = None if operation.concurrency is None else is_first
         return [kvclient.Put(operation.value, etag=etag, create=create, ttl=operation.ttl)]

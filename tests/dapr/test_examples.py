@@ -103,3 +103,14 @@ def test_every_gateway_example_has_a_test() -> None:
     names = {path.name for path in EXAMPLES.glob("state_with_*")}
     run_here = {f"state_with_{name}.py" for name in ("requests", "httpx", "dapr_sdk")}
     assert names == run_here | {"state_with_curl.sh", "state_with_fetch.mjs", "state_with_dapr_sdk.mjs"}
+
+
+@pytest.mark.slow
+def test_the_javascript_sdk_locks_and_follows_configuration(
+    gateway: Gateway, node_packages: Path, tmp_path: Path
+) -> None:
+    shutil.copy(EXAMPLES / "locks_with_dapr_sdk.mjs", tmp_path)
+    (tmp_path / "node_modules").symlink_to(node_packages / "node_modules")
+    output = run(gateway, "node", "locks_with_dapr_sdk.mjs", cwd=tmp_path)
+    for line in ("HTTP: locked and unlocked", "gRPC: locked and unlocked", "gRPC: the theme has changed"):
+        assert line in output

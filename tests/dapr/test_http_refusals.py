@@ -115,7 +115,6 @@ def test_queries_are_not_supported(http: Any, method: str) -> None:
         ("GET", f"{STORE}/a/b"),
         ("GET", "/v1.0/state"),
         ("GET", "/nothing"),
-        ("GET", "/v1.0/invoke/app/method/m"),
         ("GET", "/v2.0/state/statestore/k"),
         ("GET", "/v1.0-alpha1/state/statestore/k"),
         ("GET", "/v1.0-alpha1/state/statestore/query"),
@@ -134,6 +133,22 @@ def test_an_unknown_route_gets_daprs_service_invocation_error(http: Any, method:
         assert code(response) == (404, "ERR_DIRECT_INVOKE")
         text = "failed getting app id either from the URL path or the header dapr-app-id"
         assert response.json()["message"] == text
+
+
+@pytest.mark.parametrize(
+    ("path", "expected"),
+    [
+        ("/v1.0/invoke/app/method/m", "the invoke API is not served"),
+        ("/v1.0/publish/pubsub/topic", "need a Dapr sidecar"),
+        ("/v1.0-alpha1/jobs/nightly", "the jobs API is not served"),
+        ("/v1.0/configuration/statestore/subscribe", "subscribe over gRPC"),
+        ("/v1.0/configuration/statestore/id/unsubscribe", "subscribe over gRPC"),
+    ],
+)
+def test_an_api_that_is_not_served_says_so(http: Any, path: str, expected: str) -> None:
+    response = http.get(path)
+    assert code(response) == (404, "ERR_DIRECT_INVOKE")
+    assert expected in response.json()["message"]
 
 
 # -- malformed requests, which write nothing

@@ -207,6 +207,10 @@ async def test_only_the_gateway_of_up_shows_every_store_and_edits_only_text(
         async with httpx.AsyncClient(base_url=f"http://{await served.get()}/live", timeout=30) as http:
             stores = (await http.get("/stores")).json()
             shown = [(await http.get("/key", params={"store": "undeclared", "key": key})).json() for key in values]
+            counter = {"store": "undeclared", "key": "lock-tokens", "etag": shown[0]["etag"], "kind": "json"}
+            for method in ("DELETE", "PUT"):
+                refused = await http.request(method, "/key", params=counter, content=b"0")
+                assert (refused.status_code, "fencing tokens" in refused.text) == (400, True)
             http.headers["X-Forwarded-For"] = "192.0.2.1"
             assert (await http.get("/stores")).json() == ["default"]
             for path in ("/keys", "/key", "/explain"):

@@ -25,6 +25,11 @@ def make_operand(amount: object, least: int | None, most: int | None = None, *, 
     return operand_pack(cast(int, amount), least, most)
 
 
+def has_maximum(operand: bytes) -> bool:
+    """Return whether `operand` has the longer form with a maximum, which only newer nodes accept (R106)."""
+    return len(operand) > len(operand_pack(0, INTEGER_MIN, INTEGER_MAX))
+
+
 def make_error(
     amount: Any, least: int | None, current: Item | None, most: int | None = None, *, create: bool = True
 ) -> OperationRefused:

@@ -110,6 +110,8 @@ async def run(
     outcome: Committed | ConflictAt
     actions = {action for part in sent for action, *_ in part.steps}
     version = max(_MIN_VERSIONS.get(action, 1) for action in actions)
+    if ADD in actions and any(step[0] == ADD and add.has_maximum(step[3]) for step in sent[0].steps):
+        version = max(version, MIN_VERSION_EXPIRY)
     kept_expiry_ms = 0  # the reply to a multi-key transaction does not have it
     if others:
         timeout_s = await _fold_own_writes(context, sent, timeout_s)
@@ -199,7 +201,7 @@ def _step(operation: Operation, ttl_ms: int, is_first_write: bool) -> Step:
         raise InvalidRequest(f"an operation must be kvclient.Put, Delete, Add or Check, not {operation!r:.80}")
     if isinstance(operation, Add):
         ttl_ms = ttl_ms if operation.ttl is None else parse_ttl_ms(operation.ttl)
-        return ADD, CHECK_NONE, "", add.make_operand(operation.amount, operation.least), ttl_ms
+        return ADD, CHECK_NONE, "", add.make_operand(operation.amount, operation.least, operation.max), ttl_ms
     create = is_first_write and operation.etag is None if operation.create is None else operation.create
     check = _select_check(operation.etag, create=create)
     ttl_ms, is_kept = parse_put_ttl(operation.ttl, ttl_ms)

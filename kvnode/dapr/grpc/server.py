@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, NamedTuple, NoReturn
 
 import grpc
+from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import DecodeError, Message
 from google.rpc import error_details_pb2, status_pb2
 
@@ -70,13 +71,18 @@ class Caller(NamedTuple):
     """The call's gRPC metadata. If a name is repeated, the first value wins."""
     read_reservation: Reservation
     """The reservation for the values that were read from the cluster to build the response."""
+    context: grpc.aio.ServicerContext[bytes, bytes]
+    """Sends response headers, and the messages of a stream."""
 
 
 Handler = Callable[[Any, Caller], Awaitable[Message]]
 
 
 class Route(NamedTuple):
-    """The handler of one gRPC method, and the `Call` to report for errors that do not name one."""
+    """The handler of one gRPC method, and the `Call` to report for errors that do not name one.
+
+    The handler of a stream writes its messages to `Caller.context`, and its result is ignored.
+    """
 
     handler: Handler
     call: Call | None = None
@@ -107,10 +113,7 @@ class Service(grpc.GenericRpcHandler):
         self._make_fault = make_fault
         self._token = token.encode()
         self._unimplemented_message = unimplemented_message
-        self._handlers = {
-            self._prefix + call: self._handler(pool.request_class(methods[call]), route)
-            for call, route in routes.items()
-        }
+        self._handlers = {self._prefix + call: self._handler(methods[call], route) for call, route in routes.items()}
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
         """Return the handler for a call, or None to let another service handle it."""
@@ -120,7 +123,9 @@ class Service(grpc.GenericRpcHandler):
             return grpc.stream_stream_rpc_method_handler(self._unimplemented(call))
         return handler
 
-    def _handler(self, request_class: type[Message], route: Route) -> grpc.RpcMethodHandler[Any, Any]:
+    def _handler(self, method: MethodDescriptor, route: Route) -> grpc.RpcMethodHandler[Any, Any]:
+        request_class = pool.request_class(method)
+
         async def run(raw: bytes, context: grpc.aio.ServicerContext[bytes, bytes]) -> bytes:
             caller = _caller(context, self._admission)
             if not self._has_token(caller):
@@ -144,6 +149,8 @@ class Service(grpc.GenericRpcHandler):
                 fault = self._make_fault(_internal_error(route.call))
             return await _abort(context, fault)
 
+        if method.server_streaming:
+            return grpc.unary_stream_rpc_method_handler(run)
         return grpc.unary_unary_rpc_method_handler(run)
 
     def _reserve_response(self, size: int, route: Route, context: grpc.aio.ServicerContext[bytes, bytes]) -> None:
@@ -249,7 +256,7 @@ def _caller(context: grpc.aio.ServicerContext[Any, Any], admission: Admission) -
     metadata: dict[str, str] = {}
     for name, value in context.invocation_metadata() or ():
         metadata.setdefault(name, value if isinstance(value, str) else value.decode("latin-1"))
-    return Caller(None if left_s is None else _usable_s(left_s), metadata, Reservation(admission))
+    return Caller(None if left_s is None else _usable_s(left_s), metadata, Reservation(admission), context)
 
 
 def _usable_s(left_s: float) -> float:

@@ -1,4 +1,4 @@
-"""The state and metadata calls of Dapr's gRPC service `dapr.proto.runtime.v1.Dapr`.
+"""The state, lock, configuration and metadata calls of Dapr's gRPC service `dapr.proto.runtime.v1.Dapr`.
 
 A failed call has the status from `errors.TABLE` and one ErrorInfo detail. Its metadata field `outcome` is
 "not-applied", "unknown" or, for a bulk call, "partial"; `failed` then lists the failed items. UNAVAILABLE means that
@@ -9,13 +9,13 @@ read the key.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 
 import grpc
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
 
-from kvnode.dapr import errors, field_names, options
+from kvnode.dapr import configuration, errors, field_names, locks, options
 from kvnode.dapr.admission import Admission
 from kvnode.dapr.errors import Call, StateError
 from kvnode.dapr.grpc import convert
@@ -23,7 +23,7 @@ from kvnode.dapr.grpc.server import Caller, Fault, Route, Service, error_info, e
 from kvnode.dapr.listen import AddressError, check
 from kvnode.dapr.metadata import DAPR_VERSION, GatewayMetadata
 from kvnode.dapr.options import Operation
-from kvnode.dapr.protos import runtime_pb2
+from kvnode.dapr.protos import common_pb2, runtime_pb2
 from kvnode.dapr.settings import GatewaySettings
 from kvnode.dapr.state import States, StateStore
 from kvnode.dapr.tls import ServerCertificate
@@ -31,7 +31,6 @@ from kvnode.dapr.tls import ServerCertificate
 SERVICE = "dapr.proto.runtime.v1.Dapr"
 DRAIN_TIMEOUT_S = 10.0
 """Seconds that in-flight calls have to finish at shutdown. After that they are cancelled with an unknown outcome."""
-UNIMPLEMENTED_MESSAGE = "this gateway serves Dapr's state store only; other building blocks need a Dapr sidecar"
 
 
 def make_fault(error: StateError) -> Fault:
@@ -52,10 +51,15 @@ class Runtime:
         self._metadata = gateway_metadata
         self._stop = stop
         self._states: States | None = None
+        self._subscriptions = configuration.Subscriptions()
 
     def begin(self, states: States) -> None:
         """Start serving state calls from `states`."""
         self._states = states
+
+    def end(self) -> None:
+        """End the subscriptions, which would otherwise delay the shutdown. Other calls are still served."""
+        self._subscriptions.close()
 
     def routes(self) -> dict[str, Route]:
         """Return the route of each gRPC method, by method name."""
@@ -67,6 +71,14 @@ class Runtime:
             "DeleteBulkState": Route(self.delete_bulk_state, Call.BULK_DELETE),
             "ExecuteStateTransaction": Route(self.execute_state_transaction, Call.TRANSACTION),
             "QueryStateAlpha1": Route(self.query_state),
+            "TryLockAlpha1": Route(self.try_lock, Call.LOCK),
+            "UnlockAlpha1": Route(self.unlock, Call.UNLOCK),
+            "GetConfiguration": Route(self.get_configuration, Call.GET_CONFIGURATION),
+            "GetConfigurationAlpha1": Route(self.get_configuration, Call.GET_CONFIGURATION),
+            "SubscribeConfiguration": Route(self.subscribe_configuration, Call.SUBSCRIBE),
+            "SubscribeConfigurationAlpha1": Route(self.subscribe_configuration, Call.SUBSCRIBE),
+            "UnsubscribeConfiguration": Route(self.unsubscribe_configuration, Call.SUBSCRIBE),
+            "UnsubscribeConfigurationAlpha1": Route(self.unsubscribe_configuration, Call.SUBSCRIBE),
             "GetMetadata": Route(self.get_metadata),
             "SetMetadata": Route(self.set_metadata),
             "Shutdown": Route(self.shutdown),
@@ -134,6 +146,52 @@ class Runtime:
         """Fail the call, because queries are not supported."""
         raise errors.no_query(self._store(request.store_name, caller).name)
 
+    async def try_lock(self, request: runtime_pb2.TryLockRequest, caller: Caller) -> runtime_pb2.TryLockResponse:
+        """Try once to acquire a lock. The fencing token is in a response header."""
+        store = self._store(request.store_name, caller, Call.LOCK)
+        token = await locks.try_lock(store, request.resource_id, request.lock_owner, request.expiry_in_seconds)
+        if token is not None:
+            with contextlib.suppress(grpc.aio.BaseError):  # The caller has gone.
+                await caller.context.send_initial_metadata(((locks.TOKEN_HEADER, str(token)),))
+        return runtime_pb2.TryLockResponse(success=token is not None)
+
+    async def unlock(self, request: runtime_pb2.UnlockRequest, caller: Caller) -> runtime_pb2.UnlockResponse:
+        """Release a lock if the caller owns it."""
+        store = self._store(request.store_name, caller, Call.UNLOCK)
+        status = await locks.unlock(store, request.resource_id, request.lock_owner)
+        return runtime_pb2.UnlockResponse(status=status.name)
+
+    async def get_configuration(
+        self, request: runtime_pb2.GetConfigurationRequest, caller: Caller
+    ) -> runtime_pb2.GetConfigurationResponse:
+        """Read the named keys, or all keys, as text."""
+        store = self._store(request.store_name, caller, Call.GET_CONFIGURATION)
+        consistency = options.parse_consistency(convert.get_metadata(request).get("consistency"))
+        settings = await configuration.get(store, request.keys, consistency, caller.read_reservation.add)
+        return runtime_pb2.GetConfigurationResponse(items=_items(settings))
+
+    async def subscribe_configuration(
+        self, request: runtime_pb2.SubscribeConfigurationRequest, caller: Caller
+    ) -> Empty:
+        """Stream the subscription's id, and then each change of the named keys or of all keys."""
+
+        async def send(identifier: str, settings: Mapping[str, configuration.Setting]) -> None:
+            response = runtime_pb2.SubscribeConfigurationResponse(id=identifier, items=_items(settings))
+            with contextlib.suppress(grpc.aio.BaseError):  # The caller has gone, and gRPC cancels this call.
+                await caller.context.write(response.SerializeToString())
+
+        await self._subscriptions.serve(self._store(request.store_name, caller, Call.SUBSCRIBE), request.keys, send)
+        return Empty()
+
+    async def unsubscribe_configuration(
+        self, request: runtime_pb2.UnsubscribeConfigurationRequest, caller: Caller
+    ) -> runtime_pb2.UnsubscribeConfigurationResponse:
+        """End a subscription of this gateway."""
+        if self._subscriptions.end(self._store(request.store_name, caller, Call.SUBSCRIBE).name, request.id):
+            return runtime_pb2.UnsubscribeConfigurationResponse(ok=True)
+        message = f"the subscription {request.id!r:.80} does not exist at this gateway"
+        return runtime_pb2.UnsubscribeConfigurationResponse(ok=False, message=message)
+
     async def get_metadata(
         self, request: runtime_pb2.GetMetadataRequest, caller: Caller
     ) -> runtime_pb2.GetMetadataResponse:
@@ -158,10 +216,14 @@ class Runtime:
         self._stop()
         return Empty()
 
-    def _store(self, name: str, caller: Caller) -> StateStore:
+    def _store(self, name: str, caller: Caller, call: Call | None = None) -> StateStore:
         if self._states is None:
             raise errors.not_connected()
-        return self._states.store(name).within(caller.timeout_s)
+        return self._states.store(name, call).within(caller.timeout_s)
+
+
+def _items(settings: Mapping[str, configuration.Setting]) -> dict[str, common_pb2.ConfigurationItem]:
+    return {key: common_pb2.ConfigurationItem(**setting._asdict()) for key, setting in settings.items()}
 
 
 def _operation(operation: runtime_pb2.TransactionalStateOperation, store: StateStore) -> Operation:
@@ -186,7 +248,7 @@ async def serving(
         admission,
         make_fault,
         token=settings.token,
-        unimplemented_message=UNIMPLEMENTED_MESSAGE,
+        unimplemented_message=errors.NOT_SERVED,
     )
     server = make_server([service], settings.bounds)
     # Check first, because the gRPC library writes its own log lines when a bind fails.

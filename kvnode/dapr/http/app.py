@@ -1,4 +1,4 @@
-"""Dapr's state API over HTTP, as one ASGI application.
+"""Dapr's state, lock and configuration APIs over HTTP, as one ASGI application.
 
 An unknown path gets the error that Dapr's service invocation returns when there is no application to call. Paths
 outside the API are passed to the `pages` application.
@@ -21,7 +21,7 @@ from kvnode.dapr import errors
 from kvnode.dapr.admission import RESPONSE_BYTES_UNCOUNTED, Admission
 from kvnode.dapr.errors import Call, StateError
 from kvnode.dapr.field_names import SESSION_NAME
-from kvnode.dapr.http import bodies, responses
+from kvnode.dapr.http import bodies, extra_routes, responses
 from kvnode.dapr.http.bodies import StateItem
 from kvnode.dapr.http.health import QuorumHealth
 from kvnode.dapr.http.origin_check import OriginCheck
@@ -42,6 +42,9 @@ _HEADERS = frozenset({
 }) | MISPLACED_HEADERS  # fmt: skip
 _SESSION = f"metadata.{SESSION_NAME}".lower().encode()
 _WRITES = frozenset({"POST", "PUT"})
+_SIDECAR_APIS = frozenset({
+    "actors", "bindings", "conversation", "crypto", "invoke", "jobs", "publish", "secrets", "subtlecrypto", "workflows",
+})  # fmt: skip
 NO_ROUTE = responses.plain_error_response(
     404,
     "ERR_DIRECT_INVOKE",
@@ -52,7 +55,7 @@ _log = logging.getLogger("kvnode.dapr")
 
 
 class _Route(NamedTuple):
-    """The handler of a state request, and the `Call` under which its failures are reported."""
+    """The handler of a request for a store, and the `Call` under which its failures are reported."""
 
     handler: Callable[[Request, StateStore, str], Awaitable[HttpResponse]]
     call: Call | None
@@ -92,6 +95,12 @@ class Api:
         save = _Route(self._save, Call.SAVE)
         self._save_bytes_route = _Route(self._save_bytes, Call.SAVE)
         self._query_route = _Route(self._query, None)
+        self._increment_route = _Route(extra_routes.increment, Call.SAVE)
+        self._configuration_route = _Route(extra_routes.get_configuration, Call.GET_CONFIGURATION)
+        self._lock_routes = {
+            "lock": _Route(extra_routes.try_lock, Call.LOCK),
+            "unlock": _Route(extra_routes.unlock, Call.UNLOCK),
+        }
         self._store_routes = {"POST": save, "PUT": save, "GET": _Route(self._list, Call.LIST)}
         self._key_routes = {"GET": _Route(self._get, Call.GET), "DELETE": _Route(self._delete, Call.DELETE)}
         self._bulk_routes = {
@@ -175,13 +184,13 @@ class Api:
             await request.body()  # The body is ignored, but an incomplete request must not be executed.
         if self._states is None:
             raise errors.not_connected(route.call)
-        store = self._states.store(decode_segment(parts[2]))
+        store = self._states.store(decode_segment(parts[2]), route.call)
         if request.query:
             options = request.options()
             store = store.in_session(get_session_token(options.metadata, options.consistency)).with_siblings(
                 options.metadata
             )
-        response = await route.handler(request, store, decode_segment(parts[3]) if len(parts) == 4 else "")
+        response = await route.handler(request, store, decode_segment(parts[3]) if len(parts) > 3 else "")
         token = store.session_token
         return response._replace(headers=[*response.headers, (_SESSION, token.encode())]) if token else response
 
@@ -189,7 +198,7 @@ class Api:
         return not self._token or hmac.compare_digest(token, self._token)
 
     def _route(self, method: str, parts: list[str], headers: Mapping[bytes, bytes]) -> _Route | None:
-        """Return the route of a state request, or None if the method and path are not part of the state API."""
+        """Return the route of a request for a store, or None if the method and path are not one."""
         match parts:
             case ["v1.0", "state", _]:
                 return self._store_routes.get(method)
@@ -207,6 +216,12 @@ class Api:
                 return self._bulk_routes[segment]
             case ["v1.0-alpha1", "state", _, "query"] if method in _WRITES:
                 return self._query_route
+            case ["v1.0", "state", _, _, "incr"] if method == "POST":
+                return self._increment_route
+            case ["v1.0-alpha1", "lock" | "unlock" as action, _] if method == "POST":
+                return self._lock_routes[action]
+            case ["v1.0" | "v1.0-alpha1", "configuration", _] if method == "GET":
+                return self._configuration_route
         return None
 
     # -- state
@@ -277,6 +292,8 @@ class Api:
     # -- health, metadata and shutdown
 
     async def _other(self, method: str, parts: list[str], request: Request) -> HttpResponse:
+        if reason := _why_not_served(parts):
+            return responses.plain_error_response(404, "ERR_DIRECT_INVOKE", reason)
         if parts[:1] != ["v1.0"]:
             return NO_ROUTE
         match method, parts[1:]:
@@ -317,6 +334,16 @@ class Api:
         if problem := _NOT_SERVING if self._quorums is None else await self._quorums.check():
             return responses.plain_error_response(500, "ERR_HEALTH_NOT_READY", problem)
         return NO_CONTENT
+
+
+def _why_not_served(parts: list[str]) -> str:
+    """Return the message for a path of one of Dapr's APIs that the gateway does not serve, or else ""."""
+    match parts:
+        case [_, "configuration", _, *_, "subscribe" | "unsubscribe"]:
+            return "configuration subscriptions are not served over HTTP: subscribe over gRPC, or repeat the get"
+        case [_, api, *_] if api in _SIDECAR_APIS:
+            return f"the {api} API is not served: {errors.NOT_SERVED}"
+    return ""
 
 
 def _parse_headers(scope: Scope) -> dict[bytes, bytes]:

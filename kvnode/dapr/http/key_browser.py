@@ -163,6 +163,7 @@ class KeyBrowser:
         store, key, name = self.locate(request)
         create, ttl = request.query_params.get("create") == "true", _parse_ttl(request.query_params.get("ttl", "keep"))
         etag = None if create else _etag(request)
+        _check_changeable(store, name)
         if store.type != "value":
             raise kvclient.InvalidRequest(f"this store has the type {store.type!r}: change its keys with a client")
         incoming = api.Request(request.scope, request.receive, self._admission)
@@ -184,6 +185,7 @@ class KeyBrowser:
     async def delete(self, request: Request) -> Response:
         """Delete the key if it still has the query's `etag`."""
         store, _, name = self.locate(request)
+        _check_changeable(store, name)
         try:
             with self.admitted():
                 await store.delete(name, etag=_etag(request))
@@ -236,6 +238,12 @@ class KeyBrowser:
 def _is_proxied(scope: Scope) -> bool:
     """Return whether a request shows signs of a proxy. By default nginx adds no header, but may use HTTP/1.0."""
     return scope["http_version"] == "1.0" or any(name.startswith(_PROXY_HEADERS) for name, _ in scope["headers"])
+
+
+def _check_changeable(store: kvclient.Store, name: str) -> None:
+    """Reject a change of the token counter, which the nodes would acknowledge without lowering it (R81)."""
+    if name == TOKENS and store.type == "value":
+        raise kvclient.InvalidRequest(f"{TOKENS} issues the fencing tokens of locks and cannot be changed or deleted")
 
 
 def _etag(request: Request) -> str:

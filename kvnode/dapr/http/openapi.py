@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from kvnode import __version__
+from kvnode.dapr.locks import TOKEN_HEADER
 from kvnode.dapr.state import PAGE_LIMIT, PAGE_LIMIT_MAX
 
 Json = dict[str, Any]
@@ -59,7 +60,7 @@ _SCHEMAS: Json = {
             "metadata": {
                 **_METADATA,
                 "description": "Options for this item. `ttlInSeconds` sets the time to live. With `operation` set to "
-                "`add`, the value is added to the current integer, and `least` sets the minimum allowed sum.",
+                "`add`, the value is added to the current integer, and `min` and `max` bound the sum.",
                 "example": {"ttlInSeconds": "60"},
             },
             "options": {"$ref": "#/components/schemas/Options"},
@@ -89,20 +90,22 @@ _SCHEMAS: Json = {
 
 def document(stores: Iterable[str] = (), *, has_token: bool = False) -> Json:
     """Return the OpenAPI document for a gateway that serves `stores`. It uses version 3.0, which all tools support."""
+    names: Json = {"enum": served} if (served := list(stores)) else {"minLength": 1}
+    store = _parameter("path", "store", {"type": "string", **names})
     spec: Json = {
         "openapi": "3.0.3",
         "info": {
-            "title": "kvnode: Dapr's state API",
+            "title": "kvnode: Dapr's state, lock and configuration APIs",
             "version": __version__,
             "description": (
-                "Dapr's HTTP state API, served from a kvnode cluster. The `consistency` and `concurrency` options are"
+                "Dapr's HTTP API, served from a kvnode cluster. The `consistency` and `concurrency` options are"
                 " either honoured or rejected, never ignored. The `x-outcome` header of a failed write reports whether"
                 " it was applied: `not-applied`, `unknown` (read the key to find out) or `partial` (see `items`). Any"
                 " request can also fail with 400 (malformed HTTP), 403 (cross-site request from a browser), 408 (sent"
                 " too slowly), 431 (headers too large) or 503 (overloaded). Such a request has no effect."
             ),
         },
-        "paths": _state_paths(list(stores)) | _other_paths(),
+        "paths": _state_paths(store) | _lock_paths(store) | _configuration_paths(store) | _other_paths(),
         "components": {"schemas": _SCHEMAS},
     }
     if has_token:
@@ -119,9 +122,8 @@ def document(stores: Iterable[str] = (), *, has_token: bool = False) -> Json:
     return spec
 
 
-def _state_paths(stores: list[str]) -> Json:
-    names: Json = {"enum": stores} if stores else {"minLength": 1}
-    store, key = _parameter("path", "store", {"type": "string", **names}), _parameter("path", "key", _KEY)
+def _state_paths(store: Json) -> Json:
+    key = _parameter("path", "key", _KEY)
     consistency = _parameter(
         "query", "consistency", {"type": "string", "enum": ["eventual", "quorum", "session", "strong"]}
     )
@@ -182,6 +184,11 @@ def _state_paths(stores: list[str]) -> Json:
     transact["requestBody"] = _body(
         {"type": "object", "properties": {"operations": operations, "metadata": {"type": "object", "nullable": True}}}
     )
+    integer = {"type": "integer", "format": "int64"}
+    parameters = [_parameter("query", "min", integer), _parameter("query", "max", integer), consistency, session, ttl]
+    increment = _operation("Add to an integer and return the sum", parameters, {}, 400, 404, 409, 500, 503, 504)
+    increment["requestBody"] = _body({**integer, "default": 1}) | {"required": False}
+    increment["responses"]["200"] = _json_response("The sum", integer) | {"headers": _headers("ETag", "The new ETag")}
     return {
         "/v1.0/state/{store}": {"parameters": [store], **_writes(save), "get": listing},
         "/v1.0/state/{store}/bulk": {"parameters": [store], **_writes(bulk)},
@@ -192,7 +199,40 @@ def _state_paths(stores: list[str]) -> Json:
             "delete": delete,
             **_writes(save_bytes),
         },
+        "/v1.0/state/{store}/{key}/incr": {"parameters": [store, key], "post": increment},
     }
+
+
+def _lock_paths(store: Json) -> Json:
+    fields = {"resourceId": _KEY, "lockOwner": {"type": "string", "minLength": 1}}
+    expiry = {"expiryInSeconds": {"type": "integer", "format": "int32", "minimum": 1}}
+    lock = _operation("Try once to acquire a lock", [], {}, 400, 403, 500, 503, 504)
+    lock["requestBody"] = _body(_object(fields | expiry))
+    lock["responses"]["200"] = _json_response("Whether it was acquired", _object({"success": {"type": "boolean"}}))
+    lock["responses"]["200"]["headers"] = _headers(TOKEN_HEADER, "The fencing token, if the lock was acquired")
+    unlock = _operation("Release a lock", [], {}, 400, 403, 500, 503, 504)
+    unlock["requestBody"] = _body(_object(fields))
+    unlock["responses"]["200"] = _json_response(
+        "The status: 0 if released, 1 if the lock does not exist, 2 if it has another owner",
+        _object({"status": {"type": "integer", "enum": [0, 1, 2]}}),
+    )
+    return {
+        "/v1.0-alpha1/lock/{store}": {"parameters": [store], "post": lock},
+        "/v1.0-alpha1/unlock/{store}": {"parameters": [store], "post": unlock},
+    }
+
+
+def _configuration_paths(store: Json) -> Json:
+    keys = _parameter("query", "key", {"type": "array", "items": _KEY, "description": "Omit it to get all keys"})
+    consistency = _parameter("query", "consistency", _SCHEMAS["Options"]["properties"]["consistency"])
+    get = _operation("Get configuration items", [keys, consistency], {204: "No such key exists"}, 400, 403, 500, 503)
+    item = _object({"value": {"type": "string"}, "version": {"type": "string"}, "metadata": _METADATA})
+    get["responses"]["200"] = _json_response("The items by key", {"type": "object", "additionalProperties": item})
+    return {"/v1.0/configuration/{store}": {"parameters": [store], "get": get}}
+
+
+def _object(properties: Json) -> Json:
+    return {"type": "object", "required": list(properties), "properties": properties}
 
 
 def _other_paths() -> Json:
@@ -229,7 +269,7 @@ _FAILURES = {
     400: "The request is malformed or the store is unknown; nothing was applied",
     403: "The operation is not allowed",
     404: "No such route",
-    409: "The ETag does not match, or the key already exists; not applied",
+    409: "The ETag does not match, the key already exists, or a sum is out of bounds; not applied",
     431: "The request line and headers are too large; nothing was applied",
     500: "The operation failed or is not supported; see `errorCode` and `x-outcome`",
     503: "No quorum, or overloaded; not applied and safe to retry",

@@ -46,11 +46,12 @@ def parse_query(query: bytes) -> dict[str, str]:
     """Parse a query string. If a parameter is repeated, the first value wins. Raises StateError if it is malformed."""
     if not query:
         return {}
+    return dict(reversed(query_pairs(query)))
+
+
+def query_pairs(query: bytes) -> list[tuple[str, str]]:
+    """Return all names and values of a query string, in order. Raises StateError if it is malformed."""
     try:
-        pairs = parse_qsl(query.decode("ascii"), keep_blank_values=True, errors="strict")
+        return parse_qsl(query.decode("ascii"), keep_blank_values=True, errors="strict")
     except ValueError as error:
         raise errors.malformed(f"invalid query string {query!r:.80}: {error}") from error
-    found: dict[str, str] = {}
-    for name, text in pairs:
-        found.setdefault(name, text)
-    return found

@@ -35,6 +35,15 @@ pool.define(
     b'v1.StateOptionsR\x07options'
     b'\x1a;\n\rMetadataEntry\x12\x10\n\x03key'
     b'\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01'
-    b'(\tR\x05value:\x028\x01b\x06proto3',
+    b'(\tR\x05value:\x028\x01"\xd3\x01\n\x11Config'
+    b'urationItem\x12\x14\n\x05value\x18\x01 \x01'
+    b'(\tR\x05value\x12\x18\n\x07version\x18\x02 \x01'
+    b'(\tR\x07version\x12Q\n\x08metadata\x18'
+    b'\x03 \x03(\x0b25.dapr.proto.commo'
+    b'n.v1.ConfigurationItem.M'
+    b'etadataEntryR\x08metadata\x1a;'
+    b'\n\rMetadataEntry\x12\x10\n\x03key\x18\x01'
+    b' \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\t'
+    b'R\x05value:\x028\x01b\x06proto3',
     globals(),
 )

@@ -199,6 +199,128 @@ class QueryStateResponse(_message.Message):
     metadata: _containers.ScalarMap[str, str]
     def __init__(self, results: _Optional[_Iterable[_Union[QueryStateItem, _Mapping[str, object]]]] = ..., token: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
+class TryLockRequest(_message.Message):
+    __slots__ = ("store_name", "resource_id", "lock_owner", "expiry_in_seconds")
+    STORE_NAME_FIELD_NUMBER: _ClassVar[int]
+    RESOURCE_ID_FIELD_NUMBER: _ClassVar[int]
+    LOCK_OWNER_FIELD_NUMBER: _ClassVar[int]
+    EXPIRY_IN_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    store_name: str
+    resource_id: str
+    lock_owner: str
+    expiry_in_seconds: int
+    def __init__(self, store_name: _Optional[str] = ..., resource_id: _Optional[str] = ..., lock_owner: _Optional[str] = ..., expiry_in_seconds: _Optional[int] = ...) -> None: ...
+
+class TryLockResponse(_message.Message):
+    __slots__ = ("success",)
+    SUCCESS_FIELD_NUMBER: _ClassVar[int]
+    success: bool
+    def __init__(self, success: _Optional[bool] = ...) -> None: ...
+
+class UnlockRequest(_message.Message):
+    __slots__ = ("store_name", "resource_id", "lock_owner")
+    STORE_NAME_FIELD_NUMBER: _ClassVar[int]
+    RESOURCE_ID_FIELD_NUMBER: _ClassVar[int]
+    LOCK_OWNER_FIELD_NUMBER: _ClassVar[int]
+    store_name: str
+    resource_id: str
+    lock_owner: str
+    def __init__(self, store_name: _Optional[str] = ..., resource_id: _Optional[str] = ..., lock_owner: _Optional[str] = ...) -> None: ...
+
+class UnlockResponse(_message.Message):
+    __slots__ = ("status",)
+    class Status(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        SUCCESS: _ClassVar[UnlockResponse.Status]
+        LOCK_DOES_NOT_EXIST: _ClassVar[UnlockResponse.Status]
+        LOCK_BELONGS_TO_OTHERS: _ClassVar[UnlockResponse.Status]
+        INTERNAL_ERROR: _ClassVar[UnlockResponse.Status]
+    SUCCESS: UnlockResponse.Status
+    LOCK_DOES_NOT_EXIST: UnlockResponse.Status
+    LOCK_BELONGS_TO_OTHERS: UnlockResponse.Status
+    INTERNAL_ERROR: UnlockResponse.Status
+    STATUS_FIELD_NUMBER: _ClassVar[int]
+    status: UnlockResponse.Status
+    def __init__(self, status: _Optional[_Union[UnlockResponse.Status, str]] = ...) -> None: ...
+
+class GetConfigurationRequest(_message.Message):
+    __slots__ = ("store_name", "keys", "metadata")
+    class MetadataEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    STORE_NAME_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    METADATA_FIELD_NUMBER: _ClassVar[int]
+    store_name: str
+    keys: _containers.RepeatedScalarFieldContainer[str]
+    metadata: _containers.ScalarMap[str, str]
+    def __init__(self, store_name: _Optional[str] = ..., keys: _Optional[_Iterable[str]] = ..., metadata: _Optional[_Mapping[str, str]] = ...) -> None: ...
+
+class GetConfigurationResponse(_message.Message):
+    __slots__ = ("items",)
+    class ItemsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: _common_pb2.ConfigurationItem
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[_Union[_common_pb2.ConfigurationItem, _Mapping[str, object]]] = ...) -> None: ...
+    ITEMS_FIELD_NUMBER: _ClassVar[int]
+    items: _containers.MessageMap[str, _common_pb2.ConfigurationItem]
+    def __init__(self, items: _Optional[_Mapping[str, _common_pb2.ConfigurationItem]] = ...) -> None: ...
+
+class SubscribeConfigurationRequest(_message.Message):
+    __slots__ = ("store_name", "keys", "metadata")
+    class MetadataEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    STORE_NAME_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    METADATA_FIELD_NUMBER: _ClassVar[int]
+    store_name: str
+    keys: _containers.RepeatedScalarFieldContainer[str]
+    metadata: _containers.ScalarMap[str, str]
+    def __init__(self, store_name: _Optional[str] = ..., keys: _Optional[_Iterable[str]] = ..., metadata: _Optional[_Mapping[str, str]] = ...) -> None: ...
+
+class SubscribeConfigurationResponse(_message.Message):
+    __slots__ = ("id", "items")
+    class ItemsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: _common_pb2.ConfigurationItem
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[_Union[_common_pb2.ConfigurationItem, _Mapping[str, object]]] = ...) -> None: ...
+    ID_FIELD_NUMBER: _ClassVar[int]
+    ITEMS_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    items: _containers.MessageMap[str, _common_pb2.ConfigurationItem]
+    def __init__(self, id: _Optional[str] = ..., items: _Optional[_Mapping[str, _common_pb2.ConfigurationItem]] = ...) -> None: ...
+
+class UnsubscribeConfigurationRequest(_message.Message):
+    __slots__ = ("store_name", "id")
+    STORE_NAME_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    store_name: str
+    id: str
+    def __init__(self, store_name: _Optional[str] = ..., id: _Optional[str] = ...) -> None: ...
+
+class UnsubscribeConfigurationResponse(_message.Message):
+    __slots__ = ("ok", "message")
+    OK_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    ok: bool
+    message: str
+    def __init__(self, ok: _Optional[bool] = ..., message: _Optional[str] = ...) -> None: ...
+
 class GetMetadataRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...

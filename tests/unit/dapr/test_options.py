@@ -114,6 +114,15 @@ def test_the_prefix_counts_towards_the_length_of_a_key() -> None:
 ADD = {"operation": "add"}
 
 
+def test_an_operation_that_resembles_an_add_is_saved_with_one_warning(caplog: pytest.LogCaptureFixture) -> None:
+    options._warn_of_overwrite.cache_clear()
+    save = options.Save("k", b"1")
+    for operation in ("incr", "INCR", "checkout"):
+        assert options.with_operation(save, {"operation": operation, "min": "0"}) == save
+    (message,) = caplog.messages
+    assert "'incr' overwrites its key" in message
+
+
 def test_a_value_may_be_a_number_to_add() -> None:
     """R72."""
     for value in (b"-3", RawJson("-3")):
@@ -131,6 +140,9 @@ def test_a_value_may_be_a_number_to_add() -> None:
         *((options.Save("k", value), ADD, "the value of an add") for value in (b"", b"\xff", b"1.0", RawJson('"1"'))),
         (options.Save("k", str(1 << 63).encode()), ADD, "a 64-bit integer"),
         (options.Save("k", b"1"), {**ADD, "least": "none"}, "the metadata.least of an add"),
+        (options.Save("k", b"1"), {**ADD, "max": "1.5"}, "the metadata.max of an add"),
+        (options.Save("k", b"1"), {**ADD, "min": "2", "max": "1"}, "must not be greater than its max"),
+        (options.Save("k", b'["a"]'), {**ADD, "max": "1"}, "metadata.max bounds a sum"),
     ],
 )
 def test_an_invalid_integer_add_is_rejected(save: options.Save, metadata: dict[str, str], expected: str) -> None:
