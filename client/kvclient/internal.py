@@ -20,7 +20,7 @@ from kvclient.net.units import parse_seconds
 from kvclient.net.url import Url, from_environment, is_url, parse_url
 from kvclient.ops.batch import BYTES_IN_FLIGHT_MAX, IN_FLIGHT_MAX, each
 from kvclient.options import MAX_AGE_S_MAX, Options, key_bytes, seconds, store_prefix
-from kvclient.transaction import OPERATIONS_MAX, Operation
+from kvclient.transaction import OPERATIONS_MAX, BoundedAdd, Operation
 
 # fmt: off
 __all__ = [  # noqa: RUF022
@@ -34,6 +34,8 @@ __all__ = [  # noqa: RUF022
     "BYTES_IN_FLIGHT_MAX", "IN_FLIGHT_MAX", "Partitions", "each",
     # Convert between items and their stored form.
     "item_content", "item_expires_ms", "item_from_body",
+    # Bound a sum from above in a transaction.
+    "BoundedAdd",
     # Send a request to one chosen node.
     "ClientRequest", "ConnectionPool", "EXPIRED", "Options", "Reply", "UNSENT",
     # Replace the client's clock and randomness in a simulation.

@@ -52,13 +52,18 @@ class Add:
         amount: A signed 64-bit integer.
         least: Fail the transaction with `EtagMismatch` if the sum would be below this minimum.
         ttl: Seconds until the key expires, or "never". Applies only if the key does not exist yet.
-        max: Fail the transaction with `EtagMismatch` if the sum would be above this maximum.
     """
 
     amount: int
     least: int | None = None
     ttl: Ttl | None = None
-    max: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class BoundedAdd(Add):
+    """Internal: an `Add` with a maximum sum. `Add` cannot gain a field, because pickles of earlier releases lack it."""
+
+    most: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,7 +29,7 @@ from typing import NamedTuple, TypeVar
 import kvclient
 from kvclient import Consistency, Item, KvError, RawJson
 from kvclient.content import checked_json, encode
-from kvclient.internal import IN_FLIGHT_MAX, OPERATIONS_MAX, Partitions, each
+from kvclient.internal import IN_FLIGHT_MAX, OPERATIONS_MAX, BoundedAdd, Partitions, each
 from kvclient.wire.values import KEY_BYTES_MAX
 from kvnode.dapr import errors
 from kvnode.dapr.errors import Call, StateError
@@ -505,7 +505,7 @@ def _steps(operation: Operation) -> Iterable[kvclient.Put | kvclient.Delete | kv
             "a transaction cannot change a set, which is a CRDT: send the operation as a separate save"
         )
     if isinstance(operation, Save) and isinstance(operation.amount, int):
-        return [kvclient.Add(operation.amount, operation.least, operation.ttl, max=operation.most)]
+        return [BoundedAdd(operation.amount, operation.least, operation.ttl, operation.most)]
     if isinstance(operation, Save):
         create = None if operation.concurrency is None else is_first
         return [kvclient.Put(operation.value, etag=etag, create=create, ttl=operation.ttl)]

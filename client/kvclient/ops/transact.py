@@ -24,7 +24,7 @@ from kvclient.ops.mutation import reads_value
 from kvclient.ops.write import Mutation
 from kvclient.options import etag_on_wire, parse_put_ttl, parse_ttl_ms
 from kvclient.state.session import SessionVersions
-from kvclient.transaction import OPERATIONS_MAX, Add, Check, Delete, Operation, Operations, Put
+from kvclient.transaction import OPERATIONS_MAX, Add, BoundedAdd, Check, Delete, Operation, Operations, Put
 from kvclient.wire.client_messages import (
     ADD,
     ATOMIC,
@@ -201,7 +201,8 @@ def _step(operation: Operation, ttl_ms: int, is_first_write: bool) -> Step:
         raise InvalidRequest(f"an operation must be kvclient.Put, Delete, Add or Check, not {operation!r:.80}")
     if isinstance(operation, Add):
         ttl_ms = ttl_ms if operation.ttl is None else parse_ttl_ms(operation.ttl)
-        return ADD, CHECK_NONE, "", add.make_operand(operation.amount, operation.least, operation.max), ttl_ms
+        most = operation.most if isinstance(operation, BoundedAdd) else None
+        return ADD, CHECK_NONE, "", add.make_operand(operation.amount, operation.least, most), ttl_ms
     create = is_first_write and operation.etag is None if operation.create is None else operation.create
     check = _select_check(operation.etag, create=create)
     ttl_ms, is_kept = parse_put_ttl(operation.ttl, ttl_ms)
