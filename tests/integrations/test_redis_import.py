@@ -92,7 +92,7 @@ def contents(store: kvclient.sync.Store) -> dict[str, Any]:
 
 def read(url: str) -> dict[str, Any]:
     """Return the value or the error message of each key, with a small value limit and without a cluster."""
-    source, found = redis_source.RedisSource(url, ReadOptions(), print), {}
+    source, found = redis_source.RedisSource(url, ReadOptions(), print, 30), {}
     source.read(LIMIT, 0)
     for entry in chain.from_iterable(source._batches()):
         try:
@@ -205,6 +205,8 @@ def test_an_import_that_loses_redis_is_incomplete(run, tmp_path, monkeypatch) ->
         client.set("a", 1)
         page = redis_source.RedisSource._page
         monkeypatch.setattr(redis_source.RedisSource, "_page", lambda *it: client.shutdown() or page(*it))
+        connect_to = redis_source.RedisServer
+        monkeypatch.setattr(redis_source, "RedisServer", lambda url, _, note: connect_to(url, 0, note))
         report = run(f"redis://127.0.0.1:{port}")
     assert (report.exit_code, report.is_complete, report.bad) == (2, False, 0)
     assert "run the same command again" in report.describe()
@@ -345,8 +347,11 @@ BACKENDS = {
 
 
 @pytest.mark.filterwarnings("ignore:Cache key will cause errors if used with memcached")
-@pytest.mark.parametrize("name", BACKENDS)
-def test_django_sessions_and_cache_entries_survive_the_move(run, node, store, url, name) -> None:
+@pytest.mark.parametrize(
+    ("name", "is_named"),
+    [(name, False) for name in BACKENDS] + [(name, True) for name in ("django", "json", "msgpack", "herd")],
+)
+def test_django_sessions_and_cache_entries_survive_the_move(run, node, store, url, name, is_named) -> None:
     require("django", "django_redis", "lz4", "pyzstd")
     from django.conf import settings
     from django.contrib.sessions.backends.cache import SessionStore
@@ -368,7 +373,8 @@ def test_django_sessions_and_cache_entries_survive_the_move(run, node, store, ur
         session.update(login)
         session.save()
         caches["default"].set_many(values, None)
-    assert run(convert=backend).exit_code == 0
+    serializer = django_entries.serializer_format(options.get("SERIALIZER", "pickle")) if is_named else None
+    assert run(convert=backend, serializer=serializer).exit_code == 0
     with override_settings(CACHES={"default": new}):
         assert dict(SessionStore(session.session_key).items()) == login
         found = caches["default"].get_many(values)
@@ -410,3 +416,20 @@ def test_a_conversion_never_unpickles(run, redis, store, tmp_path) -> None:
 def test_an_entry_that_cannot_be_converted_is_reported(data, message) -> None:
     with pytest.raises(InvalidRequest, match=message):
         django_entries.convert("k", data, "django-redis", LIMIT, print)
+
+
+@pytest.mark.parametrize(
+    ("backend", "data", "expected"),
+    [("django", b"7", b"7"), ("django-redis", b"7", "7"), ("django-redis", b"\x81\xa1a\x01", b"\x81\xa1a\x01")],
+)
+def test_the_values_of_a_custom_serializer_are_not_guessed(backend, data, expected) -> None:
+    serializer = django_entries.serializer_format("shop.cache.Serializer")
+    assert django_entries.convert("k", data, backend, LIMIT, print, serializer)[1] == expected
+
+
+def test_a_guess_is_reported_and_a_wrong_serializer_is_refused() -> None:
+    notes: list[str] = []
+    django_entries.convert("k", b"7", "django", LIMIT, notes.append)
+    assert "--serializer" in notes[0]
+    with pytest.raises(InvalidRequest, match="not in the format json"):
+        django_entries.convert("k", pickle.dumps("a"), "django-redis", LIMIT, print, "json")

@@ -3,7 +3,8 @@
 Django's Redis backend and django-redis both store an integer as its digits, and any other value as the output of their
 serializer. django-redis may then compress it. kvnode's backend reads pickles and JSON without any option, and accepts
 the same `serializer` option as Django's, but has none of the options of django-redis. The effects of those are
-recognized from the data, and undone.
+recognized from the data, and undone. The serializer cannot be recognized with certainty: the byte "7" is the integer 7
+to one and 55 to another. It is guessed, with a notice, only if the user does not name it.
 """
 
 from __future__ import annotations
@@ -33,32 +34,75 @@ _PICKLE = re.compile(rb"\x80[\x02-\x05].*\.", re.DOTALL)
 _HERD_MARKER = re.compile(
     rb"(\x80[\x04\x05]\x95.{8}\x8c\x18django_redis\.client\.herd\x94\x8c\x06Marker\x94)\x93\x94\)\x81\x94", re.DOTALL
 )
+_INTEGER = re.compile(rb"0|-?[1-9]\d*")
+_SERIALIZERS = {
+    "django.core.cache.backends.redis.RedisSerializer": "pickle",
+    "django_redis.serializers.pickle.PickleSerializer": "pickle",
+    "django_redis.serializers.json.JSONSerializer": "json",
+    "django_redis.serializers.msgpack.MSGPackSerializer": "msgpack",
+    **{name: name for name in ("pickle", "json", "msgpack", "custom")},
+}
+_GUESS = "; this is a guess, which can change the values of a site's own serializer, so name it with --serializer"
+
+
+def serializer_format(name: str) -> str:
+    """Return "pickle", "json", "msgpack" or "custom" for one of these words or a dotted path. Raises ValueError."""
+    if name not in _SERIALIZERS and not re.fullmatch(r"\w+(\.\w+)+", name):
+        raise ValueError(f"{name!r:.80} is not pickle, json, msgpack, custom or the dotted path of a class")
+    return _SERIALIZERS.get(name, "custom")
 
 
 def convert(
-    key: str, data: bytes, backend: str, bytes_max: int, note: Callable[[str], None]
+    key: str, data: bytes, backend: str, bytes_max: int, note: Callable[[str], None], serializer: str | None = None
 ) -> tuple[str, bytes | RawJson]:
-    """Return the key and value for an entry of `backend`: "django" or "django-redis". Raises InvalidRequest."""
+    """Return the key and value for an entry of `backend`: "django" or "django-redis". Raises InvalidRequest.
+
+    `serializer` is a result of `serializer_format`, or None to guess the format of each value.
+    """
     key = fit_key(DJANGO_NAMESPACE + key)
+    # django-redis never passes an integer to its serializer. As JSON, the nodes can increment it.
+    if _INTEGER.fullmatch(data) and (backend == "django-redis" or serializer in ("pickle", "json")):
+        return key, RawJson(data.decode())
     if backend == "django-redis":
         data = _without_herd_marker(_decompressed(data, bytes_max))
-    if _PICKLE.fullmatch(data):
+    if serializer is None:
+        return key, _guessed(data, backend, note)
+    if serializer == "custom" or (backend, serializer) == ("django", "msgpack"):
+        note("the values keep their serializer's bytes; give kvnode's cache the same serializer option")
         return key, data
-    if text := checked_json(data):  # includes integers, which the nodes can then increment
+    if serializer == "pickle" and data.endswith(pickle.STOP):
+        return key, data
+    if serializer == "json" and (text := checked_json(data)):
         return key, text
+    if serializer != "pickle" and (pickled := _repickled(data, json.loads if serializer == "json" else msgpack.loads)):
+        return key, data if backend == "django" else pickled
+    raise InvalidRequest(f"the value is not in the format {serializer}; check --serializer and --convert")
+
+
+def _guessed(data: bytes, backend: str, note: Callable[[str], None]) -> bytes | RawJson:
+    if _PICKLE.fullmatch(data):
+        return data
+    if text := checked_json(data):
+        note(f"some values look like integers or JSON, and are stored as JSON{_GUESS}")
+        return text
     if backend == "django":
         note(
-            "some values are neither pickles nor JSON and keep their bytes; give kvnode's cache the same serializer"
-            " option, or pass --convert django-redis if that package wrote them"
+            "some values are neither pickles nor JSON and keep their bytes; pass --serializer custom and give kvnode's"
+            " cache the same serializer option, or pass --convert django-redis if that package wrote them"
         )
-        return key, data
-    for loads in (json.loads, msgpack.loads):  # Python's JSON also has NaN and Infinity
-        with suppress(ValueError, RecursionError):
-            data = pickle.dumps(loads(data), 4)
-            note("some values are MessagePack or non-standard JSON, and are stored as pickles")
-            return key, data
+        return data
+    if pickled := _repickled(data, json.loads) or _repickled(data, msgpack.loads):
+        note(f"some values look like MessagePack or non-standard JSON, and are stored as pickles{_GUESS}")
+        return pickled
     note("some values have an unknown format and keep their bytes; give kvnode's cache a serializer that reads them")
-    return key, data
+    return data
+
+
+def _repickled(data: bytes, loads: Callable[[bytes], object]) -> bytes | None:
+    """Return a pickle of the value, or None if `loads` rejects it. Python's JSON also has NaN and Infinity."""
+    with suppress(ValueError, RecursionError):
+        return pickle.dumps(loads(data), 4)
+    return None
 
 
 def _decompressed(data: bytes, bytes_max: int) -> bytes:

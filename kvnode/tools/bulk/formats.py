@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import io
 import re
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from pathlib import PurePath
@@ -17,6 +17,7 @@ from typing import IO, NamedTuple
 from kvclient import InvalidRequest
 from kvnode.tools.bulk import jsonl, streams, tables
 from kvnode.tools.bulk.json_formats import JsonReader
+from kvnode.tools.bulk.json_records import RecordParser
 from kvnode.tools.bulk.json_stream import JsonStream
 from kvnode.tools.bulk.streams import Entry
 from kvnode.tools.bulk.tables import Columns, TableReader
@@ -45,6 +46,8 @@ class ReadOptions(NamedTuple):
     """The pattern of the Redis keys to import."""
     convert: str | None = None
     """The Django cache backend that wrote the Redis keys: "django" or "django-redis"."""
+    serializer: str | None = None
+    """The format in which that backend wrote the values: "pickle", "json", "msgpack" or "custom"."""
 
 
 class Input(NamedTuple):
@@ -58,6 +61,8 @@ class Input(NamedTuple):
     """True if entries are numbered by the lines of the file itself, which was not decompressed or converted."""
     pending: Callable[[], Awaitable[object] | None] | None = None
     """For an input from the network: returns what to await before asking again, or None if `entries` can advance."""
+    doubts: Sequence[str] = ()
+    """The reasons why the input may lack entries. The reader adds to them until `entries` is exhausted."""
 
     @property
     def unit(self) -> str:
@@ -75,16 +80,18 @@ def backup_lines(file: IO[bytes], bytes_max: int) -> Input:
 
 def read(file: IO[bytes], name: str, options: ReadOptions, value_bytes_max: int, note: Callable[[str], None]) -> Input:
     """Open an input. `note` is called once for each kind of data that is not imported. Raises InvalidRequest."""
-    if options.match is not None or options.convert:
-        raise InvalidRequest("--match and --convert apply only to a Redis URL, not to a file")
+    if options.match is not None or options.convert or options.serializer:
+        raise InvalidRequest("--match, --convert and --serializer apply only to a Redis URL, not to a file")
     text, note = streams.open_text(file, options.encoding), cache(note)
     suffix = PurePath(name.lower().removesuffix(".gz")).suffix
     found = options.format or _detect(text.head, suffix, options.columns)
+    doubts: Sequence[str] = ()
     if found in _JSON_FORMATS:
         description, method = _JSON_FORMATS[found]
-        if options.columns != Columns():
+        has_records = options.columns != Columns()
+        if has_records and found not in ("jsonl", "json-array"):
             raise InvalidRequest(
-                f"the file is {description}, but --quoting and column options apply only to CSV and TSV"
+                f"the file is {description}, but --quoting and column options apply only to CSV, TSV and JSON records"
             )
         if found in ("consul", "etcd"):
             description += f", values as {options.kind or 'bytes'}"
@@ -93,7 +100,12 @@ def read(file: IO[bytes], name: str, options: ReadOptions, value_bytes_max: int,
         reader = JsonReader(text.stream, value_bytes_max, options.kind, note)
         if (start := text.head.lstrip()).startswith("{") and not _members(start)[2]:  # the file is a single object
             reader.advice = "; if each member is a key, pass --format json-object"
-        entries = method(reader)
+        if has_records:
+            records = RecordParser(options.columns, value_bytes_max)
+            description = records.describe()
+            entries = (reader.lines if found == "jsonl" else reader.array)(records.parse)
+        else:
+            entries, doubts = method(reader), reader.doubts
     elif text.head.strip():
         text = streams.with_longer_head(text, tables.HEADER_BYTES_MAX)
         delimiters = "\t" if options.format == "tsv" else "".join(tables.DELIMITERS)
@@ -105,7 +117,7 @@ def read(file: IO[bytes], name: str, options: ReadOptions, value_bytes_max: int,
     else:
         raise InvalidRequest("line 1: the CSV header is missing")
     description += f" ({', '.join(text.layers)})" if text.layers else ""
-    return Input(entries, found, description, not text.layers)
+    return Input(entries, found, description, not text.layers, doubts=doubts)
 
 
 def _detect(head: str, suffix: str, columns: Columns) -> str:
@@ -113,9 +125,13 @@ def _detect(head: str, suffix: str, columns: Columns) -> str:
     if not start:
         return "jsonl"
     if re.match(r'\[\s*(?:[\[\]{"]|$)', start):
+        if columns != Columns():
+            return "json-array"
         names = _members(start[1:])[0].keys()
         return "consul" if {"key", "flags", "value"} <= names or {"Key", "Flags", "Value"} <= names else "json-array"
     if re.match(r'\{\s*(?:["}]|$)', start):
+        if columns != Columns():
+            return "jsonl" if _members(start)[1] == 1 else "json-array"
         return _detect_object(start, suffix)
     if suffix in (".csv", ".tsv") or columns != Columns():
         return "csv"

@@ -66,6 +66,8 @@ RESUMED_LINES_MIN = 1000
 PROBLEMS_SHOWN_MAX = 20
 STORES_MAX = 1024
 """Number of store handles to cache, because a file may name any number of stores."""
+KEYS_REMEMBERED_MAX = 250_000
+"""Number of keys of a file whose repetitions are noticed. Their hashes take about 20 MB."""
 EXPIRED = 0.0
 DONE, USAGE, REFUSED, UNKNOWN = 0, 2, 4, 5
 STDIN = "-"
@@ -90,7 +92,7 @@ class ImportJob(NamedTuple):
 
 @dataclass(slots=True)
 class Report:
-    """The result of an import. Each line is counted in exactly one category."""
+    """The result of an import. Each line is counted in exactly one category, apart from `repeated`."""
 
     store: str
     stores: dict[str, int] = field(default_factory=dict)
@@ -102,8 +104,14 @@ class Report:
     bad: int = 0
     refused: int = 0
     unknown: int = 0
+    repeated: int = 0
+    """Number of lines, also counted in another category, that are known to have the key of an earlier line."""
+    is_repeated_exact: bool = True
     seconds: float = 0.0
     is_complete: bool = False
+    """True if every line was read, and was written or skipped."""
+    doubts: list[str] = field(default_factory=list)
+    """The reasons why the input itself may lack keys."""
     is_cut_off: bool = False
     """True if the rest of the input could not be read."""
     remedy: str = ""
@@ -129,7 +137,8 @@ class Report:
         names = ("store", "written", "stores", "before", "expired", "bad", "refused", "unknown", "format")
         counts = {name: getattr(self, name) for name in names}
         counts["unchanged"] = 0  # kept for scripts of release 0.1, which skipped some lines when it resumed
-        return {**counts, "seconds": round(self.seconds, 3), "complete": self.is_complete, "problems": self.problems}
+        is_complete = self.is_complete and not self.doubts
+        return {**counts, "seconds": round(self.seconds, 3), "complete": is_complete, "problems": self.problems}
 
     def describe(self) -> str:
         """Return the counts as one human-readable line."""
@@ -148,9 +157,22 @@ class Report:
             (self.unknown, "has an unknown outcome", "have an unknown outcome"),
         )
         text += "".join(f"; {count:,} {one if count == 1 else more}" for count, one, more in counts if count)
+        if self.repeated:
+            count = f"{'' if self.is_repeated_exact else 'at least '}{self.repeated:,}"
+            text += f"; {count} repeated an earlier key, whose last value wins"
         if not self.is_complete:
             text += f"; incomplete: {self.remedy}"
         return text
+
+    def conclude(self) -> str:
+        """Return the last line of `kvnode import`: the counts, and whether the import is complete."""
+        if not self.is_complete:
+            return self.describe()
+        if self.bad:
+            return "; ".join(
+                [self.describe(), f"incomplete: {output.counted(self.bad, self.unit)} skipped", *self.doubts]
+            )
+        return f"{self.describe()}; {'may be incomplete: ' + '; '.join(self.doubts) if self.doubts else 'complete'}"
 
     @property
     def _only_store(self) -> str:
@@ -162,7 +184,7 @@ def run_import(job: ImportJob, target: Target) -> Report:
     if redis_source.is_url(job.file):
         if job.progress is not None:
             raise InvalidRequest("--progress requires a FILE, because an import from Redis always copies every key")
-        with closing(redis_source.RedisSource(job.file, job.reading, output.notice)) as redis:
+        with closing(redis_source.RedisSource(job.file, job.reading, output.notice, job.timeout)) as redis:
             return uvloop.run(_import_redis(job._replace(file=redis.name), target, redis))
     if any(Path(job.file).glob("*.aof.manifest")):
         raise InvalidRequest(f"the directory holds {streams.AOF}")
@@ -227,7 +249,8 @@ async def _open_checkpoint(job: ImportJob, target: Target, file: IO[bytes], foun
     if job.file == STDIN or not file.seekable():
         return Checkpoint(None, Source("", 0, job.store, job.consistency, {}))
     digest, count = await asyncio.to_thread(_digest, file)
-    if found.format != "jsonl" or job.reading.encoding:  # other options would give the same file other entries
+    # Other options would give the same file other entries.
+    if found.format != "jsonl" or job.reading.encoding or job.reading.columns != ReadOptions().columns:
         digest += f" {found.description}"
     count = count if found.is_plain and found.unit == "line" else 0
     source = Source(digest, count, job.store, job.consistency, await identities(target, job.timeout))
@@ -279,13 +302,15 @@ class Importer:
 
         `source` is an input from `formats.read`, or the decompressed lines of a backup.
         """
+        # A backup has each key once, and it is harmless that Redis may list one twice.
+        self._seen = set[int]() if isinstance(source, Input) and source.format != "redis" else None
         source = source if isinstance(source, Input) else formats.backup_lines(source, LINE_BYTES_MAX)
         self._job = job
         self._kv = kv
         self._store = lru_cache(STORES_MAX)(partial(kv.store, consistency=job.consistency, timeout=job.timeout))
         self._checkpoint = progress
         self._is_strong = job.consistency == "strong"
-        self._entries, self._pending = source.entries, source.pending
+        self._entries, self._pending, self._doubts = source.entries, source.pending, source.doubts
         self._is_redis = source.format == "redis"
         self._last_read = progress.done
         self._finished: dict[int, int] = {}
@@ -328,6 +353,8 @@ class Importer:
 
     def _finish_report(self) -> None:
         self.report.is_complete = not self._failed_at
+        self.report.doubts = list(self._doubts)
+        self.report.is_repeated_exact &= not self.report.before
         if self._is_redis:
             self.report.remedy = "run the same command again, which copies every key again"
         elif self._bad_at and self._bad_at == self._failed_at:
@@ -351,6 +378,7 @@ class Importer:
             try:
                 line = self._parse(entry)
                 if line is not None:
+                    self._count_if_repeated(entry, line)
                     await self._write_in_order(line)
             except KvError as error:
                 self._fail(previous, entry, error)
@@ -378,6 +406,22 @@ class Importer:
         if not self._job.allows_other_stores:
             raise InvalidRequest(f"the line is for store {line.store!r}, not {self._job.store!r}; omit --store")
         return line
+
+    def _count_if_repeated(self, entry: Entry, line: jsonl.Line) -> None:
+        if self._seen is None:
+            return
+        digest = hash((line.store or self._job.store, line.key))
+        if digest in self._seen:
+            if not self.report.repeated:
+                output.notice(
+                    f"line {entry.line}: the key {line.key!r:.80} occurs more than once, and only its last value is"
+                    " kept; if that is not intended, use a key or a --key-column that is unique"
+                )
+            self.report.repeated += 1
+        elif len(self._seen) < KEYS_REMEMBERED_MAX:
+            self._seen.add(digest)
+        else:
+            self.report.is_repeated_exact = False
 
     async def _write_in_order(self, line: jsonl.Line) -> None:
         """Write a line after the previous line with the same key has finished."""

@@ -17,6 +17,7 @@ from kvnode.tools.bulk.jsonl import Line
 from kvnode.tools.bulk.streams import Entry
 
 _INDENTATION = re.compile(r"[\r\n][ \t\r\n]*")
+_BACKUP_BEGIN, _BACKUP_END = (f'{{"{name}":'.encode() for name in (jsonl.BEGIN, jsonl.END))
 _CONSUL_FIELDS = {"key", "flags", "value", "namespace", "partition"}
 _CONSUL_API_FIELDS = {*map(str.title, _CONSUL_FIELDS), "CreateIndex", "ModifyIndex", "LockIndex", "Session"}
 _ETCD_FIELDS = {"key", "create_revision", "mod_revision", "version", "value", "lease"}
@@ -40,17 +41,23 @@ class JsonReader:
         self._kind = kind
         self._note = note
         self._consul_scope: tuple[object, object] | None = None
-        self.advice = ""
+        self.doubts: list[str] = []
+        """The reasons why the file may lack entries. They are known once it has been read."""
+        self.advice = "; to import records with other fields, pass --key-column NAME"
         """Appended to the error for an object that is not an entry."""
 
-    def lines(self) -> Iterator[Entry]:
-        """Read JSON Lines."""
+    def lines(self, parse: Callable[[bytes], Line] | None = None) -> Iterator[Entry]:
+        """Read JSON Lines. `parse` replaces the usual meaning of the fields."""
+        is_backup, raw = False, b""
         for number, raw in streams.lines(self._stream, json_stream.entry_bytes_max(self._value_bytes_max)):
-            yield Entry(number, number, partial(self._parse_line, raw))
+            is_backup = is_backup or (number == 1 and parse is None and raw.startswith(_BACKUP_BEGIN))
+            yield Entry(number, number, partial(parse or self._parse_line, raw))
+        if is_backup and not raw.startswith(_BACKUP_END):
+            self.doubts.append("the file starts like a backup, but lacks a backup's last line; copy it again")
 
-    def array(self) -> Iterator[Entry]:
+    def array(self, parse: Callable[[bytes], Line] | None = None) -> Iterator[Entry]:
         """Read the objects of JSON Lines from an array, or from a sequence of indented objects, as jq prints them."""
-        return self._entries(self._elements_or_sequence(), self._parse_line)
+        return self._entries(self._elements_or_sequence(), parse or self._parse_line)
 
     def mapping(self) -> Iterator[Entry]:
         """Read one object whose members are the keys and values."""

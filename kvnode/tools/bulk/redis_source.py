@@ -4,8 +4,6 @@ SCAN lists the keys page by page, so the result is not a snapshot and has no ord
 The size of each value is requested first, so that values are fetched in batches of at most `BATCH_BYTES_MAX`. A larger
 collection is read in pages, and only until it exceeds the value limit. Redis receives only read commands.
 A thread reads the batches, so that the import's writes do not time out while SCAN looks for the next matching key.
-
-The URL may contain a password, so no message quotes it: `RedisSource.name` is built from the other parts.
 """
 
 from __future__ import annotations
@@ -21,20 +19,18 @@ from dataclasses import dataclass
 from functools import cache, partial
 from itertools import count
 from typing import Any
-from urllib.parse import urlsplit
 
 from kvclient import ConfigError, InvalidRequest
 from kvclient.wire.values import TTL_MS_MAX
 from kvnode.tools.bulk import django_entries, jsonl
 from kvnode.tools.bulk.formats import Input, ReadOptions
 from kvnode.tools.bulk.jsonl import Line
+from kvnode.tools.bulk.redis_server import RedisServer
 from kvnode.tools.bulk.streams import Entry
 from kvnode.util.sanitize import sanitize_line
 
 PAGE_KEYS = 500
 BATCH_BYTES_MAX = 4 << 20
-TIMEOUT_S = 10.0
-"""How long to wait for Redis, unless the URL sets `socket_timeout`."""
 _ELEMENT_OVERHEAD_BYTES_MAX = 256
 """An upper bound on the memory that Redis needs for one element of a collection, in addition to twice its bytes."""
 _COMMANDS: dict[str, tuple[str, ...]] = {
@@ -45,10 +41,6 @@ _COMMANDS: dict[str, tuple[str, ...]] = {
     "zset": ("ZCARD", "ZRANGE", "0", "-1", "WITHSCORES"),
 }
 """For each type, the command that returns its length, and the command and arguments that read it."""
-_BAD_URL = (
-    "FILE looks like a URL, but not like redis://USER:PASSWORD@HOST:PORT/DB, the same with rediss:// for TLS, or"
-    " unix:///PATH?db=DB; percent-encode any of / ? # @ [ ] % in the password, or pass it in REDISCLI_AUTH"
-)
 
 
 @dataclass(slots=True)
@@ -68,7 +60,8 @@ class _Key:
 class _Buffer:
     """Holds one batch of entries, and fetches the next one in a thread when that is used up."""
 
-    def __init__(self, batches: Iterator[list[Entry]]) -> None:
+    def __init__(self, batches: Iterator[list[Entry]], cancel: Callable[[], None]) -> None:
+        self._cancel = cancel
         self._batches = batches
         self._entries = deque[Entry]()
         self._reading: asyncio.Future[None] | None = None
@@ -86,6 +79,9 @@ class _Buffer:
             batch = await asyncio.to_thread(next, self._batches, None)
         except InvalidRequest as error:
             batch, self._error = None, error
+        except asyncio.CancelledError:
+            self._cancel()  # the process cannot exit while the thread waits for Redis
+            raise
         self._entries.extend(batch or ())
         self._has_ended, self._reading = batch is None, None
 
@@ -105,74 +101,77 @@ def is_url(name: str) -> bool:
 class RedisSource:
     """One database of a Redis server."""
 
-    def __init__(self, url: str, options: ReadOptions, note: Callable[[str], None]) -> None:
-        """Connect. `note` is called once for each kind of data that is not imported. Raises ConfigError."""
-        if options != ReadOptions(kind=options.kind, match=options.match, convert=options.convert):
+    def __init__(self, url: str, options: ReadOptions, note: Callable[[str], None], retry_s: float) -> None:
+        """Connect. `note` is called once for each kind of data that is not imported. Raises ConfigError.
+
+        If the server fails later, it has `retry_s` to return.
+        """
+        if options._replace(kind=None, match=None, convert=None, serializer=None) != ReadOptions():
             raise ConfigError("--format, --encoding, --quoting and the column options apply only to files; omit them")
         if options.kind and options.convert:
             raise ConfigError("--convert determines the type of each value; omit --as")
+        if options.serializer and not options.convert:
+            raise ConfigError("--serializer applies only to a Django cache; add --convert")
         self._options = options
         self._note = cache(note)
         self._numbers = count(1)
-        settings = _settings(url)
-        self._password: str = settings["password"] or ""
-        self._db: int = settings.get("db", 0)
-        host = settings.get("host", "localhost")
-        address = f"{f'[{host}]' if ':' in host else host}:{settings.get('port', 6379)}/{self._db}"
-        self.name = f"{urlsplit(url).scheme}://{settings.get('path', address)}"
-        """The URL without credentials and options."""
-        self._connect(settings)
-
-    def _connect(self, settings: dict[str, Any]) -> None:
-        import redis
-
-        self._errors = (redis.RedisError, OSError, UnicodeError)
-        try:
-            self._redis = redis.Redis.from_pool(redis.ConnectionPool(**settings))
-            size, info = self._run([("DBSIZE",), ("INFO",)])
-        except (TypeError, ValueError, AttributeError):  # the message may quote a part of the URL
-            raise ConfigError(f"redis-py does not accept the host or an option in the URL of {self.name}") from None
-        except self._errors as error:
-            raise ConfigError(
-                f"cannot connect to {self.name}: {self._describe(error)}; check the address, the password (in the URL"
-                " or in REDISCLI_AUTH), and whether the server needs TLS (rediss://, with ?ssl_ca_certs=FILE)"
-            ) from None
-        self.count: int = size if isinstance(size, int) and self._options.match is None else 0
-        """The number of keys to import, or 0 if it is unknown."""
-        self._note_omissions(info if isinstance(info, dict) else {})
+        self._server = RedisServer(url, retry_s, self._note)
+        self._doubts: list[str] = []
+        self.name = self._server.name
+        self.count = self._server.size if options.match is None else 0
+        """An estimate of the number of keys to import, or 0 if there is none."""
+        self._note_omissions(self._server.info)
 
     def _note_omissions(self, info: dict[str, Any]) -> None:
-        if not info:
-            self._note("the server refuses INFO, so it is unknown whether other databases or shards have keys")
-        if info.get("cluster_enabled"):
-            self._note("the server is one node of a Redis Cluster and has only its own keys; import from each primary")
-        if others := [name[2:] for name in info if re.fullmatch(r"db\d+", name) and name != f"db{self._db}"]:
+        for doubt in self._server.doubts():
+            self._note(doubt)
+        if others := [name[2:] for name in info if re.fullmatch(r"db\d+", name) and name != f"db{self._server.db}"]:
             self._note(f"other databases have keys, which are not imported: {', '.join(others)}")
-        keyspace = info.get(f"db{self._db}", {})
+        keyspace = info.get(f"db{self._server.db}", {})
         if keyspace.get("subexpiry") or keyspace.get("keys_with_volatile_items"):  # Redis 7.4 and Valkey 9
             self._note("some hashes have fields with their own expiry times; those times are not imported")
 
     def close(self) -> None:
         """Close the connection."""
-        self._redis.close()
+        self._server.close()
 
     def read(self, value_bytes_max: int, now_ms: int) -> Input:
         """Return the keys as an input. `now_ms` is the cluster's time, so that Redis's clock does not matter."""
         self._value_bytes_max = value_bytes_max
         self._offset_ms = now_ms - time.monotonic() * 1000
-        options, buffer = self._options, _Buffer(self._batches())
+        options, buffer = self._options, _Buffer(self._batches(), self._server.cancel)
         values = f"entries of {options.convert}" if options.convert else f"strings as {options.kind or 'bytes'}"
         keys = "all keys" if options.match is None else f"the keys that match {options.match!r:.80}"
-        return Input(buffer.entries(), "redis", f"a Redis database: {keys}, {values}", pending=buffer.pending)
+        description = f"a Redis database: {keys}, {values}"
+        return Input(buffer.entries(), "redis", description, pending=buffer.pending, doubts=self._doubts)
 
     def _batches(self) -> Iterator[list[Entry]]:
-        cursor, match = None, None if self._options.match is None else os.fsencode(self._options.match)
-        try:
-            while cursor != 0:
-                cursor, names = self._redis.scan(cursor or 0, match, PAGE_KEYS)
-                yield from self._page(names)
-        except self._errors as error:
-            raise InvalidRequest(f"cannot read from {self.name}: {self._describe(error)}") from None
+        match = () if self._options.match is None else ("MATCH", os.fsencode(self._options.match))
+        cursor, listed = None, 0
+        while cursor != 0:
+            (reply,) = self._run([("SCAN", cursor or 0, *match, "COUNT", PAGE_KEYS)])
+            if isinstance(reply, Exception):
+                raise self._server.unreadable(self._server.describe(reply))
+            cursor, names = reply
+            listed += len(names)
+            yield from self._page(names)
+        if not match:
+            self._compare_sizes(listed)
+        self._doubts += self._server.doubts()
+
+    def _compare_sizes(self, listed: int) -> None:
+        """Record a doubt if SCAN has listed fewer keys than Redis counts. Equal numbers would prove nothing."""
+        first, info = self._server.size, self._server.info
+        last, *stats = self._run([("DBSIZE",), ("INFO", "stats")] if info else [("DBSIZE",)])
+        if not isinstance(last, int):
+            return
+        has_stats = stats and isinstance(stats[0], dict)
+        expired = stats[0].get("expired_keys", 0) - info.get("expired_keys", 0) if has_stats else 0
+        if listed < max(first - expired, last):
+            self._doubts.append(
+                f"Redis listed {listed:,} keys, but counted {first:,} at the start and {last:,} at the end; stop the"
+                " application's writes, and connect without a proxy"
+            )
 
     def _page(self, names: list[bytes]) -> Iterator[list[Entry]]:
         keys = [_Key(name) for name in names]
@@ -269,11 +268,7 @@ class RedisSource:
             step = min(2 * step, PAGE_KEYS)  # the first pages are short, because each element may be large
 
     def _run(self, commands: Iterable[tuple[Any, ...]]) -> list[Any]:
-        """Send commands in one round trip. A command that Redis rejects has an exception as its reply."""
-        pipeline = self._redis.pipeline(transaction=False)
-        for command in commands:
-            pipeline.execute_command(*command)
-        return list(pipeline.execute(raise_on_error=False))
+        return self._server.run(commands)
 
     def _entry(self, key: _Key, value: Any, expires_ms: int) -> Entry:
         number, shown = next(self._numbers), sanitize_line(key.name[:200].decode(errors="backslashreplace"))
@@ -283,44 +278,20 @@ class RedisSource:
         if isinstance(value, Exception):
             has_changed = str(value).startswith("WRONGTYPE")
             raise InvalidRequest(
-                "its type changed during the import; import it again" if has_changed else self._describe(value)
+                "its type changed during the import; import it again" if has_changed else self._server.describe(value)
             )
         key = _text(name, "the key")
         if value is None:  # it has expired or was deleted since SCAN listed it
             return Line(key, b"", expires_ms=1)
         if convert := self._options.convert:
-            key, value = django_entries.convert(key, value, convert, self._value_bytes_max, self._note)
+            key, value = django_entries.convert(
+                key, value, convert, self._value_bytes_max, self._note, self._options.serializer
+            )
         elif type_ == "string":
             value = jsonl.parse_untyped(value, self._options.kind, self._value_bytes_max, self._note)
         else:
             value = jsonl.compact(_collection(type_, value))
         return Line(key, value, expires_ms=expires_ms)
-
-    def _describe(self, error: Exception) -> str:
-        """Return an error's text without the password. Redis repeats the arguments of a command that it lacks."""
-        text = str(error).partition(", with args beginning")[0].rstrip(".")
-        hides = self._password and not isinstance(error, InvalidRequest)
-        return re.sub(rf"(?<!\w){re.escape(self._password)}(?!\w)", "***", text) if hides else text
-
-
-def _settings(url: str) -> dict[str, Any]:
-    """Return redis-py's connection settings for a URL. Raises ConfigError."""
-    if not url.lower().startswith(("redis://", "rediss://", "unix://")):
-        raise ConfigError(_BAD_URL)
-    try:
-        from redis.connection import parse_url
-    except ImportError as error:
-        raise ConfigError("an import from a Redis URL needs redis-py; install it with `pip install redis`") from error
-    try:
-        parts, given = urlsplit(url), parse_url(url)
-    except ValueError:  # the message may quote a part of the password
-        raise ConfigError(_BAD_URL) from None
-    # redis-py would take the start of a password with a slash for the host and port, and an invalid DB for 0.
-    is_path_valid = parts.scheme == "unix" or re.fullmatch(r"/?\d*/?", parts.path)
-    if not is_path_valid or parts.fragment or "@" in parts.path + parts.query:
-        raise ConfigError(_BAD_URL)
-    defaults = {"password": os.environ.get("REDISCLI_AUTH"), "socket_timeout": TIMEOUT_S}
-    return {**defaults, **given, "decode_responses": False, "protocol": 2}  # these two determine the form of replies
 
 
 def _collection(type_: str, reply: Any) -> dict[str, Any] | list[str]:

@@ -23,6 +23,17 @@ def _checked_encoding(context: click.Context, parameter: click.Parameter, encodi
     return encoding
 
 
+def _checked_serializer(context: click.Context, parameter: click.Parameter, name: str | None) -> str | None:
+    if name is None:
+        return None
+    from kvnode.tools.bulk.django_entries import serializer_format
+
+    try:
+        return serializer_format(name)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from error
+
+
 @command("import", short_help="Import keys from JSON, CSV, Redis, Consul or etcd.")
 @click.argument("file")
 @store_options
@@ -44,12 +55,14 @@ def _checked_encoding(context: click.Context, parameter: click.Parameter, encodi
     type=click.Choice(["json", "text", "bytes"]),
     help="Store values as this type. Default: text for CSV and TSV, bytes for Redis, Consul and etcd.",
 )
-@click.option("--key-column", metavar="NAME", help="CSV or TSV column that holds the key. Default: key.")
+@click.option(
+    "--key-column", metavar="NAME", help="Column, or field of JSON records, that holds the key. Default: key."
+)
 @click.option(
     "--value-column",
     metavar="NAME",
     multiple=True,
-    help="CSV or TSV column that holds the value; repeat it to store a JSON object. Default: all other columns.",
+    help="Column or field that holds the value; repeat it to store a JSON object. Default: all the others.",
 )
 @click.option("--no-header", is_flag=True, help="The CSV or TSV file has no header; its columns are named 1, 2, ...")
 @click.option(
@@ -65,6 +78,13 @@ def _checked_encoding(context: click.Context, parameter: click.Parameter, encodi
     "--convert",
     type=click.Choice(["django", "django-redis"]),
     help="Convert the cache entries and sessions that this backend wrote to Redis for kvnode's Django backend.",
+)
+@click.option(
+    "--serializer",
+    metavar="NAME",
+    callback=_checked_serializer,
+    help="The serializer of the cache for --convert: pickle, json, msgpack, custom, or its dotted path from the"
+    " settings. Default: guessed from each value.",
 )
 @click.option(
     "--consistency",
@@ -95,6 +115,7 @@ def import_(
     quoting: str | None,
     match: str | None,
     convert: str | None,
+    serializer: str | None,
     **choices: Any,
 ) -> None:
     """Import keys and values from FILE, from stdin if FILE is "-", or from Redis if FILE is a URL.
@@ -102,6 +123,8 @@ def import_(
     FILE may be JSON Lines {"key": ..., "value": ...}, a JSON array of such objects, a JSON object of keys and values,
     CSV, TSV, or the output of `kvnode scan --json`, `consul kv export` or `etcdctl get --prefix -w json`. It may be
     compressed with gzip. The command prints the format that it detects, and asks for an option if FILE is ambiguous.
+    With --key-column, FILE may be an array or lines of any JSON records. The last line of the output says whether the
+    import is complete.
 
     A Redis URL is redis://USER:PASSWORD@HOST:PORT/DB, or rediss://... for TLS, and needs the package redis. The
     password may be in REDISCLI_AUTH instead. Keys keep their expiry times. Strings keep their bytes; hashes, lists,
@@ -124,8 +147,9 @@ def import_(
     tried_s = importer.TIMEOUT_S if cluster.timeout is None else cluster.timeout
     others = click.get_current_context().get_parameter_source("store") is not ParameterSource.COMMANDLINE
     columns = tables.Columns(key_column, value_column, not no_header, quoting)
-    choices["reading"] = formats.ReadOptions(format_, encoding, kind, columns, match, convert)
+    choices["reading"] = formats.ReadOptions(format_, encoding, kind, columns, match, convert, serializer)
     job = importer.ImportJob(file=file, store=cluster.store, allows_other_stores=others, timeout=tried_s, **choices)
     report = importer.run_import(job, cluster.target)
-    echo(to_json(report.stats()) if as_json else report.describe())
+    stats = {**report.stats(), "repeated": report.repeated, "doubts": report.doubts}
+    echo(to_json(stats) if as_json else report.conclude())
     sys.exit(report.exit_code)

@@ -403,3 +403,36 @@ def test_members_and_their_lines_do_not_depend_on_chunk_boundaries(
 
     assert split(step) == split(1)
     assert {name: value for name, _, value in split(step)} == members
+
+
+RECORDS = [{"ID": 7, "name": "é", "tags": [1]}, {"name": None, "ID": "b"}]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [json.dumps(RECORDS), json.dumps(RECORDS, indent=2, ensure_ascii=False), "\n".join(map(json.dumps, RECORDS))],
+)
+def test_json_records_are_read_like_a_table(text: str) -> None:
+    assert values(text, columns=Columns("id")) == {"7": {"name": "é", "tags": [1]}, "b": {"name": None}}
+    assert values(text, columns=Columns("id", ("name",))) == {"7": "é", "b": None}
+    with pytest.raises(InvalidRequest, match="pass --key-column NAME"):
+        read(text)
+
+
+def test_the_numbers_of_a_record_keep_their_digits() -> None:
+    (line,) = read('[{"id": 12345678901234567890123, "price": 1.10}]', columns=Columns("id"))[1]
+    assert line[:2] == ("12345678901234567890123", '{"price":1.10}')
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ('[{"id": null}]', "a string or a number"),
+        ('{"users": [{"id": 1}]}', 'no fields named "id"; it has "users"'),
+        ('[{"id": 1, "id": 2}]', "2 fields named"),
+        ("[[1]]", "must be a JSON object"),
+    ],
+)
+def test_a_record_without_one_key_is_invalid(text: str, message: str) -> None:
+    with pytest.raises(InvalidRequest, match=message):
+        read(text, columns=Columns("id"))

@@ -98,3 +98,20 @@ async def test_keep_going_resumes_a_long_import_at_its_invalid_line(cluster: Scr
     assert not (await run(cluster, file)).is_complete
     report = await run(cluster, file, keep_going=True)
     assert (report.before, report.bad, report.written, report.is_complete) == (1, 1, 1, True)
+
+
+@pytest.mark.parametrize(
+    ("text", "ending"),
+    [
+        ("key,value\na,1\nb,2\n", "; complete"),
+        ("key,value\na,1\nb,2\na,3\na,4\n", "; 2 repeated an earlier key, whose last value wins; complete"),
+        ("key,value\na,1\nb,2\nc,3\na,4\n", "; at least 1 repeated an earlier key, whose last value wins; complete"),
+        ("key,value\na,1\nb\n", "; incomplete: 1 line skipped"),
+        ('{"backup":{}}\n{"key":"a","value":1}\n{"end_of_backup":{}}\n', "; complete"),
+        ('{"backup":{}}\n{"key":"a","value":1}\n', "lacks a backup's last line; copy it again"),
+    ],
+)
+async def test_an_import_ends_by_saying_whether_it_is_complete(cluster, tmp_path, monkeypatch, text, ending) -> None:
+    monkeypatch.setattr(importer, "KEYS_REMEMBERED_MAX", 2)
+    (tmp_path / "data").write_text(text)
+    assert (await run(cluster, tmp_path / "data", keep_going=True)).conclude().endswith(ending)
