@@ -37,7 +37,6 @@ _CAUSES = {
     "no permissions": "the Redis user's ACL forbids this; it needs +@read +select +info, and ~* for all keys",
     "unknown command .select": f"a Sentinel or a proxy has no databases; import from the primary itself; {_PROXY}",
     "(unknown|unsupported) command(?! .auth)": f"the command is disabled or not forwarded; {_PROXY}",
-    "closed by server|reset by peer|broken pipe": f"check whether the server needs TLS (rediss://); {_PROXY}",
 }
 """For the text of an error from Redis or redis-py: its cause and the remedy."""
 
@@ -96,6 +95,8 @@ class RedisServer:
                 "check the address, the password (in the URL or in REDISCLI_AUTH), and whether the server needs TLS"
                 " (rediss://, with ?ssl_ca_certs=FILE)"
             )
+            if re.search("closed by server|reset by peer|Broken pipe", str(error)):  # a proxy's response to DBSIZE
+                advice += f"; {_PROXY}"
             raise ConfigError(f"cannot connect to {self.name}: {self.describe(error, advice)}") from None
 
     def _on_connect(self, connection: Any) -> None:
