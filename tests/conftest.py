@@ -1,6 +1,7 @@
 """Selects the tests to run. The quick suite leaves out slow tests and samples long series and property tests.
 
-`--all` runs everything, and `--rest` everything that the quick suite does not run in full.
+`--all` runs everything, and `--rest` everything that the quick suite does not run in full. `--fast` runs
+the part of the quick suite that `fast_tier` selects.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from collections import defaultdict
 from collections.abc import Generator
 from pathlib import Path
 
+import fast_tier
 import pytest
 import skips
 from hypothesis import is_hypothesis_test, settings
@@ -22,12 +24,15 @@ from scripts.harness.simulator import marks
 settings.register_profile("ci", derandomize=True, deadline=None, database=None)
 """Examples are derived from the test, so every run gives the same result."""
 settings.register_profile("sample", settings.get_profile("ci"), max_examples=25)
+settings.register_profile("fast", settings.get_profile("ci"), max_examples=fast_tier.EXAMPLES_MAX)
 settings.register_profile("explore", deadline=None, max_examples=5000)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--all", action="store_true", help="also run the slow tests and every case of the long series")
     parser.addoption("--rest", action="store_true", help="run only what the quick suite leaves out or samples")
+    parser.addoption("--fast", action="store_true", help="run only the tests of the database that start no process")
+    parser.addoption("--rewrite-transcripts", action="store_true", help="update the message flows in the guided tour")
 
 
 def _is_quick(config: pytest.Config) -> bool:
@@ -38,7 +43,12 @@ def pytest_configure(config: pytest.Config) -> None:
     """Set the number of examples for property tests that do not set their own, and record outcomes for CI."""
     if (outcomes := os.environ.pop(skips.VARIABLE, "")) and not hasattr(config, "workerinput"):
         config.pluginmanager.register(skips.Recorder(Path(outcomes)))
-    settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "sample" if _is_quick(config) else "ci"))
+    if config.option.fast:
+        if config.option.all or config.option.rest:
+            raise pytest.UsageError("--fast selects a part of the quick suite: omit it, or omit --all and --rest")
+        config.pluginmanager.register(fast_tier)
+    profile = "fast" if config.option.fast else "sample" if _is_quick(config) else "ci"
+    settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", profile))
 
 
 @pytest.hookimpl(wrapper=True)
@@ -53,11 +63,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
     pytest-xdist starts with the largest groups, so the small ones keep all cores busy until the end.
     """
-    deferred = _outside_samples(items) | {item for item in items if item.get_closest_marker("slow")}
+    cases_max = fast_tier.CASES_MAX if config.option.fast else None
+    deferred = _outside_samples(items, cases_max) | {item for item in items if item.get_closest_marker("slow")}
     if config.option.rest:
         deselected = {item for item in items if item not in deferred and not _is_repeated(item)}
     else:
         deselected = deferred if _is_quick(config) else set()
+    if config.option.fast:
+        deselected |= {item for item in items if not fast_tier.includes(item)}
     config.hook.pytest_deselected(items=list(deselected))
     items[:] = [item for item in items if item not in deselected]
     compiled = is_compiled()
@@ -105,13 +118,14 @@ def _uses_module_fixture(item: pytest.Item) -> bool:
     return any(definitions[-1].scope == "module" for definitions in fixtures)
 
 
-def _outside_samples(items: list[pytest.Item]) -> set[pytest.Item]:
-    """Return the cases of each `sampled` series that are not in its evenly spread sample."""
+def _outside_samples(items: list[pytest.Item], cases_max: int | None) -> set[pytest.Item]:
+    """Return the cases of each `sampled` series that are not in its evenly spread sample of at most `cases_max`."""
     series: dict[tuple[str, int], list[pytest.Item]] = defaultdict(list)
     for item in items:
         marker = item.get_closest_marker("sampled")
         if marker is not None:
-            series[item.nodeid.partition("[")[0], marker.args[0]].append(item)
+            size = min(marker.args[0], cases_max or marker.args[0])
+            series[item.nodeid.partition("[")[0], size].append(item)
     return {
         item
         for (_, size), cases in series.items()

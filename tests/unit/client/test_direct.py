@@ -118,6 +118,7 @@ def test_an_interrupted_call_closes_its_connection_and_stays_incomplete(
     assert warm.get("other") is None
 
 
+@pytest.mark.starts_process
 def test_threads_share_a_bounded_number_of_connections_which_close_with_the_client(
     served: Any, warm: kvclient.sync.Kv
 ) -> None:
@@ -170,6 +171,7 @@ kv.close()
 @pytest.mark.extras
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["uvloop", "asyncio", "preload"])
+@pytest.mark.starts_process
 def test_under_gevent_a_waiting_call_blocks_only_its_greenlet(served: Any, mode: str) -> None:
     pytest.importorskip("gevent")
 

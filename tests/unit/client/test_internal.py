@@ -5,11 +5,14 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 import kvclient
 import kvnode
 from kvclient import internal
 
 
+@pytest.mark.starts_process
 def test_the_client_does_not_load_the_internal_interface_and_the_interface_loads_nothing_else():
     program = (
         "import sys, kvclient; before = set(sys.modules); import kvclient.internal; print(*set(sys.modules) - before)"

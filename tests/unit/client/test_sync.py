@@ -231,6 +231,7 @@ def in_a_child(work: Callable[[], object]) -> str:
     return output
 
 
+@pytest.mark.starts_process
 def test_a_forked_child_opens_its_own_connections(served: Any) -> None:
     """This must work even if another thread of the parent held a lock during the fork."""
     with kvclient.sync.connect(served.nodes[0].address) as kv:
@@ -265,6 +266,7 @@ last = Last()
 """
 
 
+@pytest.mark.starts_process
 def test_closing_a_client_during_interpreter_shutdown_does_not_hang(served: Any) -> None:
     ended = subprocess.run(
         [sys.executable, "-c", AT_THE_END, served.nodes[0].address], capture_output=True, text=True, timeout=60

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 WITHOUT_POSIX = """
 import asyncio, os, select, signal, socket, ssl, sys, time
 sys.modules.update(dict.fromkeys(("fcntl", "grp", "pwd", "resource", "termios", "uvloop")))
@@ -24,6 +26,7 @@ with kvclient.sync.connect(sys.argv[1], timeout=30, connect_timeout=30) as kv:
 """
 
 
+@pytest.mark.starts_process
 def test_the_client_works_without_what_windows_lacks(served) -> None:
     command = [sys.executable, "-c", WITHOUT_POSIX, served.nodes[0].address]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)

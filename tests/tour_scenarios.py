@@ -1,0 +1,190 @@
+"""The scenarios of the guided tour. `tests/unit/test_tour.py` compares their message flows with its pages.
+
+Each function returns a world that has recorded one transcript. The key's replicas are n1, n2 and n3, in that order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from schedule import applied, catch, finished, isolated, put, settle
+from transcripts import RecordedWorld
+from world import name_of
+
+from kvnode.config import StoreConfig
+from kvnode.server import messages as m
+
+N1, N2, N3 = range(3)
+KEY = "color"
+SCENARIOS: dict[str, Callable[[], RecordedWorld]] = {}
+
+
+def scenario(function: Callable[[], RecordedWorld]) -> Callable[[], RecordedWorld]:
+    SCENARIOS[function.__name__] = function
+    return function
+
+
+def cluster(old: bytes | None = None, **options: Any) -> RecordedWorld:
+    """Return three nodes, on all of which `old` is committed if it is given."""
+    world = RecordedWorld(**options)
+    assert world.owners(KEY) == (N1, N2, N3)
+    if old is not None:
+        put(world, old, N1, KEY)
+        settle(world)
+    return world
+
+
+def default_put(world: RecordedWorld, value: bytes) -> None:
+    """Send the two requests of a client's first put at the default level."""
+    stamp = finished(world, world.request(N1, m.GetTimestamp, name_of(KEY), 5000, b"")).reply.stamp
+    applied(world, world.write(KEY, value, N1, stamp=stamp))
+
+
+@scenario
+def first_strong_put() -> RecordedWorld:
+    world = cluster()
+    put(world, b"", N1, "other")  # a node's first promise needs a sync, unlike the usual ones (R11)
+    settle(world)
+    world.show_syncs(KEY)
+    world.note('A client puts "red" into a new key.')
+    put(world, b"red", N1, KEY)
+    world.note("A moment passes.")
+    settle(world)
+    return world
+
+
+@scenario
+def repeated_strong_put() -> RecordedWorld:
+    world = cluster(b"red")
+    world.note('The key holds "red", written through n1. A client puts "green".')
+    put(world, b"green", N1, KEY)
+    world.note('It puts "blue" at once.')
+    put(world, b"blue", N1, KEY)
+    return world
+
+
+@scenario
+def strong_get() -> RecordedWorld:
+    world = cluster(b"red")
+    world.note('All replicas hold "red". A client reads it.')
+    assert world.read(KEY, N1) == b"red"
+    return world
+
+
+@scenario
+def competing_coordinators() -> RecordedWorld:
+    world = cluster(b"red")
+    put(world, b"green", N2, KEY)
+    settle(world)
+    world.note('n1 has a cached promise, but n2 has written "green" since. A client puts "blue" through n1.')
+    put(world, b"blue", N1, KEY)
+    return world
+
+
+@scenario
+def first_default_put() -> RecordedWorld:
+    world = cluster()
+    world.show_syncs(KEY)
+    world.note('A client puts "red" into a new key.')
+    default_put(world, b"red")
+    return world
+
+
+@scenario
+def strong_get_after_default_put() -> RecordedWorld:
+    world = cluster(b"red")
+    world.note('The key holds "red" from a strong put. A client puts "green" at the default level.')
+    default_put(world, b"green")
+    world.note("A default get asks one replica.")
+    assert world.read(KEY, N2, strong=False) == b"green"
+    world.note("A strong get follows.")
+    assert world.read(KEY, N1) == b"green"
+    return world
+
+
+@scenario
+def coordinator_crash() -> RecordedWorld:
+    world = cluster(b"red")
+    world.note('A client puts "green". The accept for n3 and the reply of n2 are lost.')
+    losses = catch(world, m.Accept, target=N3), catch(world, m.Accepted, source=N2)
+    issued_at_ms = world.now_ms()
+    operation = world.put(KEY, b"green", N1, sequence=1 << 40, issued_at_ms=issued_at_ms)
+    world.run()
+    assert operation.reply is None
+    for loss in losses:
+        loss.stop()
+    world.note("n1 crashes. The client sends the same operation to n3.")
+    world.crash(N1)
+    put(world, b"green", N3, KEY, sequence=1 << 40, issued_at_ms=issued_at_ms, attempt=2)
+    return world
+
+
+@scenario
+def no_quorum() -> RecordedWorld:
+    world = cluster(b"red")
+    world.note("n1 is cut off from n2 and n3. A client tries a strong put there.")
+    with isolated(world, N1):
+        assert finished(world, world.put(KEY, b"green", N1)).kind is m.Failed
+        world.note("A default put needs only one replica.")
+        default_put(world, b"green")
+    return world
+
+
+@scenario
+def hinted_handoff() -> RecordedWorld:
+    world = cluster(b"red")
+    world.note('n3 is cut off. A client puts "green".')
+    with isolated(world, N3):
+        put(world, b"green", N1, KEY)
+        settle(world)
+        world.note("n3 is connected again.")
+    settle(world, 0.5)
+    world.note("A default get at n3 finds the value.")
+    assert world.read(KEY, N3, strong=False) == b"green"
+    return world
+
+
+def lose_write_to_n3(world: RecordedWorld) -> None:
+    """Run a default put that n3 misses without any node noticing."""
+    loss = catch(world, m.Entry, target=N3)
+    default_put(world, b"red")
+    loss.stop()
+
+
+@scenario
+def read_repair() -> RecordedWorld:
+    world = cluster()
+    lose_write_to_n3(world)
+    world.note('n3 has missed "red". A client reads with r=3.')
+    assert world.read(KEY, N1, strong=False, r=3) == b"red"
+    world.note("A default get at n3 now finds the value.")
+    assert world.read(KEY, N3, strong=False) == b"red"
+    return world
+
+
+@scenario
+def anti_entropy() -> RecordedWorld:
+    world = cluster()
+    for host in world.hosts:
+        host.node.background.anti_entropy.start()
+    settle(world, 15.0)  # until the sessions that follow a start have ended
+    lose_write_to_n3(world)
+    world.note('n3 has missed "red", and no hint exists. n1 starts anti-entropy.')
+    world.hosts[N1].node.background.repair("")
+    settle(world, 2.0)
+    world.note("A default get at n3 finds the value.")
+    assert world.read(KEY, N3, strong=False) == b"red"
+    return world
+
+
+@scenario
+def tombstone_purge() -> RecordedWorld:
+    world = cluster(b"red", store=StoreConfig("default", replicas=3, gc_grace_s=60))
+    applied(world, world.delete(KEY, N1))
+    settle(world)
+    world.hidden += (m.TreeRoots, m.TreeDiff)
+    world.note("The key was deleted, and gc_grace is one minute. Three minutes pass; anti-entropy is not shown.")
+    settle(world, 180.0)
+    assert all(world.register(node, KEY).is_absent for node in (N1, N2, N3))
+    return world

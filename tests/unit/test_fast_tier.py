@@ -1,0 +1,30 @@
+"""The fast tier selects tests by their folder, and fails those that start a process."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import subprocess
+
+import fast_tier
+import pytest
+
+
+@pytest.mark.parametrize("folder", [*fast_tier.FOLDERS, *fast_tier.EXCLUDED_FOLDERS])
+def test_each_folder_exists_and_decides_for_the_files_below_it(folder):
+    files = list((fast_tier.TESTS / folder).rglob("test_*.py"))
+    assert files
+    assert any(map(fast_tier.covers, files)) == (folder in fast_tier.FOLDERS)
+
+
+@pytest.mark.parametrize(
+    "start",
+    [
+        pytest.param(lambda: subprocess.run(["true"], check=True), id="subprocess"),
+        pytest.param(lambda: multiprocessing.get_context("spawn").Process().start(), id="multiprocessing"),
+        pytest.param(lambda: os.fork() or os._exit(0), id="fork"),
+    ],
+)
+def test_a_test_that_starts_a_process_fails(start):
+    with fast_tier.without_processes(), pytest.raises(pytest.fail.Exception, match="`starts_process`"):
+        start()
