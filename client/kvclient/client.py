@@ -14,6 +14,7 @@ from typing import Any, Literal, NoReturn, TypeVar, Unpack, cast, overload
 from kvclient import runtime
 from kvclient.crdt_store import MergingStore
 from kvclient.errors import InvalidRequest, NotConnected
+from kvclient.handle import StoreHandle, store_name
 from kvclient.health import Health, evaluate
 from kvclient.item import Item
 from kvclient.lazy import LazyKv, LazySession, LazyStore, forward, lazy_client
@@ -277,14 +278,17 @@ class Session(Store):
         return self._seen.token
 
     @overload
-    def store(self, name: str, *, model: type[T], **options: Unpack[StoreOptions]) -> Store[T]: ...
+    def store(self, name: str | StoreHandle, *, model: type[T], **options: Unpack[StoreOptions]) -> Store[T]: ...
 
     @overload
-    def store(self, name: str, *, model: None = None, **options: Unpack[StoreOptions]) -> Store: ...
+    def store(self, name: StoreHandle[T], *, model: None = None, **options: Unpack[StoreOptions]) -> Store[T]: ...
+
+    @overload
+    def store(self, name: str | StoreHandle, *, model: object = None, **options: Unpack[StoreOptions]) -> Store: ...
 
     def store(
         self,
-        name: str,
+        name: str | StoreHandle,
         *,
         consistency: Consistency | None = None,
         concurrency: Concurrency | None = None,
@@ -295,7 +299,7 @@ class Session(Store):
         exactly_once: bool | None = None,
         max_age: Seconds | None = None,
         merge: Callable[[list[Any]], Any] | None = None,
-        model: type[Any] | None = None,
+        model: Any = None,
     ) -> Store:
         """Return a handle for the store `name`, with its own default options.
 
@@ -303,7 +307,8 @@ class Session(Store):
         `MergingStore`.
 
         Args:
-            name: The store's name: 1 to 128 bytes in UTF-8, without NUL.
+            name: The store's name: 1 to 128 bytes in UTF-8, without NUL. A handle of the same client stands for its
+                name and for the options that it was given, unless this call overrides them.
             consistency: Default consistency level: "eventual", "quorum", "session" or "strong".
             concurrency: Default concurrency mode: "last-write" or "first-write".
             r: Default number of replicas to read from.
@@ -314,8 +319,10 @@ class Session(Store):
             max_age: Default maximum age of cached items, in seconds. If not set, reads bypass the cache.
             merge: For a siblings store, a function that reduces concurrently written values (latest last) to one.
                 Without it, `Item.value` is the latest sibling.
-            model: A dataclass, attrs class, `TypedDict`, msgspec struct or pydantic model. Values are then instances of
-                it, which are stored as plain JSON and validated when they are written and when `Item.value` is read.
+            model: A dataclass, attrs class, `TypedDict`, msgspec struct or pydantic model, or a union of pydantic
+                models or of tagged structs. Values are then instances of it, which are stored as plain JSON and
+                validated when they are written and when `Item.value` is read. A write that would lose a secret, an
+                infinity or a NaN is refused. Any other change, such as a subclass's fields, causes one warning.
 
         Returns:
             The store. Options that are None are inherited from the client, and then from the cluster's settings for the
@@ -324,17 +331,27 @@ class Session(Store):
         Raises:
             InvalidRequest: The name or an option is invalid, or `merge` is given for a store without siblings.
         """
-        options = Options(
-            consistency=consistency,
-            concurrency=concurrency,
-            r=r,
-            w=w,
-            ttl=ttl,
-            timeout=timeout,
-            exactly_once=exactly_once,
-            max_age=max_age,
-        )
-        options = options.over(self._options)
+        given: dict[str, Any] = {
+            "consistency": consistency,
+            "concurrency": concurrency,
+            "r": r,
+            "w": w,
+            "ttl": ttl,
+            "timeout": timeout,
+            "exactly_once": exactly_once,
+            "max_age": max_age,
+            "merge": merge,
+            "model": model,
+        }
+        given = {option: value for option, value in given.items() if value is not None}
+        if isinstance(name, StoreHandle):
+            given = self._own_handle(name)._given | given
+        store = self._new_store(store_name(name), **given)
+        store._given = given
+        return store
+
+    def _new_store(self, name: str, merge: Any = None, model: Any = None, **given: Any) -> Store:
+        options = Options(**given).over(self._options)
         if self._pool.table.settings(name).type != "value":
             if model is not None:
                 raise InvalidRequest(
@@ -456,13 +473,19 @@ class Kv(Session):
             for name, address in zip(table.names, table.addresses, strict=True)
         }
 
-    async def usage(self, store: str | None = None, *, timeout: Seconds = USAGE_TIMEOUT_S) -> dict[str, Any]:  # noqa: ASYNC109
+    async def usage(
+        self,
+        store: str | StoreHandle | None = None,
+        *,
+        timeout: Seconds = USAGE_TIMEOUT_S,  # noqa: ASYNC109
+    ) -> dict[str, Any]:
         """Report the size of one copy of each store, with its budget and its activity.
 
         The nodes keep these counts in memory, so the call takes the same time for stores of any size.
 
         Args:
-            store: The store to report. None reports the declared and the non-empty stores that the user may read.
+            store: The name or handle of the store to report. None reports the declared and the non-empty stores that
+                the user may read.
             timeout: Seconds to wait for a node before its partitions are requested from their next replicas.
 
         Returns:
@@ -477,16 +500,21 @@ class Kv(Session):
         """
         self._pool.check_loop()
         if store is not None:
-            self.store(store)  # checks the name
+            store = self.store(store).name  # checks the name
         return await fetch_usage(self._pool, store or "", self._defaults.timeout(timeout))
 
-    async def health(self, stores: Iterable[str] = (DEFAULT_STORE,), *, timeout: Seconds = HEALTH_TIMEOUT_S) -> Health:  # noqa: ASYNC109
+    async def health(
+        self,
+        stores: Iterable[str | StoreHandle] = (DEFAULT_STORE,),
+        *,
+        timeout: Seconds = HEALTH_TIMEOUT_S,  # noqa: ASYNC109
+    ) -> Health:
         """Check whether every key of the given stores currently has a quorum for reads and writes.
 
         This queries every node, so do not call it before each request; cache the result for a second.
 
         Args:
-            stores: Names of the stores to check.
+            stores: Names or handles of the stores to check.
             timeout: Seconds to wait for the nodes. A node that does not reply in time counts as unreachable.
 
         Returns:
@@ -497,7 +525,7 @@ class Kv(Session):
             InvalidRequest: `timeout` is invalid.
         """
         stats = await self.status(timeout=timeout)
-        return evaluate(self._pool.table, list(stores), stats)
+        return evaluate(self._pool.table, list(map(store_name, stores)), stats)
 
     async def close(self) -> None:
         """Close all connections. Calling it again has no effect.

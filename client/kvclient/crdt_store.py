@@ -109,12 +109,15 @@ class MergingStore(Store):
         """
         return (self._merged(item) async for item in super().scan(prefix, **options))
 
-    def watch(self, key: str, *, timeout: Seconds | None = None) -> AsyncIterator[Item | None]:
+    def watch(
+        self, key: str, *, timeout: Seconds | None = None, wait_for_cluster: bool = False
+    ) -> AsyncIterator[Item | None]:
         """Iterate over the states of `key` as `Store.watch` does, combining siblings as `get` does.
 
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
             timeout: Seconds allowed for each strong read that the watch makes. None uses the store's default.
+            wait_for_cluster: As for `Store.watch`.
 
         Returns:
             An endless asynchronous iterator of items, with None when the key does not exist.
@@ -123,7 +126,7 @@ class MergingStore(Store):
             InvalidRequest: An argument is invalid.
             KvError: No quorum replied within `timeout`; raised during iteration. It is safe to start a new watch.
         """
-        states = super().watch(key, timeout=timeout)
+        states = super().watch(key, timeout=timeout, wait_for_cluster=wait_for_cluster)
         return (item and self._merged(item) async for item in states)
 
     def _merged(self, item: Item) -> Item:

@@ -6,6 +6,8 @@ any doubt, the outcome is "unknown": a write that timed out is never reported as
 
 from __future__ import annotations
 
+from typing import Any
+
 from kvclient.base_errors import InvalidRequest as InvalidRequest  # noqa: PLC0414
 from kvclient.base_errors import KvError as KvError  # noqa: PLC0414
 from kvclient.base_errors import Outcome as Outcome  # noqa: PLC0414
@@ -26,7 +28,7 @@ class EtagMismatch(KvError):
 
     code = "etag-mismatch"
 
-    def __init__(self, message: str, current: Item | None = None, key: str | tuple[str, str] = "") -> None:
+    def __init__(self, message: str, current: Item | None = None, key: str | tuple[Any, str] = "") -> None:
         super().__init__(message)
         self.current = current
         self.key = key

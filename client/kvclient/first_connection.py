@@ -8,7 +8,7 @@ does so too, because calls that fail at once would never find out that the clust
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from copy import copy
 from datetime import timedelta
 from math import inf
@@ -17,6 +17,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 from kvclient import runtime
 from kvclient.errors import KvError, NotConnected
 from kvclient.net.outage import Outage
+from kvclient.ops.watch import report_outage
 
 CLOSED: Final = "the client is closed: connect again"
 RETRY_S: Final = 1.0
@@ -98,6 +99,21 @@ class FirstConnection(Generic[Client]):
             self._timer = attempt.get_loop().call_later(RETRY_S * (1 + runtime.fraction()), self._start, inf)
         else:
             self._outage.end()  # nothing retries, so the next call must get an attempt
+
+
+async def wait_for_first_connection(connect: Callable[[], Awaitable[Client]]) -> Client:
+    """Repeat `connect` for as long as no node can be reached, unless the client is closed."""
+    is_reported = False
+    while True:
+        try:
+            return await connect()
+        except NotConnected as error:
+            if str(error) == CLOSED or not error.retryable:
+                raise
+            if not is_reported:
+                report_outage(error)
+            is_reported = True
+        await asyncio.sleep(RETRY_S * (1 + runtime.fraction()))
 
 
 def limit_s(*timeouts: object) -> float:

@@ -216,6 +216,9 @@ class TypedItem(Item):
             return f"Item(key={self.key!r}, raw={self.raw!r:.200}, etag={self.etag!r})"
 
 
+TypedItem.__name__ = "Item"  # errors name only public classes
+
+
 def _datetime(time_ms: int) -> datetime | None:
     return _EPOCH + _MS * time_ms if time_ms else None
 

@@ -16,11 +16,12 @@ from math import inf
 from typing import Any, NoReturn, Self
 
 from kvclient.errors import NotConnected
-from kvclient.first_connection import CLOSED, FirstConnection, Open, limit_s, remaining
+from kvclient.first_connection import CLOSED, FirstConnection, Open, limit_s, remaining, wait_for_first_connection
+from kvclient.handle import StoreHandle, store_name
 from kvclient.ops.lock_handle import Lock
 from kvclient.options import store_prefix
 from kvclient.store import Store
-from kvclient.store.base import NOT_PICKLED, name_methods_after
+from kvclient.store.base import NOT_PICKLED, name_class_after, name_methods_after
 
 
 class _Clients:
@@ -66,7 +67,7 @@ class _Clients:
             await own.close()
 
 
-class LazyStore:
+class LazyStore(StoreHandle):
     """Stands in for a `Store`."""
 
     def __init__(self, clients: _Clients, name: str, find: Callable[[Any], Any], timeout: object) -> None:
@@ -78,7 +79,16 @@ class LazyStore:
         self._clients = clients
         self._find = find
         self._found: tuple[Any, Any] = None, None
-        self.name = name
+        self._name = name
+
+    @property
+    def name(self) -> str:
+        """The name of this store."""
+        return self._name
+
+    def _connected(self) -> object:
+        kv = self._clients.connected()
+        return None if kv is None else self._of(kv)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.name!r})"
@@ -103,6 +113,8 @@ class LazyStore:
     async def _real(self, options: Mapping[str, Any] | None = None) -> Any:
         """Return the real store. A call with these `options` waits for the connection no longer than its timeout."""
         options = options or {}
+        if options.get("wait_for_cluster"):
+            return self._of(await wait_for_first_connection(lambda: self._clients.get(inf)))
         timeout_s = limit_s(options.get("timeout") or self._timeout, options.get("total_timeout"))
         return self._of(await self._clients.get(timeout_s))
 
@@ -147,11 +159,11 @@ class _LazyPrefixWatch:
 class LazySession(LazyStore):
     """Stands in for a `Session`."""
 
-    def store(self, name: str, **options: Any) -> LazyStore:
+    def store(self, name: str | StoreHandle, **options: Any) -> LazyStore:
         """Return a lazy store. Its options are validated at its first call."""
-        store_prefix(name)
-        timeout = options.get("timeout") or self._timeout
-        return LazyStore(self._clients, name, lambda kv: self._of(kv).store(name, **options), timeout)
+        store_prefix(store_name(name))
+        timeout = options.get("timeout") or (name if isinstance(name, LazyStore) else self)._timeout
+        return LazyStore(self._clients, store_name(name), lambda kv: self._of(kv).store(name, **options), timeout)
 
 
 class LazyKv(LazySession):
@@ -199,6 +211,12 @@ class _LazyResumed(LazySession):
         """The session's state."""
         session = self._found[1]
         return self._token if session is None else str(session.token)
+
+
+name_class_after("Store", LazyStore)
+name_class_after("Session", LazySession, _LazyResumed)
+name_class_after("Kv", LazyKv)
+name_class_after("PrefixWatch", _LazyPrefixWatch)
 
 
 def forward(real: type, proxy: type) -> None:

@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import wraps
 from typing import Any
 
 import msgspec
 
-from kvclient.errors import EtagMismatch, InvalidRequest, OperationRefused
+from kvclient.errors import EtagMismatch, InvalidRequest, KvError, OperationRefused
 from kvclient.item import Item
 from kvclient.model import Model
 from kvclient.ops.context import ClientContext
+from kvclient.ops.lock import is_lock
 from kvclient.ops.transact import KeySteps
 from kvclient.ops.update_queue import UpdateQueue
 from kvclient.options import Options
 from kvclient.state.session import SessionVersions
 from kvclient.store import Store
-from kvclient.store.base import name_methods_after
+from kvclient.store.base import name_class_after, name_methods_after
 from kvclient.transaction import Operations, Put
 
 
@@ -54,7 +55,7 @@ def _typed_iterator(call: Callable[..., AsyncIterator[Any]]) -> Any:
 
 
 class ModelStore(Store):
-    """The store that `kv.store(name, model=...)` returns. Locks, and other stores in a transaction, stay untyped."""
+    """The store that `kv.store(name, model=...)` returns. Locks stay untyped, and listings of values omit them."""
 
     def __init__(
         self,
@@ -75,8 +76,39 @@ class ModelStore(Store):
     put_many = _typed_call(Store.put_many)
     pop = _typed_call(Store.pop)
     delete = _typed_call(Store.delete)
-    scan = _typed_iterator(Store.scan)
     watch = _typed_iterator(Store.watch)
+
+    def scan(self, prefix: str = "", **options: Any) -> AsyncIterator[Item]:
+        """Run `Store.scan`, without the keys of held locks."""
+        items = super().scan(prefix, **options)  # validates the arguments at once
+        if options.get("internal"):
+            return (self._model.typed(item) async for item in items)
+        return self._without_locks(items, prefix, options)
+
+    async def _without_locks(
+        self, items: AsyncIterator[Item], prefix: str, options: dict[str, Any]
+    ) -> AsyncIterator[Item]:
+        """Yield the items that are not locks. If locks have used up the `limit`, scan on, so that a page is full."""
+        while True:
+            count, locks, last = 0, 0, ""
+            async for item in items:
+                count, last = count + 1, item.key
+                if self._is_lock(item):
+                    locks += 1
+                else:
+                    yield self._model.typed(item)
+            if not locks or count != options.get("limit"):
+                return
+            options = options | {"limit": locks, "before" if options.get("reverse") else "after": last}
+            items = super().scan(prefix, **options)
+
+    async def _read_listed(self, keys: list[str], **options: Any) -> Mapping[str, Item | KvError | None]:
+        found = await super()._read_listed(keys, **options)
+        return {key: None if isinstance(each, Item) and self._is_lock(each) else each for key, each in found.items()}
+
+    def _is_lock(self, item: Item) -> bool:
+        """Return whether `item` is a lock's record, unless the model itself has that form."""
+        return is_lock(item) and not self._model.keeps_fields(item.raw)
 
     async def update(self, key: str, function: Callable[[Any], Any], *, default: Any = None, **options: Any) -> Item:
         """Run `Store.update` with a function that takes and returns an instance of the model."""
@@ -116,3 +148,4 @@ class ModelStore(Store):
 
 
 name_methods_after(Store, ModelStore)
+name_class_after("Store", ModelStore)

@@ -29,6 +29,7 @@ from kvclient import runtime
 from kvclient.client import CONNECT_TIMEOUT_S, DEFAULT_STORE, HEALTH_TIMEOUT_S
 from kvclient.errors import InvalidRequest, KvError, NotConnected
 from kvclient.first_connection import limit_s, remaining
+from kvclient.handle import Other, StoreHandle, store_name
 from kvclient.health import Health
 from kvclient.item import Item, V
 from kvclient.net.credentials import File
@@ -173,7 +174,7 @@ def _blocking(
     return wait
 
 
-class Store(Generic[V]):
+class Store(StoreHandle[V]):
     """A named keyspace with blocking calls. Get one from `kv.store(name)`; any number of threads may share it.
 
     See `kvclient.Store` for the options and the errors that all calls have in common.
@@ -204,6 +205,13 @@ class Store(Generic[V]):
             self._found = thread, thread.call(lambda: self._find(thread.kv))
         return self._found
 
+    def _connected(self) -> object:
+        if (thread := self._shared.connected()) is None:
+            return None
+        if self._found is None or self._found[0] is not thread:
+            self._found = thread, self._find(thread.kv)
+        return self._found[1]
+
     def _start(self, timeout: Any, total_timeout: object = None) -> tuple[Thread, AsyncStore, Any]:
         """Like `_here`, but also return the `timeout` for the call, less the time that connecting took."""
         if (found := self._found) is not None and found[0].process == os.getpid():
@@ -231,6 +239,20 @@ class Store(Generic[V]):
     exists = _blocking(AsyncStore.exists, direct=True)
     count = _blocking(AsyncStore.count)
 
+    @overload
+    def get_many(
+        self,
+        keys: Iterable[str],
+        *,
+        consistency: Consistency | None = None,
+        r: int | None = None,
+        timeout: Seconds | None = None,
+        total_timeout: Seconds | None = None,
+        max_age: Seconds | None = None,
+        raise_errors: Literal[True],
+    ) -> dict[str, Item[V] | None]: ...
+
+    @overload
     def get_many(
         self,
         keys: Iterable[str],
@@ -241,7 +263,19 @@ class Store(Generic[V]):
         total_timeout: Seconds | None = None,
         max_age: Seconds | None = None,
         raise_errors: bool = False,
-    ) -> dict[str, Item[V] | KvError | None]:
+    ) -> dict[str, Item[V] | KvError | None]: ...
+
+    def get_many(
+        self,
+        keys: Iterable[str],
+        *,
+        consistency: Consistency | None = None,
+        r: int | None = None,
+        timeout: Seconds | None = None,
+        total_timeout: Seconds | None = None,
+        max_age: Seconds | None = None,
+        raise_errors: bool = False,
+    ) -> dict[str, Item[V] | KvError | None] | dict[str, Item[V] | None]:
         """Read several keys concurrently.
 
         Up to 128 keys are read at once. The reads are independent and unordered; use `snapshot` for a consistent view.
@@ -305,6 +339,8 @@ class Store(Generic[V]):
         A scan reads every partition, however few keys match. In a store with `hash_tags`, a prefix that contains a
         whole tag, such as `"user:{42}:"`, reads only one. The same holds for `count` and `delete_prefix`.
 
+        A store with a `model` omits held locks, which it recognizes by their values, so not with `values=False`.
+
         Args:
             prefix: Return only keys that start with this prefix.
             after: Return only keys greater than this one, which need not exist. Pass the last key of a page to get the
@@ -345,7 +381,9 @@ class Store(Generic[V]):
 
         return self._chunks(thread, thread.call(scanned))
 
-    def watch(self, key: str, *, timeout: Seconds | None = None) -> Iterator[Item[V] | None]:
+    def watch(
+        self, key: str, *, timeout: Seconds | None = None, wait_for_cluster: bool = False
+    ) -> Iterator[Item[V] | None]:
         """Iterate over the states of `key`: first its current item, and then the latest item after each change.
 
         Intermediate states may be skipped, but the latest is always delivered, and states never go back in time. The
@@ -355,6 +393,8 @@ class Store(Generic[V]):
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
             timeout: Seconds allowed for each strong read that the watch makes. None uses the store's default.
+            wait_for_cluster: Keep waiting during an outage of any length, as `lock` does, and log a warning instead of
+                raising an error. Use this in a worker that must outlive outages.
 
         Returns:
             An endless iterator of items, with None when the key does not exist.
@@ -363,10 +403,16 @@ class Store(Generic[V]):
             InvalidRequest: An argument is invalid.
             KvError: No quorum replied within `timeout`; raised during iteration. It is safe to start a new watch.
         """
+        if wait_for_cluster:
+            self._shared.wait_for_cluster()
         thread, store = self._here(timeout)
-        return self._chunks(thread, thread.call(lambda: store.watch(key, timeout=timeout)), 1)
+        return self._chunks(
+            thread, thread.call(lambda: store.watch(key, timeout=timeout, wait_for_cluster=wait_for_cluster)), 1
+        )
 
-    def watch_prefix(self, prefix: str = "", *, timeout: Seconds | None = None) -> Iterator[KeyChange]:
+    def watch_prefix(
+        self, prefix: str = "", *, timeout: Seconds | None = None, wait_for_cluster: bool = False
+    ) -> Iterator[KeyChange[V]]:
         """Iterate over the keys that start with `prefix`: first every existing key, and then each change.
 
         The iterator yields pairs of a key and its item, or None for a key that was deleted or has expired. The pair
@@ -380,6 +426,8 @@ class Store(Generic[V]):
         Args:
             prefix: Watch the keys that start with this prefix. "" watches the whole store.
             timeout: Seconds for which the watch retries a scan or read that fails. None uses the store's default.
+            wait_for_cluster: Keep waiting during an outage of any length, as `lock` does, and log a warning instead of
+                raising an error. Use this in a worker that must outlive outages.
 
         Returns:
             An endless iterator of `KeyChange` pairs.
@@ -390,8 +438,10 @@ class Store(Generic[V]):
             KvError: No quorum replied within `timeout`; raised during iteration. Iterate over the same object again to
                 continue without missing a change.
         """
+        if wait_for_cluster:
+            self._shared.wait_for_cluster()
         thread, store = self._here(timeout)
-        watch = thread.call(lambda: store.watch_prefix(prefix, timeout=timeout))
+        watch = thread.call(lambda: store.watch_prefix(prefix, timeout=timeout, wait_for_cluster=wait_for_cluster))
         ready: deque[KeyChange] = deque()
 
         def next_change() -> KeyChange:
@@ -452,7 +502,7 @@ class Store(Generic[V]):
         *,
         timeout: Seconds | None = None,
         operation_id: str | OperationId | None = None,
-    ) -> Item | None: ...
+    ) -> Item[V] | None: ...
 
     @overload
     def transact(
@@ -483,7 +533,7 @@ class Store(Generic[V]):
 
         Args:
             key: One key, or a mapping from keys to their operations. In a mapping, a `(store, key)` tuple names a key
-                in another store.
+                in another store. `store` is a name, or a handle, whose model and defaults then apply.
             operations: One operation or a list of them, if `key` is a single key.
             timeout: Seconds until the call gives up. None uses the store's default.
             operation_id: Idempotency key, as for `put`. If a retry comes so late that the nodes no longer know the
@@ -503,7 +553,7 @@ class Store(Generic[V]):
         work = store.transact(cast(Any, key), operations, timeout=timeout, operation_id=operation_id)
         return thread.run(work, timeout, has_effect=True)
 
-    def atomically(self, function: Callable[[Transaction], T], *, timeout: Seconds | None = None) -> T:
+    def atomically(self, function: Callable[[Transaction[V]], T], *, timeout: Seconds | None = None) -> T:
         """Run `function(tx)` as a serializable transaction, and return its result.
 
         The transaction is optimistic. Its writes are committed atomically if nothing that it read has changed;
@@ -538,7 +588,7 @@ class Store(Generic[V]):
         retry_loop = thread.call(lambda: store._txn_retry_loop(timeout))
         try:
             while True:
-                transaction = Transaction(thread, thread.call(retry_loop.begin))
+                transaction: Transaction = Transaction(thread, thread.call(retry_loop.begin))
                 try:
                     with retry_loop.running():
                         result = function(transaction)
@@ -552,13 +602,20 @@ class Store(Generic[V]):
             with suppress(NotConnected):  # a closed client holds no locks, and the original error matters more
                 thread.call(retry_loop.end)
 
-    def snapshot(self, keys: Iterable[Key], *, timeout: Seconds | None = None) -> dict[Key, Item | None]:
+    @overload
+    def snapshot(self, keys: Iterable[str], *, timeout: Seconds | None = None) -> dict[str, Item[V] | None]: ...
+
+    @overload
+    def snapshot(self, keys: Iterable[Key], *, timeout: Seconds | None = None) -> dict[Key, Item | None]: ...
+
+    def snapshot(self, keys: Iterable[Any], *, timeout: Seconds | None = None) -> dict[Any, Item | None]:
         """Read several keys as of a single point in time, with strong consistency.
 
         If the keys keep changing, they are briefly locked, provided that they would fit into a transaction.
 
         Args:
-            keys: The keys to read. A `(store, key)` tuple names a key in another store.
+            keys: The keys to read. A `(store, key)` tuple names a key in another store. `store` is a name, or a handle,
+                whose model then applies.
             timeout: Seconds until the call gives up. None uses the store's default.
 
         Returns:
@@ -582,7 +639,7 @@ class Store(Generic[V]):
         `wait` is None and this thread already holds it, the client warns once, and waits.
 
         Args:
-            key: The key that represents the lock.
+            key: The key that represents the lock. It must be a key of its own, not the one whose data it protects.
             ttl: Seconds after which the lock is released if its holder stalls, is cut off or dies.
             wait: Seconds to wait for the lock. None waits indefinitely. 0 tries once, without regard to other waiters.
             value: Identifies the holder. Other clients can read or watch `key`, whose value is `{"token": ...,
@@ -594,6 +651,7 @@ class Store(Generic[V]):
 
         Raises:
             LockNotAcquired: Another client held the lock for all of `wait`.
+            EtagMismatch: `key` holds data that does not expire.
             InvalidRequest: An argument is invalid, `key` is the reserved key "lock-tokens", or the store holds CRDTs.
             KvError: The cluster was unavailable when `wait` ended, or rejected a request. If the lock was taken
                 regardless, it expires after `ttl`.
@@ -725,7 +783,7 @@ class Lock(ContextDecorator):
         self.release()
 
 
-class Transaction:
+class Transaction(Generic[V]):
     """The handle through which the function passed to `Store.atomically` reads and writes keys.
 
     Writes are buffered, and committed after the function returns. This is the blocking form of `kvclient.Transaction`.
@@ -735,18 +793,19 @@ class Transaction:
         self._thread = thread
         self._async = transaction
 
-    def store(self, name: str) -> Transaction:
+    def store(self, name: str | StoreHandle[Other]) -> Transaction[Other]:
         """Return a view of this transaction that accesses another store.
 
         Args:
-            name: The name of the other store.
+            name: The name of the other store, or a handle from `kv.store` of the same client. With a handle, the view
+                has its model and its default `ttl`.
 
         Returns:
             A `Transaction` whose reads and writes are committed together with those of this one.
         """
         return Transaction(self._thread, self._async.store(name))
 
-    def get(self, key: str, *, check: bool = True) -> Item | None:
+    def get(self, key: str, *, check: bool = True) -> Item[V] | None:
         """Read `key` with strong consistency.
 
         Repeated reads return the same item. If this transaction has written the key, the written value is returned,
@@ -766,7 +825,13 @@ class Transaction:
         """
         return self._thread.run(self._async.get(key, check=check))
 
-    def get_many(self, keys: Iterable[Key], *, check: bool = True) -> dict[Key, Item | None]:
+    @overload
+    def get_many(self, keys: Iterable[str], *, check: bool = True) -> dict[str, Item[V] | None]: ...
+
+    @overload
+    def get_many(self, keys: Iterable[Key], *, check: bool = True) -> dict[Key, Item | None]: ...
+
+    def get_many(self, keys: Iterable[Any], *, check: bool = True) -> dict[Any, Item | None]:
         """Read several keys concurrently, as `get` does.
 
         Args:
@@ -782,7 +847,7 @@ class Transaction:
         """
         return self._thread.run(self._async.get_many(unique_keys(keys), check=check))
 
-    def put(self, key: str, value: Any, *, ttl: PutTtl | None = None) -> None:
+    def put(self, key: str, value: V, *, ttl: PutTtl | None = None) -> None:
         """Buffer a write of `value` to `key`, to be applied at commit.
 
         If the transaction has read the key, the commit requires it to be unchanged. Otherwise the write is
@@ -790,7 +855,7 @@ class Transaction:
 
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
-            value: `bytes` or a JSON-compatible value.
+            value: `bytes` or a JSON-compatible value, or an instance of the store's model.
             ttl: Seconds until the key expires, "never", or "keep" for the key's current expiry. None uses the store's
                 default.
 
@@ -833,14 +898,17 @@ class Session(Store):
         return thread.call(lambda: cast(aio.Session, session).token)
 
     @overload
-    def store(self, name: str, *, model: type[T], **options: Unpack[StoreOptions]) -> Store[T]: ...
+    def store(self, name: str | StoreHandle, *, model: type[T], **options: Unpack[StoreOptions]) -> Store[T]: ...
 
     @overload
-    def store(self, name: str, *, model: None = None, **options: Unpack[StoreOptions]) -> Store: ...
+    def store(self, name: StoreHandle[T], *, model: None = None, **options: Unpack[StoreOptions]) -> Store[T]: ...
+
+    @overload
+    def store(self, name: str | StoreHandle, *, model: object = None, **options: Unpack[StoreOptions]) -> Store: ...
 
     def store(
         self,
-        name: str,
+        name: str | StoreHandle,
         *,
         consistency: Consistency | None = None,
         concurrency: Concurrency | None = None,
@@ -851,14 +919,15 @@ class Session(Store):
         exactly_once: bool | None = None,
         max_age: Seconds | None = None,
         merge: Callable[[list[Any]], Any] | None = None,
-        model: type[Any] | None = None,
+        model: Any = None,
     ) -> Store:
         """Return a handle for the store `name`, with its own default options.
 
         A store does not need to be created first.
 
         Args:
-            name: The store's name: 1 to 128 bytes in UTF-8, without NUL.
+            name: The store's name: 1 to 128 bytes in UTF-8, without NUL. A handle of the same client stands for its
+                name and for the options that it was given, unless this call overrides them.
             consistency: Default consistency level: "eventual", "quorum", "session" or "strong".
             concurrency: Default concurrency mode: "last-write" or "first-write".
             r: Default number of replicas to read from.
@@ -870,8 +939,10 @@ class Session(Store):
             merge: For a siblings store, a function that reduces concurrently written values (latest last) to one.
                 Without it, `Item.value` is the latest sibling. The function may run on the client's background thread
                 and must not block.
-            model: A dataclass, attrs class, `TypedDict`, msgspec struct or pydantic model. Values are then instances of
-                it, which are stored as plain JSON and validated when they are written and when `Item.value` is read.
+            model: A dataclass, attrs class, `TypedDict`, msgspec struct or pydantic model, or a union of pydantic
+                models or of tagged structs. Values are then instances of it, which are stored as plain JSON and
+                validated when they are written and when `Item.value` is read. A write that would lose a secret, an
+                infinity or a NaN is refused. Any other change, such as a subclass's fields, causes one warning.
 
         Returns:
             The store. Options that are None are inherited from the client, and then from the cluster's settings for the
@@ -900,7 +971,8 @@ class Session(Store):
                 ),
             )
 
-        return Store(self._shared, find, name, timeout or self._timeout, is_lazy=self._is_lazy)
+        default_timeout = timeout or (name if isinstance(name, Store) else self)._timeout
+        return Store(self._shared, find, store_name(name), default_timeout, is_lazy=self._is_lazy)
 
 
 class Kv(Session):
@@ -955,13 +1027,15 @@ class Kv(Session):
     status = _blocking(aio.Kv.status)
     usage = _blocking(aio.Kv.usage)
 
-    def health(self, stores: Iterable[str] = (DEFAULT_STORE,), *, timeout: Seconds = HEALTH_TIMEOUT_S) -> Health:
+    def health(
+        self, stores: Iterable[str | StoreHandle] = (DEFAULT_STORE,), *, timeout: Seconds = HEALTH_TIMEOUT_S
+    ) -> Health:
         """Check whether every key of the given stores currently has a quorum for reads and writes.
 
         This queries every node, so do not call it before each request; cache the result for a second.
 
         Args:
-            stores: Names of the stores to check.
+            stores: Names or handles of the stores to check.
             timeout: Seconds to wait for the nodes. A node that does not reply in time counts as unreachable.
 
         Returns:

@@ -29,7 +29,7 @@ from typing import Any, Final, Generic, TypeVar
 from kvclient import runtime
 from kvclient.client import Connecting, Kv
 from kvclient.errors import ConfigError, DeadlineExceeded, InvalidRequest, KvError, NotConnected, OutcomeUnknown
-from kvclient.first_connection import CLOSED, FirstConnection, limit_s
+from kvclient.first_connection import CLOSED, FirstConnection, limit_s, wait_for_first_connection
 from kvclient.net import threads
 from kvclient.net.outage import Outage
 
@@ -303,6 +303,16 @@ class Shared:
         if thread.connection.client is None:
             thread.run(thread.connection.get(timeout_s))
         return thread
+
+    def wait_for_cluster(self) -> None:
+        """Return once this process has connected, however long that takes. Raises NotConnected after `close`."""
+        thread = self._threads.get(os.getpid()) or self._begin(os.getpid())
+        thread.run(wait_for_first_connection(lambda: thread.connection.get(inf)))
+
+    def connected(self) -> Thread | None:
+        """Return this process's thread if it has connected, without waiting."""
+        thread = self._threads.get(os.getpid())
+        return None if thread is None or thread.connection.client is None else thread
 
     def _begin(self, process: int) -> Thread:
         """Start the thread of a process. The lock is not held while it connects, so no call waits for another."""

@@ -106,7 +106,7 @@ async def run_new(jobs: kvclient.Store, handler: Handler) -> None:
     """Run waiting jobs, and wait for further ones, for `RETRY_S` seconds."""
     loop = asyncio.get_running_loop()
     until = loop.time() + RETRY_S
-    changes = jobs.watch("submitted")
+    changes = jobs.watch("submitted", wait_for_cluster=True)
     while loop.time() < until:
         try:
             submitted = await asyncio.wait_for(anext(changes), until - loop.time())

@@ -23,7 +23,7 @@ async def lead(kv: kvclient.Kv, me: str) -> None:
 
 async def follow(kv: kvclient.Kv) -> None:
     previous = None
-    async for lock in kv.watch("leader"):
+    async for lock in kv.watch("leader", wait_for_cluster=True):
         leader = lock.value["holder"] if lock else "none"
         if leader != previous:  # the leader's lease renewal every second also triggers the watch
             print("leader:", leader, flush=True)

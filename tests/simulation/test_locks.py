@@ -234,9 +234,12 @@ def test_key_without_expiry_cannot_be_used_as_a_lock(world: SimWorld) -> None:
 
     async def hold(kv: kvclient.Kv) -> None:
         await kv.put("leader", "a value", consistency="strong")
-        with pytest.raises(kvclient.EtagMismatch):
+        with pytest.raises(kvclient.EtagMismatch, match="a lock needs a key of its own"):
             async with kv.lock("leader", ttl=TTL_S):
                 pass
+        await kv.put("session", "a value", consistency="strong", ttl=60)
+        with pytest.raises(kvclient.LockNotAcquired, match="a lock needs a key of its own"):
+            await kv.lock("session", ttl=TTL_S, wait=0).acquire()
         with pytest.raises(kvclient.InvalidRequest):
             kv.lock("lock-tokens", ttl=TTL_S)
 

@@ -167,6 +167,31 @@ def test_an_outage_raises_and_the_same_iterator_then_delivers_what_it_missed() -
     simulate(scenario)
 
 
+@pytest.mark.parametrize("killed", [("n1", "n2"), ("n1", "n2", "n3")])
+@pytest.mark.parametrize("is_lazy", [False, True])
+def test_watches_that_wait_for_the_cluster_outlive_an_outage(killed, is_lazy, caplog) -> None:
+    async def scenario(simulation: Simulation, kv: kvclient.Kv) -> None:
+        await kv.put("k", 1)
+        watcher = kvclient.connect(simulation.address, lazy=True) if is_lazy else kv
+        simulation.faults.kill(*killed)
+        states = watcher.watch("k", timeout=1, wait_for_cluster=True)
+        changes = watcher.watch_prefix(timeout=1, wait_for_cluster=True)
+        both = asyncio.gather(anext(states), anext(changes))
+        await asyncio.sleep(25)
+        assert not both.done()
+        assert caplog.text.count("a watch is waiting for the cluster") == 2
+        simulation.faults.heal()
+        item, change = await asyncio.wait_for(both, 20)
+        assert item.value == change.item.value == 1
+        assert await anext(changes) == MARKER
+        await watcher.close()
+        for watch in (states, changes):
+            with pytest.raises(kvclient.NotConnected):
+                await asyncio.wait_for(anext(watch), 5)
+
+    simulate(scenario)
+
+
 @pytest.mark.parametrize(
     ("limits", "setting"),
     [

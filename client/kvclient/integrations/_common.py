@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from datetime import timedelta
 from functools import cache, lru_cache, partial, wraps
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 from urllib.parse import quote
 
 from kvclient import sync
@@ -115,7 +115,7 @@ def has_passed(timeout_s: float | None) -> bool:
 
 def read_many(kv: sync.Store, keys: Iterable[str], timeout_s: float | None = None) -> dict[str, Item | None]:
     """Read keys concurrently, and raise the first error."""
-    return cast("dict[str, Item | None]", kv.get_many(keys, timeout=timeout_s, raise_errors=True))
+    return kv.get_many(keys, timeout=timeout_s, raise_errors=True)
 
 
 def in_thread(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:

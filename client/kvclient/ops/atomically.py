@@ -19,11 +19,12 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
 from types import FunctionType, ModuleType
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Generic, TypeVar, overload
 
 from kvclient import runtime
 from kvclient.errors import DeadlineExceeded, EtagMismatch, InvalidRequest, KvError, OutcomeUnknown
-from kvclient.item import Item, item_from_body
+from kvclient.handle import Other, StoreHandle
+from kvclient.item import Item, V, item_from_body
 from kvclient.ops import retry, transact
 from kvclient.ops.batch import each, unique_keys
 from kvclient.ops.context import ClientContext
@@ -86,8 +87,8 @@ class _Touched:
         """The item that the transaction function sees: its own write if there is one, otherwise the value read."""
         written = self.part.last_write
         if written is None:
-            return self.part.typed(item_from_body(self.part.key, self.body or b""))
-        return self.part.typed(Item(self.part.key, NO_VERSION, written.content, 0, 0) if written.content else None)
+            return item_from_body(self.part.key, self.body or b"")
+        return Item(self.part.key, NO_VERSION, written.content, 0, 0) if written.content else None
 
     @property
     def sent(self) -> KeySteps:
@@ -107,31 +108,32 @@ class _Run(dict[bytes, _Touched]):
     """A key that the function read, and then wrote through the client instead of the transaction."""
 
 
-class Transaction:
+class Transaction(Generic[V]):
     """The handle through which the function passed to `Store.atomically` reads and writes keys.
 
     Writes are buffered, and committed after the function returns. Reads raise the same errors as a strong `get`; the
     function should let them propagate.
     """
 
-    def __init__(self, run: _Run, make_steps: MakeSteps, read: Read, store: str | None = None) -> None:
+    def __init__(self, run: _Run, make_steps: MakeSteps, read: Read, store: str | StoreHandle | None = None) -> None:
         self._run = run
         self._make_steps = make_steps
         self._read = read
         self._store = store
 
-    def store(self, name: str) -> Transaction:
+    def store(self, name: str | StoreHandle[Other]) -> Transaction[Other]:
         """Return a view of this transaction that accesses another store.
 
         Args:
-            name: The name of the other store.
+            name: The name of the other store, or a handle from `kv.store` of the same client. With a handle, the view
+                has its model and its default `ttl`.
 
         Returns:
             A `Transaction` whose reads and writes are committed together with those of this one.
         """
         return Transaction(self._run, self._make_steps, self._read, name)
 
-    async def get(self, key: str, *, check: bool = True) -> Item | None:
+    async def get(self, key: str, *, check: bool = True) -> Item[V] | None:
         """Read `key` with strong consistency.
 
         Repeated reads return the same item. If this transaction has written the key, the written value is returned,
@@ -155,9 +157,15 @@ class Transaction:
             read = _Touched(part, await self._read(part.name))
             touched = self._run.setdefault(part.name, read)  # a concurrent read of the key may have finished first
         touched.is_checked = touched.is_checked or (check and touched.body is not None)
-        return touched.item
+        return part.typed(touched.item)  # the key may have been accessed through another handle before
 
-    async def get_many(self, keys: Iterable[Key], *, check: bool = True) -> dict[Key, Item | None]:
+    @overload
+    async def get_many(self, keys: Iterable[str], *, check: bool = True) -> dict[str, Item[V] | None]: ...
+
+    @overload
+    async def get_many(self, keys: Iterable[Key], *, check: bool = True) -> dict[Key, Item | None]: ...
+
+    async def get_many(self, keys: Iterable[Any], *, check: bool = True) -> dict[Any, Item | None]:
         """Read several keys concurrently, as `get` does.
 
         Args:
@@ -173,7 +181,7 @@ class Transaction:
         """
         return _unwrap(await each(unique_keys(keys), partial(self.get, check=check)))
 
-    def put(self, key: str, value: Any, *, ttl: PutTtl | None = None) -> None:
+    def put(self, key: str, value: V, *, ttl: PutTtl | None = None) -> None:
         """Buffer a write of `value` to `key`, to be applied at commit.
 
         If the transaction has read the key, the commit requires it to be unchanged. Otherwise the write is
@@ -181,7 +189,7 @@ class Transaction:
 
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
-            value: `bytes` or a JSON-compatible value.
+            value: `bytes` or a JSON-compatible value, or an instance of the store's model.
             ttl: Seconds until the key expires, "never", or "keep" for the key's current expiry. None uses the store's
                 default.
 

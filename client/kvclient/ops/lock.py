@@ -13,6 +13,8 @@ from collections.abc import AsyncIterator, Generator
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, NamedTuple
 
+import msgspec
+
 from kvclient import runtime
 from kvclient.errors import DeadlineExceeded, EtagMismatch, KvError, LockNotAcquired, NotConnected
 from kvclient.item import Item
@@ -24,6 +26,22 @@ from kvclient.wire.lock_keys import TOKENS as TOKENS  # noqa: PLC0414
 SLEEP_S: Final = 0.1
 HOLDER_READ_S: Final = 1.0
 """Time allowed for reading who holds the lock, after `wait` has passed."""
+
+
+class _Record(msgspec.Struct, forbid_unknown_fields=True):
+    token: int
+    holder: msgspec.Raw
+
+
+def is_lock(item: Item) -> bool:
+    """Return whether `item` has the form of a held lock: an expiry, and the value that a `Lease` writes."""
+    if item.expires_at is None or not item.is_json:
+        return False
+    try:
+        msgspec.json.decode(item.raw, type=_Record)
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return False
+    return True
 
 
 class Loss:
@@ -233,7 +251,7 @@ class _Attempts:
             except TimeoutError:
                 break
             except EtagMismatch as mismatch:
-                _check_is_lock(mismatch)
+                self._check_is_lock(mismatch)
                 may_be_held = True
             except KvError as error:
                 is_late = self._until_s is not None and self._context.loop.time() >= self._until_s
@@ -264,7 +282,7 @@ class _Attempts:
         try:
             return await self._attempt()
         except EtagMismatch as mismatch:
-            _check_is_lock(mismatch)
+            self._check_is_lock(mismatch)
             raise self._not_acquired(mismatch.current) from mismatch
 
     async def end(self) -> None:
@@ -302,12 +320,20 @@ class _Attempts:
                 return
 
     def _not_acquired(self, current: Item | None) -> LockNotAcquired:
+        if current is not None and not is_lock(current):
+            return LockNotAcquired(self._holds_data(), current)
         held = "another client" if current is None else str(current.text)
         lock = f"the lock {self._request.key!r:.80} in store {self._store.name!r}"
         return LockNotAcquired(f"{lock} is held by {held:.200}: retry later, or increase wait", current)
 
+    def _check_is_lock(self, mismatch: EtagMismatch) -> None:
+        """Raise EtagMismatch if the existing key has no TTL. Such a key is ordinary data, and is never freed."""
+        if mismatch.current is not None and mismatch.current.expires_at is None:
+            raise EtagMismatch(self._holds_data(), mismatch.current, mismatch.key) from None
 
-def _check_is_lock(mismatch: EtagMismatch) -> None:
-    """Raise `mismatch` if the existing key has no TTL. Such a key is ordinary data, not a lock, and is never freed."""
-    if mismatch.current is not None and mismatch.current.expires_at is None:
-        raise mismatch
+    def _holds_data(self) -> str:
+        key = self._request.key
+        return (
+            f"the key {key!r:.80} in store {self._store.name!r} holds data, and a lock needs a key of its own: lock"
+            f" another key, such as {'locks/' + key!r:.80}"
+        )

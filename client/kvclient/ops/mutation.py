@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-import msgpack  # type: ignore[import-untyped]
+from msgspec import msgpack
 
 from kvclient.wire.client_messages import ATOMIC, CHECK_NONE, DELETE, PUT
 
@@ -57,5 +57,5 @@ def parts_packed(change: Mutation, first_incomplete: Callable[[bytes], int], sin
     Retries resend the result unchanged, so a key's `first_incomplete` sequence number may be outdated. That is
     harmless: the node only keeps the outcomes of earlier operations for longer.
     """
-    packed: bytes = msgpack.packb([since_ms, [(name, first_incomplete(name), steps) for name, steps in change.parts]])
+    packed: bytes = msgpack.encode([since_ms, [(name, first_incomplete(name), steps) for name, steps in change.parts]])
     return packed

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-import msgpack  # type: ignore[import-untyped]
+from msgspec import msgpack
 
 from kvclient.net.routing import Table
 from kvclient.ops.mutation import Mutation
@@ -38,7 +38,7 @@ def is_outdated(table: Table, change: Mutation, refusal: Conflict | ConflictAt) 
         name, packed = change.name, change.content
     else:
         return _allows(table, change, refusal.body)
-    steps = msgpack.unpackb(packed)
+    steps = msgpack.decode(packed)
     return len(steps) == 1 and _allows(table, Mutation(name, *steps[0]), refusal.body)
 
 

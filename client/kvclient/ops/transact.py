@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-import msgpack  # type: ignore[import-untyped]
+from msgspec import msgpack
 
 from kvclient import content as contents
 from kvclient.errors import InvalidRequest, KvError
@@ -47,6 +47,7 @@ from kvclient.wire.client_messages import (
 from kvclient.wire.values import BODY_HEADER_BYTES
 
 Step = tuple[int, int, str, bytes, int]
+_pack = msgpack.Encoder(enc_hook=str).encode  # an ETag may be an instance of a subclass of str
 _MIN_VERSIONS = {ADD: add.VERSION, KEEP: MIN_VERSION_ATOMIC, PUT_KEEP_TTL: MIN_VERSION_EXPIRY}
 
 
@@ -104,7 +105,7 @@ async def run(
     `since_s` is the loop time of the caller's first try, if this call is a retry.
     """
     sent = sorted(parts, key=lambda part: part.rank)
-    packed = [(part.name, msgpack.packb(part.steps)) for part in sent]
+    packed = [(part.name, _pack(part.steps)) for part in sent]
     _check(parts, sum(len(name) + len(steps) for name, steps in packed), context.router.table.value_bytes_max)
     (name, steps), *others = packed
     outcome: Committed | ConflictAt
@@ -165,7 +166,7 @@ async def read_locked(
 
     Return None if the nodes could not do that. `since_s` is the loop time of the caller's first try.
     """
-    packed = [(name, msgpack.packb([(KEEP, CHECK_NONE, "", b"", 0)])) for name in names]
+    packed = [(name, _pack([(KEEP, CHECK_NONE, "", b"", 0)])) for name in names]
     change = Mutation(names[0], ATOMIC, CHECK_NONE, "", b"", 0, 0, MIN_VERSION_LOCKED_READS, packed, since_s)
     try:
         outcome, _ = await write.commit(context, change, timeout_s)

@@ -11,16 +11,19 @@ read, which is authoritative.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Callable
 from typing import Final
 
 from kvclient import runtime
-from kvclient.errors import Overloaded
+from kvclient.errors import KvError, Overloaded
 from kvclient.item import Item, item_from_body
 from kvclient.net.connection import NodeConnection
+from kvclient.net.pool import ConnectionPool
 from kvclient.net.replies import EXPIRED, NoReply, Reply
 from kvclient.ops import retry
 from kvclient.ops.context import ClientContext
+from kvclient.ops.lock_queue import is_transient
 from kvclient.wire.client_messages import Failed, Get, ItemReply, Watch
 from kvclient.wire.values import Version, body_expires_ms, body_is_absent, body_version
 
@@ -39,9 +42,21 @@ early, and this minimum then limits the polling rate.
 PAUSE_S: Final = 1.0
 """Interval between strong reads while no replica can be polled."""
 
+_log = logging.getLogger(__name__)
+
+
+def is_outage(pool: ConnectionPool, error: KvError) -> bool:
+    """Return whether a watch with `wait_for_cluster` continues after `error`."""
+    return is_transient(error) and not pool.is_closed
+
+
+def report_outage(error: KvError) -> None:
+    """Log that a watch has begun to wait."""
+    _log.warning("a watch is waiting for the cluster, so its program may have outdated values: %s", error)
+
 
 async def watch(
-    context: ClientContext, note: Note, key: str, name: bytes, timeout_s: float
+    context: ClientContext, note: Note, key: str, name: bytes, timeout_s: float, wait_for_cluster: bool = False
 ) -> AsyncIterator[Item | None]:
     """Yield the key's item (None if missing) now and after each change. Every version is passed to `note`."""
     last: Item | None = None
@@ -51,7 +66,7 @@ async def watch(
     while True:
         if body is None or era != context.router.table.era:  # another cluster's versions may be lower (R154)
             era = context.router.table.era
-            body = await _read(context, name, timeout_s)
+            body = await (_read_patiently if wait_for_cluster else _read)(context, name, timeout_s)
         if body:
             note(name, body_version(body))
         item = item_from_body(key, body)
@@ -65,6 +80,21 @@ async def _read(context: ClientContext, name: bytes, timeout_s: float) -> bytes:
     """Read the key strongly."""
     message = Get(0, name, 1, 0, int(timeout_s * 1000) or 1, 0)
     return (await retry.get(context, message, context.loop.time() + timeout_s)).body
+
+
+async def _read_patiently(context: ClientContext, name: bytes, timeout_s: float) -> bytes:
+    """Read the key strongly, however long the cluster is unavailable."""
+    is_reported = False
+    while True:
+        try:
+            return await _read(context, name, timeout_s)
+        except KvError as error:
+            if not is_outage(context.pool, error):
+                raise
+            if not is_reported:
+                report_outage(error)
+            is_reported = True
+        await asyncio.sleep(PAUSE_S * (0.5 + runtime.fraction() / 2))
 
 
 async def _wait_for_change(context: ClientContext, name: bytes, body: bytes) -> bytes | None:

@@ -19,14 +19,15 @@ from datetime import datetime
 from functools import partial
 from itertools import accumulate, islice
 from math import inf
-from typing import Final, NamedTuple, Self
+from typing import Final, Generic, NamedTuple, Self
 
 from kvclient.errors import KvError, NotConnected
-from kvclient.item import Item
+from kvclient.item import Item, V
 from kvclient.net.pool import ConnectionPool
 from kvclient.ops.confirm import read_confirmed
 from kvclient.ops.scan import read_quorum
 from kvclient.ops.subscriptions import Subscriptions
+from kvclient.ops.watch import PAUSE_S, is_outage, report_outage
 from kvclient.wire.lock_keys import TOKENS, is_queue_key
 from kvclient.wire.values import NO_VERSION, Version, version_stamp_ms
 
@@ -48,12 +49,12 @@ _CLOCK_S: Final = 1.0
 """Longest wait while a key has an expiry time, because the cluster's time may jump."""
 
 
-class KeyChange(NamedTuple):
+class KeyChange(NamedTuple, Generic[V]):
     """A key and its new state, as yielded by `watch_prefix`."""
 
     key: str
     """The key, or "" in the marker that follows the initial state."""
-    item: Item | None
+    item: Item[V] | None
     """The key's item, or None if it was deleted or has expired."""
 
 
@@ -68,7 +69,7 @@ class _Scan:
     items: AsyncIterator[Item] | None = None
 
 
-class PrefixWatch:
+class PrefixWatch(Generic[V]):
     """An endless asynchronous iterator of `KeyChange`, returned by `Store.watch_prefix`.
 
     It stays usable after an error, a timeout or a cancellation: the next iteration continues where it stopped. One task
@@ -83,6 +84,7 @@ class PrefixWatch:
         scan: Callable[[str], AsyncIterator[Item]],
         read: Callable[..., Awaitable[Mapping[str, Item | KvError | None]]],
         timeout_s: float,
+        wait_for_cluster: bool = False,
     ) -> None:
         """Create the watch. `scan` starts a complete scan after a key, and `read` is the store's `get_many`."""
         self._pool, self._loop = pool, pool.loop
@@ -90,6 +92,8 @@ class PrefixWatch:
         self._store, self._start_scan, self._timeout_s = store, scan, timeout_s
         self._read = partial(read, timeout=timeout_s, max_age=0)
         self._hidden = TOKENS if pool.table.settings(store).type == "value" else ""
+        self._waits_for_cluster = wait_for_cluster
+        self._is_outage_reported = False
         self._versions: dict[str, Version] = {}
         self._expiries = _Expiries()
         self._ready: deque[KeyChange] = deque()
@@ -109,7 +113,7 @@ class PrefixWatch:
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> KeyChange:
+    async def __anext__(self) -> KeyChange[V]:
         if not await self._fill():
             raise StopAsyncIteration
         return self._ready.popleft()
@@ -164,8 +168,17 @@ class PrefixWatch:
         try:
             await step()
         except KvError as error:
+            if self._failing_since_s == inf:  # a new outage
+                self._is_outage_reported = False
             self._failing_since_s = min(self._failing_since_s, started_s)
-            if not error.retryable or self._loop.time() - self._failing_since_s >= self._timeout_s:
+            is_overdue = self._loop.time() - self._failing_since_s >= self._timeout_s
+            if self._waits_for_cluster and is_outage(self._pool, error):
+                if is_overdue and not self._is_outage_reported:
+                    self._is_outage_reported = True
+                    report_outage(error)
+                if not self._ready:
+                    await asyncio.sleep(PAUSE_S if is_overdue else RETRY_S)
+            elif is_overdue or not error.retryable:
                 self._failing_since_s, self._failure = inf, error
             elif not self._ready:
                 await asyncio.sleep(RETRY_S)

@@ -8,9 +8,10 @@ from contextlib import (
     nullcontext,
 )
 from types import FunctionType
-from typing import Any, Generic, NoReturn
+from typing import Any, NoReturn
 
 from kvclient.errors import DeadlineExceeded, InvalidRequest
+from kvclient.handle import StoreHandle
 from kvclient.item import V
 from kvclient.ops.context import ClientContext
 from kvclient.ops.update_queue import UpdateQueue
@@ -28,7 +29,7 @@ TOTAL_TIMEOUT_S_MAX = 86_400.0
 NOT_PICKLED = "a client cannot be copied or pickled: connect separately in each process"
 
 
-class StoreBase(Generic[V]):
+class StoreBase(StoreHandle[V]):
     """The part of `Store` that every kind of call builds on."""
 
     def __init__(
@@ -40,6 +41,8 @@ class StoreBase(Generic[V]):
         self._seen = seen
         self._name = name
         self._options = options
+        self._given: dict[str, Any] = {}
+        """The arguments with which `store` created this handle, without the inherited options."""
         self._defaults = defaults = StoreDefaults(context, seen, name, options)
         self._router = context.router
         self._loop = context.loop
@@ -80,6 +83,15 @@ class StoreBase(Generic[V]):
         """The size of the largest value that the cluster accepts, in bytes."""
         return self._defaults.table.value_bytes_max
 
+    def _own_handle(self, handle: StoreHandle) -> Any:
+        """Return the async store behind `handle`. Raises InvalidRequest if it belongs to another client."""
+        store = handle._connected()
+        if not isinstance(store, StoreBase) or store._context is not self._context:
+            raise InvalidRequest(
+                f"the handle of store {handle.name!r} belongs to another client: get it from this client's store()"
+            )
+        return store
+
     def _is_inherited(self, method: Callable[..., Any]) -> bool:
         """Return whether a batch may bypass `method`, because neither a subclass nor tracing has replaced it."""
         return getattr(getattr(self, method.__name__), "__func__", None) is method
@@ -114,6 +126,12 @@ class StoreBase(Generic[V]):
             return min(each_s, left_s)
 
         return next_timeout
+
+
+def name_class_after(public: str, *internal: type) -> None:
+    """Make `repr` and Python's own errors show the name of the public class for which `internal` classes stand."""
+    for cls in internal:
+        cls.__name__ = public
 
 
 def name_methods_after(public: type, *internal: type) -> None:

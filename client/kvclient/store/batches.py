@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
+from typing import Literal, overload
 
 from kvclient.errors import InvalidRequest, KvError
 from kvclient.item import Item, V
@@ -25,6 +26,20 @@ from kvclient.store.keys import KeyCalls
 class BatchCalls(KeyCalls[V]):
     """The part of `Store` that repeats a single-key call for many keys."""
 
+    @overload
+    async def get_many(
+        self,
+        keys: Iterable[str],
+        *,
+        consistency: Consistency | None = None,
+        r: int | None = None,
+        timeout: Seconds | None = None,  # noqa: ASYNC109
+        total_timeout: Seconds | None = None,
+        max_age: Seconds | None = None,
+        raise_errors: Literal[True],
+    ) -> dict[str, Item[V] | None]: ...
+
+    @overload
     async def get_many(
         self,
         keys: Iterable[str],
@@ -35,7 +50,19 @@ class BatchCalls(KeyCalls[V]):
         total_timeout: Seconds | None = None,
         max_age: Seconds | None = None,
         raise_errors: bool = False,
-    ) -> dict[str, Item[V] | KvError | None]:
+    ) -> dict[str, Item[V] | KvError | None]: ...
+
+    async def get_many(
+        self,
+        keys: Iterable[str],
+        *,
+        consistency: Consistency | None = None,
+        r: int | None = None,
+        timeout: Seconds | None = None,  # noqa: ASYNC109
+        total_timeout: Seconds | None = None,
+        max_age: Seconds | None = None,
+        raise_errors: bool = False,
+    ) -> dict[str, Item[V] | KvError | None] | dict[str, Item[V] | None]:
         """Read several keys concurrently.
 
         Up to 128 keys are read at once. The reads are independent and unordered; use `snapshot` for a consistent view.

@@ -39,7 +39,7 @@ class LeaseCalls(StoreBase[V]):
         `wait` is None and this task already holds it, the client warns once, and waits.
 
         Args:
-            key: The key that represents the lock.
+            key: The key that represents the lock. It must be a key of its own, not the one whose data it protects.
             ttl: Seconds after which the lock is released if its holder stalls, is cut off or dies.
             wait: Seconds to wait for the lock. None waits indefinitely. 0 tries once, without regard to other waiters.
             value: Identifies the holder. Other clients can read or watch `key`, whose value is `{"token": ...,
@@ -51,6 +51,7 @@ class LeaseCalls(StoreBase[V]):
 
         Raises:
             LockNotAcquired: Another client held the lock for all of `wait`.
+            EtagMismatch: `key` holds data that does not expire.
             InvalidRequest: An argument is invalid, `key` is the reserved key "lock-tokens", or the store holds CRDTs.
             KvError: The cluster was unavailable when `wait` ended, or rejected a request. If the lock was taken
                 regardless, it expires after `ttl`.

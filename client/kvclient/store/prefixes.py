@@ -51,6 +51,8 @@ class PrefixCalls(BatchCalls[V]):
         A scan reads every partition, however few keys match. In a store with `hash_tags`, a prefix that contains a
         whole tag, such as `"user:{42}:"`, reads only one. The same holds for `count` and `delete_prefix`.
 
+        A store with a `model` omits held locks, which it recognizes by their values, so not with `values=False`.
+
         Args:
             prefix: Return only keys that start with this prefix.
             after: Return only keys greater than this one, which need not exist. Pass the last key of a page to get the

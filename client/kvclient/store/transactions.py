@@ -7,6 +7,7 @@ from inspect import isawaitable
 from typing import Any, TypeVar, overload
 
 from kvclient.errors import InvalidRequest
+from kvclient.handle import StoreHandle
 from kvclient.item import Item, V
 from kvclient.operation_ids import OperationId
 from kvclient.ops import transact, update
@@ -103,7 +104,7 @@ class TransactionCalls(KeyCalls[V]):
         *,
         timeout: Seconds | None = None,  # noqa: ASYNC109
         operation_id: str | OperationId | None = None,
-    ) -> Item | None: ...
+    ) -> Item[V] | None: ...
 
     @overload
     async def transact(
@@ -134,7 +135,7 @@ class TransactionCalls(KeyCalls[V]):
 
         Args:
             key: One key, or a mapping from keys to their operations. In a mapping, a `(store, key)` tuple names a key
-                in another store.
+                in another store. `store` is a name, or a handle, whose model and defaults then apply.
             operations: One operation or a list of them, if `key` is a single key.
             timeout: Seconds until the call gives up. None uses the store's default.
             operation_id: Idempotency key, as for `put`. If a retry comes so late that the nodes no longer know the
@@ -162,7 +163,7 @@ class TransactionCalls(KeyCalls[V]):
 
     async def atomically(
         self,
-        function: Callable[[Transaction], Awaitable[T]],
+        function: Callable[[Transaction[V]], Awaitable[T]],
         *,
         timeout: Seconds | None = None,  # noqa: ASYNC109
     ) -> T:
@@ -204,13 +205,20 @@ class TransactionCalls(KeyCalls[V]):
         finally:
             retry_loop.end()
 
-    async def snapshot(self, keys: Iterable[Key], *, timeout: Seconds | None = None) -> dict[Key, Item | None]:  # noqa: ASYNC109
+    @overload
+    async def snapshot(self, keys: Iterable[str], *, timeout: Seconds | None = None) -> dict[str, Item[V] | None]: ...  # noqa: ASYNC109
+
+    @overload
+    async def snapshot(self, keys: Iterable[Key], *, timeout: Seconds | None = None) -> dict[Key, Item | None]: ...  # noqa: ASYNC109
+
+    async def snapshot(self, keys: Iterable[Any], *, timeout: Seconds | None = None) -> dict[Any, Item | None]:  # noqa: ASYNC109
         """Read several keys as of a single point in time, with strong consistency.
 
         If the keys keep changing, they are briefly locked, provided that they would fit into a transaction.
 
         Args:
-            keys: The keys to read. A `(store, key)` tuple names a key in another store.
+            keys: The keys to read. A `(store, key)` tuple names a key in another store. `store` is a name, or a handle,
+                whose model then applies.
             timeout: Seconds until the call gives up. None uses the store's default.
 
         Returns:
@@ -232,7 +240,10 @@ class TransactionCalls(KeyCalls[V]):
         """Build a transaction's steps for one key, given as a string or as `(store, key)`. Raises InvalidRequest."""
         store, key = label if isinstance(label, tuple) and len(label) == 2 else (self._name, label)
         if store != self._name:
-            return self._other_store(store)._part(key, operations)._replace(label=label)
+            other: TransactionCalls = (
+                self._own_handle(store) if isinstance(store, StoreHandle) else self._other_store(store)
+            )
+            return other._part(key, operations)._replace(label=label)
         name = self._defaults.row_name(key)
         steps = transact.make_steps(
             operations, self._defaults.ttl_ms, is_first_write=self._defaults.plans.write.first_write

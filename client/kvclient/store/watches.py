@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
+from typing import Any
 
+from kvclient.errors import KvError
 from kvclient.item import Item, V
 from kvclient.ops import watch
 from kvclient.ops.watch_prefix import PrefixWatch
@@ -17,7 +19,9 @@ from kvclient.store.prefixes import PrefixCalls
 class WatchCalls(PrefixCalls[V]):
     """The part of `Store` that watches keys."""
 
-    def watch(self, key: str, *, timeout: Seconds | None = None) -> AsyncIterator[Item[V] | None]:
+    def watch(
+        self, key: str, *, timeout: Seconds | None = None, wait_for_cluster: bool = False
+    ) -> AsyncIterator[Item[V] | None]:
         """Iterate over the states of `key`: first its current item, and then the latest item after each change.
 
         Intermediate states may be skipped, but the latest is always delivered, and states never go back in time. The
@@ -27,6 +31,8 @@ class WatchCalls(PrefixCalls[V]):
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
             timeout: Seconds allowed for each strong read that the watch makes. None uses the store's default.
+            wait_for_cluster: Keep waiting during an outage of any length, as `lock` does, and log a warning instead of
+                raising an error. Use this in a worker that must outlive outages.
 
         Returns:
             An endless asynchronous iterator of items, with None when the key does not exist.
@@ -37,9 +43,11 @@ class WatchCalls(PrefixCalls[V]):
         """
         timeout_s = self._defaults.timeout(timeout)
         name = self._defaults.row_name(key)
-        return watch.watch(self._context, self._seen.note, key, name, timeout_s)
+        return watch.watch(self._context, self._seen.note, key, name, timeout_s, wait_for_cluster)
 
-    def watch_prefix(self, prefix: str = "", *, timeout: Seconds | None = None) -> PrefixWatch:
+    def watch_prefix(
+        self, prefix: str = "", *, timeout: Seconds | None = None, wait_for_cluster: bool = False
+    ) -> PrefixWatch[V]:
         """Iterate over the keys that start with `prefix`: first every existing key, and then each change.
 
         The iterator yields pairs of a key and its item, or None for a key that was deleted or has expired. The pair
@@ -53,6 +61,8 @@ class WatchCalls(PrefixCalls[V]):
         Args:
             prefix: Watch the keys that start with this prefix. "" watches the whole store.
             timeout: Seconds for which the watch retries a scan or read that fails. None uses the store's default.
+            wait_for_cluster: Keep waiting during an outage of any length, as `lock` does, and log a warning instead of
+                raising an error. Use this in a worker that must outlive outages.
 
         Returns:
             An endless asynchronous iterator of `KeyChange` pairs.
@@ -70,6 +80,12 @@ class WatchCalls(PrefixCalls[V]):
             self._name,
             prefix,
             lambda after: self.scan(prefix, after=after, complete=True, timeout=timeout_s),
-            self.get_many,
+            self._read_listed,
             timeout_s,
+            wait_for_cluster,
         )
+
+    async def _read_listed(self, keys: list[str], **options: Any) -> Mapping[str, Item | KvError | None]:
+        """Read keys as `get_many` does, with None for those that `scan` omits."""
+        found: Mapping[str, Item | KvError | None] = await self.get_many(keys, **options)
+        return found

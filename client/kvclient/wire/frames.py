@@ -174,5 +174,5 @@ class Decoder:
             return self.read(payload)
         except ValidationError as error:
             raise FrameError(f"a message has the wrong shape or an unexpected type: {error}") from error
-        except (DecodeError, RecursionError) as error:
+        except (DecodeError, RecursionError, UnicodeDecodeError, TypeError) as error:  # the last two from older msgspec
             raise FrameError(f"a frame of {len(payload)} bytes is not msgpack: {error}") from error

@@ -119,12 +119,12 @@ async def place_order(
     order = Order(id=digest(idempotency_key), basket=basket)
     key = f"{user}/{order.id}"
 
-    async def place(tx: kvclient.Transaction) -> None:
+    async def place(tx: kvclient.Transaction[Order]) -> None:
         if earlier := await tx.get(key):
             if earlier.value != order:
                 raise HTTPException(422, "this Idempotency-Key was used for another order")
             return
-        stock = tx.store("stock")
+        stock = tx.store(stores.stock)
         left = await stock.get(basket.product)
         if left is None or left.value < basket.amount:
             raise HTTPException(409, "sold out")

@@ -25,6 +25,13 @@ def test_the_error_for_a_wrong_keyword_names_store():
         kvclient.Store.put(None, "key", 1, expires=5)
 
 
+async def test_the_error_for_a_wrong_attribute_names_a_public_class(kv):
+    lazy, typed = kvclient.connect("127.0.0.1:1", lazy=True), kv.store("numbers", model=int)
+    for each in (lazy, lazy.store("s"), lazy.session(), lazy.watch_prefix(), typed, await typed.put("k", 1)):
+        with pytest.raises(AttributeError, match=r"^'(Kv|Store|Session|PrefixWatch|Item)' object has no attribute"):
+            _ = each.missing
+
+
 def test_a_renamed_method_can_be_pickled():
     assert pickle.loads(pickle.dumps(kvclient.Store.get)) is kvclient.Store.get
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import pickle
-from dataclasses import dataclass, replace
+import warnings
+from dataclasses import dataclass, field, replace
 from datetime import date
-from typing import Any, TypedDict
+from math import inf, nan
+from typing import Any, Literal, TypedDict
 
 import msgspec
 import pytest
@@ -102,3 +104,67 @@ async def test_a_value_that_does_not_fit_fails_only_when_it_is_read(kv: Any) -> 
 async def test_an_unsupported_model_is_refused(kv: Any, model: Any) -> None:
     with pytest.raises(kvclient.InvalidRequest, match="model"):
         kv.store("users", model=model)
+
+
+@dataclass
+class Limits:
+    ceiling: float | None = field(default=None, compare=False)
+    anything: Any = None
+    steps: frozenset[float | None] = frozenset()
+
+
+@pytest.mark.parametrize(
+    "value", [Limits(inf), Limits(nan), Limits(anything={1: [(-inf,)]}), Limits(steps=frozenset({1.0, inf}))]
+)
+async def test_a_number_that_would_become_null_is_refused(kv, value):
+    with pytest.raises(kvclient.InvalidRequest, match="which JSON would store as null"):
+        await kv.store("limits", model=Limits).put("k", value)
+    assert await kv.store("limits").get("k") is None
+
+
+@pytest.mark.extras
+async def test_a_secret_is_refused_unless_its_model_serializes_it(kv):
+    pydantic = pytest.importorskip("pydantic")
+    text, data = pydantic.SecretStr("tea-1815"), pydantic.SecretBytes(b"tea-1815")
+    for kind, secret in ((type(text), text), (list[type(data)], [data]), (set[type(text)], {text}), (Any, {"a": text})):
+        login = pydantic.create_model("Login", token=(kind, ...))
+        with pytest.raises(kvclient.InvalidRequest, match=r"value\.token.* is a secret") as refused:
+            await kv.store("logins", model=login).put("k", login(token=secret))
+        assert "tea-1815" not in str(refused.value)
+    reveal = pydantic.field_serializer("token")(lambda self, token: token.get_secret_value())
+    login = pydantic.create_model("Login", token=(type(text), ...), __validators__={"reveal": reveal})
+    assert (await kv.store("logins", model=login).put("k", login(token=text))).value.token == text
+
+
+async def test_another_difference_is_stored_with_one_warning_for_each_model(kv):
+    @dataclass(eq=False)
+    class Animal:
+        name: str | None
+
+    @dataclass
+    class Dog(Animal):
+        tricks: int
+
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        await kv.store("animals", model=Animal).put("k", Animal(None))
+        assert not caught
+        for _ in range(2):
+            assert type((await kv.store("animals", model=Animal).put("k", Dog("Rex", 3))).value) is Animal
+    assert ["model=Animal does not read back" in str(each.message) for each in caught] == [True]
+
+
+@pytest.mark.extras
+async def test_a_union_of_pydantic_models_keeps_the_class_of_each_value(kv):
+    create = pytest.importorskip("pydantic").create_model
+    cat, dog = (create(name, kind=(Literal[name], name), born=(date, ...)) for name in ("Cat", "Dog"))
+    pets = kv.store("pets", model=cat | dog)
+    for pet in (cat(born=ADA.born), dog(born=ADA.born)):
+        await pets.put("k", pet)
+        assert (await pets.get("k")).value == pet
+    await kv.store("pets").put("k", {"kind": "Fish"})
+    with pytest.raises(kvclient.KvError, match="is not a valid"):
+        _ = (await pets.get("k")).value
+    first, second = (create(name, born=(date, ...)) for name in ("First", "Second"))
+    with pytest.raises(kvclient.InvalidRequest, match="read back as First instead of Second"):
+        await kv.store("pets", model=first | second).put("k", second(born=ADA.born))

@@ -1,0 +1,35 @@
+"""What the async, the lazy and the blocking stores have in common, so that any of them can stand for a store's name."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+from kvclient.item import V
+
+if TYPE_CHECKING:  # see `V`
+    import typing_extensions
+
+    Other = typing_extensions.TypeVar("Other", default=Any)
+else:
+    Other = TypeVar("Other")
+
+
+class StoreHandle(Generic[V]):
+    """Any object that `kv.store(...)` returns."""
+
+    @property
+    def name(self) -> str:
+        """The name of this store."""
+        raise NotImplementedError
+
+    def _connected(self) -> object:
+        """Return the async store behind this handle, or None if its client has not connected here.
+
+        This must be called on the client's event loop, and does not wait.
+        """
+        return self
+
+
+def store_name(store: str | StoreHandle) -> str:
+    """Return the name of a store that is given as a name or as a handle."""
+    return store.name if isinstance(store, StoreHandle) else store
