@@ -99,7 +99,8 @@ def _module(path: str, *others: str) -> Iterator[str]:
 
 
 def _expanded(text: str) -> str:
-    """Replace the private type aliases in Python code by their definitions."""
+    """Replace the private type aliases in Python code by their definitions, and the base of all stores by `Store`."""
+    text = re.sub(r"\bStoreHandle\b", "Store", text)
     return _ALIASES.sub(lambda name: str(_loader().modules_collection[f"kvclient.options.{name[0]}"].value), text)
 
 

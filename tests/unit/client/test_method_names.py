@@ -40,3 +40,4 @@ def test_the_reference_omits_the_members_that_only_the_client_may_use():
     reference = (Path(__file__).parents[3] / "docs/reference/python.md").read_text("utf-8")
     assert "### Lock.acquire" in reference
     assert [text for text in ("Lease.keep", "Loss.notify", "`taken`", "Internal:") if text in reference] == []
+    assert "StoreHandle" not in reference
