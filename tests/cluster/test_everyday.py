@@ -72,7 +72,7 @@ def test_listing_a_strong_store_without_a_quorum_warns(
     url: str, monkeypatch: pytest.MonkeyPatch, command: str, printed: str
 ) -> None:
     with kvclient.sync.connect(url) as kv:
-        kv.store("listed").put("only", 1, w=3)
+        kv.store("listed").put("only", 1)
     monkeypatch.setattr("kvclient.ops.scan.read_quorum", lambda *_: 4)
     monkeypatch.setenv("KVNODE_URL", f"{url}{'&' if '?' in url else '?'}consistency=strong")
     line = f"{command} --store listed --timeout 2"
