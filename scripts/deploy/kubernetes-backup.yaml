@@ -1,6 +1,6 @@
 # A daily backup. Requires kubernetes.yaml, the Secret "kvnode-backup" and the volume claim "kvnode-backups".
 # Set the image in your copy; see docs/how-to/deploy-on-kubernetes.md.
-# Generated from the Helm chart by scripts/deploy/generate.py (checksum c208a8b0124b086f).
+# Generated from the Helm chart by scripts/deploy/generate.py (checksum c4b09d60941f21bb).
 apiVersion: batch/v1
 kind: CronJob
 metadata:

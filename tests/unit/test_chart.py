@@ -20,6 +20,10 @@ from scripts.deploy.generate import CHART, HERE, MANIFESTS
 needs_helm = pytest.mark.skipif(not shutil.which("helm"), reason="needs Helm on the PATH")
 REMEDY = "run scripts/deploy/generate.py"
 VOLUME = {"nfs": {"server": "vault", "path": "/kv"}}
+ALERTS_OF_WEEKLY_BACKUPS = {
+    "prometheus": {"rules": True},
+    "backup": {"enabled": True, "volume": VOLUME, "schedule": "@weekly", "alertAfterHours": 170},
+}
 
 
 def objects(template, values):
@@ -145,10 +149,19 @@ class TestWithHelm:
             assert re.findall(r'(\w+)\{job="kv", namespace="shop"[,}]', rule["expr"]) == series
             assert 'job="kvnode"' not in rule["expr"]
 
+    def test_the_alerts_about_backups_follow_the_schedule(self):
+        made = objects("prometheus.yaml", ALERTS_OF_WEEKLY_BACKUPS)["PrometheusRule"]
+        rules = {rule["alert"]: rule for rule in made["spec"]["groups"][0]["rules"]}
+        stale, missing = rules["KvnodeBackupStale"], rules["KvnodeBackupMissing"]
+        assert stale["expr"].endswith("> 170 * 3600")
+        assert missing["expr"] == 'max by (job) (kvnode_last_backup_timestamp_seconds{job="kv", namespace="shop"}) == 0'
+        assert missing["for"] == "170h"
+        assert missing["annotations"]["summary"] != stale["annotations"]["summary"]
+
     @pytest.mark.extras
     def test_prometheus_accepts_the_restricted_alerts(self, tmp_path):
         if not shutil.which("promtool"):  # not a marker, whose reason would hide that Helm is missing too
             pytest.skip("needs promtool")
-        spec = objects("prometheus.yaml", {"prometheus": {"rules": True}})["PrometheusRule"]["spec"]
+        spec = objects("prometheus.yaml", ALERTS_OF_WEEKLY_BACKUPS)["PrometheusRule"]["spec"]
         (tmp_path / "rules.yaml").write_text(yaml.safe_dump(spec))
         subprocess.run(["promtool", "check", "rules", tmp_path / "rules.yaml"], check=True)

@@ -44,6 +44,7 @@ backup:  # a CronJob that keeps one file for each day of the week, from Mon.json
   enabled: false
   schedule: "17 3 * * *"
   deadlineSeconds: 43200  # a run that takes longer is stopped, so that it cannot block the following ones
+  alertAfterHours: 26  # with prometheus.rules, how long there may be no complete backup; longer than the schedule's period
   volume: {}  # any source of a pod's volume, such as {persistentVolumeClaim: {claimName: kvnode-backups}}
   resources:
     requests: { cpu: 250m, memory: 256Mi }

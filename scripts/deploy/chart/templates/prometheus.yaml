@@ -30,11 +30,22 @@ spec:
 {{- /* One Prometheus may scrape several releases, so each series in a rule is restricted to this one. */}}
 {{- $own := printf "job=%q, namespace=%q" $name .Release.Namespace }}
 {{- $alerts := .Files.Get "alerts.yaml" | fromYaml }}
-{{- range $alerts.groups }}
+{{- range $group := $alerts.groups }}
 {{- range .rules }}
 {{- $expr := replace "job=\"kvnode\"" $own .expr }}
 {{- $expr = regexReplaceAll "(kvnode_\\w+)\\{" $expr (printf "${1}{%s, " $own) }}
 {{- $expr = regexReplaceAll "(kvnode_\\w+)([^\\w{]|$)" $expr (printf "${1}{%s}${2}" $own) }}
+{{- if eq .alert "KvnodeBackupStale" }}
+{{- $hours := int $.Values.backup.alertAfterHours }}
+{{- $expr = replace "26 * 3600" (printf "%d * 3600" $hours) $expr }}
+{{- if $.Values.backup.enabled }}
+{{- /* Only the chart knows that backups are scheduled, so that a cluster without any is at fault. */}}
+{{- $missing := dict "alert" "KvnodeBackupMissing" "for" (printf "%dh" $hours) "labels" .labels }}
+{{- $_ := set $missing "expr" (printf "max by (job) (kvnode_last_backup_timestamp_seconds{%s}) == 0" $own) }}
+{{- $_ := set $missing "annotations" (merge (dict "summary" "No scheduled backup has ever completed") .annotations) }}
+{{- $_ := set $group "rules" (append $group.rules $missing) }}
+{{- end }}
+{{- end }}
 {{- $_ := set . "expr" $expr }}
 {{- end }}
 {{- end }}
