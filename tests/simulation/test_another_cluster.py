@@ -6,11 +6,17 @@ import asyncio
 from dataclasses import replace
 
 import pytest
+import restoring
 from simulation.small import CONFIG, inside, run, serving
 
 import kvclient
 from kvclient.net.cluster_identity import ClusterIdentity
 from kvnode.config import StoreConfig, local, store_tables
+from kvnode.dapr import configuration
+from kvnode.dapr.options import Save
+from kvnode.dapr.served_stores import ServedStores
+from kvnode.dapr.settings import DaprStore, GatewaySettings
+from kvnode.dapr.state import States
 from kvnode.server import messages as m
 from kvnode.tools.admin import store_settings
 
@@ -120,3 +126,41 @@ async def test_a_node_that_is_rebuilt_is_not_taken_for_another_cluster(world):
         assert (await kv.get("k")).value == 1
         await asyncio.sleep(3)
         assert (kv._pool.links["n3"].is_usable, kv._pool.table.era) == (True, 0)
+
+
+def test_a_gateway_serves_the_restored_stores_and_tells_its_subscribers_what_was_lost():
+    backup, world = restoring.backup(), serving()
+    seen = {"one": {}, "all": {}}
+
+    def subscribe(store, name, keys):
+        async def receive(_, items):
+            seen[name] |= {key: item.value for key, item in items.items()}
+
+        return asyncio.create_task(configuration.Subscriptions().serve(store, keys, receive))
+
+    async def main():
+        async with kvclient.connect(world.addresses) as kv:
+            served = ServedStores({name: DaprStore(name, name) for name in CONFIG.stores}, "")
+            served.follow(kv)
+            states = States(kv, GatewaySettings((), "", served))
+            store = states.store("default")
+            await advance_epoch(kv, 60)
+            tasks = [subscribe(store, "one", ["key0"]), subscribe(store, "all", [])]
+            await asyncio.sleep(1)
+            await store.save_all([Save(key, b"lost") for key in ("key0", "later")])
+            await asyncio.sleep(1)
+            assert ("s" in served, seen["all"]) == (True, {"key0": "lost", "later": "lost"})
+
+            for host in world.hosts:
+                world.crash(host.index)
+            for host in world.hosts:
+                restoring.start_from(world, host.index, backup)
+            await asyncio.sleep(10)
+            assert [host.node.lifecycle.why_not_ready() for host in world.hosts] == [""] * 3
+            assert served.keys() == restoring.LOST.stores.keys()
+            assert (await states.store("visits").get("home")).data == b"5"
+            assert ((await store.get("key0")).data, await store.get("later")) == (b'"saved"', None)
+            assert (seen["one"], seen["all"]["key0"], seen["all"]["later"]) == ({"key0": "saved"}, "saved", "")
+            assert all([task.cancel() for task in tasks])  # noqa: C419 (it cancels each)
+
+    run(world, main())

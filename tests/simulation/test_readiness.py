@@ -6,6 +6,7 @@ import asyncio
 from dataclasses import replace
 
 import pytest
+from restoring import backup, start_from
 from simulation.small import CONFIG, run
 
 import kvclient
@@ -215,6 +216,23 @@ def test_one_node_is_not_ready_while_the_members_take_over_the_data_of_a_dead_on
         await check_unready_while_joint(made, "n1")
 
     simulate(scenario, 4, limits=SLOW_STREAMS)
+
+
+def test_a_restored_cluster_is_ready_once_all_its_nodes_have_the_backup():
+    content = backup()
+
+    async def scenario(made):
+        for index, each in enumerate((content, content, None)):
+            start_from(made.world, index, each)
+        await asyncio.sleep(5)
+        assert await made.unready_during(5) == {"n1 n2 n3"}  # a new directory needs both of the others (R1)
+        made.world.crash(2)
+        start_from(made.world, 2, content)
+        await made.until_ready()
+        await made.world.stop(0)
+        await made.write()
+
+    simulate(scenario)
 
 
 def test_a_full_disk_makes_a_node_unready_unless_most_are_full():

@@ -117,6 +117,7 @@ def test_a_plan_escapes_the_line_feeds_in_names(world, capsys):
         ({}, {"durability": "os"}, "a power failure can lose them"),
         ({}, {"bytes_max": 1000}, "writes that grow it will be refused"),
         ({}, {"bytes_max": 9000, "when_full": "evict"}, "evicts keys once it reaches"),
+        ({}, {"hash_tags": True}, "no longer be rolled back to release 0.4"),
         ({}, None, "no longer declared"),
         ({}, {"consistency": "strong"}, None),
         ({"ttl_s": 60}, {"ttl_s": 600}, None),
@@ -128,10 +129,12 @@ def test_each_harmful_change_has_one_consequence(before, after, expected):
     assert [expected in sentence for sentence in found] == ([True] if expected else [])
 
 
-@pytest.mark.parametrize("default", [{}, {"replicas": 2, "q1": 1, "ttl_s": 9, "bytes_max": 9000, "when_full": "evict"}])
+@pytest.mark.parametrize(
+    "default", [{}, {"hash_tags": True}, {"replicas": 2, "q1": 1, "ttl_s": 9, "bytes_max": 9000, "when_full": "evict"}]
+)
 def test_the_printed_tables_give_the_same_stores(default, tmp_path):
     odd = {'a "b"\n.c': {"replicas": 1}, "cache": {"bytes_max": 5000, "when_full": "evict"}, "q": {"q1": 3, "q2": 1}}
-    stores = file(default=default, **odd).stores
+    stores = file(default=default, tagged={"hash_tags": True}, **odd).stores
     tables = store_tables.from_welcome({name: vars(each) for name, each in stores.items()}, with_ring=True)
     head = replace(CONFIG, stores={}).to_toml()
     assert configuration.parse(head + store_tables.to_toml(tables), tmp_path).stores == stores
