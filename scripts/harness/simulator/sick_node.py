@@ -68,7 +68,7 @@ def with_sick_node(rng: random.Random, healthy: Scenario, sickness: str) -> Scen
     canary = Action("canary", ("s0",), timeout_ms=round(end_ms + 1000 * availability.LARGE_TIMEOUT_S))
     clients = [*healthy.clients, (replace(canary, option="large" if sickness.startswith("large") else ""),)]
     faults = list(SICKNESSES[sickness](node, cluster.nodes, cluster.nodes + len(clients)))
-    if sickness in DISK_SICKNESSES and cluster.nodes == cluster.replicas:
+    if sickness in DISK_SICKNESSES:
         faults.insert(0, Fault("steered", 0.0, end_ms, (node,), len(clients)))
         clients.append((replace(canary, option="pinned"),))
     return Scenario(healthy.seed, cluster, tuple(clients), tuple(faults))

@@ -152,11 +152,11 @@ ORDINARY: Final = Bias(aimed_fraction=0.35, budget_fraction=0.01, tagged_fractio
 
 def draw(seed: int, bias: Bias = NO_BIAS) -> Scenario:
     """Generate the scenario for `seed`, subject to `bias`."""
-    if (rng := random.Random(f"full stores {seed}")).random() < bias.budget_fraction:
-        return budget_check.with_budgets(rng, seed)
     if bias.tagged_fraction:
         scenario = draw(seed, replace(bias, tagged_fraction=0.0))
         return with_tags(scenario) if random.Random(f"tags {seed}").random() < bias.tagged_fraction else scenario
+    if (rng := random.Random(f"full stores {seed}")).random() < bias.budget_fraction:
+        return budget_check.with_budgets(rng, seed)
     if (rng := random.Random(f"aimed {seed}")).random() < bias.aimed_fraction:
         return aimed.with_aim(rng, seed, rng.choice(bias.themes), STEADY)
     bias = replace(bias, aimed_fraction=0.0, budget_fraction=0.0)
