@@ -57,11 +57,13 @@ def test_a_restore_declares_the_stores_that_the_target_lacks_and_changes_no_othe
         StoreConfig("sessions", 2, w=2, ttl_s=900, gc_grace_s=120),
     )
     cache = StoreConfig("cache", 2, bytes_max=10_000, when_full="evict")
-    old = cluster("old", 2, likes, sessions, StoreConfig("kept", 2, ttl_s=60), cache)
+    blog, posts = StoreConfig("blog", 2, hash_tags=True), [f"{{ada}}:{number}" for number in range(9)]
+    old = cluster("old", 2, likes, sessions, StoreConfig("kept", 2, ttl_s=60), cache, blog)
     with daemon.cluster(old):
         with kvclient.sync.connect(RealCluster(old).addresses, consistency="strong", timeout=60) as kv:
             kv.store("likes").add("k", 5)
             kv.store("cache").put("k", 1)
+            kv.store("blog").put_many(dict.fromkeys([*posts, "{bob}:1", "plain"], 1), raise_errors=True)
             kv.store("kept").put_many(dict.fromkeys("abc", "x" * 60), ttl="never")  # too much for the target's budget
         assert RealCluster(old).kvnode("backup", file).returncode == 0
     new = cluster("new", 1, StoreConfig("kept", 1, ttl_s=5, bytes_max=100, when_full="evict"))
@@ -74,6 +76,9 @@ def test_a_restore_declares_the_stores_that_the_target_lacks_and_changes_no_othe
         done = run("restore", file)
         assert done.returncode == 0, done.stderr
         assert "not restored" not in done.stderr
+        with kvclient.sync.connect(RealCluster(new).addresses, consistency="strong", timeout=60) as kv:
+            assert kv.stores()["blog"]["hash_tags"]
+            assert ([item.key for item in kv.store("blog").scan("{ada}")], kv.store("blog").count()) == (posts, 11)
         assert run("backup", file + "2").returncode == 0
         again = json.loads(run("restore", file + "2", "--check", "--json").stdout)["settings"]["cache"]
         assert (again["bytes_max"], again["when_full"]) == (10_000, "evict")

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, nullcontext, suppress
 from dataclasses import replace
 
 import pytest
-from simulation.small import inside, serving
+from simulation.small import inside, run, serving
 from simulation.test_budgets import BUDGET, VALUE, apply, config, fill, present
 
 import kvclient
@@ -91,6 +91,28 @@ async def test_nodes_of_release_0_4_get_no_report_and_lead_no_partition(world):
 async def test_a_report_with_a_negative_size_is_rejected(world):
     with pytest.raises(m.MessageError, match="out of range"):
         world.hosts[0].node.budgets.on_report(1, m.BudgetReport("cache", 0, [(0, -1)], 0, 0, 0, 0, []))
+
+
+@pytest.mark.parametrize("when_full", ["refuse", "evict"])
+def test_a_budget_holds_if_one_tag_has_most_of_the_store_and_its_leader_dies(when_full):
+    """R157, R158, R162"""
+    tagged, spread = [f"{{ada}}{number}" for number in range(14)], [f"k{number}" for number in range(12)]
+
+    async def main():
+        async with kvclient.connect(world.addresses, consistency="strong") as kv:
+            store = kv.store("cache")
+            await fill(store, tagged)
+            world.crash(world.owners(b"cache\0ada")[0].index)
+            await asyncio.sleep(1)
+            assert seen_sizes(world, "cache") == [await used(kv, "cache")] * 5
+            with pytest.raises(StoreFull) if when_full == "refuse" else nullcontext():
+                await fill(store, spread)
+            await asyncio.sleep(1)
+            kept = await present(store)
+            assert len(kept) == 20
+            assert kept >= {f"k{key}" for key in (tagged + spread[:6] if when_full == "refuse" else spread)}
+
+    run(world := serving(six(hash_tags=True, when_full=when_full)), main())
 
 
 # -- the way out of a full store

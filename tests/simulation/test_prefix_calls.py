@@ -11,6 +11,7 @@ import kvclient
 from kvclient import Delete, Put, QuorumUnreachable
 from kvclient.ops import delete_listing
 from kvclient.ops.own_writes import OwnWrites
+from kvclient.ops.scan import QUORUM_WAIT_S
 from kvclient.store.prefixes import PrefixCalls
 from kvclient.testing import Simulator
 from kvnode.config import local
@@ -179,18 +180,39 @@ def test_without_a_quorum_complete_decides_and_the_default_warns(caplog, fault):
     run(scenario, consistency="strong")
 
 
-def test_a_strong_scan_that_loses_its_quorum_returns_each_key_once(caplog):
+def test_a_scan_waits_briefly_for_dead_replicas_while_the_other_nodes_have_a_majority(caplog):
+    """R140: no node reports that it is cut off, so the client cannot tell that the replicas are still down."""
+
+    async def scenario(kv, sim):
+        await kv.put_many(dict.fromkeys(KEYS, 1), raise_errors=True)
+        await asyncio.sleep(1)
+        sim.faults.kill("n1", "n2")
+        await asyncio.sleep(8)
+        began = sim.now
+        assert (await keys(kv), await kv.count("k")) == (KEYS, 20)
+        assert sim.now - began < 2 * QUORUM_WAIT_S + 0.5
+
+    run(scenario, nodes=5, consistency="strong")
+    assert caplog.text.count(INCOMPLETE) == 2
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [({"limit": 50}, range(50)), ({"reverse": True, "after": "k0009", "before": "k0058"}, range(57, 9, -1))],
+)
+def test_a_strong_scan_that_loses_its_quorum_returns_each_key_once(caplog, options, expected):
     many = [f"k{number:04}" for number in range(60)]
 
     async def scenario(kv, sim):
         await kv.put_many(dict.fromkeys(many, bytes(200_000)), raise_errors=True)  # several pages from each node
         await asyncio.sleep(1)
         found = []
-        async for item in kv.scan("k", limit=50):
+        async for item in kv.scan("k", **options):
             if not found:
                 sim.faults.kill("n1", "n2")
+                await asyncio.sleep(0.1)  # a request that is pending on both connections would not be retried
             found.append(item.key)
-        assert found == many[:50]
+        assert found == [many[number] for number in expected]
 
     run(scenario, consistency="strong")
     assert caplog.text.count(INCOMPLETE) == 1

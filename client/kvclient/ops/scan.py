@@ -61,7 +61,10 @@ from kvclient.wire.values import NO_VERSION
 CHUNK = 256
 """Number of items that the sync client passes between threads at once."""
 QUORUM_WAIT_S: Final = 1.0
-"""How long a scan that can continue without a quorum waits for connections to one, as just after `connect`."""
+"""How long a scan that can continue without a quorum waits for connections to one.
+
+A replica may be up although the client has no connection to it, as just after `connect` or after its restart.
+"""
 QUORUM_ERRORS: Final = (QuorumUnreachable, DeadlineExceeded, NotConnected)
 """The ways in which a complete scan fails without a quorum."""
 T = TypeVar("T")
