@@ -245,6 +245,25 @@ def test_a_saved_header_belongs_to_the_program(new_workers: Any, when: str) -> N
     assert saved.expires_at.timestamp() < time.time() + 500
 
 
+def test_a_header_that_is_saved_while_its_chord_ends_is_kept(workers: Workers, monkeypatch: pytest.MonkeyPatch) -> None:
+    from kvclient.integrations._chord import Chord
+
+    workers.begin(["a"])
+    header = workers.app.GroupResult(workers.group, [workers.result("a")], app=workers.app)
+    is_copy = Chord._is_copy
+
+    def save_after_the_read(chord: Chord, group: Any) -> bool:
+        monkeypatch.setattr(Chord, "_is_copy", is_copy)
+        header.save()
+        return is_copy(chord, group)
+
+    monkeypatch.setattr(Chord, "_is_copy", save_after_the_read)
+    for _ in range(2):
+        workers.finish("a")
+    assert workers.sent == [["a"]]
+    assert workers.app.GroupResult.restore(workers.group, app=workers.app) == header
+
+
 def test_a_chord_outlives_its_saved_header(workers: Workers) -> None:
     workers.begin(["a", "b"])
     workers.finish("a")

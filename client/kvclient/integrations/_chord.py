@@ -21,6 +21,7 @@ the body is sent twice only if, in addition, its sender dies or stalls for `TAKE
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Final, NamedTuple, ParamSpec, Protocol, TypeVar
 
@@ -141,15 +142,21 @@ class Chord:
 
     def end(self) -> None:
         """Delete the chord's keys. Without the record, later deliveries of its tasks have no effect."""
-        group = self._get(self._group)
-        if group is not None and self._owns(group):
-            self._retry(self._kv.delete, self._group)
-        elif group is not None:  # the program's group must not look like a chord that release 0.3 has begun
+        if (group := self._delete_own_group()) is not None:
+            # The program's group must not look like a chord that release 0.3 has begun.
             ends = group.expires_at
             left_s = None if ends is None else max(0.0, ends.timestamp() - runtime.unix_s()) + 1.0
             self._retry(self._kv.put, self._ended, b"", ttl=to_ttl(left_s))
         self._retry(self._kv.delete_many, [self._record, self._counter])
         self._retry(self._kv.delete_many, self._keys_read)
+
+    def _delete_own_group(self) -> Item | None:
+        """Delete the saved group if it belongs to the chord. Return the program's, which it may save at any time."""
+        while (group := self._get(self._group)) is not None and self._owns(group):
+            with suppress(EtagMismatch), expecting(EtagMismatch):
+                self._retry(self._kv.delete, self._group, etag=group.etag)
+                return None
+        return group
 
     def _is_copy(self, group: Item) -> bool:
         return bool(self._backend.decode(group.raw).get("is_copy"))
