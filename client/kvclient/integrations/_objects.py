@@ -93,7 +93,7 @@ def _as_json(data: bytes) -> bytes | RawJson:
     try:
         msgspec.json.decode(data)
         return RawJson(data.decode())
-    except (ValueError, RecursionError):
+    except (ValueError, RecursionError, msgspec.DecodeError):  # before msgspec 0.21, the last is no ValueError
         return data
 
 
