@@ -103,7 +103,7 @@ class Model:
         written, read = change.written, change.read
         if change.is_masked_secret:
             problem = f'is a secret, which would be stored as "{MASK}": give the field a serializer, or make it a str'
-        elif change.is_lost_number:
+        elif change.is_lost_infinity:
             problem = f"is {written}, which JSON would store as null: use a finite number, None or a string"
         elif self._is_read_by_pydantic and _are_unrelated_models(written, read):
             problem = (

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections import deque
 from collections.abc import Iterator, Mapping, Set
-from math import isfinite, isnan
+from math import isinf, isnan
 from typing import Any, Final, NamedTuple
 
 MASK: Final = "**********"
@@ -30,9 +30,9 @@ class Change(NamedTuple):
         return is_equal(read, MASK.encode() if isinstance(read, bytes) else MASK)
 
     @property
-    def is_lost_number(self) -> bool:
-        """Whether an infinity or a NaN was replaced by null."""
-        return isinstance(self.written, float) and not isfinite(self.written) and self.read is None
+    def is_lost_infinity(self) -> bool:
+        """Whether an infinity was replaced by null. A NaN commonly means a missing value, so it may become null."""
+        return isinstance(self.written, float) and isinf(self.written) and self.read is None
 
 
 def is_equal(written: Any, read: Any) -> bool:

@@ -941,8 +941,8 @@ class Session(Store):
                 and must not block.
             model: A dataclass, attrs class, `TypedDict`, msgspec struct or pydantic model, or a union of pydantic
                 models or of tagged structs. Values are then instances of it, which are stored as plain JSON and
-                validated when they are written and when `Item.value` is read. A write that would lose a secret, an
-                infinity or a NaN is refused. Any other change, such as a subclass's fields, causes one warning.
+                validated when they are written and when `Item.value` is read. A write that would lose a secret or an
+                infinity is refused. Any other change, such as a NaN or a subclass's fields, causes one warning.
 
         Returns:
             The store. Options that are None are inherited from the client, and then from the cluster's settings for the

@@ -113,10 +113,17 @@ class Limits:
     steps: frozenset[float | None] = frozenset()
 
 
-@pytest.mark.parametrize(
-    "value", [Limits(inf), Limits(nan), Limits(anything={1: [(-inf,)]}), Limits(steps=frozenset({1.0, inf}))]
-)
-async def test_a_number_that_would_become_null_is_refused(kv, value):
+async def test_a_nan_is_stored_as_null_with_a_warning(kv):
+    @dataclass
+    class Reading:
+        celsius: float | None
+
+    with pytest.warns(UserWarning, match=r"value\.celsius"):
+        assert (await kv.store("readings", model=Reading).put("k", Reading(nan))).value == Reading(None)
+
+
+@pytest.mark.parametrize("value", [Limits(inf), Limits(anything={1: [(-inf,)]}), Limits(steps=frozenset({1.0, inf}))])
+async def test_an_infinity_that_would_become_null_is_refused(kv, value):
     with pytest.raises(kvclient.InvalidRequest, match="which JSON would store as null"):
         await kv.store("limits", model=Limits).put("k", value)
     assert await kv.store("limits").get("k") is None
