@@ -62,7 +62,9 @@ class Input(NamedTuple):
     pending: Callable[[], Awaitable[object] | None] | None = None
     """For an input from the network: returns what to await before asking again, or None if `entries` can advance."""
     doubts: Sequence[str] = ()
-    """The reasons why the input may lack entries. The reader adds to them until `entries` is exhausted."""
+    """The reasons why the source may have entries that the input lacks, although none is known to be missing."""
+    gaps: Sequence[str] = ()
+    """The signs that entries are missing. The reader adds to these and to `doubts` until `entries` is exhausted."""
 
     @property
     def unit(self) -> str:
@@ -85,7 +87,7 @@ def read(file: IO[bytes], name: str, options: ReadOptions, value_bytes_max: int,
     text, note = streams.open_text(file, options.encoding), cache(note)
     suffix = PurePath(name.lower().removesuffix(".gz")).suffix
     found = options.format or _detect(text.head, suffix, options.columns)
-    doubts: Sequence[str] = ()
+    gaps: Sequence[str] = ()
     if found in _JSON_FORMATS:
         description, method = _JSON_FORMATS[found]
         has_records = options.columns != Columns()
@@ -105,7 +107,7 @@ def read(file: IO[bytes], name: str, options: ReadOptions, value_bytes_max: int,
             description = records.describe()
             entries = (reader.lines if found == "jsonl" else reader.array)(records.parse)
         else:
-            entries, doubts = method(reader), reader.doubts
+            entries, gaps = method(reader), reader.gaps
     elif text.head.strip():
         text = streams.with_longer_head(text, tables.HEADER_BYTES_MAX)
         delimiters = "\t" if options.format == "tsv" else "".join(tables.DELIMITERS)
@@ -117,7 +119,7 @@ def read(file: IO[bytes], name: str, options: ReadOptions, value_bytes_max: int,
     else:
         raise InvalidRequest("line 1: the CSV header is missing")
     description += f" ({', '.join(text.layers)})" if text.layers else ""
-    return Input(entries, found, description, not text.layers, doubts=doubts)
+    return Input(entries, found, description, not text.layers, gaps=gaps)
 
 
 def _detect(head: str, suffix: str, columns: Columns) -> str:

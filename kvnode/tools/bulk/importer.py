@@ -111,7 +111,9 @@ class Report:
     is_complete: bool = False
     """True if every line was read, and was written or skipped."""
     doubts: list[str] = field(default_factory=list)
-    """The reasons why the input itself may lack keys."""
+    """The reasons why the input itself may lack keys. They leave `complete` true, as scripts of release 0.4 expect."""
+    gaps: list[str] = field(default_factory=list)
+    """The signs that the input does lack keys."""
     is_cut_off: bool = False
     """True if the rest of the input could not be read."""
     remedy: str = ""
@@ -137,7 +139,7 @@ class Report:
         names = ("store", "written", "stores", "before", "expired", "bad", "refused", "unknown", "format")
         counts = {name: getattr(self, name) for name in names}
         counts["unchanged"] = 0  # kept for scripts of release 0.1, which skipped some lines when it resumed
-        is_complete = self.is_complete and not self.doubts
+        is_complete = self.is_complete and not self.gaps
         return {**counts, "seconds": round(self.seconds, 3), "complete": is_complete, "problems": self.problems}
 
     def describe(self) -> str:
@@ -168,11 +170,10 @@ class Report:
         """Return the last line of `kvnode import`: the counts, and whether the import is complete."""
         if not self.is_complete:
             return self.describe()
+        causes = self.gaps + self.doubts
         if self.bad:
-            return "; ".join(
-                [self.describe(), f"incomplete: {output.counted(self.bad, self.unit)} skipped", *self.doubts]
-            )
-        return f"{self.describe()}; {'may be incomplete: ' + '; '.join(self.doubts) if self.doubts else 'complete'}"
+            return "; ".join([self.describe(), f"incomplete: {output.counted(self.bad, self.unit)} skipped", *causes])
+        return f"{self.describe()}; {'may be incomplete: ' + '; '.join(causes) if causes else 'complete'}"
 
     @property
     def _only_store(self) -> str:
@@ -310,7 +311,8 @@ class Importer:
         self._store = lru_cache(STORES_MAX)(partial(kv.store, consistency=job.consistency, timeout=job.timeout))
         self._checkpoint = progress
         self._is_strong = job.consistency == "strong"
-        self._entries, self._pending, self._doubts = source.entries, source.pending, source.doubts
+        self._entries, self._pending = source.entries, source.pending
+        self._doubts, self._gaps = source.doubts, source.gaps
         self._is_redis = source.format == "redis"
         self._last_read = progress.done
         self._finished: dict[int, int] = {}
@@ -353,7 +355,7 @@ class Importer:
 
     def _finish_report(self) -> None:
         self.report.is_complete = not self._failed_at
-        self.report.doubts = list(self._doubts)
+        self.report.doubts, self.report.gaps = list(self._doubts), list(self._gaps)
         self.report.is_repeated_exact &= not self.report.before
         if self._is_redis:
             self.report.remedy = "run the same command again, which copies every key again"

@@ -41,8 +41,8 @@ class JsonReader:
         self._kind = kind
         self._note = note
         self._consul_scope: tuple[object, object] | None = None
-        self.doubts: list[str] = []
-        """The reasons why the file may lack entries. They are known once it has been read."""
+        self.gaps: list[str] = []
+        """The signs that the file lacks entries. They are known once it has been read."""
         self.advice = "; to import records with other fields, pass --key-column NAME"
         """Appended to the error for an object that is not an entry."""
 
@@ -53,7 +53,7 @@ class JsonReader:
             is_backup = is_backup or (number == 1 and parse is None and raw.startswith(_BACKUP_BEGIN))
             yield Entry(number, number, partial(parse or self._parse_line, raw))
         if is_backup and not raw.startswith(_BACKUP_END):
-            self.doubts.append("the file starts like a backup, but lacks a backup's last line; copy it again")
+            self.gaps.append("the file starts like a backup, but lacks a backup's last line; copy it again")
 
     def array(self, parse: Callable[[bytes], Line] | None = None) -> Iterator[Entry]:
         """Read the objects of JSON Lines from an array, or from a sequence of indented objects, as jq prints them."""

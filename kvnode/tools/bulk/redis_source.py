@@ -117,6 +117,7 @@ class RedisSource:
         self._numbers = count(1)
         self._server = RedisServer(url, retry_s, self._note)
         self._doubts: list[str] = []
+        self._gaps: list[str] = []
         self.name = self._server.name
         self.count = self._server.size if options.match is None else 0
         """An estimate of the number of keys to import, or 0 if there is none."""
@@ -143,7 +144,9 @@ class RedisSource:
         values = f"entries of {options.convert}" if options.convert else f"strings as {options.kind or 'bytes'}"
         keys = "all keys" if options.match is None else f"the keys that match {options.match!r:.80}"
         description = f"a Redis database: {keys}, {values}"
-        return Input(buffer.entries(), "redis", description, pending=buffer.pending, doubts=self._doubts)
+        return Input(
+            buffer.entries(), "redis", description, pending=buffer.pending, doubts=self._doubts, gaps=self._gaps
+        )
 
     def _batches(self) -> Iterator[list[Entry]]:
         match = () if self._options.match is None else ("MATCH", os.fsencode(self._options.match))
@@ -160,7 +163,7 @@ class RedisSource:
         self._doubts += self._server.doubts()
 
     def _compare_sizes(self, listed: int) -> None:
-        """Record a doubt if SCAN has listed fewer keys than Redis counts. Equal numbers would prove nothing."""
+        """Record a gap if SCAN has listed fewer keys than Redis counts. Equal numbers would prove nothing."""
         first, info = self._server.size, self._server.info
         last, *stats = self._run([("DBSIZE",), ("INFO", "stats")] if info else [("DBSIZE",)])
         if not isinstance(last, int):
@@ -168,7 +171,7 @@ class RedisSource:
         has_stats = stats and isinstance(stats[0], dict)
         expired = stats[0].get("expired_keys", 0) - info.get("expired_keys", 0) if has_stats else 0
         if listed < max(first - expired, last):
-            self._doubts.append(
+            self._gaps.append(
                 f"Redis listed {listed:,} keys, but counted {first:,} at the start and {last:,} at the end; stop the"
                 " application's writes, and connect without a proxy"
             )

@@ -150,6 +150,6 @@ def import_(
     choices["reading"] = formats.ReadOptions(format_, encoding, kind, columns, match, convert, serializer)
     job = importer.ImportJob(file=file, store=cluster.store, allows_other_stores=others, timeout=tried_s, **choices)
     report = importer.run_import(job, cluster.target)
-    stats = {**report.stats(), "repeated": report.repeated, "doubts": report.doubts}
+    stats = {**report.stats(), "repeated": report.repeated, "doubts": report.gaps + report.doubts}
     echo(to_json(stats) if as_json else report.conclude())
     sys.exit(report.exit_code)

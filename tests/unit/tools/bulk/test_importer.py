@@ -76,6 +76,13 @@ async def test_an_import_limits_the_bytes_in_flight(cluster, tmp_path, monkeypat
     assert max(counts) == 3
 
 
+@pytest.mark.parametrize(("kind", "is_complete"), [("doubts", True), ("gaps", False)])
+def test_only_keys_that_are_known_to_be_missing_change_the_json_field_complete(kind: str, is_complete: bool) -> None:
+    report = importer.Report("default", is_complete=True, **{kind: ["a cause"]})
+    assert report.stats()["complete"] is is_complete
+    assert report.conclude().endswith("may be incomplete: a cause")
+
+
 async def test_truncated_input_is_incomplete_even_with_keep_going(cluster: ScriptedCluster, tmp_path: Path) -> None:
     file = tmp_path / "data.json"
     file.write_text('[{"key": "a", "value": 1},\n{"key": 2},\n{"key": "c", "val')
