@@ -42,7 +42,7 @@ early, and this minimum then limits the polling rate.
 PAUSE_S: Final = 1.0
 """Interval between strong reads while no replica can be polled."""
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("kvclient.ops.watch")
 
 
 def is_outage(pool: ConnectionPool, error: KvError) -> bool:

@@ -324,7 +324,8 @@ def up(
 
     Ctrl-C drains and stops the cluster. A node that dies is reported and stays down until `kvnode restart`.
 
-    The gateway serves the Dapr state API: HTTP on port 3500 and gRPC on port 50001 (see [gateway] in the cluster file).
+    The gateway serves Dapr's state, lock and configuration APIs: HTTP on port 3500 and gRPC on port 50001 (see
+    [gateway] in the cluster file).
 
     The configuration is the first of these that exists: --config, the configuration that --data-dir was last started
     with, ./cluster.toml, or three nodes on ports 7401 to 7403 with their data in ./.kvnode. --accept-data-loss applies

@@ -1,4 +1,4 @@
-"""The commands `kvnode gateway` and `kvnode component`, which serve the Dapr state API from a cluster.
+"""The commands `kvnode gateway` and `kvnode component`, which serve Dapr's APIs from a cluster.
 
 They build the settings for `kvnode.dapr` from the cluster file, options, environment variables and Dapr component
 files. Options override the cluster file.
@@ -34,7 +34,7 @@ def _validate_setting(context: click.Context, parameter: click.Parameter, text: 
     return text
 
 
-@command(short_help="Serve the Dapr state API over HTTP and gRPC.")
+@command(short_help="Serve Dapr's state, lock and configuration APIs.")
 @config_option
 @data_dir_option
 @click.option("--host", callback=_validate_setting, help="Address to listen on. Default: [gateway] host, or 127.0.0.1.")
@@ -60,7 +60,7 @@ def _validate_setting(context: click.Context, parameter: click.Parameter, text: 
 )
 @click.option("--allow-shutdown", is_flag=True, help="Allow a request to /v1.0/shutdown to stop the gateway.")
 def gateway(config: Path | None, data_dir: Path | None, allow_shutdown: bool, **overrides: str | int | None) -> None:
-    """Serve the Dapr state API over HTTP and gRPC, backed by a cluster.
+    """Serve Dapr's state, lock and configuration APIs over HTTP and gRPC, backed by a cluster.
 
     Programs in any language can use the cluster through the gateway, either with a Dapr SDK (no sidecar is needed) or
     with plain HTTP requests (see http://127.0.0.1:3500/docs). It serves the stores defined in [stores.*] and in the
