@@ -99,6 +99,31 @@ def test_a_tag_is_the_text_between_the_first_brace_and_the_next(key, tag):
     assert tag_name(f"s{{t}}\0{key}".encode()) == (tag and f"s{{t}}\0{tag}").encode()
 
 
+def test_a_purge_that_is_due_for_a_former_row_key_is_forgotten():
+    """R130, R163: a replica that stood in for the primary still tracks a key when the emptied store gets hash tags."""
+    base, key = replace(local(3), partitions=16), ADA[0]
+    world = serving(replace(base, stores={**base.stores, "s": StoreConfig("s", bytes_max=1 << 20, gc_grace_s=2)}))
+
+    async def main():
+        before = world.hosts[0].node.view.of(f"s\0{key}".encode())
+        primary, stand_in = (world.hosts[index] for index in before.owners[:2])
+        await world.stop(before.owners[0])
+        async with client(world, consistency="strong", timeout=1) as kv:
+            await kv.store("s").put(key, 1, ttl=100)
+            await asyncio.sleep(2)
+            await kv.store("s").delete(key)
+            world.start(before.owners[0])
+            await asyncio.sleep(90)
+            assert primary.node.background.purge.purged == 1
+            assert not (await apply(kv, tagged(base, bytes_max=1 << 20))).refused
+        assert stand_in.node.view.of(f"s\0{key}".encode()).prefix != before.prefix
+        assert stand_in.node.background.purge.stats()["waiting"] == 1
+        await asyncio.sleep(10)
+        assert stand_in.node.background.purge.stats()["waiting"] == 0
+
+    run(world, main())
+
+
 def test_no_store_inherits_hash_tags():
     """R162"""
     config = replace(PLAIN, stores={"default": StoreConfig(hash_tags=True)})

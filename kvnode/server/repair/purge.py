@@ -177,7 +177,11 @@ class Purge:
 
     def _is_responsible(self, key: bytes, *, holds_value: bool) -> bool:
         placement = self._view.of_key(key)
-        return placement.owners[0] == self._view.local or (holds_value and self._replaces_primary(placement))
+        return self._is_primary(placement) or (holds_value and self._replaces_primary(placement))
+
+    def _is_primary(self, placement: Placement) -> bool:
+        """A key that was tracked before its store's `hash_tags` changed has no replicas (R163)."""
+        return bool(placement.owners) and placement.owners[0] == self._view.local
 
     def _replaces_primary(self, placement: Placement) -> bool:
         """Return whether this node removes the expired values of a partition, because its primary is unavailable."""
@@ -270,7 +274,7 @@ class Purge:
             key = due[0][1]
             placement = self._view.of_key(key)
             missing = self._missing(placement)
-            is_left_to_primary = _has_budget(placement.store) and placement.owners[0] != self._view.local
+            is_left_to_primary = _has_budget(placement.store) and not self._is_primary(placement)
             is_purgeable = may_purge and missing < 0 and not is_left_to_primary
             may_begin = is_purgeable or _holds_value(self._registers.known(key))  # it may have been overwritten
             if may_begin and not self._is_urgent(placement) and not self._budget.take(_STEP_BYTES):
