@@ -17,7 +17,7 @@ from schedule import Case, both_ways, claim
 from simulation.small import CONFIG, run
 
 import kvclient
-from kvnode.config import Config, local
+from kvnode.config import Config, StoreConfig, local
 from kvnode.core.placement import without_hosts
 from kvnode.server import messages as m
 from kvnode.server.cluster.identity import Identities
@@ -215,6 +215,30 @@ def a_replacement_drops_the_rows_of_its_backup() -> None:
     restored(main, [backup()] * 3)
 
 
+def a_replacement_drops_rows_that_its_outdated_file_has_misplaced() -> None:
+    """Its cluster file lacks `hash_tags`, so a key of its backup lies in a partition to which it does not belong."""
+    tagged = replace(CONFIG, stores={**CONFIG.stores, "default": StoreConfig(hash_tags=True)})
+    content, key = backup("{ada}"), "only in {ada}"
+
+    async def main(world: SimWorld) -> None:
+        await world.serving()
+        async with kvclient.connect(world.addresses, consistency="strong") as kv:
+            await kv.delete(key)
+        world.crash(2)
+        world.hosts[2].config = replace(world.hosts[2].config, stores=CONFIG.stores)
+        start_from(world, 2, content)
+        await asyncio.sleep(3)
+        await change(world, "replace", "n3")
+        world.crash(0)
+        world.crash(1)
+        async with kvclient.connect(world.addresses, consistency="eventual") as kv:
+            claim(not [item async for item in kv.scan("only")], "a scan lists the deleted key")
+        rows = [row for row in world.hosts[2].disk.rows if row.endswith(key.encode())]
+        claim(all(map(world.hosts[2].node.view.is_row_key, rows)), "a misplaced row remains")
+
+    restored(main, [content] * 3, tagged)
+
+
 def a_restored_node_keeps_the_placement_of_its_rows() -> None:
     """n4 runs a release without host labels, which a new and empty directory would follow (R124)."""
     base = replace(local(4), partitions=8)
@@ -247,6 +271,11 @@ CASES = [
     Case("R147", a_foreign_founder_cannot_enter_through_a_later_ring, mutants.founder_without_a_backup_is_accepted),
     Case("R147", a_node_that_joins_later_needs_no_backup, mutants.backups_are_compared_in_every_epoch),
     Case("R42, R147", a_replacement_drops_the_rows_of_its_backup, membership.returning_replica_keeps_old_rows),
+    Case(
+        "R42, R163",
+        a_replacement_drops_rows_that_its_outdated_file_has_misplaced,
+        membership.returning_replica_keeps_old_rows,
+    ),
     Case("R124, R147", a_restored_node_keeps_the_placement_of_its_rows, mutants.restored_node_drops_its_host_labels),
 ]
 

@@ -161,7 +161,7 @@ class Streaming:
 
     def _clear(self, number: int, callback: Callable[[], None]) -> Steps:
         for partition in filter(self._is_new_to_some, range(self._view.partitions)):
-            for rows in self._scan_rows(partition, self._is_new_to):
+            for rows in self._leftover_rows(partition):
                 for key, key_state in rows:
                     self._registers.drop(key)
                     if key_state.overlay and not self._acceptor.is_old(key, key_state.overlay):
@@ -529,17 +529,19 @@ class Streaming:
                 return list(entries)
         return [key for key in entries if whole + holders[batch.fingerprints[key]] >= majority]
 
-    def _scan_rows(
-        self, partition: int, matches: Callable[[Placement], bool]
-    ) -> Generator[list[tuple[bytes, KeyState]], None, None]:
-        """Yield, in batches, the rows of a partition whose placement satisfies the predicate."""
+    def _leftover_rows(self, partition: int) -> Generator[list[tuple[bytes, KeyState]], None, None]:
+        """Yield, in batches, the rows of a partition that this node must not keep as a new replica."""
         prefix = partition.to_bytes(2, "big")
         after, is_last = prefix, False
         while not is_last:
             rows, is_last = self._registers.scans.some_rows(after, prefix + b"\xff", _ROWS, _BYTES)
             if rows:
                 after = rows[-1][0] + b"\0"
-                yield [(key, key_state) for key, key_state in rows if matches(self._view.of_key(key))]
+                yield [(key, key_state) for key, key_state in rows if self._is_leftover(key)]
+
+    def _is_leftover(self, key: bytes) -> bool:
+        """A restore with other settings than the cluster's puts rows into partitions to which they do not belong."""
+        return not self._view.is_row_key(key) or self._is_new_to(self._view.of_key(key))
 
     def _by_owners(self, batch: Batch) -> list[dict[bytes, Entry]]:
         """Return the overlay entries (eventual writes) in `batch`, grouped by replica set."""
