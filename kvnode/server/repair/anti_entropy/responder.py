@@ -10,7 +10,7 @@ it does not hold, and only those are sent. If that is most of them, the next few
 
 Invariants:
 - Only committed records and overlay entries are sent (R13), and only once they are visible (R6).
-- Settled tombstones are not sent (R38).
+- Settled tombstones are sent only to the new replicas of a membership change (R38, R42).
 - A record that has waited is read again before it is sent, because its key may have been purged meanwhile (R37).
 - A row that fails its checksum is not sent, because reading it stops the node (R46).
 """
