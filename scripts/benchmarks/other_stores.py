@@ -176,10 +176,10 @@ async def floor(directory: Path) -> AsyncIterator[Calls]:
     port = _consecutive_free_ports()
     commands = [[sys.executable, str(FLOOR), "--node", str(number), str(directory)] for number in range(COPIES)]
 
-    async def check_ready(client: Any) -> None:
-        """Check that a node serves requests. It does not reply until it is connected to both other nodes."""
-        for kind in (baseline.PUT, baseline.GET, baseline.GET):
-            await asyncio.wait_for(client.call(kind, "ready", *[b""][kind != baseline.PUT :]), 1.0)
+    async def check_ready() -> None:
+        """Check that every node is connected to the others. A get before that would break its connection."""
+        if not all("ready" in (directory / f"{number}.log").read_text().split() for number in range(COPIES)):
+            raise ConnectionError("a node is not connected to the others")
 
     @asynccontextmanager
     async def connect() -> AsyncIterator[Calls]:
@@ -188,8 +188,6 @@ async def floor(directory: Path) -> AsyncIterator[Calls]:
         for number, client in enumerate(clients):
             dial = partial(loop.create_connection, partial(baseline.BareLink, client.on_message), HOST, port + number)
             _, client.link = await when_ready(directory, dial)
-        for client in clients:
-            await when_ready(directory, partial(check_ready, client))
 
         def call(kind: int, key: str, *value: bytes) -> Awaitable[object]:
             reply: Awaitable[object] = clients[zlib.crc32(key.encode()) % COPIES].call(kind, key, *value)
@@ -200,6 +198,7 @@ async def floor(directory: Path) -> AsyncIterator[Calls]:
             client.link.transport.close()
 
     with servers(directory, commands, FLOOR_PORT=str(port)):
+        await when_ready(directory, check_ready)
         async with connect() as calls:
             yield calls
 
