@@ -11,6 +11,7 @@ from kvnode.server.process.process import process_stats
 
 ADDED_ELSEWHERE = {"clients", "certificate_ends_s", "certificate_days", "cluster", "zone", "error", "writable"}
 """Fields that come from the node's credentials, or from the program or user that queries the node."""
+ONLY_WITH_TAGS = {"hot_tags", "clients_without_tags"}
 
 
 def test_status_has_exactly_the_declared_fields_and_types() -> None:
@@ -20,4 +21,4 @@ def test_status_has_exactly_the_declared_fields_and_types() -> None:
     assert isinstance(reply, m.Result)
     status = {**reply.stats, **process_stats()}
     assert msgspec.convert(status, NodeStatus) == status  # converting drops undeclared fields, at any depth
-    assert set(status) == set(NodeStatus.__annotations__) - ADDED_ELSEWHERE
+    assert set(status) == set(NodeStatus.__annotations__) - ADDED_ELSEWHERE - ONLY_WITH_TAGS
