@@ -86,6 +86,23 @@ def a_version_from_before_the_removal_stays_valid() -> None:
     claim_everywhere(world, b"new")
 
 
+def a_strong_read_finds_a_put_that_was_versioned_on_a_purged_default_delete() -> None:
+    """R15: the key never had a strong write, so the entry has no base ballot, and it is not flagged `absent`."""
+    world, a, _b, c = purge_world(put_first=False, deleted=False)
+    write(world, b"old", a, w=3)
+    write(world, None, a, w=3)
+    settles = catch(world, m.Settle, source=a)
+    for _ in range(3000):
+        if not settles.messages:
+            world.run(0.1)
+    issued = finished(world, world.request(c, m.GetTimestamp, name_of("k"), 5000, b""))
+    settles.release()
+    world.run(0.1)
+    assert absent_everywhere(world)
+    write(world, b"new", c, stamp=issued.reply.stamp)
+    claim_everywhere(world, b"new")
+
+
 def a_fold_does_not_supersede_the_next_put() -> None:
     """R38: a strong read folds the first put over the settled tombstone, while a removed replica takes the second."""
     world, a, _b, c = half_removed()
@@ -174,6 +191,11 @@ def a_watch_ends_when_its_tombstone_is_purged() -> None:
 
 
 CASES = [
+    Case(
+        "R15",
+        a_strong_read_finds_a_put_that_was_versioned_on_a_purged_default_delete,
+        mutants.absent_key_folds_only_flagged_entries,
+    ),
     Case("R12", a_create_survives_the_removal_at_its_coordinator, mutants.own_commit_ignores_floor),
     Case("R12", a_put_builds_on_a_record_below_the_floor, mutants.own_commit_ignores_floor),
     Case("R7", a_later_put_beats_one_on_the_settled_tombstone, mutants.purged_base_is_rejected),

@@ -204,7 +204,9 @@ def entry_counts(entry: Entry, base: Version, base_is_absent: bool) -> bool:
     if entry[0] and (base_is_absent or entry[0] & ENTRY_CRDT):
         return True
     version = entry[1 : 1 + VERSION_BYTES]
-    return bool(base) and version[:BALLOT_BYTES] == base[:BALLOT_BYTES] and version > base
+    if not base:  # the entry may be based on a purged record that only eventual writes had changed
+        return base_is_absent and version.startswith(NO_BASE_BALLOT)
+    return version[:BALLOT_BYTES] == base[:BALLOT_BYTES] and version > base
 
 
 def entry_is_above(entry: Entry, base: Version) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvnode.core.model.record import Record, entry_is_absent_based
-from kvnode.core.model.version import entry_visible
+from kvnode.core.model.version import entry_counts, entry_visible
 from kvnode.core.paxos import change, register
 from kvnode.core.paxos.register import Register, Verdict
 from kvnode.server.coordinator.eventual.watches import Watches
@@ -31,6 +31,14 @@ def own_commit_ignores_floor(patch: Patcher) -> None:
 
 def purged_base_is_rejected(patch: Patcher) -> None:
     patch.setattr("kvnode.server.coordinator.eventual.lww.is_past", lambda seen, cached: False)
+
+
+def absent_key_folds_only_flagged_entries(patch: Patcher) -> None:
+    def mutated(entry: Any, base: Any, base_is_absent: bool) -> bool:
+        return bool(base or entry[0]) and entry_counts(entry, base, base_is_absent)
+
+    for module in ("proposer", "quorum_read"):
+        patch.setattr(f"kvnode.core.paxos.{module}.entry_counts", mutated)
 
 
 def accept_unsettles_tombstone(patch: Patcher) -> None:
