@@ -425,6 +425,7 @@ class Load:
         while not self.stop.is_set():
             names, generation = self.cluster.names, next(generations)
             node = names[number // 2 % len(names)] if number % 2 else ""
+            address = node and self.cluster.address(node)
             name = f"c{number}.{generation}" if generation else f"c{number}"
             try:
                 kv = await self._connected(node)
@@ -434,7 +435,7 @@ class Load:
             async with kv:
                 client = Client(name, kv, self.keys, self.recorder, rng, profile=profile, node=node)
                 client.single_copy, client.failures = self.single_copy, self.failures
-                await client.run(self.stop, self.go, partial(self._is_there, node))
+                await client.run(self.stop, self.go, partial(self._is_there, node, address))
 
     async def _txn_client(self, rng: random.Random) -> None:
         """Run multi-key transactions until stopped, switching to new list keys before the lists grow too long."""
@@ -470,8 +471,9 @@ class Load:
         if not self._others_in_flight:
             self._others_idle.set()
 
-    def _is_there(self, node: str) -> bool:
-        return not node or node in self.cluster.names
+    def _is_there(self, node: str, address: str) -> bool:
+        """Return whether `node` is still a member at `address`. One that leaves and joins again gets another port."""
+        return not node or (node in self.cluster.names and self.cluster.address(node) == address)
 
     async def hold(self) -> None:
         """Pause all clients and wait for their operations to finish. Setting `go` resumes them."""
