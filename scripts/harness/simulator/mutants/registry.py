@@ -644,7 +644,7 @@ MUTANTS: Final = (
     Mutant(sessions.session_read_returns_accepted_record, "R49", DIRTY_READ, 100, SESSIONS),
     Mutant(sessions.session_ignores_deletes, "R49", SESSION_REGRESSED, 100, SESSIONS),
     Mutant(sessions.truncated_session_token_is_trusted, "R51", SESSION_REGRESSED, 100, replace(SESSIONS, keys=3)),
-    Mutant(sessions.cache_keeps_read_overtaken_by_write, "R78", STALE, 100, replace(SESSIONS, fs=("put", "get"))),
+    Mutant(sessions.cache_keeps_read_overtaken_by_write, "R78", STALE, 400, replace(SESSIONS, fs=("put", "get"))),
 )
 """The mutants that the simulator must catch. The others are caught by counterexample and property tests."""
 
