@@ -23,8 +23,8 @@ PACED_PAGE_KEYS = 64
 WINDOW_MAX = 64
 PAUSE_S_MAX = 1.0
 """Limit of a pause, because a wave that only waited for a dead node put no load on the other nodes."""
-BUSY_PACE = 0.25
-"""The pace of an adaptive backup while the cluster has clients."""
+BUSY_PACE = 0.5
+"""The pace of an adaptive backup while the cluster has clients. It is the default of `kvnode backup --pace`."""
 BUSY_OPERATIONS_PER_S = 20
 """The rate of operations in the whole cluster from which it counts as having clients."""
 _FULL_WINDOW_MIN = 3

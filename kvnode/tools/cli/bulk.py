@@ -82,12 +82,14 @@ def export(prefix: str, cluster: ClusterOptions, every: bool, consistency: str, 
     "--pace",
     type=click.IntRange(1, 100),
     metavar="PERCENT",
-    help="Percentage of the time spent reading. 100 is the fastest, but slows down clients. Default: 100 while the"
-    " cluster is idle, and 25 while it serves clients.",
+    default=50,
+    show_default=True,
+    help="Percentage of the time spent reading. 100 is the fastest, but slows down clients. Without this option, the"
+    " backup runs at full speed while the cluster is idle.",
 )
 @click.option("--require-snapshot", is_flag=True, help="Exit with code 4 if the backup cannot be a snapshot.")
 @json_option
-def backup(file: Path, cluster: ClusterOptions, pace: int | None, require_snapshot: bool, as_json: bool) -> None:
+def backup(file: Path, cluster: ClusterOptions, pace: int, require_snapshot: bool, as_json: bool) -> None:
     """Write all keys of all stores to FILE, compressed and checksummed, while the cluster keeps serving.
 
     The backup is a snapshot: it holds the data of one instant, which it reports, and each transaction entirely or not
@@ -104,7 +106,9 @@ def backup(file: Path, cluster: ClusterOptions, pace: int | None, require_snapsh
     """
     from kvnode.tools.bulk.backup import take
 
-    summary = cluster.run(lambda kv: take(kv, file, pace / 100 if pace else None, require_snapshot=require_snapshot))
+    is_adaptive = click.get_current_context().get_parameter_source("pace") is click.core.ParameterSource.DEFAULT
+    fixed_pace = None if is_adaptive else pace / 100
+    summary = cluster.run(lambda kv: take(kv, file, fixed_pace, require_snapshot=require_snapshot))
     echo(to_json(summary.stats()) if as_json else f"{file}: {summary.describe()}", err=destination.is_stdout(file))
 
 

@@ -94,7 +94,7 @@ def _checked_serializer(context: click.Context, parameter: click.Parameter, name
     help="Consistency level of the writes.",
 )
 @click.option(
-    "--concurrency", type=click.IntRange(1, 4096), default=512, show_default=True, help="Number of concurrent writes."
+    "--concurrency", type=click.IntRange(1, 4096), default=64, show_default=True, help="Number of concurrent writes."
 )
 @click.option("--keep-going", is_flag=True, help="Report invalid lines and rejected writes, and continue.")
 @click.option(
@@ -136,7 +136,7 @@ def import_(
     Keys that are not in the file are left unchanged.
 
     Progress is saved in FILE.kvnode-import. After an interruption, run the same command again to resume. After a crash,
-    the last few hundred lines are written again. An import from stdin or Redis cannot be resumed.
+    about the last hundred lines are written again. An import from stdin or Redis cannot be resumed.
 
     An invalid line (not JSON, an invalid key, too large) stops the import; with --keep-going it is reported and
     skipped. The exit code is 2 if there were invalid lines, 4 if writes were rejected, and 5 if the outcome of some
