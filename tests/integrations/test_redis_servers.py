@@ -37,13 +37,13 @@ def redis(tmp_path):
 
 
 def read(url, meanwhile=lambda source: None, *, retry_s=60, note=print):
-    """Return the keys and the doubts. `meanwhile` is called after the first batch."""
+    """Return the keys, and the gaps and doubts. `meanwhile` is called after the first batch."""
     with closing(redis_source.RedisSource(url, ReadOptions(), note, retry_s)) as source:
-        doubts, batches = source.read(1 << 16, 0).doubts, source._batches()
+        reading, batches = source.read(1 << 16, 0), source._batches()
         entries = next(batches)
         meanwhile(source)
         entries += [entry for batch in batches for entry in batch]
-        return {entry.parse().key for entry in entries}, " ".join(doubts)
+        return {entry.parse().key for entry in entries}, " ".join([*reading.gaps, *reading.doubts])
 
 
 def user(redis, rights):
