@@ -15,7 +15,7 @@ from typing import Final
 from kvclient import Kv, KvError
 from scripts.harness.aimed_workload import AimedWorkload, Start
 from scripts.harness.chaos.cluster import CACHE, CACHE_BYTES, GC_GRACE_S, LostDisk
-from scripts.harness.checkers.single_writer import Facts, KeyCall
+from scripts.harness.checkers.single_writer import KeyCall, RunConditions
 
 _EPISODES_PER_S: Final = 8
 _WAITS_S: Final = (0.0, GC_GRACE_S + 1.0, GC_GRACE_S + 1.0, 2 * GC_GRACE_S + 3.0)
@@ -43,7 +43,7 @@ async def run_episodes(
             await asyncio.sleep(rng.expovariate(_EPISODES_PER_S))
 
 
-def facts(lost: Sequence[LostDisk]) -> Facts:
+def conditions(lost: Sequence[LostDisk]) -> RunConditions:
     """Return what is known about a chaos run. No period counts as healthy, because the machine may be busy."""
 
     def may_be_lost(write: KeyCall) -> bool:
@@ -52,4 +52,4 @@ def facts(lost: Sequence[LostDisk]) -> Facts:
         is_eventual = write.level not in ("strong", "session")
         return is_eventual and any(since_s < write.ended_s and write.began_s < until_s for since_s, until_s in periods)
 
-    return Facts(lambda *_: False, lambda *_: False, lambda write: write.store == CACHE, may_be_lost)
+    return RunConditions(lambda *_: False, lambda *_: False, lambda write: write.store == CACHE, may_be_lost)

@@ -321,7 +321,7 @@ def _promises(run_log: RunLog) -> CheckResult:
 
 def _single_writers(run_log: RunLog) -> CheckResult:
     """Check the keys that were written again at about the time of their expiry, eviction or purge."""
-    findings = check_single_writer(run_log.aimed_calls, evicting.facts(run_log.lost))
+    findings = check_single_writer(run_log.aimed_calls, evicting.conditions(run_log.lost))
     found = [Violation(finding.call.key, f"{finding.check}: {finding}") for finding in findings]
     writes = sum(call.outcome == "applied" and call.f not in ("get", "watch") for call in run_log.aimed_calls)
     guarantee = "An expiry, an eviction or a purge loses no later write."

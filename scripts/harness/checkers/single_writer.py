@@ -59,7 +59,7 @@ class KeyCall:
         return text + (f" ({self.error})" if self.error else "")
 
 
-class Facts(NamedTuple):
+class RunConditions(NamedTuple):
     """What a harness knows about a run, apart from its calls."""
 
     is_healthy: Callable[[float, float], bool] = lambda began_s, ended_s: True
@@ -83,13 +83,13 @@ class Finding(NamedTuple):
         return f"'{self.call.store}/{self.call.key}': [{self.call}]" + (f" after [{writes[-1]}]" if writes else "")
 
 
-def check_single_writer(calls: Iterable[KeyCall], facts: Facts) -> Iterator[Finding]:
+def check_single_writer(calls: Iterable[KeyCall], conditions: RunConditions) -> Iterator[Finding]:
     """Yield the first finding of each key. `calls` are in the order in which they began."""
     by_key: dict[tuple[str, str], list[KeyCall]] = defaultdict(list)
     for call in calls:
         by_key[call.store, call.key].append(call)
     for of_key in by_key.values():
-        key = _Key(facts)
+        key = _Key(conditions)
         for at, call in enumerate(of_key):
             if check := key.check(call):
                 yield Finding(check, call, of_key[: at + 1])
@@ -100,8 +100,8 @@ def check_single_writer(calls: Iterable[KeyCall], facts: Facts) -> Iterator[Find
 class _Key:
     """The states that one key may have."""
 
-    def __init__(self, facts: Facts) -> None:
-        self._facts = facts
+    def __init__(self, conditions: RunConditions) -> None:
+        self._conditions = conditions
         self._current: list[KeyCall] = []
         """The last write that certainly took effect, and the later ones that may have."""
         self._unknown: list[KeyCall] = []
@@ -113,7 +113,7 @@ class _Key:
         if call.is_invalid:
             return INVALID
         if call.error:
-            return FAILED if call.is_final or self._facts.is_healthy(call.began_s, call.ended_s) else ""
+            return FAILED if call.is_final or self._conditions.is_healthy(call.began_s, call.ended_s) else ""
         if call.f not in ("get", "watch", "create") or not self._must_be_current(call) or self._may_be(call.found):
             return ""
         if call.f == "watch":
@@ -128,7 +128,7 @@ class _Key:
             return
         if call.outcome == "unknown":
             self._unknown.append(call)
-        elif self._facts.may_be_lost(call) or (call.f == "delete_prefix" and not self._must_list(call)):
+        elif self._conditions.may_be_lost(call) or (call.f == "delete_prefix" and not self._must_list(call)):
             self._current.append(call)
         else:
             self._current, self._is_written = [call], True
@@ -138,16 +138,16 @@ class _Key:
 
     def _must_be_current(self, read: KeyCall) -> bool:
         is_linearizable = read.level == "strong" and all(write.level == "strong" for write in self._current)
-        return read.is_final or is_linearizable or self._facts.is_healthy(self._since_s(read), read.ended_s)
+        return read.is_final or is_linearizable or self._conditions.is_healthy(self._since_s(read), read.ended_s)
 
     def _must_list(self, delete: KeyCall) -> bool:
         """Return whether a `delete_prefix` must have found the key."""
-        is_sure = self._facts.is_reachable if delete.level == "strong" else self._facts.is_healthy
+        is_sure = self._conditions.is_reachable if delete.level == "strong" else self._conditions.is_healthy
         return is_sure(self._since_s(delete), delete.ended_s)
 
     def _may_be(self, value: int | None) -> bool:
         writes = (*self._current, *self._unknown)
         if any(write.value == value for write in writes):
             return True
-        may_be_removed = any(write.has_ttl or self._facts.may_be_evicted(write) for write in writes)
+        may_be_removed = any(write.has_ttl or self._conditions.may_be_evicted(write) for write in writes)
         return value is None and (may_be_removed or not self._is_written)

@@ -25,7 +25,7 @@ from kvnode.server import messages as m
 from kvnode.testing.simulation.loop import EPOCH_S
 from kvnode.testing.simulation.world import SimHost, SimWorld
 from scripts.harness.aimed_workload import AimedWorkload, Start
-from scripts.harness.checkers.single_writer import Facts, KeyCall, check_single_writer
+from scripts.harness.checkers.single_writer import KeyCall, RunConditions, check_single_writer
 from scripts.harness.simulator.scenario import Action, Change, Cluster, Fault, Scenario
 from scripts.harness.simulator.violation import fail_check
 
@@ -249,12 +249,12 @@ class AimedCheck:
         # a slow repair or a membership change may last for the rest of the run
         down = [(began_s + each.at_ms / 1000, inf) for each in scenario.faults]
         down += [(began_s + each.at_ms / 1000, inf) for each in scenario.changes]
-        facts = Facts(
+        conditions = RunConditions(
             partial(_is_outside, [*down, *([self._cut] if self._cut else [])]),
             partial(_is_outside, down),
             self._is_evicted,
         )
-        for finding in check_single_writer(self.workload.calls, facts):
+        for finding in check_single_writer(self.workload.calls, conditions):
             fail_check(finding.check, str(finding), map(_line, finding.evidence))
 
     def _is_evicted(self, write: KeyCall) -> bool:
