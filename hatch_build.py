@@ -58,7 +58,6 @@ COMPILED = (
     "kvnode/core/**/*.py",
     "kvnode/server/metrics.py",
     "kvnode/server/net/connection.py",
-    "kvnode/server/net/fair_queue.py",
     "kvnode/server/node/node.py",
     "kvnode/server/rebalance/batches.py",
     "kvnode/server/repair/purge.py",

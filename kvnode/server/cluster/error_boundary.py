@@ -6,7 +6,7 @@ own state may be corrupt. See docs/development/decisions/0007 for the reasoning.
 
 Exceptions are caught only at the entry points of request work, each of which names the owner: admission
 (`coordinator.admission`), the resumption of an RPC (`rpc`), the start of a queued slow request
-(`coordinator.slow_requests`, `coordinator.scan`), and the deadline check (`coordinator.strong.rounds`).
+(`coordinator.scheduling.backlog`, `coordinator.scan`), and the deadline check (`coordinator.strong.rounds`).
 
 These exceptions still stop the node:
 

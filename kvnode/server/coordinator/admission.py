@@ -2,6 +2,7 @@
 
 This module enforces the request limits and the store's policy, and selects the strong, eventual, transactional or
 slow-request path (protocol section 2). An overloaded node rejects a request immediately, before anything is sent.
+`scheduling` lists the places where a request can wait, in order.
 
 A request for a key that this node does not replicate is forwarded to the first reachable replica, for one hop only. If
 the reply is lost after forwarding, the outcome is unknown (R66).
@@ -34,11 +35,10 @@ from kvnode.server.coordinator.budget.gate import Budgets
 from kvnode.server.coordinator.eventual.crdt import CrdtWrites
 from kvnode.server.coordinator.eventual.lww import Eventual, EventualWrite
 from kvnode.server.coordinator.explain import Explanations
-from kvnode.server.coordinator.load_shedding import TEXT, Backlog
 from kvnode.server.coordinator.prefix_watches import PrefixWatches
 from kvnode.server.coordinator.request import LARGE_BYTES, ForwardLink, Request
 from kvnode.server.coordinator.scan import Scans
-from kvnode.server.coordinator.slow_requests import SlowRequestQueue
+from kvnode.server.coordinator.scheduling.backlog import TEXT, Backlog
 from kvnode.server.coordinator.snapshots import Snapshots
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.coordinator.txn.two_phase_commit import Transactions
@@ -97,7 +97,7 @@ class Admission:
         scans: Scans,
         snapshots: Snapshots,
         explanations: Explanations,
-        slow_requests: SlowRequestQueue,
+        backlog: Backlog,
         maintenance: Maintenance,
         statistics: Statistics,
         runtime: Runtime,
@@ -120,7 +120,7 @@ class Admission:
         self._scans = scans
         self._snapshots = snapshots
         self._explanations = explanations
-        self._slow_requests = slow_requests
+        self._backlog = backlog
         self._maintenance = maintenance
         self._statistics = statistics
         self._clock, self._rng = runtime.clock, runtime.rng
@@ -136,7 +136,6 @@ class Admission:
         self._authorizer = authorizer
         self._prefix_watches = prefix_watches
         self._budgets = budgets
-        self._backlog = Backlog(runtime, self._begin, strong)
         self.is_serving = False
 
     def handlers(self) -> dict[type[Message], Callable[[Any, Any], None]]:
@@ -197,11 +196,12 @@ class Admission:
                 f"node limit of {self._in_flight_max} requests in flight reached; retry later",
             )
         elif request.started_s < self._backlog.until_s or kind not in _PATHS or self._backlog.open(request):
-            self._begin(request, message)
+            self.begin(request, message)
         else:
             self._backlog.take(request, message, _max_wait_s(message, self._batcher.now_ms()))
 
-    def _begin(self, request: Request, message: Any) -> None:
+    def begin(self, request: Request, message: Any) -> None:
+        """Start an admitted request, or try again to start one that the budget gate or the write fence has held."""
         path = _PATHS.get(type(message))
         try:
             if path is None:
@@ -244,14 +244,14 @@ class Admission:
         elif isinstance(message, m.TakeSnapshot | m.KeepSnapshot | m.ReadSnapshot):
             self._snapshots.on_request(request, message)
         elif isinstance(message, m.UsageRequest):
-            self._slow_requests.submit(request, partial(self._report_usage, request, message))
+            self._backlog.take_slow(request, partial(self._report_usage, request, message))
         else:
             self._queue_slow_request(request, message)
 
     def _fits_budget(self, request: Request, placement: Placement, message: Any) -> bool:
         """Return whether a request may run now. If not, it was refused, or will begin again shortly (R130)."""
         timeout_s = _timeout_s(message, self._batcher.now_ms())
-        return self._budgets.admit(request, placement, message, timeout_s, self._begin)
+        return self._budgets.admit(request, placement, message, timeout_s, self.begin)
 
     def _hold(self, request: Request, message: Any, reason: str) -> None:
         """Begin a request to a fenced store again shortly, or reject it if it has waited too long (R121)."""
@@ -261,7 +261,7 @@ class Admission:
         waited_s = self._clock.monotonic_s() - request.started_s
         if waited_s + _FENCE_POLL_S < min(_FENCE_WAIT_S, _timeout_s(message, self._clock.wall_ms()) / 2):
             # mark: write-waits-for-fence
-            self._rpcs.pause(partial(self._begin, request, message), _FENCE_POLL_S)
+            self._rpcs.pause(partial(self.begin, request, message), _FENCE_POLL_S)
         else:
             # mark: write-refused-by-fence
             request.fail(codes.NOT_CONNECTED, reason)
@@ -272,17 +272,17 @@ class Admission:
         message: m.Status | m.Scan | m.AntiEntropyRequest | m.ChangeMembership | m.CompactionRequest,
     ) -> None:
         if isinstance(message, m.Status):
-            self._slow_requests.submit(request, partial(self._status, request))
+            self._backlog.take_slow(request, partial(self._status, request))
         elif isinstance(message, m.Scan):
             request.sample_weight = 1
             is_short = len(message.partitions) == 1
-            self._slow_requests.submit(request, partial(self._scans.scan, request, message), is_short)
+            self._backlog.take_slow(request, partial(self._scans.scan, request, message), is_short)
         elif isinstance(message, m.CompactionRequest):
-            self._slow_requests.submit(request, partial(self._compact, request, message))
+            self._backlog.take_slow(request, partial(self._compact, request, message))
         elif isinstance(message, m.ChangeMembership):
-            self._slow_requests.submit(request, partial(self._maintenance.change, request, message))
+            self._backlog.take_slow(request, partial(self._maintenance.change, request, message))
         else:
-            self._slow_requests.submit(request, partial(self._repair, request, message))
+            self._backlog.take_slow(request, partial(self._repair, request, message))
 
     # -- request paths
 
@@ -335,7 +335,7 @@ class Admission:
         if r not in (0, 1) and not 0 < r <= placement.store.replicas:
             raise BadField(f"invalid r={r}: this store has {placement.store.replicas} replicas")
         if self._unsynced.lacks(key):
-            self._unsynced.read(request, key, get, partial(self._begin, request, get))
+            self._unsynced.read(request, key, get, partial(self.begin, request, get))
             return
         if strong:
             request.kind = "strong get"
@@ -377,7 +377,7 @@ class Admission:
         request.set_read_flags(get.explain)
         key = placement.prefix + get.name
         if self._unsynced.lacks(key):
-            self._unsynced.read(request, key, _as_strong_read(get), partial(self._begin, request, get))
+            self._unsynced.read(request, key, _as_strong_read(get), partial(self.begin, request, get))
         elif reason := self._eventual.try_local_read(request, key, get.seen):
             request.kind = "session get, sent on"
             why = f"{self._peers.view.names[self._peers.view.local]} could not serve the read locally: {reason}"
@@ -493,7 +493,7 @@ class Admission:
         return request.started_s + timeout_ms / 1000, w
 
     def _explain(self, request: Request, placement: Placement, explain: m.Explain) -> None:
-        self._slow_requests.submit(request, partial(self._explanations.explain, request, placement, explain.name))
+        self._backlog.take_slow(request, partial(self._explanations.explain, request, placement, explain.name))
 
     # -- validation
 

@@ -5,7 +5,7 @@ Every admitted request gets exactly one reply.
 
 from __future__ import annotations
 
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from kvclient.wire import codes
 from kvclient.wire.frames import pack
@@ -13,7 +13,7 @@ from kvclient.wire.values import body_is_absent, body_without_payload
 from kvnode.core.model import operation as op
 from kvnode.core.model.operation import Result
 from kvnode.server import messages as m
-from kvnode.server.cluster.peers import ClientLink, Link, Peers
+from kvnode.server.cluster.peers import Link, Peers
 from kvnode.server.cluster.view import Placement
 from kvnode.server.cluster.write_fence import OpenWrites
 from kvnode.server.messages import Message
@@ -286,14 +286,3 @@ class ForwardLink:
     def send_short(self, reply: Any) -> bool:
         """Send a short substitute reply to the forwarding node."""
         return self.peer.send_short(m.ForwardReply(self._number, reply))
-
-
-def tenant_of(link: Link) -> object:
-    """Return the key under which a request on `link` is queued: its user's name, or else its connection (R135).
-
-    A forwarded request does not name its user, so its connection is the one from the forwarding node.
-    """
-    if isinstance(link, ForwardLink):
-        return link.peer
-    user = cast(ClientLink, link).user
-    return link if user is None else user.name

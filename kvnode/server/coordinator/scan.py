@@ -29,7 +29,7 @@ from kvnode.server.coordinator.count import count_keys
 from kvnode.server.coordinator.eventual.lww import Eventual, EventualWrite
 from kvnode.server.coordinator.page import PageReader
 from kvnode.server.coordinator.request import Request
-from kvnode.server.coordinator.slow_requests import SlowRequestQueue
+from kvnode.server.coordinator.scheduling.backlog import Backlog
 from kvnode.server.coordinator.strong.recovery import Recovery
 from kvnode.server.replica.live_rows import LiveRows
 from kvnode.server.replica.register_cache import Registers
@@ -60,7 +60,7 @@ class Scans:
     """Handles SCAN requests."""
 
     def __init__(
-        self, rpcs: RpcTable, registers: Registers, recovery: Recovery, slow_requests: SlowRequestQueue,
+        self, rpcs: RpcTable, registers: Registers, recovery: Recovery, backlog: Backlog,
         runtime: Runtime, limits: Limits, send_ring: Callable[[Link], bool], eventual: Eventual,
     ) -> None:  # fmt: skip
         """Connect the collaborators.
@@ -73,7 +73,7 @@ class Scans:
         self._view = rpcs.peers.view
         self._registers = registers
         self._recovery = recovery
-        self._slow_requests = slow_requests
+        self._backlog = backlog
         self._errors = rpcs.errors
         self._clock = runtime.clock
         self._timeout_s = limits.timeout_s
@@ -139,7 +139,7 @@ class Scans:
                     agreeing |= 1 << index
                 is_changing = is_changing or rpc.has_moved(reply)
             if not lacking and view.is_active and not view.is_fenced(scan.store):
-                self._slow_requests.submit(request, partial(self._dispatch, request, scan))
+                self._backlog.take_slow(request, partial(self._dispatch, request, scan))
                 return
             is_cut_off = bool([voters for voters in lacking if not voters.old.can_scan(agreeing)]) and not is_changing
             if is_cut_off or self._clock.monotonic_s() >= until_s:
@@ -197,7 +197,7 @@ class Scans:
                     scan.before = reader.reached
                 else:
                     scan.after = reader.reached
-                self._slow_requests.submit(request, partial(self._make_page, request, scan, attempted))
+                self._backlog.take_slow(request, partial(self._make_page, request, scan, attempted))
                 return
         request.reply(m.Page(request.number, page, more))
 
@@ -228,9 +228,7 @@ class Scans:
     def _recover(self, request: Request, scan: m.Scan, keys: frozenset[bytes], attempted: frozenset[bytes]) -> None:
         def on_recovered(are_known: bool) -> None:
             if are_known or not scan.options & m.SCAN_COMPLETE:
-                again = partial(
-                    self._slow_requests.submit, request, partial(self._read, request, scan, attempted | keys)
-                )
+                again = partial(self._backlog.take_slow, request, partial(self._read, request, scan, attempted | keys))
                 self._errors.run(request, again)
             else:
                 # mark: scan-recovery-fails

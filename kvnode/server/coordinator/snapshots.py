@@ -20,7 +20,7 @@ from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link
 from kvnode.server.cluster.view import RING_PREFIX, View
 from kvnode.server.coordinator.request import Request
-from kvnode.server.coordinator.slow_requests import SlowRequestQueue
+from kvnode.server.coordinator.scheduling.backlog import Backlog
 from kvnode.server.runtime import Runtime, TimerHandle
 from kvnode.server.storage.engine import Engine
 from kvnode.server.storage.snapshot import Snapshot
@@ -47,10 +47,10 @@ class _Lease:
 class Snapshots:
     """The snapshots that clients hold on this node."""
 
-    def __init__(self, view: View, engine: Engine, slow_requests: SlowRequestQueue, runtime: Runtime) -> None:
+    def __init__(self, view: View, engine: Engine, backlog: Backlog, runtime: Runtime) -> None:
         self._view = view
         self._engine = engine
-        self._slow_requests = slow_requests
+        self._backlog = backlog
         self._clock, self._timers = runtime.clock, runtime.timers
         self._leases: dict[Link, _Lease] = {}
         self.last_backup_ms = int.from_bytes(engine.load_meta(_LAST_BACKUP) or b"", "big")
@@ -70,7 +70,7 @@ class Snapshots:
         elif isinstance(message, m.KeepSnapshot):
             self._keep(request, message)
         else:
-            self._slow_requests.submit(request, partial(self._read, request, message))
+            self._backlog.take_slow(request, partial(self._read, request, message))
 
     def tick(self, now_s: float) -> None:
         """Close the snapshots that may no longer keep their disk space."""

@@ -84,12 +84,6 @@ class Handler(Protocol):
     def on_batch(self, link: SocketLink, batch: list[Any]) -> None:
         """Handle the messages of one frame. Raises MessageError for malformed content, which closes the link."""
 
-    def on_requests(self, link: SocketLink, batch: list[Any]) -> int:
-        """Handle a client's requests in order until `link.is_full`, and return how many were handled.
-
-        Raises MessageError for malformed content.
-        """
-
     def on_lost(self, link: SocketLink) -> None:
         """Handle the end of an admitted link; `link.reason` gives the cause. Called once per admitted link."""
 

@@ -1,6 +1,7 @@
 """Accept inbound connections, validate their HELLO, enforce connection limits, and shut down in stages.
 
-The handler decides which peers are admitted (`Handler.admit`, R1) and handles everything after the handshake.
+The handler decides which peers are admitted (`Handler.admit`, R1) and handles the messages of nodes. The requests of
+clients go to a `ClientQueue`.
 
 `connection_slots` limits the number of clients. Up to `handshakes_max` further connections may be in their handshake or
 closing. Beyond that the oldest is dropped, so that silent connections cannot lock others out.
@@ -13,7 +14,7 @@ import errno
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from kvclient.wire import codes
 from kvclient.wire.frames import client_frame_bytes_max
@@ -33,7 +34,6 @@ from kvnode.server.messages import (
 from kvnode.server.net.buffer_budget import BufferBudget
 from kvnode.server.net.connection import Handler, Refusal, SocketLink
 from kvnode.server.net.connection_slots import ConnectionSlots
-from kvnode.server.net.fair_queue import FairQueue
 from kvnode.server.net.timeouts import LinkTicker
 from kvnode.server.runtime import Runtime
 
@@ -48,6 +48,22 @@ class AddressError(Exception):
     """The node cannot listen on an address. The message gives the cause and the remedy."""
 
 
+class ClientQueue(Protocol):
+    """The scheduler that receives the requests of all clients, and decides when each is handled."""
+
+    def may_read(self, link: SocketLink, data: bytes) -> bool:
+        """Return whether `data` may be decoded now. If not, the queue passes it to `link.receive` later."""
+
+    def take(self, link: SocketLink, batch: list[Any]) -> None:
+        """Handle or queue the requests of one frame. Raises MessageError for malformed content."""
+
+    def on_writable(self, link: SocketLink) -> None:
+        """Resume a client that has read its replies."""
+
+    def forget(self, link: SocketLink) -> None:
+        """Drop the queued requests of a link that has ended."""
+
+
 class Listener:
     """Accepts links on one address.
 
@@ -59,6 +75,7 @@ class Listener:
         host: str,
         port: int,
         handler: Handler,
+        queue: ClientQueue,
         limits: Limits,
         runtime: Runtime,
         wrap: Callable[[SocketLink], asyncio.Protocol],
@@ -75,7 +92,7 @@ class Listener:
         self._handler, self._limits, self._runtime = handler, limits, runtime
         shortest_s = min(limits.handshake_timeout_s, limits.frame_timeout_s, limits.link_silence_s)
         self._ticker = LinkTicker(runtime, min(1.0, shortest_s / 4), self._on_tick)
-        self._queue: FairQueue
+        self._queue = queue
         self._buffers = BufferBudget(limits.clients_bytes_max)
         self.slots = ConnectionSlots(limits)
         self._unadmitted: dict[SocketLink, None] = {}
@@ -111,7 +128,6 @@ class Listener:
     async def start(self) -> None:
         """Start listening. With port 0, the system chooses a port and `port` is updated. Raises AddressError."""
         loop = asyncio.get_running_loop()
-        self._queue = FairQueue(self._handler.on_requests, loop.call_soon)
         try:
             # The loop accepts the whole backlog before any connection can be rejected, so it must fit the handshake
             # limit.

@@ -47,8 +47,10 @@ from kvnode.server.coordinator.eventual.unsynced import UnsyncedWrites
 from kvnode.server.coordinator.explain import Explanations
 from kvnode.server.coordinator.hints.handoff import Hints
 from kvnode.server.coordinator.prefix_watches import PrefixWatches
+from kvnode.server.coordinator.request import Request
 from kvnode.server.coordinator.scan import Scans
-from kvnode.server.coordinator.slow_requests import SlowRequestQueue
+from kvnode.server.coordinator.scheduling.backlog import Backlog
+from kvnode.server.coordinator.scheduling.fair_queue import FairQueue
 from kvnode.server.coordinator.snapshots import Snapshots
 from kvnode.server.coordinator.strong.commits import Commits
 from kvnode.server.coordinator.strong.reads import StrongReads
@@ -162,8 +164,9 @@ class Node:
         """Create the listener, the dialer, the loopback link and the RPC layer."""
         nodes, view, limits, runtime = self.config.nodes, self.view, self.config.limits, self.runtime
         local, credentials = nodes[view.local], self._credentials
+        queue = FairQueue(self.on_requests, runtime.timers.call_soon)
         self.listener = Listener(
-            local.listens_on, local.port, self, limits, runtime, credentials.accepted, self._on_tls_failure
+            local.listens_on, local.port, self, queue, limits, runtime, credentials.accepted, self._on_tls_failure
         )
         self._dialled = dialled
         self.dialer = Dialer(
@@ -250,17 +253,19 @@ class Node:
 
         since = writer_id(identity.node_id, since or identity.incarnation)
         self.crdts = crdts = CrdtWrites(rpcs, registers, disk, hlc, since, strong, recovery, replication, runtime)
-        errors = rpcs.errors
-        slow_requests = SlowRequestQueue(runtime, errors)
-        scans = Scans(rpcs, registers, recovery, slow_requests, runtime, limits, self.clients.send_ring, eventual)
-        self.snapshots = Snapshots(view, engine, slow_requests, runtime)
+        backlog = Backlog(runtime, rpcs.errors, self._begin_request, strong)
+        scans = Scans(rpcs, registers, recovery, backlog, runtime, limits, self.clients.send_ring, eventual)
+        self.snapshots = Snapshots(view, engine, backlog, runtime)
         self.prefix_watches = PrefixWatches(rpcs, registers, runtime, limits, self.clients.send_ring)
         self.budgets = Budgets(rpcs, registers, strong, self.usage, clock, self._broadcast_budget)
         self.admission = Admission(
             rpcs, strong, eventual, crdts, self.transactions, scans, self.snapshots, Explanations(rpcs, clock),
-            slow_requests, self.background, statistics, runtime, limits, self.stats, self._authorizer,
+            backlog, self.background, statistics, runtime, limits, self.stats, self._authorizer,
             self.prefix_watches, self.budgets,
         )  # fmt: skip
+
+    def _begin_request(self, request: Request, message: Message) -> None:
+        self.admission.begin(request, message)
 
     def _on_blocked(self, key: bytes, intent: Intent, is_older: bool) -> None:
         self.intent_resolver.resolve(key, intent, is_older)

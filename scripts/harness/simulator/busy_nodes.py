@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from kvnode.server.coordinator import load_shedding
-from kvnode.server.coordinator.load_shedding import Backlog
+from kvnode.server.coordinator.scheduling import backlog
+from kvnode.server.coordinator.scheduling.backlog import Backlog
 from scripts.harness.simulator.patching import Patcher
 
 
@@ -14,14 +14,14 @@ from scripts.harness.simulator.patching import Patcher
 def busy_nodes(start_ms: float) -> Iterator[None]:
     """Let each node start one request every `start_ms` for the duration of the context. With 0, change nothing."""
 
-    def arm(backlog: Backlog) -> None:
-        backlog._is_armed = True
-        backlog._runtime.timers.call_later(start_ms / 1000, backlog._next)
+    def arm(self: Backlog) -> None:
+        self._is_armed = True
+        self._runtime.timers.call_later(start_ms / 1000, self._next)
 
     with Patcher() as patch:
         if start_ms:
             patch.setattr(Backlog, "_arm", arm)
-            patch.setattr(load_shedding, "SHARE_S", 0.0)
-            patch.setattr(load_shedding, "SHARE_MIN", 1.0)
-            patch.setattr(load_shedding, "SHARE_MAX", 1.0)
+            patch.setattr(backlog, "SHARE_S", 0.0)
+            patch.setattr(backlog, "SHARE_MIN", 1.0)
+            patch.setattr(backlog, "SHARE_MAX", 1.0)
         yield

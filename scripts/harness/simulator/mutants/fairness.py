@@ -7,8 +7,8 @@ mutants that are only unfair.
 from __future__ import annotations
 
 from kvnode.server.cluster.peers import Link
-from kvnode.server.coordinator import load_shedding
-from kvnode.server.coordinator.load_shedding import Backlog
+from kvnode.server.coordinator.scheduling import tenant_queues
+from kvnode.server.coordinator.scheduling.backlog import Backlog
 from scripts.harness.simulator.patching import Patcher
 
 
@@ -16,18 +16,19 @@ def displaced_request_still_starts(patch: Patcher) -> None:
     make_room = Backlog.make_room
 
     def mutated(backlog: Backlog, link: Link) -> bool:
-        waiting = backlog._longest.waiting
+        waiting = backlog._quick._longest.waiting
         newest = waiting[-1] if waiting else None
         has_room = make_room(backlog, link)
         if has_room and newest is not None:
-            backlog._begin(*newest[:2])
+            request, (message, _) = newest
+            backlog._begin(request, message)
         return has_room
 
     patch.setattr(Backlog, "make_room", mutated)
 
 
 def tenants_share_one_queue(patch: Patcher) -> None:
-    patch.setattr(load_shedding, "tenant_of", lambda link: None)
+    patch.setattr(tenant_queues, "tenant_of", lambda link: None)
 
 
 def full_node_displaces_nothing(patch: Patcher) -> None:

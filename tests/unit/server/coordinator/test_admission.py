@@ -356,8 +356,8 @@ def test_a_flood_of_expensive_requests_displaces_no_more_than_its_share() -> Non
     flood = Connection()
     for number in range(20):
         admission.on_request(flood, m.Status(number))
-    assert len(admission._backlog) >= flood.requests > 0
-    assert reader.requests == len(admission._backlog)
+    assert admission._backlog._quick.count >= flood.requests > 0
+    assert reader.requests == admission._backlog._quick.count
 
 
 def test_every_busy_tenant_that_keeps_sending_is_displaced() -> None:

@@ -15,6 +15,7 @@ from kvclient.net.tls import Channel
 from kvclient.wire.frames import Decoder, encode
 from kvnode.config import Limits, local
 from kvnode.server import messages as m
+from kvnode.server.coordinator.scheduling.fair_queue import FairQueue
 from kvnode.server.messages import PROTOCOL_VERSION, Hello, MessageError, Welcome
 from kvnode.server.net.connection import Refusal, SocketLink
 from kvnode.server.net.listener import Listener
@@ -233,7 +234,8 @@ class ListenerFixture:
 async def open_listener(**limits: Any) -> AsyncIterator[ListenerFixture]:
     runtime, clock, timers = manual_runtime()
     handler = RecordingHandler()
-    listener = Listener("127.0.0.1", 0, handler, Limits(**limits), runtime, mode.accepted, lambda link: None)
+    queue = FairQueue(handler.on_requests, asyncio.get_running_loop().call_soon)
+    listener = Listener("127.0.0.1", 0, handler, queue, Limits(**limits), runtime, mode.accepted, lambda link: None)
     await listener.start()
     server = ListenerFixture(listener, handler, clock, timers)
     try:

@@ -9,9 +9,9 @@ import pytest
 from unit.server.net.harness import ListenerFixture, RawPeer, open_listener, run_until
 
 from kvclient.wire.frames import HEADER_BYTES
+from kvnode.server.coordinator.scheduling.fair_queue import REQUESTS_PER_ITERATION, WAITING_MAX
 from kvnode.server.messages import Goodbye, ItemReply, MessageError, Ping, Status
 from kvnode.server.net.connection import PINGS_MAX, SocketLink
-from kvnode.server.net.fair_queue import REQUESTS_PER_ITERATION, WAITING_MAX
 
 MIB = 1 << 20
 

@@ -2,8 +2,7 @@
 
 At most `REQUESTS_PER_ITERATION` client requests are handled per iteration. Clients with excess requests wait, and get
 an equal share of each later iteration; their sockets are not read meanwhile. A client whose link is full of unread
-replies is not served until it reads them. Traffic between nodes never waits. Expensive requests have an additional
-queue, `kvnode.server.coordinator.slow_requests`.
+replies is not served until it reads them. Traffic between nodes never waits.
 
 The common case, a frame that fits the budget, costs one subtraction and three comparisons. The budget is reset only
 after half of it is spent, whether that takes one iteration or a hundred.
@@ -41,7 +40,7 @@ _HALF: Final = REQUESTS_PER_ITERATION // 2
 Batch = list[Any]
 
 
-class _Backlog:
+class _Unserved:
     """One client's queued work: decoded requests, followed by bytes that are not decoded yet."""
 
     __slots__ = ("batch", "data")
@@ -69,9 +68,9 @@ class FairQueue:
         self._call_soon = call_soon
         self._left = REQUESTS_PER_ITERATION
         self._is_armed = False
-        self._waiting: dict[SocketLink, _Backlog] = {}
+        self._waiting: dict[SocketLink, _Unserved] = {}
         """Clients with queued work, in the order in which they will be served."""
-        self._full: dict[SocketLink, _Backlog] = {}
+        self._full: dict[SocketLink, _Unserved] = {}
         """Clients that are blocked until they read their replies."""
 
     def may_read(self, link: SocketLink, data: bytes) -> bool:
@@ -106,16 +105,16 @@ class FairQueue:
 
     def on_writable(self, link: SocketLink) -> None:
         """Unblock a client whose link is writable again."""
-        backlog = self._full.pop(link, None)
-        if backlog is not None:
-            self._waiting[link] = backlog
+        unserved = self._full.pop(link, None)
+        if unserved is not None:
+            self._waiting[link] = unserved
             self._arm()
 
     def forget(self, link: SocketLink) -> None:
         """Drop the queued requests of a link that has ended."""
         for queue in (self._waiting, self._full):
-            if (backlog := queue.pop(link, None)) is not None:
-                self.count -= backlog.count
+            if (unserved := queue.pop(link, None)) is not None:
+                self.count -= unserved.count
 
     def _spend(self, requests: int) -> None:
         self._left -= requests
@@ -127,13 +126,13 @@ class FairQueue:
         if not link.is_open:
             return
         queue = self._full if link.is_full else self._waiting
-        backlog = queue.get(link)
-        if backlog is None:
-            backlog = queue[link] = _Backlog()
-        self.count -= backlog.count
-        backlog.batch += batch  # frame boundaries do not matter here
-        backlog.data += data
-        self.count += backlog.count
+        unserved = queue.get(link)
+        if unserved is None:
+            unserved = queue[link] = _Unserved()
+        self.count -= unserved.count
+        unserved.batch += batch  # frame boundaries do not matter here
+        unserved.data += data
+        self.count += unserved.count
         if not link.is_waiting:
             link.wait(True)
         if queue is self._waiting:
@@ -167,15 +166,15 @@ class FairQueue:
 
     def _resume(self, link: SocketLink, share: int) -> None:
         """Serve up to `share` requests of a waiting link, and move any remainder to the back of the queue."""
-        backlog = self._waiting.pop(link)
-        self.count -= backlog.count
+        unserved = self._waiting.pop(link)
+        self.count -= unserved.count
         link.wait(False)
-        if backlog.batch:
-            self.take(link, backlog.batch[:share])
-            rest, data = backlog.batch[share:], backlog.data
+        if unserved.batch:
+            self.take(link, unserved.batch[:share])
+            rest, data = unserved.batch[share:], unserved.data
         else:
             self._spend(SHARE_MIN)
-            link.receive(backlog.data[:_PIECE_BYTES])
-            rest, data = [], backlog.data[_PIECE_BYTES:]
+            link.receive(unserved.data[:_PIECE_BYTES])
+            rest, data = [], unserved.data[_PIECE_BYTES:]
         if rest or data:
             self._enqueue(link, rest, data)

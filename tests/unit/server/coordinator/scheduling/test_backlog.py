@@ -1,4 +1,4 @@
-"""Load shedding: a burst is worked off, and sustained overload is rejected before anything is sent (R21)."""
+"""A burst is worked off, sustained overload is rejected before anything is sent, and slow requests take turns."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ from world import Call
 
 from kvnode.core.acl import make_user
 from kvnode.server import messages as m
-from kvnode.server.coordinator.load_shedding import SHARE_MIN, Backlog
+from kvnode.server.cluster.error_boundary import ErrorBoundary
 from kvnode.server.coordinator.request import Request, Statistics
+from kvnode.server.coordinator.scheduling.backlog import SHARE_MIN, Backlog
 from kvnode.server.runtime import Runtime
 
 EACH_S = 0.005
@@ -26,8 +27,13 @@ class ManualLoop:
 
     def __init__(self) -> None:
         self.soon: list[Callable[[], object]] = []
+        self.pauses_s: list[float] = []
 
     def call_soon(self, fn: Callable[[], object]) -> None:
+        self.soon.append(fn)
+
+    def call_later(self, delay_s: float, fn: Callable[[], object]) -> None:
+        self.pauses_s.append(delay_s)
         self.soon.append(fn)
 
     def iterate(self) -> None:
@@ -44,7 +50,8 @@ class Busy:
         self.loop = ManualLoop()
         self.statistics = Statistics(self.clock)
         self.round_s = 0.0
-        self.backlog = Backlog(Runtime(self.clock, None, self.loop), self._begin, self)  # type: ignore[arg-type]
+        self.errors = ErrorBoundary()
+        self.backlog = Backlog(Runtime(self.clock, None, self.loop), self.errors, self._begin, self)  # type: ignore[arg-type]
         self.calls: list[Call] = []
         self.begun: list[float] = []
         """The queueing time of each started request."""
@@ -59,14 +66,28 @@ class Busy:
 
     def submit(self, timeout_s: float = 5.0, user: str = "") -> Call:
         """Submit one request in the same way as `Admission`, on a connection of its own."""
-        self.calls.append(call := Call(len(self.calls), user=make_user(user, []) if user else None))
-        self.statistics.in_flight += 1
-        request = Request(call, call.number, "put", self.clock.now_s, self.statistics, is_forwarded=False)
+        call, request = self._admit(user)
         if request.started_s < self.backlog.until_s:
             self._begin(request, ())
         else:
             self.backlog.take(request, (), timeout_s)
         return call
+
+    def submit_slow(self, takes_s: float, user: str = "", is_short: bool = False) -> Call:
+        """Submit a slow request that runs for `takes_s`."""
+        call, request = self._admit(user)
+
+        def work() -> None:
+            self.clock.now_s += takes_s
+            request.reply(m.Result(request.number, {}))
+
+        self.backlog.take_slow(request, work, is_short)
+        return call
+
+    def _admit(self, user: str) -> tuple[Call, Request]:
+        self.calls.append(call := Call(len(self.calls), user=make_user(user, []) if user else None))
+        self.statistics.in_flight += 1
+        return call, Request(call, call.number, "put", self.clock.now_s, self.statistics, is_forwarded=False)
 
     def pass_s(self, seconds: float, rate: float, user: str = "") -> Counter[str]:
         """Submit `rate` requests a second for `seconds` while running the loop. Return the number of each outcome."""
@@ -124,7 +145,7 @@ def test_users_are_served_in_turn_and_each_in_arrival_order() -> None:
         node.submit(user=user)
     node.loop.iterate()
     assert order == [1, 5, 7, 2, 6, 3, 4]
-    assert not node.backlog._queues
+    assert not node.backlog._quick._queues
 
 
 def test_rejections_stop_after_an_overload() -> None:
@@ -216,3 +237,41 @@ def test_fewer_requests_start_per_iteration_while_others_are_rejected() -> None:
         node.loop.iterate()
         counts.append(len(node.begun) - before)
     assert counts[-1] == SHARE_MIN
+
+
+def test_a_slow_request_is_followed_by_a_pause_as_long_as_it_took() -> None:
+    node = Busy()
+    calls = [node.submit_slow(takes_s) for takes_s in (0.01, 0.02, 0.03, 0.04)]
+    for answered in range(1, 5):
+        assert sum(call.reply is not None for call in calls) == answered
+        node.loop.iterate()
+    assert node.loop.pauses_s == pytest.approx([0.02, 0.03]), "there is no pause while no other request waits"
+
+
+@pytest.mark.parametrize(("takes_s", "at_once"), [(0.0, 32), (0.0003, 4)])
+def test_short_slow_requests_run_back_to_back_within_one_slice(takes_s: float, at_once: int) -> None:
+    node = Busy()
+    calls = [node.submit_slow(takes_s, is_short=True) for _ in range(100)]
+    assert sum(call.reply is not None for call in calls) == at_once
+    node.loop.iterate()
+    assert sum(call.reply is not None for call in calls) == 2 * at_once
+
+
+def test_a_request_never_waits_behind_the_other_cost_class() -> None:
+    """R135."""
+    node = Busy()
+    node.pass_s(5.0, 10 * CAPACITY, "busy")
+    assert node.submit_slow(0.0, "busy").kind is m.Result
+    scans = [node.submit_slow(0.0, "scanner") for _ in range(1000)]
+    put = node.submit(timeout_s=0.1, user="scanner")
+    node.loop.iterate()
+    assert (put.kind, [scan.kind for scan in scans if scan.reply]) == (m.Applied, [m.Result])
+
+
+def test_a_slow_request_is_not_displaced() -> None:
+    """R135."""
+    node = Busy()
+    for _ in range(10):
+        node.submit_slow(0.0, "scanner")
+    assert not node.backlog.make_room(Call(0))
+    assert len(node.backlog) == 9

@@ -1,34 +1,40 @@
-"""Load shedding: queue requests while the node is busy, and reject those that would wait too long.
+"""The admitted requests that have not started yet: fair queueing in two cost classes, with load shedding.
 
-Only part of each event-loop iteration is spent on starting new requests. A request is rejected (NOT_APPLIED, nothing
-was sent) if its expected wait exceeds half of its timeout. Once the queue has been non-empty for a whole second, a
-request is also rejected if its expected wait exceeds `WAIT_S_MAX`.
+Each class has its own `TenantQueues` and its own share of the event loop, so a request never waits behind one of the
+other class (R135). Messages from other nodes are never delayed, because they belong to work that has already started.
+
+*Slow* requests (SCAN, STATUS, EXPLAIN, repair) run one per event-loop iteration, or immediately if their class is idle.
+While others are waiting, each is followed by a pause as long as it took, which leaves half of the time for other work.
+Those that are usually short, such as the scan of one partition, run back to back until they have used `_SLICE_S`. Slow
+requests are never shed or displaced.
+
+*Quick* requests, those for one key, start in part of each iteration, and those that start together share Paxos rounds
+(R14). A quick request is rejected (NOT_APPLIED, nothing was sent) if its expected wait exceeds half of its timeout.
+Once the queue has been non-empty for a whole second, it is also rejected if its expected wait exceeds `WAIT_S_MAX`.
 
 A burst is therefore worked off however long it takes, while under sustained overload admitted requests finish in time
-and the others are rejected immediately. Messages from other nodes are never delayed, because they belong to work that
-has already started. Requests that start in the same iteration share Paxos rounds (R14).
+and the others are rejected immediately. The expected wait is that of the tenant's own queue, so the busy tenant bears
+the delay and the rejections. A full node drops from the longest queue.
 
-Each tenant (a user, or a connection without one) has its own queue, and the queues are served round-robin. The expected
-wait is that of the request's own queue, so the busy tenant bears the delay and the rejections (R135). This is fair
-queueing (Nagle, RFC 970), which drops from the longest queue when the node is full.
-
-While the queue is empty, the first request in every `SHARE_S` costs one event-loop callback, and each further request
+While the queue is empty, the first quick request in every `SHARE_S` costs one event-loop callback, and each further one
 costs one comparison.
 
-The approach follows CoDel (Nichols and Jacobson, "Controlling Queue Delay", 2012): overload is detected by how long a
+The shedding follows CoDel (Nichols and Jacobson, "Controlling Queue Delay", 2012): overload is detected by how long a
 queue persists, not by its length. Unlike CoDel, it rejects new arrivals rather than queued requests, whose wait would
 be wasted.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Final, Protocol
 
 from kvclient.wire import codes
+from kvnode.server.cluster.error_boundary import ErrorBoundary
 from kvnode.server.cluster.peers import Link
-from kvnode.server.coordinator.request import Request, tenant_of
+from kvnode.server.coordinator.request import Request
+from kvnode.server.coordinator.scheduling.tenant_queues import TenantQueues
 from kvnode.server.messages import Message
 from kvnode.server.runtime import Runtime
 
@@ -54,6 +60,11 @@ WAIT_S: Final = 0.1
 """If Paxos rounds take this much longer than usual, fewer queued requests are started per event-loop iteration."""
 TEXT: Final = "this node is overloaded; retry later and reduce the request rate"
 _SMOOTHING: Final = 0.1
+_SLICE_S: Final = 0.001
+_SLICE_REQUESTS_MAX: Final = 32
+"""Bounds on the slow requests that run back to back because they are usually short."""
+
+Work = Callable[[], None]
 
 
 class Rounds(Protocol):
@@ -66,35 +77,31 @@ class Rounds(Protocol):
         """Start rounds for the requests submitted so far; no more will be submitted in this batch."""
 
 
-class _Queue:
-    """One tenant's requests in arrival order, each with its message and its monotonic deadline."""
-
-    def __init__(self, tenant: object) -> None:
-        self.tenant = tenant
-        self.waiting: deque[tuple[Request, Message, float]] = deque()
-
-
 class Backlog:
     """The client requests that were admitted but have not started yet."""
 
-    def __init__(self, runtime: Runtime, begin: Callable[[Request, Message], None], rounds: Rounds) -> None:
-        """Create an empty queue. `begin` is called to start a request."""
+    def __init__(
+        self, runtime: Runtime, errors: ErrorBoundary, begin: Callable[[Request, Message], None], rounds: Rounds
+    ) -> None:
+        """Create an empty backlog. `begin` is called to start a quick request."""
         self._rounds = rounds
         self.until_s = 0.0
-        """Monotonic time before which a request may bypass the queue, because the queue is empty and the current time
-        slice is not used up. A slice may span several event-loop iterations.
+        """Monotonic time before which a quick request may bypass the queue, because the queue is empty and the current
+        time slice is not used up. A slice may span several event-loop iterations.
         """
         self.is_shedding = False
         """True while some tenant's new requests are rejected, regardless of their timeouts."""
         self._runtime = runtime
         self._begin = begin
-        self._count = 0
-        self._queues: dict[object, _Queue] = {}
-        """The queues by tenant. None of them is empty."""
-        self._turns: deque[_Queue] = deque()
-        """The same queues, in the order in which they will be served."""
-        self._longest = _Queue(None)
-        """The longest queue, approximately. To avoid a search, it is compared only with the queue of a new request."""
+        self._errors = errors
+        self._quick: TenantQueues[tuple[Message, float]] = TenantQueues()
+        """Each request comes with its message and its monotonic deadline."""
+        self._slow: TenantQueues[tuple[Work, bool]] = TenantQueues()
+        """Each request comes with its work, and whether that is usually short."""
+        self._is_slow_busy = False
+        """True while a slow request runs, and during the pause after it."""
+        self._slice_s, self._slice_requests = 0.0, 0
+        """The time and the number of the slow requests since the last pause."""
         self._is_armed = False
         self._share = SHARE_MAX
         self._usual_s = 0.0
@@ -114,28 +121,20 @@ class Backlog:
         """
 
     def __len__(self) -> int:
-        return self._count
+        return self._quick.count + self._slow.count
+
+    # -- quick requests
 
     def sheds(self, link: Link) -> bool:
         """Return whether a new request on `link` would be rejected regardless of its timeout."""
-        return self._is_persistent and self._expected_wait_s(self._queues.get(tenant_of(link))) > WAIT_S_MAX
+        return self._is_persistent and self._expected_wait_s(link) > WAIT_S_MAX
 
     def make_room(self, link: Link) -> bool:
-        """Reject the newest request of the longest queue in favour of one on `link`, and return whether it did.
-
-        The longest queue must remain at least as long as the tenant's own, and as the number of requests in flight on
-        `link`. Both include the new request, and the latter also includes scans and requests that have started.
-        """
-        own = self._queues.get(tenant_of(link))
-        queued = 0 if own is None else len(own.waiting)
-        if own is not None and queued > len(self._longest.waiting):
-            self._longest = own
-        longest = self._longest.waiting
-        if len(longest) <= max(queued + 1, link.requests):
-            return False
-        self._count -= 1
-        longest.pop()[0].fail(codes.OVERLOADED, TEXT)
-        return True
+        """Reject the newest request of a much longer queue in favour of one on `link`, and return whether it did."""
+        displaced = self._quick.displace(link)
+        if displaced is not None:
+            displaced.fail(codes.OVERLOADED, TEXT)
+        return displaced is not None
 
     def open(self, request: Request) -> bool:
         """If the queue is idle, open a new time slice for `request`, and return True. The caller then starts it."""
@@ -156,31 +155,18 @@ class Backlog:
             self._begin(request, message)
             return
         self.until_s = 0.0
-        tenant = tenant_of(request.link)
-        queue = self._queues.get(tenant)
-        wait_s = self._expected_wait_s(queue)
+        wait_s = self._expected_wait_s(request.link)
         is_shed = self._is_persistent and wait_s > WAIT_S_MAX
         if is_shed:
             self.is_shedding = True
             self._since_s = now_s  # the queue is short only because requests are being rejected
         if is_shed or wait_s > timeout_s / 2:
             request.fail(codes.OVERLOADED, TEXT)
-            return
-        if queue is None:
-            queue = self._queues[tenant] = _Queue(tenant)
-            self._turns.append(queue)
-        queue.waiting.append((request, message, now_s + timeout_s))
-        self._count += 1
-        if queue is not self._longest and len(queue.waiting) > len(self._longest.waiting):
-            self._longest = queue
+        else:
+            self._quick.add(request, (message, now_s + timeout_s))
 
-    def _expected_wait_s(self, queue: _Queue | None) -> float:
-        """Return the longest that a request would wait at the end of `queue`, given the current tenants.
-
-        Each of them starts at most one request for each turn that this request needs.
-        """
-        turns = 1 if queue is None else len(queue.waiting) + 1
-        return min(self._count, turns * len(self._queues)) * self._each_s
+    def _expected_wait_s(self, link: Link) -> float:
+        return self._quick.starts_ahead(link) * self._each_s
 
     def _arm(self) -> None:
         self._is_armed = True
@@ -189,10 +175,10 @@ class Backlog:
     def _next(self) -> None:
         """Start one request of each tenant in turn, up to the limit for one event-loop iteration."""
         self._is_armed = False
-        turns, clock, takes_s = self._turns, self._runtime.clock, self._rounds.round_s
+        quick, clock, takes_s = self._quick, self._runtime.clock, self._rounds.round_s
         now_s = began_s = clock.monotonic_s()
-        self._update_persistence(now_s, self._waited_s(now_s))
-        if not self._count:
+        self._update_persistence(now_s, quick.waited_s(now_s))
+        if not quick.count:
             # a process pause must not distort the estimate for the next queue
             self._began_s = self._begun = self._each_s = 0.0
             self._usual_s += _SMOOTHING / 10 * (takes_s - self._usual_s)
@@ -203,17 +189,9 @@ class Backlog:
         self._share = max(SHARE_MIN, 0.9 * self._share) if is_short else min(SHARE_MAX, self._share + 1.0)
         self._measure(began_s)
         begun = 0
-        while self._count and begun < self._share:
-            queue = turns.popleft()
-            request, message, deadline_s = queue.waiting.popleft()
-            self._count -= 1
-            if queue.waiting:
-                turns.append(queue)
-            else:
-                del self._queues[queue.tenant]
-            if not request.link.is_open:
-                request.fail(codes.NOT_CONNECTED, "the client has disconnected")
-            elif now_s + takes_s >= deadline_s:
+        while begun < self._share and (taken := quick.take()) is not None:
+            request, (message, deadline_s) = taken
+            if now_s + takes_s >= deadline_s:
                 request.fail(codes.DEADLINE_EXCEEDED)
             else:
                 self._begin(request, message)
@@ -222,16 +200,9 @@ class Backlog:
         self._begun += begun
         self.is_shedding = False
         self._rounds.start_ready()
-        if not self._count:
+        if not quick.count:
             self.until_s = now_s + SHARE_S
         self._arm()
-
-    def _waited_s(self, now_s: float) -> float:
-        """Return how long the first request of the next queue or of the longest has waited, whichever is longer."""
-        if not self._count:
-            return 0.0
-        first = self._turns[0].waiting
-        return now_s - min(first[0][0].started_s, (self._longest.waiting or first)[0][0].started_s)
 
     def _measure(self, now_s: float) -> None:
         """Update the estimate of the time between the starts of two queued requests."""
@@ -252,3 +223,39 @@ class Backlog:
             self._since_s = now_s
         elif now_s - self._since_s > PERSISTENT_S:
             self._is_persistent, self._since_s = not self._is_persistent, now_s
+
+    # -- slow requests
+
+    def take_slow(self, request: Request, work: Work, is_short: bool = False) -> None:
+        """Call `work`, which replies to `request`: now if no slow request is running, and otherwise in its turn."""
+        if self._is_slow_busy:
+            self._slow.add(request, (work, is_short))
+        else:
+            self._run_slow(work, is_short)
+            self._drain_slow()
+
+    def _run_slow(self, work: Work, is_short: bool) -> None:
+        clock, timers = self._runtime.clock, self._runtime.timers
+        self._is_slow_busy = True
+        started_s, may_continue = clock.monotonic_s(), False
+        try:
+            work()
+            may_continue = is_short
+        finally:
+            self._slice_s += clock.monotonic_s() - started_s
+            self._slice_requests += 1
+            if may_continue and self._slice_s < _SLICE_S and self._slice_requests < _SLICE_REQUESTS_MAX:
+                self._is_slow_busy = False
+            elif self._slow.count:
+                timers.call_later(self._slice_s, self._next_slow)
+            else:
+                timers.call_soon(self._next_slow)
+
+    def _next_slow(self) -> None:
+        self._is_slow_busy, self._slice_s, self._slice_requests = False, 0.0, 0
+        self._drain_slow()
+
+    def _drain_slow(self) -> None:
+        while not self._is_slow_busy and (taken := self._slow.take()) is not None:
+            request, (work, is_short) = taken
+            self._errors.run(request, partial(self._run_slow, work, is_short))

@@ -1,0 +1,111 @@
+"""Fair queueing (Nagle, RFC 970): one queue of requests for each tenant, served round-robin (R135).
+
+A tenant is a user, or a connection without one. Each tenant's requests keep their arrival order. The queues have no
+limit of their own, because `admission` limits the number of requests in flight.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Generic, TypeVar, cast
+
+from kvclient.wire import codes
+from kvnode.server.cluster.peers import ClientLink, Link
+from kvnode.server.coordinator.request import ForwardLink, Request
+
+T = TypeVar("T")
+
+
+class _Queue(Generic[T]):
+    """One tenant's requests in arrival order."""
+
+    def __init__(self, tenant: object) -> None:
+        self.tenant = tenant
+        self.waiting: deque[tuple[Request, T]] = deque()
+
+
+class TenantQueues(Generic[T]):
+    """The waiting requests of one cost class, each with a `T` that says how to start it."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        """Number of waiting requests of all tenants."""
+        self._queues: dict[object, _Queue[T]] = {}
+        """The queues by tenant. None of them is empty."""
+        self._turns: deque[_Queue[T]] = deque()
+        """The same queues, in the order in which they will be served."""
+        self._longest: _Queue[T] = _Queue(None)
+        """The longest queue, approximately. To avoid a search, it is compared only with the queue of a new request."""
+
+    def add(self, request: Request, start: T) -> None:
+        """Append a request to the queue of its tenant."""
+        tenant = tenant_of(request.link)
+        queue = self._queues.get(tenant)
+        if queue is None:
+            queue = self._queues[tenant] = _Queue(tenant)
+            self._turns.append(queue)
+        queue.waiting.append((request, start))
+        self.count += 1
+        if queue is not self._longest and len(queue.waiting) > len(self._longest.waiting):
+            self._longest = queue
+
+    def take(self) -> tuple[Request, T] | None:
+        """Remove and return the first request of the next tenant, or None if no request is left.
+
+        The requests of disconnected clients fail when their turn comes, and are skipped.
+        """
+        while self.count:
+            queue = self._turns.popleft()
+            request, start = queue.waiting.popleft()
+            self.count -= 1
+            if queue.waiting:
+                self._turns.append(queue)
+            else:
+                del self._queues[queue.tenant]
+            if request.link.is_open:
+                return request, start
+            request.fail(codes.NOT_CONNECTED, "the client has disconnected")
+        return None
+
+    def starts_ahead(self, link: Link) -> int:
+        """Return the most requests that would start before a new one on `link`, given the current tenants.
+
+        Each tenant starts at most one request for each turn that the new request needs.
+        """
+        queue = self._queues.get(tenant_of(link))
+        turns = 1 if queue is None else len(queue.waiting) + 1
+        return min(self.count, turns * len(self._queues))
+
+    def displace(self, link: Link) -> Request | None:
+        """Remove and return the newest request of the longest queue, if a new request on `link` may take its place.
+
+        The longest queue must remain at least as long as the tenant's own, and as the number of requests in flight on
+        `link`. Both include the new request, and the latter also includes scans and requests that have started.
+        """
+        own = self._queues.get(tenant_of(link))
+        queued = 0 if own is None else len(own.waiting)
+        if own is not None and queued > len(self._longest.waiting):
+            self._longest = own
+        longest = self._longest.waiting
+        if len(longest) <= max(queued + 1, link.requests):
+            return None
+        self.count -= 1
+        return longest.pop()[0]
+
+    def waited_s(self, now_s: float) -> float:
+        """Return how long the first request of the next queue or of the longest has waited, whichever is longer."""
+        if not self.count:
+            return 0.0
+        first = self._turns[0].waiting
+        return now_s - min(first[0][0].started_s, (self._longest.waiting or first)[0][0].started_s)
+
+
+def tenant_of(link: Link) -> object:
+    """Return the key under which a request on `link` is queued: its user's name, or else its connection.
+
+    A forwarded request does not name its user, so its connection is the one from the forwarding node.
+    """
+    if isinstance(link, ForwardLink):
+        return link.peer
+    user = cast(ClientLink, link).user
+    return link if user is None else user.name
