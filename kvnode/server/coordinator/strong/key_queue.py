@@ -4,11 +4,26 @@ Queued operations share the next Paxos round or read (R14). While a transaction'
 transaction and the steps that end a transaction may run. Of the transactions that wait to lock the key, the oldest goes
 first, after the plain operations of the same batch.
 
+A queue begins in the state READY, and makes only these transitions, each of which asserts the state that it leaves:
+
+    start         READY, PAUSED               -> SELECTING
+    begin_read    SELECTING                   -> READING
+    begin_round   SELECTING                   -> VOTING
+    end_batch     READING, VOTING, SELECTING  -> SELECTING
+    pause         VOTING, SELECTING           -> PAUSED
+    block         SELECTING                   -> BLOCKED
+    unblock       BLOCKED                     -> READY
+    close         SELECTING, BLOCKED          -> CLOSED, with no operation queued
+    abort         any state but CLOSED        -> READY, after an internal error
+
+A key therefore has at most one round or read at its coordinator, and no operation stays in a closed queue.
+
 `rounds` runs the batches, and `txn.intent_resolver` resolves intents.
 """
 
 from __future__ import annotations
 
+from enum import Enum
 from math import inf
 from typing import Final
 
@@ -35,6 +50,25 @@ _NO_ENDINGS: Final[list[Operation]] = []
 """Shared by the queues without transactions, which are nearly all. `add_part` replaces them before it adds anything."""
 
 
+class State(Enum):
+    """What a `KeyQueue` is doing or waiting for."""
+
+    READY = "waits to be started, at the end of the frame or in the next event-loop iteration"
+    SELECTING = "completes one batch and selects the next; a queue never waits in this state"
+    READING = "waits for the replies to a quorum read"
+    VOTING = "waits for the replies to a Paxos round"
+    PAUSED = "waits for a timer"
+    BLOCKED = "waits for the end of a transaction, whose intent blocks all queued operations"
+    CLOSED = "is no longer the queue of its key"
+
+
+class Setback(Enum):
+    """A cause of a failed round that changes how the following rounds run."""
+
+    TIMEOUT = "a round timed out without being preempted, so its retries get more time (R18)"
+    FULL_DISK = "full disks rejected a round of reads and deletes, so its retries use the disks' reserve (R68)"
+
+
 class QueueOwner:
     """Base class of the component that runs rounds for the operations in a `KeyQueue`."""
 
@@ -59,9 +93,8 @@ class KeyQueue(KeyRpc):
     """The strong operations that wait for one key, and the batch that is currently running."""
 
     __slots__ = (
-        "attempts", "batch", "endings", "has_timed_out", "holder", "is_blocked", "is_paused", "is_starting", "key",
-        "known", "placement", "prewrites", "reading", "refusers", "rejection_code", "round", "seen", "since_s",
-        "strong", "until_s", "uses_reserve", "waiting",
+        "attempts", "batch", "endings", "holder", "key", "known", "placement", "prewrites", "reading", "refusers",
+        "rejection_code", "round", "seen", "setbacks", "since_s", "state", "strong", "until_s", "waiting",
     )  # fmt: skip
 
     def __init__(self, strong: QueueOwner, key: bytes, placement: Placement) -> None:
@@ -69,13 +102,12 @@ class KeyQueue(KeyRpc):
         self.strong = strong
         self.key = key
         self.placement = placement
+        self.state = State.READY
         self.waiting: list[Operation] = []
         self.prewrites = _NO_PREWRITES
         """The prewrite of each transaction that waits to lock the key; only that of its latest try is kept."""
         self.endings = _NO_ENDINGS
         """Status checks and intent resolutions. They end transactions, so they never wait for one."""
-        self.is_blocked = False
-        """True if no batch is running and all queued operations are blocked by a transaction's intent."""
         self.holder: Intent | None = None
         """The transaction intent that a round found on the key. Cleared after a status check or intent resolution."""
         self.batch: list[Operation] = []
@@ -88,34 +120,83 @@ class KeyQueue(KeyRpc):
         self.since_s = 0.0
         self.until_s = inf
         """Monotonic time at which the running round times out."""
-        self.is_paused = False
-        """True while the queue waits for a timer."""
-        self.is_starting = False
         self.attempts = 0
         """Number of consecutive failed rounds."""
-        self.has_timed_out = False
-        """True if one of those rounds timed out without being preempted."""
+        self.setbacks: tuple[Setback, ...] = ()
+        """What has happened to those rounds."""
         self.seen: Ballot = NO_BALLOT
         """The highest ballot encountered by the failed rounds."""
         self.rejection_code = ""
         """The code with which a replica rejected the round, or ""."""
-        self.uses_reserve = False
-        """True once full disks have rejected a round of reads and deletes, which is then retried in the reserve."""
         self.refusers = 0
         """Bitmask of the replicas that rejected the round."""
 
+    # -- transitions
+
+    def start(self) -> None:
+        """Begin to serve the queue, or continue after a pause."""
+        assert self.state is State.READY or self.state is State.PAUSED, self.state
+        self.state = State.SELECTING
+
+    def begin_read(self, reading: Reading) -> None:
+        """Pass the following replies to `reading`."""
+        assert self.state is State.SELECTING, self.state
+        self.state, self.reading = State.READING, reading
+
+    def begin_round(self, round_: Round) -> None:
+        """Pass the following replies to `round_`."""
+        assert self.state is State.SELECTING, self.state
+        self.state, self.round = State.VOTING, round_
+
     def end_batch(self) -> None:
-        """Forget the running round or read, and drop further replies to it."""
+        """Forget the running or failed round or read, and drop further replies to it."""
+        assert self.state is State.VOTING or self.state is State.READING or self.state is State.SELECTING, self.state
+        self.state = State.SELECTING
+        self._drop_replies()
+
+    def pause(self) -> None:
+        """Wait for a timer. A failed round still collects its late rejections."""
+        assert self.state is State.VOTING or self.state is State.SELECTING, self.state
+        self.state, self.until_s = State.PAUSED, inf
+
+    def block(self) -> None:
+        """Wait until the intent on the key is resolved, or until an operation arrives that may run despite it."""
+        assert self.state is State.SELECTING, self.state
+        self.state = State.BLOCKED
+
+    def unblock(self) -> None:
+        """Stop waiting for the intent. The caller must have the queue started."""
+        assert self.state is State.BLOCKED, self.state
+        self.state = State.READY
+
+    def close(self) -> None:
+        """End an empty queue. The caller must remove it from its table."""
+        assert self.state is State.SELECTING or self.state is State.BLOCKED, self.state
+        assert self.is_idle
+        self.state = State.CLOSED
+
+    def abort(self) -> None:
+        """Abandon whatever the queue was doing when an internal error occurred. The caller must have it started."""
+        assert self.state is not State.CLOSED
+        self.state = State.READY
+        self._drop_replies()
+
+    def _drop_replies(self) -> None:
         self.end()
         self.round = None
         self.reading = None
         self.until_s = inf
-        self.is_paused = False
+
+    # -- replies and failures
+
+    def note(self, setback: Setback) -> None:
+        """Remember `setback` until the queue's failures are forgotten."""
+        if setback not in self.setbacks:
+            self.setbacks += (setback,)
 
     def forget_failures(self) -> None:
         """Reset the retry state, so that the next round starts afresh."""
-        self.uses_reserve = self.has_timed_out = False
-        self.attempts, self.seen, self.rejection_code, self.refusers = 0, NO_BALLOT, "", 0
+        self.attempts, self.setbacks, self.seen, self.rejection_code, self.refusers = 0, (), NO_BALLOT, "", 0
 
     def on_reply(self, index: int, reply: m.Message | NoReply) -> None:
         """Pass a reply to the owner."""
@@ -219,7 +300,7 @@ class KeyQueue(KeyRpc):
 
     def give_up(self, code: str, before_ms: int = NO_DEADLINE_MS) -> None:
         """Fail the blocked operations and prewrites whose deadline is before `before_ms` (by default, all of them)."""
-        for operation in (*self.prewrites.values(), *(self.waiting if self.is_blocked else ())):
+        for operation in (*self.prewrites.values(), *(self.waiting if self.state is State.BLOCKED else ())):
             if operation.deadline_ms < before_ms:
                 # mark: blocked-operation-fails
                 fail(operation, code)

@@ -58,7 +58,7 @@ from kvnode.server.coordinator.contention import Contention
 from kvnode.server.coordinator.hints.handoff import Hints
 from kvnode.server.coordinator.request import describe_no_quorum, no_quorum_result
 from kvnode.server.coordinator.strong.commits import Commits
-from kvnode.server.coordinator.strong.key_queue import BATCH_MAX, KeyQueue, QueueOwner, batch_size, fail
+from kvnode.server.coordinator.strong.key_queue import BATCH_MAX, KeyQueue, QueueOwner, Setback, State, batch_size, fail
 from kvnode.server.coordinator.strong.promise_cache import PromiseCache
 from kvnode.server.coordinator.strong.reads import AGAIN, WAIT, Found, Reading, StrongReads
 from kvnode.server.replica.register_cache import Registers
@@ -165,7 +165,7 @@ class Strong(QueueOwner):
             operation.complete(Result(NOT_APPLIED, code=codes.OVERLOADED))
             return
         queue.waiting.append(operation)
-        if queue.is_blocked and operation.is_read:
+        if queue.state is State.BLOCKED and operation.is_read:
             self._unblock(queue)
 
     def submit_part(self, key: bytes, placement: Placement, operation: Operation) -> None:
@@ -207,7 +207,7 @@ class Strong(QueueOwner):
         queue = self._queues.get(key)
         if queue is not None:
             queue.holder = None
-            if queue.is_blocked and code:
+            if queue.state is State.BLOCKED and code:
                 queue.give_up(code)
             self._unblock(queue)
         self.start_ready()
@@ -224,8 +224,8 @@ class Strong(QueueOwner):
         yield from self.read(rpc, key, rpc.place(key), max(1, int(left_s * 1000)))
 
     def _unblock(self, queue: KeyQueue) -> None:
-        if queue.is_blocked:
-            queue.is_blocked = False
+        if queue.state is State.BLOCKED:
+            queue.unblock()
             self.ready.append(queue)
 
     def start_ready(self) -> None:
@@ -258,10 +258,11 @@ class Strong(QueueOwner):
         queue = self._queues.get(key)
         if queue is None and len(self._queues) < self._queues_max // 2:
             queue = self._queues[key] = KeyQueue(self, key, placement)
-        elif queue is None or not queue.is_blocked:
+        elif queue is not None and queue.state is State.BLOCKED:
+            queue.unblock()  # resolving a proposal does not wait for a transaction
+        else:
             # mark: background-round-finds-key-busy
             return False
-        queue.is_blocked = False  # resolving a proposal does not wait for a transaction
         copies = 0
         if identity == ANCHOR:
             copies = placement.quorums.n
@@ -293,7 +294,7 @@ class Strong(QueueOwner):
     def _start(self, queue: KeyQueue) -> None:
         if self._rpcs.is_stopped:
             return
-        queue.is_starting = False
+        queue.start()
         try:
             if not queue.batch or self._begin_round(queue):
                 self._work(queue)
@@ -317,8 +318,12 @@ class Strong(QueueOwner):
         while self._take_batch(queue):
             if not self._begin_batch(queue):
                 return
-        if not queue.is_blocked:
-            del self._queues[queue.key]
+        if queue.state is not State.BLOCKED:
+            self._close(queue)
+
+    def _close(self, queue: KeyQueue) -> None:
+        queue.close()
+        del self._queues[queue.key]
 
     def _begin_batch(self, queue: KeyQueue) -> bool:
         if queue.epoch != self._peers.view.epoch and not self._follow(queue):
@@ -326,13 +331,14 @@ class Strong(QueueOwner):
             return self._give_up(queue, codes.QUORUM_UNREACHABLE)  # the client retries at one of the new replicas
         if queue.attempts or queue.placement.voters.joining or not _are_reads(queue.batch):
             return self._begin_round(queue)
-        reading = queue.reading = Reading(queue, queue.key, queue.placement, queue.batch)
+        reading = Reading(queue, queue.key, queue.placement, queue.batch)
+        queue.begin_read(reading)
         return self._on_found(queue, reading, self._reads.begin(reading))
 
     def on_reply(self, queue: KeyQueue, index: int, reply: m.Message | NoReply) -> None:
         """Pass a reply of node `index`, or the reason why there is none, to the queue's round or read."""
         round_, reading = queue.round, queue.reading
-        if queue.is_paused:
+        if queue.state is State.PAUSED:
             if round_ is not None and not isinstance(reply, m.Accepted | NoReply):
                 # mark: refusal-after-failed-round
                 round_.on_refused(index)
@@ -345,7 +351,7 @@ class Strong(QueueOwner):
     def on_ack(self, queue: KeyQueue, index: int, ack: bytes) -> None:
         """Pass an acknowledgement of node `index` to the queue's round or read, as the reply that it stands for."""
         round_, reading, known = queue.round, queue.reading, queue.known
-        if queue.is_paused:
+        if queue.state is State.PAUSED:
             return
         if round_ is not None:
             if known is None:
@@ -359,14 +365,14 @@ class Strong(QueueOwner):
 
     def _pause(self, queue: KeyQueue, delay_s: float, then: Callable[[], bool] | None = None) -> bool:
         """Continue with `then`, or else with the next batch, after `delay_s` seconds. Always returns False."""
-        queue.is_paused, queue.until_s = True, inf
+        queue.pause()
         self._rpcs.pause(partial(self._resume, queue, queue.ticket, then), delay_s)
         return False
 
     def _resume(self, queue: KeyQueue, ticket: int, then: Callable[[], bool] | None) -> None:
         if ticket != queue.ticket or self._rpcs.is_stopped:
             return
-        queue.is_paused = False
+        queue.start()
         self._batcher.hold()
         try:
             if then is None or then():
@@ -396,7 +402,7 @@ class Strong(QueueOwner):
         return self._begin_round(queue)
 
     def _read_again(self, queue: KeyQueue, reading: Reading) -> bool:
-        queue.reading = reading
+        queue.begin_read(reading)
         return self._on_found(queue, reading, self._reads.begin_again(reading))
 
     def _take_batch(self, queue: KeyQueue) -> bool:
@@ -411,7 +417,7 @@ class Strong(QueueOwner):
             queue.take_while_locked(intent)
             if queue.batch:
                 return True
-            queue.is_blocked = True
+            queue.block()
             self._on_blocked(queue.key, intent, queue.has_older(intent))
             return False
         if _has_ended(queue.waiting, self._batcher.now_ms()):
@@ -467,7 +473,8 @@ class Strong(QueueOwner):
             queue.batch = []
             return self._pause(queue, MOVED_S)
         queue.since_s = self._batcher.now_s()
-        round_ = queue.round = self._make_round(queue)
+        round_ = self._make_round(queue)
+        queue.begin_round(round_)
         self._begun += 1
         if round_.sent:
             self._prepares_avoided += 1
@@ -477,8 +484,9 @@ class Strong(QueueOwner):
             round_.local = register.durable.overlay
             known = queue.known = committed_only(register.latest)
             item = (queue.key, round_.ballot, known.committed_ballot)
-            kind = _RESERVE_PREPARES if queue.uses_reserve and _add_no_data(queue.batch) else PREPARES
-            if kind is _RESERVE_PREPARES and self._registers.is_disk_full:
+            uses_reserve = Setback.FULL_DISK in queue.setbacks and _add_no_data(queue.batch)
+            kind = _RESERVE_PREPARES if uses_reserve else PREPARES
+            if uses_reserve and self._registers.is_disk_full:
                 spare_disk(queue.batch)
             self._batcher.send(queue, placement.owners, kind, item, len(queue.key) + _BALLOTS_BYTES)
         queue.until_s = self._until_s(queue)
@@ -531,7 +539,7 @@ class Strong(QueueOwner):
         The timeout grows when rounds are slow, because a retry would add load and would be no faster.
         """
         timeout_s = self._round_timeout_s
-        expected_s = timeout_s if queue.has_timed_out else min(self.round_s, timeout_s)
+        expected_s = timeout_s if Setback.TIMEOUT in queue.setbacks else min(self.round_s, timeout_s)
         return queue.since_s + max(timeout_s, _SLACK * expected_s)
 
     def _vote(self, queue: KeyQueue, round_: Round, index: int, reply: m.Message | NoReply) -> Next:
@@ -545,7 +553,7 @@ class Strong(QueueOwner):
         if isinstance(reply, NoReply):
             if reply is EXPIRED and round_.seen == round_.ballot:
                 # mark: round-times-out
-                queue.has_timed_out = True
+                queue.note(Setback.TIMEOUT)
             return Next.RETRY if reply is EXPIRED else round_.on_lost(index)
         if isinstance(reply, m.Refused):
             queue.rejection_code = reply.code
@@ -669,10 +677,11 @@ class Strong(QueueOwner):
             # mark: anchor-round-lacks-replica
             # anchoring needs all N replicas; other operations must not wait for a silent one
             return codes.QUORUM_UNREACHABLE
-        if queue.rejection_code == codes.OVERLOADED and not queue.uses_reserve and _add_no_data(queue.batch):
+        has_used_reserve = Setback.FULL_DISK in queue.setbacks
+        if queue.rejection_code == codes.OVERLOADED and not has_used_reserve and _add_no_data(queue.batch):
             # mark: round-retried-in-reserve
             # the disks may be full, and then still take reads and deletes (R68)
-            queue.uses_reserve = True
+            queue.note(Setback.FULL_DISK)
             return ""
         if voters.can_complete_round(~queue.refusers):
             return ""
@@ -703,8 +712,12 @@ class Strong(QueueOwner):
         If the batch has several operations, they are retried one by one, so that only the one that caused the error
         fails.
         """
+        if queue.state is State.CLOSED:
+            return
+        if queue.state is not State.READY:  # a ready queue is about to be started anyway
+            self._timers.call_soon(partial(self._start_alone, queue))
         self._reads.forget(queue)
-        queue.end_batch()
+        queue.abort()
         operations, queue.batch = [op for op in queue.batch if op.on_result is not None], []
         if len(operations) > 1:
             for operation in operations:
@@ -714,9 +727,6 @@ class Strong(QueueOwner):
             for operation in operations:
                 fail(operation, codes.INTERNAL)
         queue.forget_failures()
-        if not queue.is_starting:
-            queue.is_starting = True
-            self._timers.call_soon(partial(self._start_alone, queue))
 
     # -- periodic work
 
@@ -734,10 +744,10 @@ class Strong(QueueOwner):
                 queue.waiting = [
                     op for op in queue.waiting if op.deadline_ms >= now_ms or not self._end_if_late(queue, op)
                 ]
-                if queue.prewrites or queue.is_blocked:
+                if queue.prewrites or queue.state is State.BLOCKED:
                     queue.give_up(codes.DEADLINE_EXCEEDED, now_ms)
-                    if queue.is_blocked and queue.is_idle:
-                        del self._queues[queue.key]
+                    if queue.state is State.BLOCKED and queue.is_idle:
+                        self._close(queue)
                         continue
                 for operation in queue.batch:
                     # A retry may arrive long after its deadline, to learn the operation's outcome.

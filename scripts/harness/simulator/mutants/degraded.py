@@ -45,7 +45,7 @@ def retry_has_the_same_timeout(patch: Patcher) -> None:
     until_s = Strong._until_s
 
     def mutated(self: Strong, queue: KeyQueue) -> float:
-        queue.has_timed_out = False
+        queue.setbacks = ()
         return until_s(self, queue)
 
     patch.setattr(Strong, "_until_s", mutated)
