@@ -149,7 +149,7 @@ def _ring_from_list(plain: list[Any]) -> RingRecord:
             f"a ring needs a node, 1 to 4096 partitions and a default store; got {len(ring_nodes)} nodes"
             f" and {partitions} partitions"
         )
-    if any(q1 + q2 <= n or not 1 <= n <= len(ring_nodes) for n, q1, q2 in numbers.values()):
+    if any(not sizes.intersect or not 1 <= sizes.n <= len(ring_nodes) for sizes in numbers.values()):
         raise ValueError(f"quorums do not intersect, or there are more replicas than nodes: {numbers}")
     return RingRecord(partitions, ring_nodes, numbers)
 
@@ -185,7 +185,9 @@ def begin_change(epoch: Epoch, ring: RingRecord, addresses: Mapping[str, Address
     check_idle(epoch)
     gone = tuple(dict.fromkeys([*epoch.dead, *dead]))
     _check_enough_nodes(epoch, ring, gone)
-    return epoch._replace(number=epoch.number + 1, next=ring, addresses={**epoch.addresses, **addresses}, dead=gone)
+    assert ring.partitions == epoch.ring.partitions
+    joint = epoch._replace(number=epoch.number + 1, next=ring, addresses={**epoch.addresses, **addresses}, dead=gone)
+    return _successor(epoch, joint)
 
 
 def finish_change(epoch: Epoch, base: Ballot) -> Epoch:
@@ -193,11 +195,12 @@ def finish_change(epoch: Epoch, base: Ballot) -> Epoch:
     assert epoch.next is not None
     stay = {node.node_id for node in epoch.next.nodes}
     gone = [node.node_id for node in epoch.ring.nodes if node.node_id not in stay]
-    return _next_stable_epoch(epoch, epoch.next)._replace(
+    stable = _next_stable_epoch(epoch, epoch.next)._replace(
         dead=tuple(one for one in epoch.dead if one in stay),
         former=(*epoch.former, *gone)[-_FORMER_MAX:],
         base=max(epoch.base, base),
     )
+    return _successor(epoch, stable)
 
 
 def abort_change(epoch: Epoch) -> Epoch:
@@ -207,12 +210,24 @@ def abort_change(epoch: Epoch) -> Epoch:
     """
     if epoch.next is None:
         raise ChangeRejected(f"no membership change is in progress; the current ring is {epoch.number}")
-    return _next_stable_epoch(epoch, epoch.ring)
+    return _successor(epoch, _next_stable_epoch(epoch, epoch.ring))
 
 
 def _next_stable_epoch(epoch: Epoch, ring: RingRecord) -> Epoch:
     addresses = {node.id: epoch.addresses[node.id] for node in ring.nodes}
     return epoch._replace(number=epoch.number + 1, ring=ring, next=None, addresses=addresses)
+
+
+def _successor(before: Epoch, after: Epoch) -> Epoch:
+    """Return `after`, having asserted that it may follow `before`. Once chosen, a wrong epoch could not be undone."""
+    nodes = (*after.ring.nodes, *(after.next.nodes if after.next else ()))
+    assert after.number == before.number + 1
+    assert after.is_joint != before.is_joint, "a change takes two steps"
+    assert after.ring is before.ring or after.ring is before.next, "no joint epoch has introduced the ring"
+    assert after.base >= before.base, "the promise of all keys decreased"
+    assert all(node.node_id in after.dead for node in nodes if node.node_id in before.dead), "a dead node would vote"
+    assert all(node.id in after.addresses for node in nodes), "no node could decode the epoch"
+    return after
 
 
 def _check_enough_nodes(epoch: Epoch, ring: RingRecord, dead: tuple[int, ...]) -> None:

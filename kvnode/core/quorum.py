@@ -24,6 +24,11 @@ class Quorums(NamedTuple):
     q2: int
 
     @property
+    def intersect(self) -> bool:
+        """Whether every prepare quorum shares a replica with every accept quorum (R26)."""
+        return self.q1 + self.q2 > self.n
+
+    @property
     def read(self) -> int:
         """Size of a read quorum, which intersects every accept quorum (R20)."""
         return self.n - self.q2 + 1
@@ -43,7 +48,9 @@ class Quorums(NamedTuple):
         """
         left = self.n - dead
         read, q2 = min(self.read, left), min(self.q2, left)
-        return Quorums(read + q2 - 1, min(self.q1, left), q2) if dead else self
+        smaller = Quorums(read + q2 - 1, min(self.q1, left), q2) if dead else self
+        assert smaller.intersect or not self.intersect, (self, dead)
+        return smaller
 
 
 NO_QUORUMS: Final = Quorums(0, 0, 0)
@@ -84,6 +91,7 @@ class Tally:
     def add_no(self, voter: int) -> None:
         """Count a no vote. Votes from non-members and repeated votes are ignored."""
         self.no |= 1 << voter & (self.members | self.joining) & ~self.yes
+        self.invariants()
 
     @property
     def won(self) -> bool:

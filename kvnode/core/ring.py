@@ -102,11 +102,13 @@ def _format_nodes(nodes: set[tuple[str, str, float]]) -> str:
 class Ring:
     """The preference list of every partition, as indexes into the node list."""
 
-    __slots__ = ("names", "preference")
+    __slots__ = ("_zones", "names", "preference")
 
     def __init__(self, nodes: Sequence[RingNode], partitions: int) -> None:
         self.names = [node.id for node in nodes]
         self.preference: list[tuple[int, ...]] = [_preference(nodes, number) for number in range(partitions)]
+        self._zones = [node.zone for node in nodes]
+        self.invariants()
 
     def digest(self, stores: Mapping[str, Quorums]) -> int:
         """Return a hash that is equal for two rings if all keys have the same preference lists and quorum sizes."""
@@ -116,9 +118,11 @@ class Ring:
         return found
 
     def invariants(self) -> None:
-        """Raise AssertionError unless every preference list contains every node exactly once."""
+        """Raise AssertionError unless each preference list has every node once, and begins with one of each zone."""
+        indexes, zones = list(range(len(self.names))), set(self._zones)
         for order in self.preference:
-            assert sorted(order) == list(range(len(order)))
+            assert sorted(order) == indexes
+            assert {self._zones[index] for index in order[: len(zones)]} == zones
 
 
 @lru_cache(maxsize=6)  # 64 nodes and 4096 partitions take 0.3 s to compute and 4 MB.

@@ -97,8 +97,10 @@ class HybridClock:
         reached = self._far if self._far <= horizon else 0
         known = max(self.last, reached)  # compiled, `max` is fast only with two arguments
         seen = max(known, above)
-        self.last = max(timestamp_from_ms(physical_ms), seen + 1)
-        return self.last
+        timestamp = max(timestamp_from_ms(physical_ms), seen + 1)
+        assert timestamp > self.last, "a writer id would issue a timestamp twice"
+        self.last = timestamp
+        return timestamp
 
     def observe(self, timestamp: int, physical_ms: int) -> None:
         """Advance the clock to a timestamp received from another node, unless it is far in the future (R2)."""

@@ -96,7 +96,9 @@ class BallotIssuer:
 
     def issue(self, timestamp: int, seen: Ballot) -> Ballot:
         """Return a new ballot with the given HLC timestamp, or one step above the ballot `seen` if that is later."""
-        return self._next(max(timestamp, ballot_timestamp(seen) + 1))
+        ballot = self._next(max(timestamp, ballot_timestamp(seen) + 1))
+        assert ballot > seen
+        return ballot
 
     def follow(self, ballot: Ballot) -> Ballot:
         """Return a new ballot just above `ballot`, which this issuer must have issued.

@@ -10,8 +10,8 @@ reply and acts on the returned `Next`:
 
 Invariants:
 - A round has one ballot and proposes at most one record.
-- After RETRY the caller must not pass in late replies. The round's Accepts may still be chosen, so its operations are
-  in doubt unless every acceptor that received the Accept rejected it (R21).
+- After RETRY the caller may pass in only late rejections. The round's Accepts may still be chosen, so its operations
+  are in doubt unless every acceptor that received the Accept rejected it (R21).
 - A `CachedPromise` is created only from Q2 acknowledgements and is used once.
 - `seen` advances by maximum, never by assignment.
 
@@ -230,6 +230,8 @@ class Round:
         return self._propose(outcome)
 
     def _propose(self, outcome: change.Change) -> Next:
+        assert not self.sent, "a second record at one ballot"
+        assert len(outcome.results) == len(self.operations)
         self.record, self.results = outcome.record, outcome.results
         self.sent = True
         min_replies = 0
@@ -246,13 +248,20 @@ class Round:
         """Handle an acknowledgement. Return CHOSEN once Q2 have arrived (R16), or more if requested (R27)."""
         if not self.sent:
             return Next.WAIT
+        assert not (self.tally.no and self.tally.lost), "an acknowledgement after RETRY"
         if overlay:
             self.overlay = combine_entries(self.record.body, self.overlay, overlay)
         self.tally.add_yes(replica)
         return Next.CHOSEN if self.tally.won else Next.WAIT
 
+    @property
+    def is_chosen(self) -> bool:
+        """True once an accept quorum has acknowledged the record."""
+        return self.sent and self.tally.won
+
     def cached_promise(self) -> CachedPromise:
         """Return the cached promise of a chosen round: every acceptor that acknowledged has promised `next_ballot`."""
+        assert self.is_chosen
         return CachedPromise(self.next_ballot, self.record, self.ballot, self.overlay)
 
     def anchor(self) -> Ballot:

@@ -147,6 +147,7 @@ class Register:
     def store_promise(self) -> None:
         """Copy the promise into `latest`, so that the next row holds it (R11)."""
         state = self.latest
+        assert self.promised >= state.promised, "the promise decreased"
         self.latest = KeyState(
             self.promised, state.accepted_ballot, state.accepted, state.committed_ballot, state.committed,
             state.overlay, state.settled, state.anchored_ms,
@@ -217,6 +218,7 @@ class Register:
             return Verdict.UNKNOWN
         durable = self.durable
         self.latest = _committed(state, ballot, record)
+        assert not self.latest.accepted_ballot or self.latest.accepted_ballot > ballot, "an obsolete proposal was kept"
         self.durable = self.latest if durable is state else _committed(durable, ballot, record)
         self.digest = b""
         return Verdict.DONE
@@ -327,6 +329,8 @@ class Register:
         return self._raise_floor(NO_BALLOT, horizon)
 
     def _raise_floor(self, ballot: Ballot, horizon: Ballot) -> Verdict:
+        assert not self.latest.accepted_ballot, "a removal would lose a proposal"
+        assert not self.latest.overlay, "a removal would lose an eventual write"
         floor = max(self.floor, self.promised, ballot)
         if floor > horizon:
             # mark: floor-beyond-horizon
@@ -370,6 +374,7 @@ class Register:
         If the key has been recreated and those rows are not yet durable, the purged tombstone stays visible. Readers
         treat it as an absent key (R38).
         """
+        assert self.pins > 0, "no row write was pending"
         self.pins -= 1
         if not self.pins:
             self.durable = self.latest
@@ -381,6 +386,7 @@ class Register:
         Increment `pins` for every row write, and call this once per write, in order. When no write is pending,
         everything in `latest` is either durable or a commit.
         """
+        assert self.pins > 0, "no row write was pending"
         self.pins -= 1
         if not self.pins:
             self.durable = self.latest

@@ -84,6 +84,7 @@ class TxnStateMachine:
 
         The result is ignored unless `run` is the transaction's current run (try).
         """
+        assert 0 < position < len(self.versions)
         if run != self.run or not self._is_prewriting:
             # mark: prewrite-result-outdated
             return Next.WAIT
@@ -98,6 +99,7 @@ class TxnStateMachine:
 
     def on_commit_result(self, result: Result) -> Next:
         """Handle the result of CommitPrimary."""
+        assert not self._is_prewriting
         if result.kind is APPLIED:
             return self._on_applied(result)
         if result.kind is CONFLICT:  # The conflict is recorded, so no run can ever commit.
@@ -118,6 +120,7 @@ class TxnStateMachine:
 
     def on_status_result(self, result: Result) -> Next:
         """Handle the result of CheckTxnStatus."""
+        assert not self._is_prewriting
         if result.kind is APPLIED:
             return self._on_applied(result)
         # It may have committed, but the outcome is no longer on record (R24).
@@ -130,6 +133,7 @@ class TxnStateMachine:
                 self.failure = (0, Result(UNKNOWN, code=codes.IN_DOUBT))
             # mark: status-check-fails
             return Next.UNKNOWN  # A NOT_APPLIED failure covers only this attempt; others may have taken effect.
+        assert result.run >= self.run, "the current run is not fenced, and could still commit"
         self.refused_up_to = result.run
         return self._restart(result.run) if self.failure is None else Next.REFUSED
 
@@ -143,6 +147,7 @@ class TxnStateMachine:
             return self._restart(result.run)
         self.failure = position, result
         if self._is_sure:
+            assert not self._is_in_doubt, "an earlier run could still commit"
             self.refused_up_to = last_run(self._attempt)
             return Next.REFUSED
         # mark: refusal-needs-status-check

@@ -94,6 +94,7 @@ class Prewrite(ValueObject):
         key.changes = changes  # A prewrite is last in its round, so no other operation gets this version.
         if outcome == dedup.REFUSED:
             return Result(CONFLICT, body=before)
+        assert table.intent is None, "another transaction's intent would be overwritten"
         table.intent = Intent(
             operation.series, operation.sequence, self.run, operation.first_incomplete, operation.created_at_ms,
             operation.deadline_ms, self.since_ms, self.digest, self.txn_primary, new_body,
@@ -237,6 +238,7 @@ class CheckTxnStatus(ValueObject):
         if known is not None and known.result == dedup.REFUSED:
             # mark: status-check-finds-conflict
             return Result(FENCED, run=RUN_MAX, is_final=True)
+        assert known is None or known.result == dedup.FENCED, "a fence would replace an outcome"
         run = max(self.run, known.run if known is not None else 0)
         times = operation.created_at_ms, self.deadline_ms
         refused = dedup.completed(dedup.REFUSED, *times) if run == RUN_MAX else dedup.fenced(run, *times)

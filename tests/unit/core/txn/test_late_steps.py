@@ -51,9 +51,15 @@ def test_a_commit_that_is_repeated_after_its_result_has_expired_changes_nothing(
     assert (outcome.results[0].kind, outcome.record.body, outcome.needs_accept) == (APPLIED, committed.body, True)
 
 
+def committing() -> TxnStateMachine:
+    transaction = TxnStateMachine(1, 2)
+    assert transaction.on_prewrite_result(1, transaction.run, Result(APPLIED)) is Next.COMMIT_PRIMARY
+    return transaction
+
+
 @pytest.mark.reaches("status-check-finds-conflict", "primary-conflicts")
 def test_a_conflict_at_the_primary_aborts_every_run_for_the_coordinator_and_for_a_status_check() -> None:
-    refused, transaction = run(2, record(1), step(COMMIT, create())), TxnStateMachine(1, 2)
+    refused, transaction = run(2, record(1), step(COMMIT, create())), committing()
     assert transaction.on_commit_result(refused.results[0]) is Next.REFUSED
     assert transaction.refused_up_to == RUN_MAX
     (status,) = run(3, refused.record, step(CHECK)).results
@@ -71,8 +77,8 @@ def test_the_prewrite_result_of_an_earlier_run_does_not_count() -> None:
 
 @pytest.mark.reaches("commit-in-doubt", "commit-outcome-unknown")
 def test_an_unknown_commit_is_checked_only_while_its_outcome_can_be_known() -> None:
-    assert TxnStateMachine(1, 2).on_commit_result(Result(UNKNOWN, code=codes.IN_DOUBT)) is Next.CHECK_STATUS
-    assert TxnStateMachine(1, 2).on_commit_result(Result(UNKNOWN, code=codes.OUTCOME_EXPIRED)) is Next.UNKNOWN
+    assert committing().on_commit_result(Result(UNKNOWN, code=codes.IN_DOUBT)) is Next.CHECK_STATUS
+    assert committing().on_commit_result(Result(UNKNOWN, code=codes.OUTCOME_EXPIRED)) is Next.UNKNOWN
 
 
 @pytest.mark.reaches("settled-tombstone-not-accepted-again")
