@@ -332,7 +332,7 @@ class Admission:
         key = placement.prefix + name
         request.set_read_flags(flags)
         self._check_timeout(timeout_ms)
-        if r not in (0, 1) and not 0 < r <= placement.store.replicas:
+        if not 0 <= r <= placement.store.replicas:
             raise BadField(f"invalid r={r}: this store has {placement.store.replicas} replicas")
         if self._unsynced.lacks(key):
             self._unsynced.read(request, key, get, partial(self.begin, request, get))
@@ -402,7 +402,7 @@ class Admission:
             self._transactions.begin(request, mutate)
             return
         steps = self._edits.parse(placement, name, action, check, etag, content, ttl_ms, issued_at_ms)
-        if w and not 0 < w <= placement.store.replicas:
+        if not 0 <= w <= placement.store.replicas:
             raise BadField(f"invalid w={w}: this store has {placement.store.replicas} replicas")
         key = placement.prefix + name
         callback: Callback = request.reply_result
@@ -488,7 +488,7 @@ class Admission:
         self._check_timeout(timeout_ms)
         if placement.store.mix == "strong-only" and placement.store.name not in self._peers.view.newly_strong_only:
             raise BadField(f'store {placement.store.name!r} accepts only strong writes (mix = "strong-only")')
-        if w not in (0, 1) and not 0 < w <= placement.store.replicas:
+        if not 0 <= w <= placement.store.replicas:
             raise BadField(f"invalid w={w}: this store has {placement.store.replicas} replicas")
         return request.started_s + timeout_ms / 1000, w
 
