@@ -22,6 +22,7 @@ from kvnode.core.placement import without_hosts
 from kvnode.server import messages as m
 from kvnode.server.cluster.identity import Identities
 from kvnode.server.cluster.view import initial_epoch
+from kvnode.server.storage import row_codec
 from kvnode.testing.simulation.world import SimWorld
 from scripts.harness.simulator.mutants import membership
 from scripts.harness.simulator.mutants import restores as mutants
@@ -96,6 +97,8 @@ def replicas_start_with_equal_records_and_survive_power_cuts() -> None:
     async def main(world: SimWorld) -> None:
         rows = [{key: row for key, row in host.disk.rows.items() if key < b"\xff"} for host in world.hosts]
         claim(rows[0] == rows[1] == rows[2], "the replicas hold different records for one chosen value")
+        ballots = {row_codec.decode(key, row).committed_ballot for key, row in rows[0].items()}
+        assert len(ballots) == len(rows[0]), "two keys have one ballot"
         for after_s in (0.0002, 0.001, 0.003, 0.01):  # before, during and after the first handshakes
             await asyncio.sleep(after_s)
             for index in range(3):

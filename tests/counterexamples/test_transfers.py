@@ -5,15 +5,19 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 
 from __future__ import annotations
 
-import pytest
-from membership_changes import STREAMING, four, neighbour
-from reaping import delete_and_purge, purge_world, removed_at
-from schedule import Case, both_ways, catch, claim, put, settle, write
+from unittest.mock import patch
 
-from kvnode.config import Limits
+import pytest
+from membership_changes import STREAMING, MembershipWorld, four, neighbour
+from reaping import GRACE_S, WINDOW_S, delete_and_purge, purge_world, removed_at
+from schedule import Case, both_ways, catch, claim, isolated, propose_and_die, put, settle, watch, write
+
+from kvnode.config import Limits, StoreConfig
 from kvnode.core import membership
 from kvnode.core.paxos.register import visible_body
+from kvnode.core.quorum import Quorums
 from kvnode.server import messages as m
+from kvnode.server.replica import removals
 from kvnode.server.replica.acceptor import make_repair_record
 from scripts.harness.simulator.mutants import transfers as mutants
 
@@ -109,6 +113,39 @@ def a_batch_that_a_power_cut_undoes_is_sent_again() -> None:
     claim(world.register(d, neighbour(world)).latest.overlay, "an acknowledged batch was lost")
 
 
+def a_former_replica_hands_over_a_write_that_only_it_has() -> None:
+    """R43, R143: the write came after the streaming, and the other replicas' fingerprints lack it."""
+    world, a, b, c, d = four(limits=Limits(hint_bytes_max=0))
+    world.exchange(c, d, a, b, c, d)
+    settle(world)
+    lost = [catch(world, m.Entry, m.Entries, source=c, target=other) for other in (a, b, d)]
+    write(world, b"only here", c)
+    for each in lost:
+        each.stop()
+    world.end()
+    assert removed_at(world, c)
+    claim(world.read("k", a) == b"only here", "an acknowledged write was dropped")
+
+
+def a_batch_that_was_read_for_another_sender_is_still_decided() -> None:
+    """R143, J14: a sender has summarized the batch, as for another sender's digest, before it streams it."""
+    world, a, b, c, d = four()
+    propose_and_die(world, a, lambda: world.put("k", b"proposed", a))
+    proposed = world.register(a, "k").durable.accepted_ballot
+    world.cut(a, d)
+    rounds = catch(world, m.Prepare, m.PrepareBatch, source=a, optional=True)
+    world.exchange(c, d, a, b, c, d)
+    batches, partition = world.hosts[a].node.background.streaming._batches, world.row_key("k")[:2]
+    batches.remember(partition, None, batches.read(partition, None))
+    ends = watch(world, m.PartitionStreamed)
+    world.reconnect(a, d)
+    world.run(1.0)
+    rounds.stop()
+    assert world.register(a, "k").durable.accepted_ballot == proposed
+    is_ended = any(each[:2] == (a, d) and each[2].partition == int.from_bytes(partition, "big") for each in ends)
+    claim(not is_ended, "a partition was streamed with an undecided proposal")
+
+
 def a_record_that_was_read_before_a_purge_stays_below_the_floor() -> None:
     """R145: the record and its mark are delayed until the key has been deleted and purged."""
     world, a, b, _ = purge_world(deleted=False)
@@ -120,6 +157,111 @@ def a_record_that_was_read_before_a_purge_stays_below_the_floor() -> None:
     claim(removed_at(world, b), "a deleted value came back")
 
 
+def a_mark_proves_nothing_after_a_restart() -> None:
+    """R145: the new process knows nothing of the removal."""
+    world, a, b, _ = purge_world(deleted=False)
+    key, mark = world.row_key("k"), world.hosts[b].node.registers.removals.mark
+    record = make_repair_record(key, world.register(a, "k").durable)
+    delete_and_purge(world, a)
+    world.crash(b)
+    world.restart(b)
+    world.post(a, b, m.Records(1, 1, record, b"", mark))
+    world.run()
+    claim(removed_at(world, b), "a deleted value came back")
+
+
+@pytest.mark.patches
+def a_mark_proves_nothing_once_removals_are_forgotten() -> None:
+    """R145."""
+    world, a, b, _ = purge_world(deleted=False)
+    key, removed = world.row_key("k"), world.hosts[b].node.registers.removals
+    record, mark = make_repair_record(key, world.register(a, "k").durable), removed.mark
+    delete_and_purge(world, a)
+    with patch.object(removals, "KEYS_MAX", 1):
+        removed.note(world.row_key("other"))
+    world.post(a, b, m.Records(1, 1, record, b"", mark))
+    world.run()
+    claim(removed_at(world, b), "a deleted value came back")
+
+
+def purging(members: int = 3) -> MembershipWorld:
+    limits = Limits(scan_pause_s=20.0, hint_bytes_max=0)
+    return MembershipWorld(members, store=StoreConfig(gc_grace_s=GRACE_S), limits=limits)
+
+
+def a_mark_does_not_help_a_node_that_is_no_replica() -> None:
+    """R145: a coordinator has kept a record as a hint during the purge, and sends it with a new mark."""
+    world = purging(4)
+    a, b, c = world.owners("k")
+    put(world, b"old", a, timeout_ms=100)
+    settle(world)
+    record = make_repair_record(world.row_key("k"), world.register(a, "k").durable)
+    delete_and_purge(world, a)
+    (other,) = set(range(4)) - {a, b, c}
+    catch(world, m.BelowFloor, source=b, optional=True)
+    world.post(other, b, m.Hints(1, 1, record, world.hosts[b].node.registers.removals.mark))
+    world.run()
+    claim(removed_at(world, b), "a deleted value came back")
+
+
+def as_release_0_4(world: MembershipWorld) -> None:
+    for host in world.hosts:
+        for peer in host.node.peers.nodes:
+            peer.version = m.MIN_VERSION_TRANSFER - 1
+
+
+def the_only_remaining_replica_gets_a_record_below_its_floor(*, is_released: bool = False) -> None:
+    """R42, R145: it has missed a write, and another key's purge has raised its floor. No round repairs it in time."""
+    world = purging()
+    a, b, c = world.owners("k")
+    with isolated(world, a):
+        put(world, b"kept", b)
+        settle(world)
+    world.delete(neighbour(world), b, timeout_ms=100)
+    world.run(WINDOW_S + 2 * GRACE_S)
+    assert removed_at(world, a)
+    assert world.register(a, "k").floor > world.register(b, "k").latest.committed_ballot
+    if is_released:
+        as_release_0_4(world)
+    catch(world, m.BelowFloor, source=a, optional=True)
+    before = world.membership
+    world.adopt(
+        membership.begin_change(before, before.ring._replace(stores={"default": Quorums(1, 1, 1)}), {}), a, b, c
+    )
+    world.end()
+    assert world.owners("k") == (a,)
+    claim(world.read("k", a) == b"kept", "an acknowledged write was lost")
+
+
+def a_record_of_release_0_4_passes_the_floor_too() -> None:
+    """R42, R145."""
+    the_only_remaining_replica_gets_a_record_below_its_floor(is_released=True)
+
+
+def a_streamed_tombstone_does_not_undo_its_removal(*, is_released: bool = False) -> None:
+    """R38, R145: one replica has missed the last step of the purge, and streams its settled tombstone to the others."""
+    world = purging()
+    a, b, c = world.owners("k")
+    put(world, b"old", a, timeout_ms=100)
+    catch(world, m.Remove, target=b)
+    delete_and_purge(world, a)
+    assert removed_at(world, c)
+    state = world.register(b, "k").durable
+    assert state.settled
+    world.exchange(a, 3, a, b, c, 3)
+    if is_released:
+        as_release_0_4(world)
+        record = [world.row_key("k"), state.committed_ballot, state.committed.body, b"", b""]
+        world.post(b, c, m.Records(1, world.membership.number, record, b"", m.NO_MARK))
+    settle(world)
+    claim(removed_at(world, c), "a purged tombstone came back as unsettled")
+
+
+def a_tombstone_of_release_0_4_does_not_undo_its_removal() -> None:
+    """R38, R145."""
+    a_streamed_tombstone_does_not_undo_its_removal(is_released=True)
+
+
 CASES = [
     Case("R142", a_write_does_not_replace_a_queued_row, mutants.arriving_rows_are_not_looked_up),
     Case("R142", a_late_record_does_not_replace_a_stored_one, mutants.stored_keys_count_as_new),
@@ -127,7 +269,20 @@ CASES = [
     Case("R143", a_digest_covers_the_entries, mutants.fingerprints_omit_entries),
     Case("R143", a_node_that_dropped_a_batch_is_sent_it_again, mutants.digests_outlast_their_rows),
     Case("R143", a_batch_that_a_power_cut_undoes_is_sent_again, mutants.streaming_ignores_a_restart_of_the_receiver),
+    Case("R143", a_former_replica_hands_over_a_write_that_only_it_has, mutants.handover_takes_any_reply_for_a_copy),
+    Case("R143", a_batch_that_was_read_for_another_sender_is_still_decided, mutants.summaries_hide_undecided_proposals),
     Case("R145", a_record_that_was_read_before_a_purge_stays_below_the_floor, mutants.every_mark_lifts_the_floor),
+    Case("R145", a_mark_proves_nothing_after_a_restart, mutants.marks_outlast_a_restart),
+    Case("R145", a_mark_proves_nothing_once_removals_are_forgotten, mutants.marks_outlast_forgotten_removals),
+    Case("R145", a_mark_does_not_help_a_node_that_is_no_replica, mutants.marks_of_any_sender_lift_the_floor),
+    Case(
+        "R42, R145", the_only_remaining_replica_gets_a_record_below_its_floor, mutants.old_floors_stay_in_a_joint_ring
+    ),
+    Case("R42, R145", a_record_of_release_0_4_passes_the_floor_too, mutants.old_floors_stay_in_a_joint_ring),
+    Case("R38, R145", a_streamed_tombstone_does_not_undo_its_removal, mutants.every_streamed_record_lifts_the_floor),
+    Case(
+        "R38, R145", a_tombstone_of_release_0_4_does_not_undo_its_removal, mutants.every_streamed_record_lifts_the_floor
+    ),
 ]
 
 test_the_scenario_passes, test_the_scenario_fails_with_its_mutant = both_ways(CASES)

@@ -190,10 +190,11 @@ class RestoredState:
         keys = {row_codec.meta_key(name): value for name, value in meta.items()}
         everyone = (1 << len(self._config.nodes)) - 1
         batch = {everyone: [(key, row_codec.encode_meta(key, value)) for key, value in keys.items()]}
-        for name in sorted({*self.epoch.stores.tables, *self._summary.stores}):
+        after_lines = self._summary.keys + 2  # the lines of the keys follow the header, and number their ballots
+        for number, name in enumerate(sorted({*self.epoch.stores.tables, *self._summary.stores}), after_lines):
             if self._view.of_partition(name, 0).store.type == StoreConfig.type:
                 tokens = integer_content(raised_tokens(self._summary.stores.get(name, Tally(""))))
-                self._add(batch, Entry(name, TOKENS, [tokens], 0, self.time_ms), 0)
+                self._add(batch, Entry(name, TOKENS, [tokens], 0, self.time_ms), number)
         return batch
 
     def _add(self, batch: Batch, entry: Entry, number: int) -> None:

@@ -393,9 +393,13 @@ class Responder:
         records = check_records(message.fields)
         if not self._acceptor.takes(link, message.number, message.epoch):
             return False
+        unsettled: list[list[bytes]] = []
         if self._view.membership.is_joint:
             self._take_settled([records[at] for at in codec.unpack_numbers(message.settled, len(records))])
-        _, changed = self._acceptor.take(link, records, message.mark, is_hint=False)
+            unsettled = self._known_as_unsettled(link, message, records)
+        changed = self._acceptor.take(link, unsettled, self.mark, is_hint=False)[1]
+        if len(unsettled) < len(records):
+            changed += self._acceptor.take(link, records, message.mark, is_hint=False)[1]
         self.repaired += changed
         self._budget.rest_after(began_s)
         reply = m.RecordsReply(message.number, changed)
@@ -405,6 +409,18 @@ class Responder:
         else:
             acknowledge()
         return True
+
+    def _known_as_unsettled(self, link: Link, message: m.Records, records: list[list[bytes]]) -> list[list[bytes]]:
+        """Return the records of a joint ring that the purge floor must not reject, because their keys are not purged.
+
+        Nothing is removed in that ring, so the current mark is as good as an earlier one (R145). Release 0.4 does not
+        say which tombstones are settled.
+        """
+        if message.settled or link.index < 0:
+            return []
+        if self._rpcs.peers.nodes[link.index].version >= m.MIN_VERSION_TRANSFER:
+            return records
+        return [record for record in records if record[3] or not Record(record[2], b"").is_tombstone]
 
     def _take_settled(self, records: list[list[bytes]]) -> None:
         """Store streamed tombstones as settled, if this node is a new replica of their keys (R42)."""
