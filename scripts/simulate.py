@@ -56,6 +56,7 @@ from scripts.harness.simulator.run import Verdict
 from scripts.harness.simulator.scenario import Action, Scenario
 from scripts.harness.simulator.shrink import shrink
 from scripts.harness.simulator.swarm import draw
+from scripts.harness.simulator.transfer_check import describe_cuts
 
 SEEDS_MAX = 10_000_000
 COMPILED = "compiled build: client histories and convergence were checked, but not the oracle's invariants"
@@ -205,6 +206,7 @@ class Run:
         self.write_results: Counter[str] = Counter()
         self.marks = MarkTotals()
         self.aimed: Counter[str] = Counter()
+        self.transfer_cuts: Counter[str] = Counter()
         self.slowest: Outcome | None = None
 
     def execute(self, results: TextIO | None = None) -> int:
@@ -240,6 +242,7 @@ class Run:
         self.totals["unjudged"] += outcome.unjudged
         self.totals["purging"] += outcome.has_write_after_purge
         self.aimed.update(outcome.aimed)
+        self.transfer_cuts.update(outcome.transfer_cuts)
         self.batches.update(outcome.batches)
         self.write_results.update(outcome.write_results)
         self.marks.add(outcome.marks)
@@ -267,6 +270,7 @@ class Run:
             purging = self.totals["purging"]
             console.print(f"{purging} seeds ({purging / seeds:.0%}) purged while clients wrote", soft_wrap=True)
             console.print(f"calls aimed at steps: {describe_hits(self.aimed)}", soft_wrap=True)
+            console.print(describe_cuts(self.transfer_cuts), soft_wrap=True)
             console.print(f"mixed levels: {describe_write_results(self.write_results)}", soft_wrap=True)
             console.print(COMPILED if is_compiled() else describe_batches(self.batches), soft_wrap=True)
             if not is_compiled():
@@ -342,6 +346,10 @@ def print_verdict(verdict: Verdict) -> None:
     table.add_row("limits", ", ".join(f"{name} {value:g}" for name, value in cluster.limits.items()))
     if any(cluster.offsets_ms):
         table.add_row("clocks", " ".join(f"{offset:+d} ms" for offset in cluster.offsets_ms))
+    if cluster.restored_keys:
+        table.add_row("restored", _text(" ".join(cluster.restored_keys)))
+    if cluster.transfer_cuts:
+        table.add_row("transfers", f"up to {cluster.transfer_cuts} power cuts")
     for number, acts in enumerate(scenario.clients):
         if acts:
             table.add_row(f"client {number}", _text(", ".join(_call(act) for act in acts)))

@@ -8,6 +8,7 @@ import pickle
 import shutil
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from math import inf
@@ -22,6 +23,7 @@ from kvnode import __version__ as now
 from kvnode import config
 from kvnode.local import statefile
 from kvnode.local.plan import free_ports
+from kvnode.server.storage.offline import read_stopped
 from scripts.harness.checkers import promises
 from scripts.harness.checkers.promise_history import Conditions, Kind, Outage
 
@@ -85,6 +87,56 @@ def test_a_cluster_is_upgraded_and_rolled_back_under_load(
         report = promises.check_promises(calls, Conditions([Outage(Kind.OTHER, -inf, inf, inf)]))
         assert report.write_results[promises.SURVIVED]
         assert [f"{each.check}: {each}" for each in report.breaches] == []
+
+
+@pytest.mark.slow
+def test_a_node_of_either_release_is_rebuilt_by_nodes_of_the_other(
+    tmp_path: Path, install_release: Callable[[str], Path]
+) -> None:
+    """R42, R143. All disks are replaced in turn, and only streaming can fill the new ones."""
+    file = tmp_path / "cluster.toml"
+    write_cluster_file(file)
+    file.write_text(file.read_text() + "[limits]\nrepair_interval_s = 3600\n")
+    cluster, released = config.load(file), {"PYTHONPATH": str(install_release(BEFORE))}
+    values = {f"key{number}": "v" * (40_000 if number < 4 else number) for number in range(200)}
+
+    def start(name: str, version: str) -> subprocess.Popen[bytes]:
+        variables = os.environ | (released if version == BEFORE else {})
+        node = subprocess.Popen([sys.executable, "-m", "kvnode", "node", name], env=variables, cwd=tmp_path)
+        running.enter_context(node)
+        running.callback(node.kill)
+        return node
+
+    def stop_and_list(name: str) -> set[str]:
+        nodes[name].terminate()
+        assert nodes[name].wait() == 0
+        with read_stopped(cluster.data_dir / name) as rows:
+            return {key[2:].partition(b"\0")[2].decode("latin-1") for key, _ in rows.scan()}
+
+    def wait_until_healthy() -> None:
+        status = kvnode("status", "--wait", "100", cwd=tmp_path)
+        assert status.returncode == 0, status.stdout
+
+    with ExitStack() as running:
+        nodes = {name: start(name, BEFORE) for name in NAMES}
+        wait_until_healthy()
+        with kvclient.sync.connect([node.address for node in cluster.nodes], timeout=60) as kv:
+            kv.put_many(dict(list(values.items())[::2]), consistency="strong")
+            kv.put_many(dict(list(values.items())[1::2]), consistency="eventual", w=3)
+            kv.store("counters").add("visits", 5, w=3)
+        for name, version in zip(NAMES, (now, now, BEFORE), strict=True):
+            stop_and_list(name)
+            shutil.rmtree(cluster.data_dir / name)
+            nodes[name], end_s = start(name, version), time.monotonic() + 100
+            time.sleep(1)
+            while (done := kvnode("replace", name, cwd=tmp_path)).returncode:
+                assert time.monotonic() < end_s, done.stderr  # it is refused until the node has asked to join
+        wait_until_healthy()
+        with kvclient.sync.connect([node.address for node in cluster.nodes], timeout=60) as kv:
+            assert kv.store("counters").get("visits", consistency="strong").value == 5
+            some = dict(list(values.items())[:20])  # a read would repair the others
+            assert {key: item.value for key, item in kv.get_many(some, consistency="strong").items()} == some
+        assert all(stop_and_list(name) >= values.keys() for name in NAMES)
 
 
 @pytest.mark.slow

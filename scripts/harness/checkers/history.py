@@ -49,6 +49,11 @@ class Recorder:
         """All operations so far, in invocation order. Those still in flight have an unknown outcome."""
         return list(self._operations)
 
+    @property
+    def is_writing(self) -> bool:
+        """Whether an operation other than a read is in flight."""
+        return any(not self._operations[index].is_read for index in self._open)
+
     def invoke(
         self,
         client: Hashable,

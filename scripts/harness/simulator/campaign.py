@@ -48,6 +48,8 @@ class Outcome:
     """How often calls followed each step of a background protocol (`aimed`)."""
     has_write_after_purge: bool = False
     """Whether clients were still writing when a tombstone was purged."""
+    transfer_cuts: dict[str, int] = field(default_factory=dict)
+    """The counts of `transfer_check`."""
 
     @property
     def is_mutant_caught(self) -> bool:
@@ -101,6 +103,7 @@ def run_seed(seed: int, mutant: str = "") -> Outcome:
         marks=dict(marks),
         aimed=verdict.aimed,
         has_write_after_purge=verdict.has_write_after_purge,
+        transfer_cuts=verdict.transfer_cuts,
     )
 
 

@@ -64,6 +64,8 @@ class LockChecker:
         self.clocks_differ = False
         """True if clocks are unreliable. Two leases may then overlap briefly, and only fencing tokens order them."""
         self._leases: dict[str, list[tuple[str, Lease]]] = {}
+        self.issued_before = 0
+        """The greatest fencing token of the cluster from whose backup this one was restored."""
         self.count = 0
         """Total number of lock acquisitions."""
         self.queue: QueueChecker | None = None
@@ -72,6 +74,8 @@ class LockChecker:
     def enter(self, key: str, name: str, lease: Lease) -> None:
         """Record that client `name` acquired the lock `key`, and check the lease against earlier ones."""
         self.count += 1
+        if lease.token <= self.issued_before:
+            fail_check("fencing token is issued again", f"{key}: {name} has {lease.token}, as had the lost cluster")
         leases = self._leases.setdefault(key, [])
         for other, held in leases:
             if held.token >= lease.token:

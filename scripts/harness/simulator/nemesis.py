@@ -36,6 +36,8 @@ class Nemesis:
         self.is_over = False
         self.dead_clients: dict[str, float] = {}
         """The loop time at which each killed client died."""
+        self.on_new_disk: Callable[[SimHost], None] = lambda host: None
+        """Called with a host before the first process starts on its disk."""
         self._active: list[Fault] = []
         self._cuts: dict[Fault, Fault] = {}
         """The partition that each triggered "last copy" fault has created."""
@@ -51,6 +53,8 @@ class Nemesis:
 
     def start(self, node: int) -> None:
         """Start a node's process."""
+        if not self.world.hosts[node].incarnation:
+            self.on_new_disk(self.world.hosts[node])
         self.world.start(node)
         self._on_start(self.world.hosts[node])
 
@@ -135,6 +139,13 @@ class Nemesis:
 
         set_cut("begins")
         loop.post(loop.kernel, loop.now_s + for_ms / 1000, set_cut, "ends")
+
+    async def cut_power(self, node: int, for_ms: float) -> None:
+        """Cut the power of `node` now, outside the schedule, and return when it is back."""
+        self._begin(cut := Fault("crash", self.world.now_ms, for_ms, (node,)))
+        await asyncio.sleep(for_ms / 1000)
+        if cut in self._active:  # `heal` may have ended it
+            self._end(cut)
 
     # -- one-shot actions
 

@@ -224,6 +224,16 @@ class Oracle:
         if key_state.overlay:
             self._take_entry(replica, key, known, key_state.overlay)
 
+    def on_restored(self, replica: int, key: bytes, key_state: KeyState) -> None:
+        """Check and record a row with which a founder starts. The first founder's record counts as chosen (R146)."""
+        known, ballot = self._keys[key], key_state.committed_ballot
+        if not known.records:
+            if self._ballots.setdefault(ballot, key) != key:
+                fail_check("ballot was used for two keys", f"{ballot_text(ballot)}: {_name(key)}")
+            known.records[ballot] = key_state.committed
+            self._choose(key, known, ballot, key_state.committed)
+        self.on_durable(replica, key, key_state)
+
     def on_written(self, replica: int, key: bytes, key_state: KeyState) -> None:
         """Check a row that is written but may never be synced, because its committed record can already
         be read (R6).
@@ -506,6 +516,10 @@ class Oracle:
         )
 
     # -- queries
+
+    def rows_of(self, replica: int) -> dict[bytes, KeyState]:
+        """Return the durable rows of a replica."""
+        return {key: known.disks[replica] for key, known in self._keys.items() if replica in known.disks}
 
     def is_lost(self, key: bytes, version: Version, out: int) -> bool:
         """Return whether an eventual write was never folded and was only ever on the failed replicas in the bitmask

@@ -43,10 +43,12 @@ from scripts.harness.simulator.membership import END_S, Operator
 from scripts.harness.simulator.nemesis import Nemesis, client_name
 from scripts.harness.simulator.oracle import Oracle
 from scripts.harness.simulator.quiescence import POLL_S, QuiescenceCheck
+from scripts.harness.simulator.restored import RestoredStart
 from scripts.harness.simulator.scenario import Action, Cluster, Scenario
 from scripts.harness.simulator.short_timeouts import kept_ms, short_timeouts
 from scripts.harness.simulator.small_chunks import small_chunks
 from scripts.harness.simulator.store_settings import SettingsOperator
+from scripts.harness.simulator.transfer_check import small_batches
 from scripts.harness.simulator.violation import Violation, fail_check
 from scripts.harness.simulator.witness import witness
 from scripts.harness.simulator.workload import RunContext, Worker
@@ -91,6 +93,8 @@ class Verdict:
     """How often calls followed each step of a background protocol (`aimed`)."""
     has_write_after_purge: bool = False
     """Whether clients were still writing when a tombstone was purged."""
+    transfer_cuts: dict[str, int] = field(default_factory=dict)
+    """The counts of `transfer_check`."""
 
     def count(self, status: str) -> int:
         """Return the number of operations that ended with `status`: "ok", "fail" or "info"."""
@@ -119,6 +123,7 @@ def run(scenario: Scenario, on_event: OnEvent | None = None) -> Verdict:
         write_results=dict(trial.context.promises.write_results),
         aimed=dict(trial.context.aimed.hits),
         has_write_after_purge=trial.has_write_after_purge(),
+        transfer_cuts=dict(trial.context.transfers.cuts),
     )
     trial.world.close()
     return verdict
@@ -169,7 +174,7 @@ def make_config(cluster: Cluster) -> Config:
         stores[QUEUE] = replace(store, name=QUEUE, bytes_max=cluster.queue_bytes)
     if cluster.has_tags:
         stores[CALLS_STORE] = replace(store.inherited_by(CALLS_STORE), hash_tags=True)
-    if cluster.merges:
+    if cluster.merges and not cluster.restored_keys:  # otherwise the backup declares them
         stores |= {name: replace(store, name=name, type=name) for name in TYPES}
     return Config("sim", nodes, Path("nowhere"), cluster.partitions, stores, Limits(**limits))
 
@@ -235,6 +240,7 @@ class Trial:
         witness(host, self.oracle)
         count_batches(host, self.batches)
         self.context.aimed.attach(host)
+        self.context.transfers.attach(host)
         if host.is_up and not self.scenario.cluster.compares and not self.nemesis.is_over:
             disable_anti_entropy(host)
 
@@ -246,6 +252,7 @@ class Trial:
             short_timeouts(is_purged=cluster.gc_grace_s > 0, outcomes=cluster.outcomes),
             small_chunks(self.scenario),
             small_pages(),
+            small_batches(self.scenario),
             busy_nodes(cluster.start_ms),
         ):
             self.world.run(self._main())
@@ -253,8 +260,13 @@ class Trial:
         self._check_history()
 
     async def _main(self) -> None:
-        for index in range(self.scenario.cluster.nodes):
-            self.nemesis.start(index)
+        restored = None
+        if self.scenario.cluster.restored_keys:
+            restored = RestoredStart(self.scenario, self.context, self.nemesis)
+            await restored.found()
+        else:
+            for index in range(self.scenario.cluster.nodes):
+                self.nemesis.start(index)
         await self.world.serving()
         self.context.promises.began_s = self.world.loop.now_s
         self.nemesis.begin()
@@ -264,6 +276,8 @@ class Trial:
             zone = f"z{number % zones}" if (zones := self.scenario.cluster.zones) else ""
             self._tasks[name] = self.world.spawn(name, Worker(self.context, name, acts, zone).main)
         operator = self.world.spawn("operator", self.operator.run) if self.scenario.changes else None
+        has_cuts, transfers = self.scenario.cluster.transfer_cuts, self.context.transfers
+        cuts = asyncio.create_task(transfers.cut(self.nemesis.cut_power)) if has_cuts else None
         settings = self.world.spawn("settings", self.settings.run) if self.scenario.settings else None
         while self._working() and not faults.done():
             await asyncio.wait([*self._working(), faults], timeout=POLL_S, return_when=asyncio.FIRST_COMPLETED)
@@ -284,7 +298,13 @@ class Trial:
             if not operator.done():
                 fail_check("membership change is never accepted", f"last response: {self.operator.last_response}")
             operator.result()
+            if cuts is not None:
+                transfers.stop_cutting()
+                await cuts
+                await self.world.serving()
             await self.operator.end()
+        if restored is not None:
+            restored.check()
         await QuiescenceCheck(self.scenario, self.context, self.nemesis).run()
 
     def _working(self) -> list[asyncio.Task[None]]:

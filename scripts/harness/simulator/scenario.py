@@ -58,6 +58,10 @@ class Cluster:
     """Whether the stores have hash tags (`hash_tags`)."""
     start_ms: float = 0.0
     """If not 0, each node starts only one client request in this time, and queues the others."""
+    restored_keys: tuple[str, ...] = ()
+    """If there are any, the cluster starts from a backup with these keys of the history (`restored`)."""
+    transfer_cuts: int = 0
+    """How often a sender or a receiver loses power during a transfer (`transfer_check`)."""
 
 
 @dataclass(frozen=True)
@@ -81,6 +85,8 @@ class Action:
     """Whether the call is part of the client's session, which occasionally moves to another client."""
     max_age_ms: int = 0
     """How stale a read's response may be. On a write, a non-zero value adds such a read concurrently."""
+    waits_for_transfer: bool = False
+    """Whether the call waits for a message of a membership change's transfer (`transfer_check`)."""
 
 
 @dataclass(frozen=True)
@@ -121,10 +127,10 @@ class Scenario:
 
     @property
     def keys(self) -> tuple[str, ...]:
-        """The sorted keys that the calls use, except those of locks, CRDTs and workloads with own checkers."""
+        """The sorted keys that are restored or used, except those of locks, CRDTs and workloads with own checkers."""
         others = ("aimed", "backup", "budgets", "join", "ledger", "lock", "watch prefix", "promise", "outage")
         acts = [act for acts in self.clients for act in acts if act.f not in others]
-        return tuple(sorted({key for act in acts for key in act.keys}))
+        return tuple(sorted({key for act in acts for key in act.keys}.union(self.cluster.restored_keys)))
 
     @property
     def operations(self) -> int:

@@ -22,8 +22,10 @@ from scripts.harness.simulator.crdt_check import TYPES
 from scripts.harness.simulator.faults import CLOCK_FAULTS, PERMANENT
 from scripts.harness.simulator.hash_tags import with_tags
 from scripts.harness.simulator.lock_check import QUEUE_TTL_MS
+from scripts.harness.simulator.restored import with_restore
 from scripts.harness.simulator.scenario import Action, Change, Cluster, Fault, Scenario
 from scripts.harness.simulator.store_settings import with_settings
+from scripts.harness.simulator.transfer_check import with_transfer_cuts
 from scripts.harness.txn_workload import ACCOUNTS, CALLS
 
 SHAPES: Final = (
@@ -142,16 +144,28 @@ class Bias:
     """Choices among `aimed.THEMES` for those scenarios."""
     tagged_fraction: float = 0.0
     """Fraction of all scenarios whose stores have hash tags (`hash_tags`)."""
+    restored_fraction: float = 0.0
+    """Fraction of all scenarios that start from a backup (`restored`)."""
+    cut_transfers_fraction: float = 0.0
+    """Fraction of the scenarios with membership changes whose transfers meet power cuts (`transfer_check`)."""
 
 
 NO_BIAS: Final = Bias()
 """No bias: everything is drawn, including whether the run has purges or disables anti-entropy."""
-ORDINARY: Final = Bias(aimed_fraction=0.35, budget_fraction=0.01, tagged_fraction=0.25)
+ORDINARY: Final = Bias(
+    aimed_fraction=0.35, budget_fraction=0.01, tagged_fraction=0.25, restored_fraction=0.1, cut_transfers_fraction=0.4
+)
 """The bias of a campaign without a mutant."""
 
 
 def draw(seed: int, bias: Bias = NO_BIAS) -> Scenario:
     """Generate the scenario for `seed`, subject to `bias`."""
+    if bias.restored_fraction:
+        scenario, rng = draw(seed, replace(bias, restored_fraction=0.0)), random.Random(f"restore {seed}")
+        return with_restore(rng, scenario) if rng.random() < bias.restored_fraction else scenario
+    if bias.cut_transfers_fraction:
+        scenario, rng = draw(seed, replace(bias, cut_transfers_fraction=0.0)), random.Random(f"transfer cuts {seed}")
+        return with_transfer_cuts(rng, scenario) if rng.random() < bias.cut_transfers_fraction else scenario
     if bias.tagged_fraction:
         scenario = draw(seed, replace(bias, tagged_fraction=0.0))
         return with_tags(scenario) if random.Random(f"tags {seed}").random() < bias.tagged_fraction else scenario

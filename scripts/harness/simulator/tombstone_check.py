@@ -109,8 +109,11 @@ class TombstoneChecker:
             if before != EMPTY_KEY_STATE:
                 self.count += state.check_removal(replica, name, before, disks, self._replicas) is not None
             return
-        if key_state.anchored_ms:
-            state.anchored.setdefault(key_state.committed_ballot, {}).setdefault(replica, key_state.anchored_ms)
+        # A new replica stores a tombstone that another has settled in one step, and starts no grace period (R42).
+        ballot = key_state.committed_ballot
+        is_streamed = key_state.settled and ballot in state.settled and before.committed_ballot < ballot
+        if key_state.anchored_ms and not is_streamed:
+            state.anchored.setdefault(ballot, {}).setdefault(replica, key_state.anchored_ms)
         if key_state.settled:
             self._on_settled(state, replica, name, disks, key_state, now_ms)
         if state.purged:

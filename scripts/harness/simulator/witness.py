@@ -24,7 +24,7 @@ from kvnode.testing.simulation.world import SimHost
 from scripts.harness.simulator.oracle import AcceptQuorums, Oracle
 
 
-class _WitnessedLink:
+class WitnessedLink:
     """A connection wrapper that calls `on_yes` whenever a reply of type `yes` is sent."""
 
     __slots__ = ("_link", "_on_yes", "_yes")
@@ -61,7 +61,7 @@ def witness(host: SimHost, oracle: Oracle) -> None:
                 if parse_ack(ack)[0] == m.PURGE_DONE:
                     oracle.on_removed(replica, key, promised, floors.get(key[:2], NO_BALLOT))
 
-        purge(_WitnessedLink(link, m.BatchReply, on_yes), batch)
+        purge(WitnessedLink(link, m.BatchReply, on_yes), batch)
 
     eventual, registers = host.node.eventual, host.node.registers
     reply_from_local, watch = eventual._reply_from_local, eventual.watch
@@ -132,14 +132,14 @@ def _observe_votes(host: SimHost, oracle: Oracle) -> None:
     def observe(one: type[m.Message], many: type[m.Message], yes: type[m.Message], on_yes: Callable[..., None]) -> None:
         handle_one, handle_many = table[one], table[many]
         table[one] = lambda link, message: handle_one(
-            _WitnessedLink(link, yes, lambda reply: on_yes(*astuple(message)[2:])), message
+            WitnessedLink(link, yes, lambda reply: on_yes(*astuple(message)[2:])), message
         )
         table[many] = lambda link, batch: handle_many(_WitnessedBatch(link, batch, yes, on_yes), batch)
 
     observe(m.Prepare, m.PrepareBatch, m.Promise, promised)
     in_reserve = table[m.PrepareInReserve]
     table[m.PrepareInReserve] = lambda link, message: in_reserve(
-        _WitnessedLink(link, m.Promise, lambda reply: promised(message.key, message.ballot)), message
+        WitnessedLink(link, m.Promise, lambda reply: promised(message.key, message.ballot)), message
     )
     observe(m.Accept, m.AcceptBatch, m.Accepted, accepted)
 

@@ -36,6 +36,7 @@ from scripts.harness.simulator.prefix_watchers import PrefixWatcher
 from scripts.harness.simulator.promise_check import PromiseCheck
 from scripts.harness.simulator.scenario import Action, Scenario
 from scripts.harness.simulator.sick_node import run_canary
+from scripts.harness.simulator.transfer_check import TransferCheck
 from scripts.harness.simulator.violation import fail_check
 from scripts.harness.simulator.watchers import Watcher
 from scripts.harness.txn_workload import TxnWorkload
@@ -70,6 +71,7 @@ class RunContext:
         self.calls = CallsWorkload()
         self.promises = PromiseCheck(world, scenario)
         self.aimed = AimedCheck(world, scenario)
+        self.transfers = TransferCheck(world, oracle, self.recorder, scenario)
         self.adds: Counter[str] = Counter()
         """Number of adds made to each key so far."""
         self._left: list[tuple[str, str]] = []
@@ -153,6 +155,8 @@ class Worker:
         self._kv = await self._connect()
         for act in self._acts:
             await asyncio.sleep(act.pause_ms / 1000)
+            if act.waits_for_transfer:
+                await self._context.transfers.wait_for_step()
             await self._make(act)
         if self._observer is not None:
             await asyncio.gather(*self._episodes)

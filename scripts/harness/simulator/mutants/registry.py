@@ -29,6 +29,7 @@ from scripts.harness.simulator.mutants import (
     hints,
     locks,
     lost_writes,
+    membership,
     outcomes,
     overlay,
     prefix_watches,
@@ -36,6 +37,7 @@ from scripts.harness.simulator.mutants import (
     recovery,
     recreated_keys,
     repair,
+    restores,
     retries,
     rounds,
     routing,
@@ -121,6 +123,21 @@ TRANSFERS: Final = Bias(
     sync_ms=8.0,
 )
 """Membership changes while senders and receivers crash and writes are in flight. Large values make several batches."""
+CUT_TRANSFERS: Final = replace(
+    TRANSFERS,
+    shapes=((3, 3, 2, 2),),
+    operations=40,
+    fs=("put", "weak put"),
+    faults=("partition", "slow disk"),
+    fault_count=4,
+    horizon_ms=1000.0,
+    value_bytes=(0,),
+    cut_transfers_fraction=1.0,
+)
+"""The messages of the transfers trigger power cuts and writes, and replicas have missed earlier writes."""
+OMITTED: Final = "a new replica lacks a write"
+RESTORED: Final = Bias(shapes=((3, 3, 2, 2),), operations=8, faults=(), horizon_ms=30.0, restored_fraction=1.0)
+RESTORED_CRDTS: Final = replace(RESTORED, has_crdts=True)
 CRASHES: Final = replace(CONTENDED, faults=("crash", "one-way", "slow link", "slow node"), fault_count=14)
 PARTITIONS: Final = replace(CONTENDED, faults=("one-way", "partition", "crash", "reset"), fault_count=14)
 SLOW: Final = replace(CONTENDED, faults=("slow link", "slow node", "slow disk", "one-way"), fault_count=10)
@@ -634,6 +651,26 @@ MUTANTS: Final = (
     Mutant(recreated_keys.watch_waits_for_a_greater_version, "R80", "a watch is late after a purge", 200, AIMED),
     Mutant(transfers.arriving_rows_are_not_looked_up, "R142", LOST, 60, TRANSFERS),
     Mutant(transfers.stored_keys_count_as_new, "R142", LOST, 60, TRANSFERS),
+    Mutant(transfers.fingerprints_omit_ballots, "R143", OMITTED, 60, CUT_TRANSFERS),
+    Mutant(transfers.fingerprints_omit_entries, "R143", OMITTED, 60, CUT_TRANSFERS),
+    Mutant(transfers.digests_outlast_their_rows, "R143", OMITTED, 60, CUT_TRANSFERS),
+    Mutant(transfers.summaries_outlast_their_ring, "R143", OMITTED, 60, CUT_TRANSFERS),
+    Mutant(transfers.partition_ends_with_its_first_batch, "R143", OMITTED, 60, CUT_TRANSFERS),
+    Mutant(transfers.end_of_partition_is_not_synced, "R143", OMITTED, 60, CUT_TRANSFERS),
+    Mutant(restores.restored_ballots_follow_the_local_clock, "R146", "replicas start with other records", 5, RESTORED),
+    Mutant(restores.restore_omits_keys_that_have_expired_locally, "R146", "a replica lacks a record", 5, RESTORED),
+    Mutant(restores.restored_keys_share_a_ballot, "R146", "two keys have one ETag", 5, RESTORED),
+    Mutant(restores.restore_keeps_fencing_tokens, "R90, R146", "a token is reused", 10, replace(RESTORED, locks=1)),
+    Mutant(restores.restore_keeps_only_the_newest_sibling, "R146", LOST, 10, RESTORED_CRDTS),
+    Mutant(restores.founders_do_not_compare_backups, "R147", "a node votes without the backup", 30, RESTORED),
+    Mutant(restores.founder_without_a_backup_is_accepted, "R147", "a node votes without the backup", 60, RESTORED),
+    Mutant(
+        membership.returning_replica_keeps_old_rows,
+        "R42, R147",
+        "a foreign key appears",
+        60,
+        replace(RESTORED, changes=2),
+    ),
     Mutant(space.usage_ignores_overwrites, "R133", "a store's size drifts", 30, CONTENDED),
     Mutant(fairness.displaced_request_still_starts, "R135", FALSE_FAILURE, 20, OVERLOADED),
     Mutant(sessions.stale_replica_serves_session_read, "R49", SESSION_REGRESSED, 100, SESSIONS),

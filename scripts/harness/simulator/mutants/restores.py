@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import shutil
+from functools import partial
 from itertools import count
+from pathlib import Path
 from typing import Any
 
 from kvnode.server.cluster.identity import Identities
 from kvnode.server.node.handshakes import Handshakes
-from kvnode.server.storage.data_dir import DataDirectory
-from kvnode.tools.bulk import restored_state
+from kvnode.server.storage.data_dir import DataDirectory, read_identity
+from kvnode.tools.bulk import restore, restore_directories, restored_state
 from kvnode.tools.bulk.restored_state import RestoredState
 from scripts.harness.simulator.patching import Patcher
 
@@ -66,3 +69,50 @@ def directory_is_finished_before_its_rows(patch: Patcher) -> None:
         directory._replace(has_rows=True)
 
     patch.setattr(DataDirectory, "begin_restore", finished)
+
+
+def restore_omits_keys_that_have_expired_locally(patch: Patcher) -> None:
+    """The clock of every second host says that the keys with an expiry time have expired."""
+    add, hosts = RestoredState._add, dict[Any, int]()
+
+    def mutated(state: Any, batch: Any, entry: Any, number: int) -> None:
+        if hosts.setdefault(state, len(hosts)) % 2 or not entry.expires_ms:
+            add(state, batch, entry, number)
+
+    patch.setattr(RestoredState, "_add", mutated)
+
+
+def restored_keys_share_a_ballot(patch: Patcher) -> None:
+    add = RestoredState._add
+    patch.setattr(RestoredState, "_add", lambda state, batch, entry, number: add(state, batch, entry, 0))
+
+
+def restore_keeps_only_the_newest_sibling(patch: Patcher) -> None:
+    line_values = restore.line_values
+    patch.setattr(restored_state, "line_values", lambda line: line_values(line)[-1:])
+
+
+def copies_are_not_synced(patch: Patcher) -> None:
+    patch.setattr(restore_directories, "_copy_rows", partial(shutil.copytree, dirs_exist_ok=True))
+
+
+def a_vote_does_not_make_a_directory_used(patch: Patcher) -> None:
+    def is_bound(path: Path) -> bool:
+        return (found := read_identity(path)) is not None and found.is_bound
+
+    patch.setattr(restore_directories, "_is_used", is_bound)
+
+
+def rebuilt_directory_keeps_its_node_id(patch: Patcher) -> None:
+    begin = DataDirectory.begin_restore
+    patch.setattr(DataDirectory, "begin_restore", lambda own, _: begin(own, lambda bits: own.identity.node_id))
+
+
+def directory_of_another_backup_is_kept(patch: Patcher) -> None:
+    begin = RestoredState.__init__
+
+    def mutated(state: Any, *arguments: Any) -> None:
+        begin(state, *arguments)
+        state.digest = "0" * len(state.digest)
+
+    patch.setattr(RestoredState, "__init__", mutated)

@@ -218,6 +218,30 @@ def test_a_directory_with_other_data_is_refused(config, use):
     assert not (config.data_dir / "n2").exists()
 
 
+@pytest.mark.patches
+@pytest.mark.parametrize(
+    "mutant", [mutants.rebuilt_directory_keeps_its_node_id, mutants.directory_of_another_backup_is_kept]
+)
+def test_a_wrong_rebuild_is_noticed(config, monkeypatch, mutant):
+    mutant(monkeypatch)
+    with pytest.raises(AssertionError):
+        test_an_unused_directory_is_rebuilt_only_if_the_backup_or_the_placement_differs(config)
+
+
+@pytest.mark.patches
+def test_a_build_over_a_vote_is_noticed(config, monkeypatch):
+    mutants.a_vote_does_not_make_a_directory_used(monkeypatch)
+    with pytest.raises(pytest.fail.Exception, match="DID NOT RAISE"):
+        test_a_directory_with_other_data_is_refused(config, vote)
+
+
+@pytest.mark.patches
+def test_a_copy_without_syncs_is_noticed(config, monkeypatch):
+    mutants.copies_are_not_synced(monkeypatch)
+    with pytest.raises(AssertionError):
+        test_every_copied_file_is_synced_before_its_directory_is_finished(config, monkeypatch)
+
+
 def test_a_running_node_keeps_its_directory(config):
     with opened(config, "n2"), pytest.raises(StorageError, match="is in use by pid"):
         restore(config)
