@@ -29,10 +29,9 @@ from kvnode.server.repair.anti_entropy.initiator import AntiEntropy
 from kvnode.server.repair.anti_entropy.responder import Responder
 from kvnode.server.repair.anti_entropy.trees import Trees
 from kvnode.server.repair.compaction import Compaction
-from kvnode.server.repair.gap_finder import GapFinder
 from kvnode.server.repair.proposal_resolver import Resolver
 from kvnode.server.repair.purge import Purge
-from kvnode.server.repair.row_scanner import RowScanner
+from kvnode.server.repair.row_walker import RowWalker
 from kvnode.server.repair.txn_recovery import TxnRecovery
 from kvnode.server.replica.acceptor import Acceptor
 from kvnode.server.replica.register_cache import Registers
@@ -75,7 +74,8 @@ class BackgroundTasks:
         self.responder = Responder(rpcs, self.trees, acceptor, registers, budget, runtime, limits)
         self.anti_entropy = AntiEntropy(rpcs, self.trees, self.responder, hints, recovery, clock, limits)
         self.resolver = Resolver(view, registers, strong, recovery, budget, runtime, limits)
-        self.purge = Purge(rpcs, engine, registers, strong, budget, usage, runtime, limits)
+        self.walker = RowWalker(registers, runtime.rng, limits.scan_pause_s, clock.monotonic_s())
+        self.purge = Purge(rpcs, engine, registers, self.walker, strong, budget, usage, runtime, limits)
         self.streaming = Streaming(rpcs, engine, registers, acceptor, self.responder, strong, budget, clock)
         self.reconfiguration = Reconfiguration(rpcs, epochs, identities, self.streaming, strong, runtime)
         self.store_changes = StoreChanges(
@@ -83,12 +83,10 @@ class BackgroundTasks:
         )
         self.txn_recovery = TxnRecovery(view, registers, transactions, identities.own.node_id)
         registers.listeners.append(self.trees.on_change)
-        registers.special_listeners += [self.purge.on_change, self.txn_recovery.on_change]
+        registers.special_listeners += [self.purge.on_change, self.txn_recovery.on_change, self.walker.on_change]
         self.compaction = Compaction(rpcs, engine, self.trees, clock)
-        self.gap_finder = GapFinder(registers)
-        registers.special_listeners.append(self.gap_finder.on_change)
-        listeners = (self.resolver, self.purge, tombstones, self.txn_recovery)
-        self.rows = RowScanner(registers, runtime.rng, limits.scan_pause_s, listeners, clock.monotonic_s())
+        for listener in (self.resolver, self.purge, tombstones, self.txn_recovery):
+            self.walker.listen(listener)
 
     def handlers(self) -> dict[type[m.Message], Any]:
         """Return the handlers of all background tasks, by message type."""
@@ -144,8 +142,7 @@ class BackgroundTasks:
             self.resolver.tick(now_s)
             self.purge.tick(now_s)
             self.txn_recovery.tick(now_s)
-            self.rows.tick(now_s)
-            self.gap_finder.tick(now_s)
+            self.walker.tick(now_s, is_idle=self._budget.is_idle and not self._view.membership.is_joint)
             self.reconfiguration.tick(now_s)
             self.store_changes.tick(now_s)
 

@@ -6,7 +6,7 @@ reveals the outcome. A proposal that remains undecided blocks eventual writes an
 replica runs an identity round (a Paxos round that changes no value). The replicas wait for staggered times so that they
 do not preempt each other.
 
-At most `undecided_max` keys are tracked, and as many again are scheduled for a round. The row scanner finds keys that
+At most `undecided_max` keys are tracked, and as many again are scheduled for a round. The row walker finds keys that
 exceed these limits or were accepted before a restart.
 """
 
@@ -90,14 +90,15 @@ class Resolver:
         """
         self._is_armed = False
 
-    def on_row(self, key: bytes, key_state: KeyState) -> None:
-        """If a scanned row holds an accepted proposal, ask the other replicas whether it was chosen."""
+    def on_row(self, key: bytes, key_state: KeyState) -> bool:
+        """If a walked row holds an accepted proposal, ask the other replicas whether it was chosen."""
         if key_state.accepted_ballot:
             self.query(key)
+        return False
 
     @property
     def has_room(self) -> bool:
-        """Whether more keys from the row scanner can be tracked."""
+        """Whether more keys from the row walker can be tracked."""
         return len(self._tries) < self._keys_max and self._recovery.has_room
 
     def tick(self, now_s: float) -> None:

@@ -9,15 +9,15 @@ a retry (R23) waits until those entries expire.
 
 Before that, an ordinary round replaces an expired value with a tombstone (R63), or folds an eventual delete. It frees
 the value's space and needs only a quorum, so these keys have their own queue, which goes first. The other
-queue and the sweep pause during a bulk delete (`kvnode.server.repair.delete_bursts`), unless the disk is full. The
-other queue also pauses while many values expire at once.
+queue and the reading of rows pause during a bulk delete (`kvnode.server.repair.delete_bursts`), unless the disk is
+full. The other queue also pauses while many values expire at once.
 
 Expired values would take the room of a store with a budget (R130). The next replica therefore runs those rounds while
 the primary is unavailable, and they continue during a membership change.
 
-At most `purge_keys_max` keys are tracked, and at most half of them are tombstones. The others are left to
-`kvnode.server.repair.purge_sweep`, and after a restart the row scanner finds them again. New keys start whenever
-others finish, so the rate is limited only by the repair budget and the replicas' disks and links.
+At most `purge_keys_max` keys are tracked, and at most half of them are tombstones. The row walker reads the others
+when they are due, and finds all of them again after a restart. New keys start whenever others finish, so the rate is
+limited only by the repair budget and the replicas' disks and links.
 """
 
 from __future__ import annotations
@@ -40,8 +40,7 @@ from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.repair.delete_bursts import DeleteBursts
 from kvnode.server.repair.purge_steps import Attempt, Ending, PurgeSteps
-from kvnode.server.repair.purge_sweep import INTERVAL_S, Sweep
-from kvnode.server.repair.row_scanner import ROWS
+from kvnode.server.repair.row_walker import INTERVAL_S, ROWS, RowWalker
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.replica.row_traits import held_bytes, is_expiring
 from kvnode.server.replica.usage import StoreUsage
@@ -59,13 +58,11 @@ _RUNNING_MAX: Final = 64
 _RUNNING_BYTES_MAX: Final = 1 << 20
 """No further round starts while the running ones remove this many bytes of values, which every promise carries."""
 _SOON_MS: Final = round(1500 * INTERVAL_S)
-"""A value that expires within this time is tracked, because the next sweep of its partition could come too late."""
+"""A value that expires within this time is tracked, because the next reading of its partition could come too late."""
 _NOTICED_MAX: Final = 512
 """Maximum number of newly noticed keys scheduled per tick, which takes about a millisecond."""
 _CHECKED_MAX: Final = 256
 """Maximum number of due keys checked at a time, including those that are blocked or need no work."""
-_SWEEPS_MAX: Final = 4
-"""Maximum number of batches that the sweep reads per tick, while they yield work."""
 _TOMBSTONE_BYTES: Final = 200
 """Approximate disk space of one tombstone."""
 _INFINITE_MS: Final = 1 << 62
@@ -90,6 +87,7 @@ class Purge:
         rpcs: RpcTable,
         engine: Engine,
         registers: Registers,
+        walker: RowWalker,
         strong: Strong,
         budget: RepairBudget,
         usage: StoreUsage,
@@ -101,6 +99,7 @@ class Purge:
         self._view = rpcs.peers.view
         self._engine = engine
         self._registers = registers
+        self._walker = walker
         self._strong = strong
         self._budget = budget
         self._usage = usage
@@ -116,7 +115,6 @@ class Purge:
         self._due_values: list[tuple[float, bytes]] = []
         """Heap of the keys that hold an expiring or deleted value."""
         self._steps = PurgeSteps(rpcs, registers, strong, self._on_attempt)
-        self._sweep = Sweep(registers, self._offer)
         self._bursts = DeleteBursts(self._clock.monotonic_s())
         self._expiries = DeleteBursts(self._clock.monotonic_s())
         self._running_bytes = 0
@@ -146,23 +144,27 @@ class Purge:
             return
         if overlay and overlay != before.overlay and body_is_absent(overlay, ENTRY_BODY_AT):
             self._bursts.deletes += 1
-        if self.has_room:
+        if self._room > 0:
             self._noticed[key] = _holds_value(after)
         elif key not in self._known:
             self.overflowed += 1
             if self._is_responsible(key, holds_value=_holds_value(after)):
-                self._sweep.note(key, self._clock.monotonic_s() + max(_QUIET_S, self._idle_ms(key, after) / 1000))
+                self._leave(key, self._clock.monotonic_s() + max(_QUIET_S, self._idle_ms(key, after) / 1000))
+
+    def _leave(self, key: bytes, due_s: float) -> None:
+        """Have the row walker pass an untracked key to `on_row` when it is due."""
+        self._walker.request(self, key, key + b"\0", due_s)
+
+    @property
+    def _room(self) -> int:
+        return self._keys_max - len(self._known) - len(self._noticed)
 
     @property
     def has_room(self) -> bool:
-        """Whether more keys from the row scanner can be tracked."""
-        return len(self._known) + len(self._noticed) < self._keys_max
+        """Whether a batch of rows can be tracked. A key that found no room would wait for the next reading."""
+        return self._room >= min(ROWS, self._keys_max // 4) and not self._is_paused(self._clock.monotonic_s())
 
-    def on_row(self, key: bytes, key_state: KeyState) -> None:
-        """Track a scanned row if it is a tombstone or has a TTL."""
-        self._offer(key, key_state)
-
-    def _offer(self, key: bytes, key_state: KeyState) -> bool:
+    def on_row(self, key: bytes, key_state: KeyState) -> bool:
         """Schedule a row that is a tombstone or has a TTL, and return whether it is tracked and due soon."""
         body = visible_body(key_state)
         if key in self._known or not body or not is_expiring(body):
@@ -191,7 +193,7 @@ class Purge:
         return bool(before) and not any(self._peers.responsive >> index & 1 for index in before)
 
     def _follow_peers(self, now_s: float) -> None:
-        """Have the sweep read the partitions in which this node replaces the primary."""
+        """Have the row walker read the partitions in which this node replaces the primary."""
         view, current = self._view, (self._view.epoch, self._peers.responsive)
         if current == self._followed:
             return
@@ -202,7 +204,7 @@ class Purge:
         for name in limited.values():
             for at in range(view.partitions):
                 if self._replaces_primary(placement := view.of_partition(name, at)):
-                    self._sweep.note(placement.prefix, now_s)
+                    self._walker.request(self, placement.prefix, placement.prefix + b"\xff", now_s)
 
     def _idle_ms(self, key: bytes, key_state: KeyState) -> int:
         """Return how long a key needs no work: until it expires, its outcomes may be dropped, or its grace ends."""
@@ -226,15 +228,10 @@ class Purge:
             if key not in self._known and self._is_responsible(key, holds_value=holds_value):
                 self._known.add(key)
                 self._schedule(key, _QUIET_S, holds_value=holds_value)
-        for _ in range(_SWEEPS_MAX):
-            # a key of the batch that found no room would wait for the next reading of its partition
-            room = self._keys_max - len(self._known) - len(self._noticed)
-            if room >= min(ROWS, self._keys_max // 4) and not self._is_paused(now_s):
-                self._sweep.tick(now_s)
         self._go_on(now_s)
 
     def _is_paused(self, now_s: float) -> bool:
-        """Return whether a bulk delete goes first. On a full disk it does not, because the sweep frees its values."""
+        """Return whether a bulk delete goes first. On a full disk it does not, because the purge frees its values."""
         return self._bursts.should_pause(now_s) and self._engine.writable
 
     def _on_free(self) -> None:
@@ -315,7 +312,7 @@ class Purge:
         heapq.heappush(self._due, (ceil(due_s / _GATHER_S) * _GATHER_S, key))
 
     def _schedule(self, key: bytes, wait_s: float, *, holds_value: bool) -> None:
-        """Check a tracked key again after `wait_s`, or leave it to the sweep if its place is needed for others."""
+        """Check a tracked key again after `wait_s`, or leave it to the row walker if its place is needed for others."""
         due_s, wait_ms = self._clock.monotonic_s() + wait_s, wait_s * 1000
         queued = len(self._due_values if holds_value else self._due)
         if wait_ms > _SOON_MS:
@@ -324,7 +321,7 @@ class Purge:
             is_kept = len(self._known) <= self._keys_max and (holds_value or queued < self._keys_max // 2)
         if not is_kept:
             self._forget(key)
-            self._sweep.note(key, due_s)
+            self._leave(key, due_s)
         elif holds_value:
             heapq.heappush(self._due_values, (due_s, key))
         else:

@@ -3,7 +3,7 @@
 Such a transaction leaves intents or commit records that no request is waiting for. This module detects them and
 staggers the replicas that act on them; `kvnode.server.coordinator.txn` resolves them.
 
-A key is tracked when a record with either is committed, and is checked a second later. The row scanner finds keys that
+A key is tracked when a record with either is committed, and is checked a second later. The row walker finds keys that
 exceed `_KEYS_MAX` or date from before a restart.
 """
 
@@ -52,13 +52,14 @@ class TxnRecovery:
 
     @property
     def has_room(self) -> bool:
-        """Whether more keys from the row scanner can be tracked."""
+        """Whether more keys from the row walker can be tracked."""
         return len(self._known) < _KEYS_MAX
 
-    def on_row(self, key: bytes, key_state: KeyState) -> None:
-        """Track a scanned row if its record has transaction state."""
+    def on_row(self, key: bytes, key_state: KeyState) -> bool:
+        """Track a walked row if its record has transaction state."""
         if has_txn_state(key_state.committed.dedup_table) and self.has_room:
             self._known.setdefault(key, (self._now_s, self._now_s, frozenset()))
+        return False
 
     def tick(self, now_s: float) -> None:
         """Check the tracked keys, and resolve the transactions whose grace period has passed."""

@@ -1,7 +1,7 @@
 """Gaps: the key ranges in which this replica holds nothing but tombstones, so that scans can skip them (R96).
 
 Gaps are a cache in memory. A scan that passes a run of tombstones records it, and so does
-`kvnode.server.repair.gap_finder` after deletes. Each tombstone is therefore read about once, however often it is
+`kvnode.server.repair.row_walker` after deletes. Each tombstone is therefore read about once, however often it is
 scanned.
 
 Invariant: no key in a gap has a state, on disk or on its way there, that a scan would report. Every write of such a

@@ -89,6 +89,23 @@ class LiveRows:
             if run_rows > 1:
                 self._found.append((run_start, run_end))
 
+    def record(self, start: bytes, rows: list[tuple[bytes, KeyState]]) -> int:
+        """Record the gaps among consecutive rows that were just read from `start`. Return the number of tombstones."""
+        gaps, run_start, run_end, run_rows, deleted = _NO_GAPS, b"", b"", 0, 0
+        for key, key_state in rows:
+            is_gone = self._is_deleted(key, key_state)
+            if run_rows and not (is_gone and key.startswith(run_start[:2])):
+                self._end_run(gaps, run_start, run_end, run_rows)
+                run_rows = 0
+            if is_gone:
+                if not run_rows:
+                    run_start = max(start, key[:2]) if key == rows[0][0] else key
+                    gaps = self._registers.gaps.partitions.get(key[:2], _NO_GAPS)
+                run_end, run_rows, deleted = key + b"\0", run_rows + 1, deleted + 1
+        self._end_run(gaps, run_start, run_end, run_rows)
+        self.finish()
+        return deleted
+
     def finish(self) -> None:
         """Record the gaps that were found, without the keys whose first rows have not become readable yet."""
         if not self._found:

@@ -135,25 +135,26 @@ class Tombstones:
 
     @property
     def has_room(self) -> bool:
-        """Always true: `on_row` handles each row immediately, so the background row scan never has to wait."""
+        """Always true: `on_row` handles each row immediately."""
         return True
 
-    def on_row(self, key: bytes, key_state: KeyState) -> None:
+    def on_row(self, key: bytes, key_state: KeyState) -> bool:
         """Remove a row that holds only a promise older than gc_grace, and raise the purge floor to that promise (R6).
 
         The floor acts as the promise of all absent keys. Without this cleanup, reads and deletes of keys that never
         existed would fill the disk with such rows.
         """
         if not key_state.promised or key_state.accepted_ballot or key_state.committed_ballot or key_state.overlay:
-            return
+            return False
         if not self._acceptor.disk.may_free:
-            return  # the next row scan retries it
+            return False  # the next walk retries it
         old_ms = self._clock.wall_ms() - self._view.settle_after_ms(key)
         if ballot_ms(key_state.promised) < old_ms:
             register = self._registers.get(key)
             if register.forget_promise(ballot_greatest_at(timestamp_from_ms(old_ms))) is Verdict.DONE:
                 # mark: promise-row-removed
                 self._remove(register, _nothing)
+        return False
 
     # -- helpers
 

@@ -10,7 +10,7 @@ class Undecided:
     """The keys with a proposal that this node has accepted but does not know to be chosen.
 
     Maps each row key to the time of its latest Accept, in insertion order. Requests incur one dictionary operation per
-    Accept and one per commit. Beyond `keys_max` keys, new proposals are not tracked; the background row scan finds
+    Accept and one per commit. Beyond `keys_max` keys, new proposals are not tracked; the row walker finds
     those that stay undecided.
     """
 

@@ -16,7 +16,7 @@ from kvclient.ops import watch
 from kvnode.config import StoreConfig, schema
 from kvnode.core.model import dedup
 from kvnode.server.rebalance import reconfiguration
-from kvnode.server.repair import gap_finder, purge, purge_steps, row_scanner
+from kvnode.server.repair import purge, purge_steps, row_walker
 from kvnode.server.replica import live_rows
 from scripts.harness.simulator.patching import Patcher
 from scripts.harness.simulator.watchers import WAIT_S
@@ -28,7 +28,7 @@ _WAITS: Final[tuple[tuple[Any, str, float], ...]] = (
     (purge, "_QUIET_S", 0.2),
     (purge, "_RETRY_S", 1.0),
     (purge_steps, "_REPLY_TIMEOUT_S", 1.0),
-    (row_scanner, "_FIRST_S", 0.3),
+    (row_walker, "_FIRST_S", 0.3),
 )
 EVICT_AFTER_MS: Final = 20
 
@@ -41,7 +41,7 @@ def short_timeouts(*, is_purged: bool, outcomes: int = 0) -> Iterator[None]:
     half of which may be past their deadlines; 0 keeps the default.
     """
     smaller = [(watch, "WAIT_S", WAIT_S), (reconfiguration, "_STEP_S", 0.05), *(_WAITS if is_purged else ())]
-    smaller += [(live_rows, "RUN_MIN", 1), (gap_finder, "RUN_MIN", 1), (gap_finder, "_GATHER_S", 0.05)]
+    smaller += [(live_rows, "RUN_MIN", 1), (row_walker, "RUN_MIN", 1), (row_walker, "_GATHER_S", 0.05)]
     if is_purged:
         smaller.append(_short_grace())
     if outcomes:

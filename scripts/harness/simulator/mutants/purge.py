@@ -200,7 +200,7 @@ def expired_value_is_dropped_without_tombstone(patch: Patcher) -> None:
     """Each replica drops an expired value by its own clock, without a tombstone or any coordination."""
     original = Tombstones.on_row
 
-    def drop(self: Any, key: bytes, key_state: Any) -> None:
+    def drop(self: Any, key: bytes, key_state: Any) -> bool:
         expires_ms = body_times(key_state.committed.body)[0] if key_state.committed.body else 0
         if (
             expires_ms
@@ -212,7 +212,7 @@ def expired_value_is_dropped_without_tombstone(patch: Patcher) -> None:
             horizon = ballot_greatest_at(timestamp_from_ms(self._clock.wall_ms() + self._view.max_offset_ms))
             if not register.pins and register.latest == key_state and register._raise_floor(NO_BALLOT, horizon) == 0:
                 self._registers.remove(register, lambda: None)
-                return
-        original(self, key, key_state)
+                return False
+        return original(self, key, key_state)
 
     patch.setattr(Tombstones, "on_row", drop)

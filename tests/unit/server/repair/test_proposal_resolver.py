@@ -119,7 +119,7 @@ def test_chosen_proposal_is_committed_quickly_without_a_round() -> None:
     assert [world.register(index, "k").latest.committed_ballot for index in (a, b, c)] == [ballot] * 3
 
 
-def test_row_scanner_finds_a_proposal_from_before_a_restart() -> None:
+def test_row_walker_finds_a_proposal_from_before_a_restart() -> None:
     world, _a, _b, c = trio(old=b"old")
     propose_and_die(world, c, lambda: world.put("k", b"orphan", c))
     assert len(world.hosts[c].node.registers.undecided) == 0
@@ -205,7 +205,7 @@ def test_resolve_delay_is_configurable(after_s: float) -> None:
     a, b, c = world.owners("k")
     put(world, b"old", a)
     settle(world)
-    world.run(10.0)  # let the first row scan finish
+    world.run(10.0)  # let the first row walk finish
     accepts = catch(world, m.Accept, source=c)
     world.put("k", b"orphan", c, timeout_ms=10)
     world.run()

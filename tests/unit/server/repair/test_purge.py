@@ -334,7 +334,7 @@ def test_purge_rate_follows_the_repair_budget(operations_per_s: int) -> None:
 
 
 def test_full_purge_queue_does_not_block_the_resolver() -> None:
-    """Only the row scanner finds proposals that were accepted before a restart."""
+    """Only the row walker finds proposals that were accepted before a restart."""
     world, a, _b, _c = purge_world(deleted=False)
     propose_and_die(world, a, lambda: world.put("k", b"left", a, timeout_ms=100))
     world.hosts[a].node.background.purge._keys_max = 0
@@ -342,7 +342,7 @@ def test_full_purge_queue_does_not_block_the_resolver() -> None:
     assert not world.register(a, "k").latest.accepted_ballot
 
 
-def test_row_scanner_finds_keys_that_overflow_the_purge_queue() -> None:
+def test_row_walker_finds_keys_that_overflow_the_purge_queue() -> None:
     store = StoreConfig("default", replicas=3, gc_grace_s=GRACE_S)
     world = World(3, store=store, limits=Limits(purge_keys_max=4, scan_pause_s=20.0))
     for number in range(40):

@@ -58,7 +58,7 @@ def test_replica_resolves_the_transaction_of_a_failed_coordinator(
     assert [world.read(key, 1) for key in (primary, secondary)] == [expected, expected]
 
 
-def test_row_scanner_finds_the_transaction_after_all_nodes_restart() -> None:
+def test_row_walker_finds_the_transaction_after_all_nodes_restart() -> None:
     world = World()
     _, primary, secondary = begin(world, m.ResolveIntent)
     world.run(0.1)

@@ -201,11 +201,11 @@ def test_full_disks_take_a_strong_delete_while_a_replica_is_down() -> None:
     assert finished(world, world.delete("k", b)).kind is m.Applied
 
 
-def test_more_keys_than_the_purge_can_track_expire_without_the_row_scanner() -> None:
+def test_more_keys_than_the_purge_can_track_expire_without_a_walk_over_all_rows() -> None:
     world = World(3, limits=Limits(purge_keys_max=64))
     for host in world.hosts:
         host.node.background.anti_entropy.start()
-    world.run(5.0)  # the first row scan is over, and the next one is ten minutes away
+    world.run(5.0)  # the first row walk is over, and the next one is ten minutes away
     for number in range(400):
         world.put(f"k{number:03}", b"value", ttl_ms=20_000)
     world.run(1.0)

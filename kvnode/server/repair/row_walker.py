@@ -1,0 +1,157 @@
+"""The paced walk over this node's rows, which finds the background work that is not tracked in memory.
+
+The walker reads ranges of rows in small batches, each from a fresh snapshot, and has three sources of ranges:
+
+- All rows, for all listeners: soon after the start, and again `scan_pause_s` after each such walk.
+- The keys that a listener has asked for, or had no room for. A full listener therefore delays no other.
+- Recently deleted keys, so that not even the first scan has to read a run of tombstones (R96).
+
+The requests for one partition are merged into one range, so any number of keys costs constant memory.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Protocol
+
+from kvclient.wire.values import body_is_absent
+from kvnode.core.model.record import ENTRY_BODY_AT, KeyState
+from kvnode.server.replica.live_rows import RUN_MIN, LiveRows
+from kvnode.server.replica.register_cache import Registers
+from kvnode.server.runtime import Rng
+
+ROWS: Final = 256
+"""Maximum rows per batch, which take up to a millisecond. Smaller batches would cost more, because of cold caches."""
+BATCH_BYTES = 1 << 20
+REST_S: Final = 0.2
+"""On a node with clients, the pause after a batch that yields little work: 1,280 rows a second, at 0.5% of a core."""
+INTERVAL_S: Final = 10.0
+"""Minimum time between two readings of a partition for one listener's requests."""
+_ROWS_PER_TICK: Final = 4 * ROWS
+_YIELD_MIN: Final = 1 / 16
+_ROWS_PER_DELETE: Final = 4
+"""The rows that each delete pays for, so that scattered deletes in a large store cause little reading."""
+_GATHER_S: Final = 2.0
+_FIRST_S: Final = 2.0
+_ALL: Final = 1 << 40
+_END: Final = b"\xff\xff"
+
+
+class RowListener(Protocol):
+    """A background task that looks for work in the rows."""
+
+    @property
+    def has_room(self) -> bool:
+        """Whether the listener can take a batch of rows now."""
+
+    def on_row(self, key: bytes, key_state: KeyState) -> bool:
+        """Handle a key's latest state, and return whether it yields work for which the walk should hurry."""
+
+
+class _Range:
+    """At most `rows` rows with start <= key < end, which are to be read from the monotonic time `due_s`."""
+
+    def __init__(self, start: bytes, end: bytes, due_s: float, rows: int) -> None:
+        self.start, self.end, self.due_s, self.rows = start, end, due_s, rows
+
+
+class _Walk:
+    """The ranges of one source, which are read one after the other, the earliest first."""
+
+    def __init__(self, listeners: list[RowListener], interval_s: float) -> None:
+        self.listeners = listeners
+        self.current: _Range | None = None
+        self.rests_until_s = 0.0
+        self._interval_s = interval_s
+        self._waiting: dict[bytes, _Range] = {}
+        self._earliest_s: dict[bytes, float] = {}
+
+    def add(self, start: bytes, end: bytes, due_s: float, rows: int) -> None:
+        prefix = start[:2]
+        due_s, known = max(due_s, self._earliest_s.get(prefix, due_s)), self._waiting.get(prefix)
+        if known is None:
+            self._waiting[prefix] = _Range(start, end, due_s, rows)
+        else:
+            known.start, known.end = min(known.start, start), max(known.end, end)
+            known.due_s, known.rows = min(known.due_s, due_s), min(known.rows + rows, _ALL)
+
+    def due(self, now_s: float) -> _Range | None:
+        """Return the range to read from now, if any. One with too few deletes for a gap waits for more."""
+        if now_s < self.rests_until_s or (self.current is None and not self._waiting):
+            return None
+        if self.listeners and not any(each.has_room for each in self.listeners):
+            return None
+        if self.current is None:
+            ready = [(each.due_s, at) for at, each in self._waiting.items() if each.rows >= RUN_MIN * _ROWS_PER_DELETE]
+            due_s, prefix = min(ready, default=(now_s + REST_S, b""))
+            if due_s > now_s:
+                self.rests_until_s = now_s + REST_S
+            else:
+                self.current, self._earliest_s[prefix] = self._waiting.pop(prefix), now_s + self._interval_s
+        return self.current
+
+
+class RowWalker:
+    """Reads the rows of this node in the background, passes them to its listeners, and records their gaps."""
+
+    def __init__(self, registers: Registers, rng: Rng, pause_s: float, now_s: float) -> None:
+        """Create a walker that waits about `pause_s` seconds between two walks over all rows."""
+        self._registers, self._rng, self._pause_s, self._now_s = registers, rng, pause_s, now_s
+        self._whole, self._deleted = _Walk([], 0.0), _Walk([], 0.0)
+        self._requested: dict[RowListener, _Walk] = {}
+        self._turns = [self._whole, self._deleted]
+        self._whole.add(b"", _END, now_s + _FIRST_S * (1.0 + rng.random()), _ALL)
+
+    def listen(self, listener: RowListener) -> None:
+        """Add a listener. Call this before the first tick."""
+        self._whole.listeners.append(listener)
+        self._requested[listener] = _Walk([listener], INTERVAL_S)
+        self._turns.append(self._requested[listener])
+
+    def request(self, listener: RowListener, start: bytes, end: bytes, due_s: float) -> None:
+        """Pass the rows of one partition with start <= key < end to `listener`, at about `due_s` or earlier."""
+        self._requested[listener].add(start, end, due_s, _ALL)
+
+    def on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
+        """Note a key that was deleted."""
+        is_absent = body_is_absent(after.overlay, ENTRY_BODY_AT) if after.overlay else after.committed.is_tombstone
+        if not is_absent or (after.committed.body == before.committed.body and after.overlay == before.overlay):
+            return  # a step of a purge leaves the tombstone as it was
+        gaps = self._registers.gaps.partitions.get(key[:2])
+        if gaps is None or not gaps.end_of(key):
+            self._deleted.add(key, key + b"\0", self._now_s + _GATHER_S, _ROWS_PER_DELETE)
+
+    def tick(self, now_s: float, *, is_idle: bool) -> None:
+        """Read some batches, from each source in turn. An idle node makes no pauses. Raises DamagedRow."""
+        self._now_s, rows_left, passed = now_s, _ROWS_PER_TICK, 0
+        while rows_left > 0 and passed < len(self._turns):
+            self._turns.append(walk := self._turns.pop(0))
+            passed += 1
+            if (due := walk.due(now_s)) is not None:
+                rows_left, passed = rows_left - self._read(walk, due, now_s, is_idle), 0
+
+    def _read(self, walk: _Walk, due: _Range, now_s: float, is_idle: bool) -> int:
+        """Read one batch of a range, and return its cost in rows."""
+        rows, is_end = self._registers.scans.some_rows(due.start, due.end, min(ROWS, due.rows), BATCH_BYTES)
+        deleted = LiveRows(self._registers).record(due.start, rows)
+        cost, due.rows = len(rows) if is_end or len(rows) == due.rows else ROWS, due.rows - len(rows)
+        if not is_end and due.rows:
+            due.start = rows[-1][0] + b"\0"
+        else:
+            walk.current = None
+            if walk is self._whole:
+                walk.add(b"", _END, now_s + self._pause_s * (0.9 + 0.2 * self._rng.random()), _ALL)
+        work = self._deliver(walk.listeners, rows, now_s) if walk.listeners else deleted
+        if not is_idle and work < _YIELD_MIN * len(rows):
+            walk.rests_until_s = now_s + REST_S * cost / ROWS
+        return cost + RUN_MIN  # a seek costs as much as that many rows
+
+    def _deliver(self, listeners: list[RowListener], rows: list[tuple[bytes, KeyState]], now_s: float) -> int:
+        """Pass rows to the listeners, and return how many yield work. Rows of another partition count are skipped."""
+        rows, work = [row for row in rows if self._registers.is_row_key(row[0])], 0
+        for listener in listeners:
+            if listener.has_room:
+                work += sum([listener.on_row(key, key_state) for key, key_state in rows])
+            else:
+                for key, _ in rows:
+                    self.request(listener, key, key + b"\0", now_s)
+        return work
