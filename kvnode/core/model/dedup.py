@@ -80,6 +80,8 @@ The outcome records a run (try) number. No run of the transaction up to that num
 ENTRY_BYTES: Final = 77
 """An entry: series 8 | first incomplete sequence 8 | sequence 8 | result 1 | deadline 8 | `Completed.stamped` 44."""
 NO_VERSION_PADDED: Final = Version(bytes(VERSION_BYTES))
+_RESULT_AT: Final = 24
+_DEADLINE_AT: Final = 25
 _ISSUED_AT: Final = BALLOT_BYTES
 _ISSUED_END: Final = BALLOT_BYTES + 8
 _SPARE_AT: Final = BALLOT_BYTES - 8
@@ -199,7 +201,8 @@ class DedupTable:
         if len(encoded) % ENTRY_BYTES:
             raise ValueError(f"a deduplication table of {len(encoded)} bytes has an incomplete entry")
         for at in range(0, len(encoded), ENTRY_BYTES):
-            sequence, result, deadline_ms = read_u64(encoded, at + 16), encoded[at + 24], read_u64(encoded, at + 25)
+            sequence, result = read_u64(encoded, at + 16), encoded[at + _RESULT_AT]
+            deadline_ms = read_u64(encoded, at + _DEADLINE_AT)
             if result == FORGOTTEN:
                 table.forgot_until_ms, table.forgot_issued_ms = deadline_ms, sequence
                 continue
@@ -350,15 +353,6 @@ class DedupTable:
         if not outcomes:
             del self._series[series]
 
-    @property
-    def ends_ms(self) -> int:
-        """The ballot time from which a round may drop the whole table, or 0 if the table is empty (R24)."""
-        deadlines = [outcome.deadline_ms for outcome in self._outcomes()]
-        if self.intent is not None:
-            deadlines.append(self.intent.deadline_ms)
-        last_ms = max(deadlines, default=0)
-        return max(last_ms, self.forgot_until_ms) + KEEP_AFTER_DEADLINE_MS if last_ms or self.forgot_until_ms else 0
-
     def invariants(self) -> None:
         """Raise AssertionError if the size is wrong, or if an outcome that its client has acknowledged is still kept.
 
@@ -399,6 +393,22 @@ def _inheriting(outcome: Completed, replaced: Completed) -> Completed:
     if replaced.issued_ms > outcome.issued_ms:
         outcome = completed(outcome.result, replaced.issued_ms, outcome.deadline_ms, outcome.version)
     return outcome
+
+
+def ends_ms(encoded: bytes) -> int:
+    """Return the ballot time from which a round may drop a whole encoded table, or 0 if the table is empty (R24)."""
+    last_ms = forgot_until_ms = 0
+    if has_txn_state(encoded):
+        encoded, state = split_txn_state(encoded)
+        last_ms = 0 if state.intent is None else state.intent.deadline_ms
+    for at in range(0, len(encoded), ENTRY_BYTES):
+        deadline_ms = read_u64(encoded, at + _DEADLINE_AT)
+        if encoded[at + _RESULT_AT] == FORGOTTEN:
+            forgot_until_ms = deadline_ms
+        else:
+            last_ms = max(last_ms, deadline_ms)
+    last_ms = max(last_ms, forgot_until_ms)
+    return last_ms + KEEP_AFTER_DEADLINE_MS if last_ms else 0
 
 
 def has_txn_state(encoded: bytes) -> bool:

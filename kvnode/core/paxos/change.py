@@ -119,7 +119,7 @@ def bare_tombstone(ballot: Ballot, base: Record) -> Record:
         return NO_RECORD
     if not table:
         return base
-    return Record(base.body, b"") if dedup.DedupTable.decode(table).ends_ms <= ballot_ms(ballot) else NO_RECORD
+    return Record(base.body, b"") if dedup.ends_ms(table) <= ballot_ms(ballot) else NO_RECORD
 
 
 def _hide_settled(results: list[Result], tombstone: Record) -> None:

@@ -277,7 +277,7 @@ class Register:
         if self.latest.anchored_ms or self.latest.settled:
             # mark: anchor-repeated
             return Verdict.REPEAT
-        self.latest = self.latest._replace(anchored_ms=now_ms)
+        self.latest = _at_purge_step(self.latest, self.latest.overlay, False, now_ms)
         return Verdict.DONE
 
     def settle(self, ballot: Ballot, now_ms: int, grace_ms: int) -> Verdict:
@@ -297,7 +297,9 @@ class Register:
         if not state.anchored_ms or now_ms < due_ms:
             # mark: settle-too-early
             return Verdict.TOO_EARLY
-        self.latest = state._replace(settled=True, overlay=NO_ENTRY)  # Any remaining overlay entry is superseded.
+        self.latest = _at_purge_step(
+            state, NO_ENTRY, True, state.anchored_ms
+        )  # Any remaining overlay entry is superseded.
         return Verdict.DONE
 
     def remove(self, ballot: Ballot, horizon: Ballot) -> Verdict:
@@ -426,6 +428,14 @@ def _is_unseen(overlay: Entry, record: Record, base: Version) -> bool:
     if entry_is_crdt(overlay):
         return bool(crdt.merge_overlay(record.body, overlay))
     return entry_version(overlay) > base
+
+
+def _at_purge_step(state: KeyState, overlay: Entry, settled: bool, anchored_ms: int) -> KeyState:
+    """Return `state` with the fields that a purge changes, without the dictionaries that `_replace` builds."""
+    return KeyState(
+        state.promised, state.accepted_ballot, state.accepted, state.committed_ballot, state.committed, overlay,
+        settled, anchored_ms,
+    )  # fmt: skip
 
 
 def _committed(state: KeyState, ballot: Ballot, record: Record) -> KeyState:

@@ -30,7 +30,7 @@ from typing import Final
 from kvclient.wire.status import TombstoneStatus
 from kvclient.wire.values import Ballot, body_expires_ms, body_is_absent
 from kvnode.config import Limits, StoreConfig
-from kvnode.core.model.dedup import DedupTable
+from kvnode.core.model import dedup
 from kvnode.core.model.operation import ANCHOR, RESOLVE, Result
 from kvnode.core.model.record import ENTRY_BODY_AT, KeyState
 from kvnode.core.paxos.register import visible_body
@@ -216,7 +216,7 @@ class Purge:
         elif key_state.anchored_ms:
             due_ms = key_state.anchored_ms + self._view.settle_after_ms(key)
         else:
-            due_ms = DedupTable.decode(key_state.committed.dedup_table).ends_ms
+            due_ms = dedup.ends_ms(key_state.committed.dedup_table)
         return max(0, due_ms - self._clock.wall_ms())
 
     def tick(self, now_s: float) -> None:
@@ -379,8 +379,7 @@ class Purge:
             self._wait_ms(key, expires_ms - now_ms, holds_value=True)
 
     def _await_grace(self, key: bytes, placement: Placement, key_state: KeyState, now_ms: int) -> None:
-        dedup_table = key_state.committed.dedup_table
-        ends_ms = DedupTable.decode(dedup_table).ends_ms if dedup_table else 0
+        ends_ms = dedup.ends_ms(key_state.committed.dedup_table)
         if ends_ms > now_ms:
             self._wait_ms(key, ends_ms - now_ms)
         elif key in self._diverged:

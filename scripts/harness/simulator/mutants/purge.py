@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient.wire.values import NO_BALLOT, NO_BASE_BALLOT, body_times
-from kvnode.core.model import operation
-from kvnode.core.model.dedup import DedupTable
+from kvnode.core.model import dedup, operation
 from kvnode.core.model.hlc import timestamp_from_ms
 from kvnode.core.model.record import EMPTY_KEY_STATE, NO_RECORD
 from kvnode.core.model.version import ballot_greatest_at, version_is_absent
@@ -161,7 +160,7 @@ def fold_assumes_purge_only_for_absent_keys(patch: Patcher) -> None:
 
 
 def purge_drops_live_dedup_table(patch: Patcher) -> None:
-    patch.setattr(DedupTable, "ends_ms", 0)
+    patch.setattr(dedup, "ends_ms", lambda encoded: 0)
     patch.setattr(Round, "anchor", lambda self: self.ballot if self.record.body == self.base.body else NO_BALLOT)
     purgeable = Register._purgeable
 

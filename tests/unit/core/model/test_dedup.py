@@ -21,6 +21,7 @@ from kvnode.core.model.dedup import (
     Completed,
     DedupTable,
     completed,
+    ends_ms,
 )
 
 A, B = b"session-", b"another-"
@@ -181,10 +182,10 @@ def test_the_record_of_dropped_outcomes_lasts_while_a_retry_may_arrive() -> None
     table = dedup_table(*((A, 1, sequence, done()) for sequence in range(1, KEPT_LATE_MAX + 2)))
     table.expire(1001)
     assert table.size == 0
-    assert table.ends_ms == 1000 + KEEP_AFTER_DEADLINE_MS
+    assert ends_ms(table.encode()) == 1000 + KEEP_AFTER_DEADLINE_MS
     again = DedupTable.decode(table.encode())
     assert again.may_have_forgotten(1, 1000, 1001)
-    again.expire(table.ends_ms)
+    again.expire(ends_ms(table.encode()))
     assert again.encode() == b""
 
 
@@ -205,3 +206,12 @@ def test_a_full_table_has_space_for_a_series_that_advances() -> None:
     table.record(A, 2, ENTRIES_MAX + 1, done())
     table.invariants()
     assert table.size == ENTRIES_MAX
+
+
+@pytest.mark.parametrize("deadlines", [(), (5,), (9, 5, 7), (5, 7, 9)])
+def test_a_table_ends_with_its_latest_deadline(deadlines: tuple[int, ...]) -> None:
+    """R24, R35: a purge reads that time from the encoded table."""
+    table = DedupTable()
+    for at, deadline_ms in enumerate(deadlines):
+        table.record(bytes([at + 1]) * 8, 1, 1, completed(APPLIED, 1, deadline_ms))
+    assert ends_ms(table.encode()) == (max(deadlines) + KEEP_AFTER_DEADLINE_MS if deadlines else 0)

@@ -7,7 +7,7 @@ import random
 import pytest
 from unit.core.builders import MS, ballot, create, put, record
 
-from kvnode.core.model.dedup import ENTRIES_MAX, KEEP_AFTER_DEADLINE_MS, DedupTable
+from kvnode.core.model.dedup import ENTRIES_MAX, KEEP_AFTER_DEADLINE_MS, DedupTable, ends_ms
 from kvnode.core.model.operation import APPLIED, CONFLICT, FENCED, UNKNOWN, Edit, Operation, Result, TxnStep
 from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Record
 from kvnode.core.paxos import change
@@ -30,7 +30,7 @@ def run(
 def test_a_fence_expires_with_the_deadline_of_its_transaction() -> None:
     """R24: otherwise every primary's deduplication table would fill up, and its tombstone could never be purged."""
     fenced = run(NO_RECORD, CheckTxnStatus(first_run(1), DEADLINE_MS)).record
-    assert DedupTable.decode(fenced.dedup_table).ends_ms == DEADLINE_MS + KEEP_AFTER_DEADLINE_MS
+    assert ends_ms(fenced.dedup_table) == DEADLINE_MS + KEEP_AFTER_DEADLINE_MS
 
 
 @pytest.mark.reaches("status-check-finds-no-outcome")
