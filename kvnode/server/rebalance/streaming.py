@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Generator
 from contextlib import closing
+from enum import Enum, auto
 from functools import partial
 from typing import Any, Final
 
@@ -36,6 +37,7 @@ from kvnode.server.cluster.rpc import NEXT_REPLY, Inbox, Rpc, RpcTable, Steps, W
 from kvnode.server.cluster.view import EPOCH, RING_PREFIX, Placement
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.rebalance.batches import Batch, Batches, Selection, digest_of_records
+from kvnode.server.rebalance.stream_order import STREAMS_PER_NODE, StreamOrder
 from kvnode.server.repair.anti_entropy.responder import REPLY_TIMEOUT_S, Delivery, Responder
 from kvnode.server.replica.acceptor import Acceptor
 from kvnode.server.replica.register_cache import Registers
@@ -51,19 +53,28 @@ NO_EPOCH: Final = 0
 _ROWS: Final = 128
 _BYTES: Final = 1 << 20
 """A scan pauses after this many bytes, or after `_ROWS` rows."""
-_STREAMS_PER_NODE: Final = 8
-"""Partitions streamed concurrently to each new replica, or cleaned up concurrently, to hide the round trips."""
 _PAUSE_S: Final = 0.002
 _BUSY: Final = "busy"
 _BUSY_S: Final = 0.05
 _FILLING_S: Final = 1.0
 """How long after a sender's latest batch of a new partition the other senders are turned away."""
+_FIRST_RETRY_S: Final = 0.02
 _RETRY_S: Final = 0.25
+_MOSTLY_LACKING: Final = 8
 _CHECK_S: Final = 1.0
 """How long a former replica waits for the replies to a digest before it sends its eventual writes."""
 _UNDECIDED_S: Final = 0.02
 _STAGGER_S: Final = 0.2
 """Delay per position in the preference list before a replica runs a round to decide an undecided proposal."""
+
+
+class _Outcome(Enum):
+    """The result of an attempt to stream a partition."""
+
+    DONE = auto()
+    BUSY = auto()
+    """Another node is sending the partition's records."""
+    FAILED = auto()
 
 
 class Streaming:
@@ -210,69 +221,86 @@ class Streaming:
     # -- sending
 
     def _begin(self, epoch: int) -> None:
-        """Start streaming each partition that this node replicates to its new replicas.
-
-        Each old replica starts with the partitions in which it is preferred, so that the senders share the records.
-        """
-        view, local = self._view, self._view.local
-        if epoch != view.epoch:
+        """Start streaming each partition that this node replicates to its new replicas."""
+        if epoch != self._view.epoch:
             return
         self._promised, self._batches.is_flushed = self._registers.promised(), True
-        outgoing: dict[int, list[int]] = {}
-        for partition in range(view.partitions):
-            joining = 0
-            for placement in view.placements(partition):
-                if placement.voters.members >> local & 1:
-                    joining |= placement.voters.joining
-            for index in view.others:
-                if joining >> index & 1:
-                    outgoing.setdefault(index, []).append(partition)
-        for index, partitions in outgoing.items():
-            left = deque(sorted(partitions, key=lambda partition: view.preference[partition].index(local)))
-            for _ in range(_STREAMS_PER_NODE):
-                rpc = self._rpcs.begin()
-                rpc.run(self._stream(Delivery(rpc, index), left))
+        order = StreamOrder(self._view)
+        for index in list(order.ready):
+            self._add_streams(order, index)
 
-    def _stream(self, delivery: Delivery, partitions: deque[int]) -> Steps:
-        """Stream partitions to one node until none is left or the ring changes. One that fails goes to the back."""
+    def _add_streams(self, order: StreamOrder, index: int) -> None:
+        for _ in range(min(len(order.ready[index]), STREAMS_PER_NODE - order.streams[index])):
+            order.streams[index] += 1
+            rpc = self._rpcs.begin()
+            rpc.run(self._stream(Delivery(rpc, index), order))
+
+    def _stream(self, delivery: Delivery, order: StreamOrder) -> Steps:
+        """Stream partitions to one node until none is ready or the ring changes.
+
+        The first retries are quick, because a node that has just heard of the ring needs a moment to adopt it and to
+        connect. A partition that keeps failing goes to the back, and no longer holds up its other receivers.
+        """
+        index, partitions, retry_s = delivery.index, order.ready[delivery.index], _FIRST_RETRY_S
+        yield from sleep(0.0)  # a stream that starts another must not run it
         while partitions and delivery.rpc.epoch == self._view.epoch:
             partition = partitions.popleft()
-            if retry_s := (yield from self._stream_partition(delivery, partition)):
-                partitions.append(partition)
+            outcome = yield from self._stream_partition(delivery, partition)
+            if delivery.rpc.epoch != self._view.epoch:
+                return
+            if outcome is _Outcome.DONE:
+                retry_s = _FIRST_RETRY_S
+                self._release(order, partition, index)
+            elif outcome is _Outcome.BUSY:
+                partitions.insert(2 * STREAMS_PER_NODE, partition)
+                yield from sleep(_BUSY_S)
+            elif retry_s < _RETRY_S:
+                partitions.appendleft(partition)
                 yield from sleep(retry_s)
+                retry_s *= 2
+            else:
+                partitions.append(partition)
+                self._release(order, partition, index)
+                yield from sleep(_RETRY_S)
+        order.streams[index] -= 1
 
-    def _stream_partition(self, delivery: Delivery, partition: int) -> Waiting[float]:
-        """Stream this node's state of one partition to a new replica. Returns 0, or the pause before a retry."""
+    def _release(self, order: StreamOrder, partition: int, index: int) -> None:
+        for other in order.release(partition, index):
+            self._add_streams(order, other)
+
+    def _stream_partition(self, delivery: Delivery, partition: int) -> Waiting[_Outcome]:
+        """Stream this node's state of one partition to a new replica."""
         peer, promised = self._rpcs.peers.nodes[delivery.index], self._promised
         if peer.link is None:
-            return _RETRY_S
+            return _Outcome.FAILED
         losses, has_digests = peer.losses, peer.version >= m.MIN_VERSION_TRANSFER
         start, selection = partition.to_bytes(2, "big"), self._selection(partition, self._view.local, delivery.index)
         while start:
             batch, summary = None, self._batches.summary(start, selection)
             if summary is None or not has_digests:
                 if (batch := (yield from self._read(delivery.rpc, start, selection))) is None:
-                    return _RETRY_S
+                    return _Outcome.FAILED
                 summary = self._batches.remember(start, selection, batch)
             held = b""
             if summary.digest and has_digests:
                 reply = yield from self._responder.request(delivery, m.CheckCommits, [], start, summary.digest)
                 if not isinstance(reply, m.Digest):
-                    return _BUSY_S if isinstance(reply, m.Refused) and reply.code == _BUSY else _RETRY_S
+                    is_busy = isinstance(reply, m.Refused) and reply.code == _BUSY
+                    return _Outcome.BUSY if is_busy else _Outcome.FAILED
                 held = reply.digest
             if held != summary.digest:
                 if batch is None:
                     if (batch := (yield from self._read(delivery.rpc, start, selection))) is None:
-                        return _RETRY_S
+                        return _Outcome.FAILED
                     summary = self._batches.remember(start, selection, batch)
                 if not (yield from self._send(delivery, batch, split_fingerprints(held), has_digests=has_digests)):
-                    return _RETRY_S
+                    return _Outcome.FAILED
             start, promised = summary.following, max(promised, summary.promised)
         if self._may_have_restarted(delivery.index, losses):
             # mark: partition-streamed-again
-            return _RETRY_S
+            return _Outcome.FAILED
         reply = yield from self._responder.request(delivery, m.PartitionStreamed, partition, promised)
-        return 0.0 if isinstance(reply, m.RecordsReply) else _RETRY_S
+        return _Outcome.DONE if isinstance(reply, m.RecordsReply) else _Outcome.FAILED
 
     def _may_have_restarted(self, index: int, losses: int) -> bool:
         """Return whether node `index` may have lost batches that it acknowledged before they were durable (R143)."""
@@ -298,7 +326,13 @@ class Streaming:
         return batch
 
     def _send(self, delivery: Delivery, batch: Batch, held: set[bytes], *, has_digests: bool) -> Waiting[bool]:
-        """Send the records of a batch whose fingerprints are not in `held`. Returns False if that fails."""
+        """Send the records of a batch whose fingerprints are not in `held`. Returns False if that fails.
+
+        A receiver that holds only a few of them is sent all. It then knows the batch's digest from the records, and
+        need not read them again for the next sender.
+        """
+        if len(held) * _MOSTLY_LACKING < len(batch.fingerprints):
+            held = set()
         records, settled = batch.records(held, False), batch.records(held, True)
         if not has_digests:  # release 0.4 gets commit notifications first
             return (yield from self._responder.send(delivery, records + settled))
@@ -460,7 +494,7 @@ class Streaming:
             if is_gone or not all(placement.is_local for placement in self._view.placements(partition))
         ]
         self._unclaimed = deque(self.leaving)
-        for _ in range(_STREAMS_PER_NODE):
+        for _ in range(STREAMS_PER_NODE):
             rpc = self._rpcs.begin()
             self._registers.when_written(partial(rpc.run, self._remove_unowned(rpc, self._view.membership.number)))
 

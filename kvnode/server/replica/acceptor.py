@@ -452,6 +452,14 @@ class Acceptor:
         commit otherwise need not be. An eventual write older than the store's gc_grace is rejected, because the delete
         that superseded it may have been purged (R37).
         """
+        if records and not is_hint:
+            self._registers.begin_inserts(records[0][0], records[-1][0])
+        try:
+            return self._take(link, records, mark, is_hint)
+        finally:
+            self._registers.end_inserts()
+
+    def _take(self, link: Link, records: list[list[bytes]], mark: int, is_hint: bool) -> tuple[bytes, int]:
         outcomes, changed, now_ms = bytearray(), 0, self._clock.wall_ms()
         for key, ballot, body, dedup_table, held in records:
             placement, record, entry = self._owned(key), Record(body, dedup_table), Entry(held)

@@ -113,6 +113,7 @@ class Registers:
         self._register_bytes_max = limits.register_bytes_max
         self._cache: dict[bytes, CachedRegister] = {}
         self._arriving: dict[bytes, CachedRegister] = {}
+        self._vacant_first = self._vacant_last = b""
         self._recent: CachedRegister | None = None
         """The cached register that `get` has returned last. The steps of a request look up one key several times."""
         self._clock_order: deque[bytes] = deque()
@@ -224,6 +225,18 @@ class Registers:
         self._clock_order.append(key)
         return register
 
+    def begin_inserts(self, first: bytes, last: bytes) -> None:
+        """Let `blank` skip the disk for the keys from `first` to `last`, if one seek finds no row among them.
+
+        The caller must call `end_inserts` before it returns to the event loop, where queued rows are written.
+        """
+        if first < last and first[:2] == last[:2] and not self._engine.may_have_rows(first, last + b"\0"):
+            self._vacant_first, self._vacant_last = first, last
+
+    def end_inserts(self) -> None:
+        """End the effect of `begin_inserts`."""
+        self._vacant_first = self._vacant_last = b""
+
     def blank(self, key: bytes) -> CachedRegister | None:
         """Return an empty register outside the cache, for `insert`, or None if this node holds anything of the key.
 
@@ -231,7 +244,7 @@ class Registers:
         """
         if key in self._cache or key in self._arriving or (self.deltas.held and key in self.deltas.held):
             return None
-        row = self._engine.load(key)
+        row = None if self._vacant_first <= key <= self._vacant_last else self._engine.load(key)
         if row is not None:
             self._admit(CachedRegister(key, row, self._base_promise(key), self._floor(key)))  # the caller needs it next
             return None

@@ -6,7 +6,7 @@ loop for tens of milliseconds. Rows get their checksums as they leave, so an ove
 
 from __future__ import annotations
 
-from bisect import bisect_left, insort
+from bisect import bisect_left
 from collections.abc import Iterator
 from itertools import islice
 from typing import Final
@@ -18,6 +18,8 @@ from kvnode.server.storage.snapshot import FrozenRows
 _UNSORTED_MAX: Final = 4096
 _INSERTED_MAX: Final = 128
 """Up to this many new keys are inserted one by one, which is cheaper than a sort that compares all keys."""
+_RUNS_MAX: Final = 32
+"""More new keys than that are sorted with all others if they belong in more than this many places."""
 
 Item = tuple[bytes, bytes | None]
 """A key and its row with the checksum, or None if the row is removed."""
@@ -118,14 +120,21 @@ class PendingRows:
             self._snapshots.pop().detach()
 
     def _sort(self) -> None:
-        if count := len(self.rows) - len(self._keys):
-            added = islice(reversed(self.rows), count)  # A dictionary keeps the order in which keys were first added.
-            if count <= _INSERTED_MAX:
-                for key in added:
-                    insort(self._keys, key)
-            else:
-                self._keys.extend(added)
-                self._keys.sort()
+        """Merge the latest additions into the sorted keys. The long runs of a transfer are inserted whole."""
+        keys = self._keys
+        if not (count := len(self.rows) - len(keys)):
+            return
+        added = sorted(islice(reversed(self.rows), count))  # A dictionary keeps the order in which keys were added.
+        at = done = runs = 0
+        while done < count:
+            if runs >= _RUNS_MAX and count - done > _INSERTED_MAX:
+                keys.extend(added[done:])
+                keys.sort()
+                return
+            at = bisect_left(keys, added[done], at)
+            stop = bisect_left(added, keys[at], done) if at < len(keys) else count
+            keys[at:at] = added[done:stop]
+            done, runs = stop, runs + 1
 
 
 def overlay(newer: Iterator[Item], older: Iterator[Item], reverse: bool = False) -> Iterator[Item]:

@@ -63,6 +63,8 @@ _IDLE_CATCH_UP: Final = 512
 """Lagging keys that a tick applies if no change was noted since the previous tick."""
 _BARRIER_S: Final = 0.005
 _CHANGES_MAX: Final = 65_536
+_OCCUPIED_MAX: Final = 16
+"""The search for empty partitions ends after this many others, because each test may have to read from the disk."""
 _BARRIER_META: Final = "trees/barrier"
 
 
@@ -295,9 +297,27 @@ class Trees:
 
     def build_all(self) -> Steps:
         """Build all missing trees, pausing between steps. Raises DamagedRow."""
+        self._build_empty()
         while missing := self.missing:
             is_built = yield from self.build(missing[0])
             yield from sleep(0.0 if is_built else 1.0)
+
+    def _build_empty(self) -> None:
+        """Create the trees of the missing partitions that have no rows, before a transfer fills them.
+
+        Their keys then enter the trees as they arrive, and are not read again.
+        """
+        unwritten = self._registers.scans.unwritten()
+        if unwritten is None:
+            return
+        written_to, occupied = {key[:2] for key in unwritten}, 0
+        for partition in self.missing:
+            prefix, owned = partition.to_bytes(2, "big"), self._owned[partition]
+            if prefix not in written_to and not self._engine.may_have_rows(prefix, prefix + b"\xff"):
+                self._trees[partition] = {copies: MerkleTree(self.bits) for copies in owned}
+                self._usage.replace(partition, PartitionUsage(self._view, owned))
+            elif (occupied := occupied + 1) > _OCCUPIED_MAX:
+                return
 
     def build(self, partition: int) -> Waiting[bool]:
         """Build or rebuild a partition's trees. Returns False if the ring or too many keys changed meanwhile."""

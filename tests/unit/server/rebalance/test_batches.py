@@ -99,3 +99,19 @@ def test_more_replicas_receive_only_the_keys_of_their_store() -> None:
     world.adopt(membership.begin_change(before, before.ring._replace(stores=stores), {}), 0, 1, 2)
     world.end()
     assert sorted(keys_in(sent)) == sorted((world.owners(key)[1], world.row_key(key)) for key in KEYS)
+
+
+@pytest.mark.patches
+def test_a_sender_reads_each_row_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    world, read, seen = filled(), batches.Batches.read, []
+
+    def counted(self: Any, *arguments: Any) -> Any:
+        batch = read(self, *arguments)
+        seen.extend((self._view.local, key) for key in batch.states)
+        return batch
+
+    monkeypatch.setattr(batches.Batches, "read", counted)
+    world.exchange(2, 3, 0, 1, 2, 3)
+    world.run(1.0)
+    assert world.has_everything(3)
+    assert len(seen) == len(set(seen)) >= len(KEYS)
