@@ -73,6 +73,7 @@ def test_only_the_last_version_of_a_row_reaches_the_database() -> None:
 def test_snapshots_of_pending_rows_are_sorted_and_do_not_change(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pending_rows, "_UNSORTED_MAX", 16)
     monkeypatch.setattr(pending_rows, "_INSERTED_MAX", 4)
+    monkeypatch.setattr(pending_rows, "_RUNS_MAX", 2)
     rng, pending, model, snapshots = random.Random(0), PendingRows(), {}, []
     for step in range(150):
         if step < 100:
