@@ -560,6 +560,10 @@ class Partitions:
         """The open connections at that time, by node name."""
         self.timeout_s = kv._defaults.timeout_s
 
+    def concentrate(self, in_flight: int) -> None:
+        """Route the client's requests to few coordinators; see `Router.concentrate`."""
+        self._kv._pool.router.concentrate(in_flight)
+
     @property
     def outdated_nodes(self) -> list[str]:
         """The connected nodes that are too old to list their stores and their undecided keys (R71)."""

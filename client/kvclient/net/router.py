@@ -24,6 +24,8 @@ PINS_MAX: Final = 1024
 PIN_TICKS: Final = 4
 HOT_ADDS: Final = 16
 """Number of adds within about a second from which a counter is hot."""
+REQUESTS_PER_COORDINATOR: Final = 64
+"""The requests in flight that `Router.concentrate` gives to each node. Larger batches save little more."""
 
 
 class Router:
@@ -43,6 +45,7 @@ class Router:
         self._adds: dict[bytes, int] = {}
         """The number of recent adds to each of at most `PINS_MAX` counters."""
         self._ticks = 0
+        self._concentrated = 0
 
     def refresh(self) -> None:
         """Recompute the best connections. Call it whenever a connection or the table changes."""
@@ -56,7 +59,21 @@ class Router:
         equals = {link for link in ranked if link.is_avoided == ranked[0].is_avoided}
         by_index = [link if link in equals else None for link in links]
         best = {order: next(filter(None, map(by_index.__getitem__, order)), fallback) for order in table.orders}
+        if self._concentrated and equals:
+            chosen = _nearest([link for link in ranked if link in equals], self._concentrated)
+            copies = min(table.settings(store).replicas for store in ("default", *table.stores))
+            for order in table.orders:
+                best[order] = next((links[at] for at in order[:copies] if links[at] in chosen), best[order])
         self._best = [best[order] for order in table.preference]
+
+    def concentrate(self, in_flight: int) -> None:
+        """Prefer as few replicas as `in_flight` concurrent requests need, or with 0 the primaries again (R175).
+
+        The strong writes that one node coordinates share messages and syncs, which saves CPU time on all replicas.
+        """
+        if in_flight != self._concentrated:
+            self._concentrated = in_flight
+            self.refresh()
 
     @property
     def needs_ticks(self) -> bool:
@@ -158,6 +175,16 @@ class Router:
 def by_health(links: Sequence[NodeConnection | None]) -> list[NodeConnection]:
     """Return the usable connections: the healthy ones and then the avoided ones, each group in its given order."""
     return sorted([link for link in links if link is not None and link.is_usable], key=_is_avoided)
+
+
+def _nearest(links: list[NodeConnection], in_flight: int) -> list[NodeConnection]:
+    """Return the connections with the shortest round trips that together have room for `in_flight` requests."""
+    chosen: list[NodeConnection] = []
+    for link in sorted(links, key=lambda link: link.clock.rtt_s):
+        if in_flight > 0:
+            chosen.append(link)
+            in_flight -= min(REQUESTS_PER_COORDINATOR, link.in_flight_max)
+    return chosen
 
 
 def _is_avoided(link: NodeConnection) -> bool:

@@ -10,6 +10,9 @@ with the same key are written one after another, so the last one wins. A write t
 as a node dying, is retried until `timeout`, or for only `NO_QUORUM_RETRY_S` if there is definitely no quorum. A strong
 write that may have been applied keeps its operation id. The line then counts as rejected or unknown, and the import
 stops unless `keep_going` is set. The checkpoint does not advance past that line, so the next run retries it.
+
+Strong writes of small values go to few coordinators (R175), so that they travel and are synced as one batch. The next
+lines are parsed while that batch is in flight.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ from kvclient import (
     Store,
     Ttl,
 )
-from kvclient.internal import BYTES_IN_FLIGHT_MAX, CONNECT_TIMEOUT_S
+from kvclient.internal import BYTES_IN_FLIGHT_MAX, CONNECT_TIMEOUT_S, Partitions
 from kvnode.tools.admin import error_text, output, probe
 from kvnode.tools.admin.advice import warn_if_unknown_store
 from kvnode.tools.admin.budget_notices import noting_evictions
@@ -48,6 +51,7 @@ from kvnode.tools.admin.target import Target
 from kvnode.tools.bulk import checkpoint, exporter, formats, jsonl, redis_source, streams
 from kvnode.tools.bulk.checkpoint import Checkpoint, Source
 from kvnode.tools.bulk.formats import Input, ReadOptions
+from kvnode.tools.bulk.read_ahead import ReadAhead
 from kvnode.tools.bulk.streams import Entry
 
 TIMEOUT_S = 30.0
@@ -68,6 +72,10 @@ STORES_MAX = 1024
 """Number of store handles to cache, because a file may name any number of stores."""
 KEYS_REMEMBERED_MAX = 250_000
 """Number of keys of a file whose repetitions are noticed. Their hashes take about 20 MB."""
+SAMPLE_LINES = 1024
+"""After each such number of lines, their mean size decides whether the next ones go to few coordinators."""
+SMALL_VALUE_BYTES = 2048
+"""The largest mean size for which they do. Larger values gain little, and would all pass through one node's network."""
 EXPIRED = 0.0
 DONE, USAGE, REFUSED, UNKNOWN = 0, 2, 4, 5
 STDIN = "-"
@@ -311,7 +319,9 @@ class Importer:
         self._store = lru_cache(STORES_MAX)(partial(kv.store, consistency=job.consistency, timeout=job.timeout))
         self._checkpoint = progress
         self._is_strong = job.consistency == "strong"
-        self._entries, self._pending = source.entries, source.pending
+        self._ahead = ReadAhead(source.entries, job.concurrency)
+        self._entries = source.entries if source.pending else self._ahead  # a network source reads ahead by itself
+        self._pending = source.pending
         self._doubts, self._gaps = source.doubts, source.gaps
         self._is_redis = source.format == "redis"
         self._last_read = progress.done
@@ -327,6 +337,7 @@ class Importer:
         self._turns: dict[tuple[str, str], list[asyncio.Future[None]]] = {}
         """For each key that is being written, the later lines with that key that wait for their turn."""
         self._bytes = 0
+        self._sampled_lines = self._sampled_bytes = 0
         self._has_room = asyncio.Event()
         self._is_stopping = False
         self.report = Report(job.store, before=-progress.bad, bad=progress.bad, format=source.format, unit=source.unit)
@@ -349,6 +360,8 @@ class Importer:
                 )
             raise
         finally:
+            self._ahead.close()
+            Partitions(self._kv).concentrate(0)
             self.report.seconds = time.monotonic() - started
             self._checkpoint.save()
         return self.report
@@ -428,8 +441,12 @@ class Importer:
     async def _write_in_order(self, line: jsonl.Line) -> None:
         """Write a line after the previous line with the same key has finished."""
         name = line.store or self._job.store, line.key
-        size = len(line.value) + sum(map(len, line.older))
+        size = line.size
         self._bytes += size
+        self._sampled_lines += 1
+        self._sampled_bytes += size
+        if self._sampled_lines == SAMPLE_LINES:
+            self._choose_coordinators()
         turns = self._turns.get(name)
         if turns is None:
             self._turns[name] = turns = []
@@ -446,6 +463,11 @@ class Importer:
             self._bytes -= size
             if self._bytes < BYTES_IN_FLIGHT_MAX:
                 self._has_room.set()
+
+    def _choose_coordinators(self) -> None:
+        is_small = self._sampled_bytes <= self._sampled_lines * SMALL_VALUE_BYTES
+        Partitions(self._kv).concentrate(self._job.concurrency if self._is_strong and is_small else 0)
+        self._sampled_lines = self._sampled_bytes = 0
 
     async def _write(self, line: jsonl.Line) -> None:
         store = self._store(line.store or self._job.store)

@@ -64,6 +64,11 @@ class Line(NamedTuple):
     older: tuple[bytes | RawJson, ...] = ()
     """Older siblings of the value, oldest first."""
 
+    @property
+    def size(self) -> int:
+        """The total length of the values."""
+        return len(self.value) + sum(map(len, self.older)) if self.older else len(self.value)
+
 
 def parse_value(text: str, kind: str | None = None) -> Any:
     """Convert a VALUE argument to the value to store.
