@@ -81,6 +81,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.skip(reason="patches the product, which is compiled here"))
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Suspend garbage collection, which would take more than a quarter of the time to import the tests."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+
+
 def pytest_collection_finish() -> None:
     """Install the coverage marks, before any test patches the product.
 
@@ -89,6 +99,7 @@ def pytest_collection_finish() -> None:
     marks.install()
     gc.collect()
     gc.freeze()
+    gc.set_threshold(20_000)  # as in a node
 
 
 @pytest.hookimpl(wrapper=True)
