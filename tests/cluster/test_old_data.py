@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 import os
 import pickle
@@ -21,12 +22,16 @@ from old_releases import COMMITS
 from processes import RealCluster, kvnode
 
 import kvclient.sync
+from kvclient.content import encode
+from kvclient.item import item_content
 from kvnode.config import local
 from kvnode.local.plan import free_ports, on_free_ports
 from kvnode.server.storage.log_files import LogFolder
 from kvnode.server.storage.log_format import NO_CHECKPOINT
 from kvnode.server.storage.log_recovery import salvage
 from kvnode.server.storage.offline import Damage, read_stopped
+from kvnode.tools.bulk import jsonl
+from kvnode.tools.bulk.salvage import salvage as salvage_directories
 from scripts.benchmarks.large_files import write_backup
 
 pytestmark = pytest.mark.slow
@@ -117,6 +122,18 @@ def roll_back_and_crash(old: OldData) -> None:
         old.run("-m", "kvnode", "kill", "n1")
     finally:
         old.run("-m", "kvnode", "down")
+
+
+def test_killed_and_stopped_nodes_of_an_earlier_release_are_salvaged(old: OldData, tmp_path: Path) -> None:
+    """R91. This test comes first, because the next one changes the directories."""
+    directories = sorted(found.parent for found in old.directory.glob("**/rows"))
+    assert len(directories) == NODES
+    result = salvage_directories(directories, tmp_path / "out.gz")
+    assert (any(result.damage.values()), result.outdated, result.doubts) == (False, [], [])
+    lines = filter(None, map(jsonl.parse, gzip.decompress((tmp_path / "out.gz").read_bytes()).splitlines()))
+    found = {(line.store, line.key): encode(line.value) for line in lines}
+    expected = {name: None if item is None else item_content(item.apart()[-1]) for name, item in old.items.items()}
+    assert {name: found.get(name) for name in expected} == expected
 
 
 def test_data_directories_open_with_their_values_etags_and_expiry(old: OldData) -> None:
