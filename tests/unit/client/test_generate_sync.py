@@ -15,6 +15,7 @@ TEMPLATE = '''class Store:
 '''
 
 
+@pytest.mark.starts_process
 def test_a_function_gets_the_signature_and_docstring_of_the_async_one() -> None:
     source = generate_sync.render(TEMPLATE)
     assert (
@@ -31,6 +32,7 @@ def test_a_template_that_describes_an_unknown_argument_is_rejected() -> None:
         generate_sync.render(TEMPLATE.replace("ttl:", "duration:"))
 
 
+@pytest.mark.starts_process
 def test_a_changed_async_docstring_makes_the_file_out_of_date(monkeypatch: pytest.MonkeyPatch) -> None:
     assert generate_sync.is_current()
     monkeypatch.setattr(kvclient.Store.snapshot, "__doc__", "Another description.")
