@@ -52,9 +52,12 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_xdist_auto_num_workers() -> Generator[None, int, int]:
-    """Use one worker more than there are cores, because tests of real processes wait for a third of their time."""
-    return (yield) + 1
+def pytest_xdist_auto_num_workers(config: pytest.Config) -> Generator[None, int, int]:
+    """Use more workers than there are cores, because tests of real processes wait for a third of their time.
+
+    Most of those tests are outside the quick suite.
+    """
+    return (yield) + (1 if _is_quick(config) else 2)
 
 
 @pytest.hookimpl(tryfirst=True)  # pytest-xdist reads the groups in this same hook
