@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measure how exactly simulated clusters of several sizes keep a store's budget (R130, R157, R158).
 
 One writer offers twice the budget to a store that refuses, and to one that evicts. Several writers do the same to a
@@ -14,18 +13,17 @@ import argparse
 import asyncio
 import itertools
 import random
-import sys
 from collections import OrderedDict
-from collections.abc import Iterator
 from dataclasses import replace
-from pathlib import Path
+from functools import partial
 from typing import NamedTuple
-
-sys.path.append(str(Path(__file__).resolve().parents[2]))  # `scripts` is imported from the clone; it is not installed
 
 import kvclient
 from kvnode.config import StoreConfig, local
 from kvnode.testing.simulation.world import SimWorld
+from scripts.benchmarks.command import Report, number, options, some_of
+from scripts.benchmarks.common import progress
+from scripts.benchmarks.load import fill
 
 BUDGET = 1_000_000
 PARTITIONS = 64
@@ -39,6 +37,12 @@ STORES = {"refuse1": "refuse", "refuseN": "refuse", "evicts1": "evict", "evictsN
 
 Item = tuple[str, int]
 """A key and the size of its value."""
+OPTIONS = options(
+    nodes=number(None, "cluster sizes (default: 3 6 9)") | {"nargs": "+", "default": [3, 6, 9]},
+    profiles=some_of(PROFILES),
+    requests=number(3000, "requests to the cache; a quarter warm it up"),
+    seed=number(1, "seed of the simulation", 0),
+)
 
 
 class Result(NamedTuple):
@@ -110,25 +114,20 @@ class _Store:
         if not self.first_full_bytes and (is_refused or self._has_evicted()):
             self.first_full_bytes = wanted_bytes if is_refused else self.peak_bytes
 
-    async def fill(self, items: Iterator[Item]) -> None:
-        """Write the items that no other writer takes."""
-        for item in items:
+    async def serve(self, hits: set[int], request: tuple[int, Item]) -> None:
+        """Get a numbered request's item, and put it after a miss."""
+        position, item = request
+        if await self.handle.get(item[0]) is None:
             await self.put(item)
-
-    async def serve(self, requests: Iterator[tuple[int, Item]], hits: set[int]) -> None:
-        """Get each item, and put it after a miss."""
-        for number, item in requests:
-            if await self.handle.get(item[0]) is None:
-                await self.put(item)
-            else:
-                hits.add(number)
+        else:
+            hits.add(position)
 
 
 def _exact_hits(store: _Store, requests: list[Item]) -> set[int]:
     cache, size_bytes, hits = OrderedDict[Item, None](), 0, set()
-    for number, item in enumerate(requests):
+    for position, item in enumerate(requests):
         if item in cache:
-            hits.add(number)
+            hits.add(position)
             cache.move_to_end(item)
             continue
         cache[item] = None
@@ -144,12 +143,11 @@ async def _measure(world: SimWorld, profile: str, count: int, rng: random.Random
     async with kvclient.connect(world.addresses) as kv:
         refuse_one, refuse_many, evict_one, cache = stores = [_Store(world, kv, name) for name in STORES]
         for store in stores[:3]:
-            items = iter(store.items(profile, rng, 2 * BUDGET))
-            await asyncio.gather(*(store.fill(items) for _ in range(WRITERS if store is refuse_many else 1)))
+            await fill(store.items(profile, rng, 2 * BUDGET), store.put, WRITERS if store is refuse_many else 1)
         keys = cache.items(profile, rng, 10 * BUDGET)
         requests = rng.choices(keys, [rank**-ZIPF for rank in range(1, len(keys) + 1)], k=count)
-        numbered, hits = enumerate(requests), set[int]()
-        await asyncio.gather(*(cache.serve(numbered, hits) for _ in range(WRITERS)))
+        hits = set[int]()
+        await fill(enumerate(requests), partial(cache.serve, hits), WRITERS)
     warm = range(count // 4, count)
     return Result(
         refuse_one.first_full_bytes / BUDGET,
@@ -175,27 +173,16 @@ def measure(nodes: int, profile: str, requests: int, seed: int = 1) -> Result:
         world.close()
 
 
-def main() -> int:
-    """Print one row for each cluster size and profile, and return the exit status."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--nodes", type=int, nargs="+", default=[3, 6, 9], help="cluster sizes")
-    parser.add_argument("--profiles", nargs="+", choices=PROFILES, default=PROFILES, help="sizes and keys of values")
-    parser.add_argument("--requests", type=int, default=3000, help="requests to the cache; a quarter warm it up")
-    parser.add_argument("--seed", type=int, default=1)
-    arguments = parser.parse_args()
-    peaks = f"Peak, 1 writer | Peak, {WRITERS} writers"
-    print(f"| Nodes | Values | First refusal | First eviction | {peaks} | Hit rate | Exact LRU |")
-    print("|---" * 8 + "|")
-    is_met = True
+def run(arguments: argparse.Namespace) -> Report:
+    """Run the benchmark."""
+    rows, document, is_met = [], [], True
     for nodes, profile in itertools.product(arguments.nodes, arguments.profiles):
+        progress(f"{nodes} nodes, {profile} values")
         result = measure(nodes, profile, arguments.requests, arguments.seed)
-        sizes = " | ".join(f"{size:.3f}" for size in result[:4])
-        print(
-            f"| {nodes} | {profile} | {sizes} | {result.hit_rate:.1f} % | {result.exact_hit_rate:.1f} % |", flush=True
+        rows.append(
+            (nodes, profile, *(f"{size:.3f}" for size in result[:4]), *(f"{rate:.1f} %" for rate in result[5:]))
         )
+        document.append({"nodes": nodes, "values": profile, **result._asdict()})
         is_met &= result.meets_targets
-    return 0 if is_met else 1
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    sizes = ("First refusal", "First eviction", "Peak, 1 writer", f"Peak, {WRITERS} writers")
+    return Report(document, ("Nodes", "Values", *sizes, "Hit rate", "Exact LRU"), rows, is_met=is_met)

@@ -10,23 +10,25 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import random
 import re
+import shutil
 import subprocess
 import tempfile
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 import psutil  # type: ignore[import-untyped]
+import uvloop
 
-import kvclient
 import kvnode
 from kvclient.errors import KvError
-from kvnode.local.statefile import State
-from scripts.benchmarks.common import WARM_UP_S, closed_loop, cpu_s, fill
+from scripts.benchmarks.cluster import BenchCluster, running
+from scripts.benchmarks.command import LOAD, Report, options, saved
+from scripts.benchmarks.common import markdown, write_into
+from scripts.benchmarks.load import WARM_UP_S, Operation, closed_loop, fill, key_names
 
 EVERY_NS: Final = 1_999_000
 OTHERS: Final = "Python interpreter and uncompiled code"
@@ -60,38 +62,29 @@ def packages_by_prefix(modules: Iterable[Path]) -> dict[str, str]:
 _INSTALLED: Final = Path(kvnode.__path__[0]).parent
 PACKAGES: Final = packages_by_prefix(path.relative_to(_INSTALLED) for path in _INSTALLED.glob("kv*/**/*.so"))
 
-Operation = Callable[[random.Random, str], Awaitable[object]]
+OPTIONS = options(f"nodes {LOAD} page", before=saved("compare with earlier --json output"))
 Parts = dict[str, dict[str, float]]
 """For "put" and "get": CPU microseconds per request by component, summed over all nodes."""
 
 
-async def measure(arguments: argparse.Namespace, state: State) -> Parts:
+async def measure(arguments: argparse.Namespace, cluster: BenchCluster) -> Parts:
     """Return the CPU time per component of a strong put and of a strong get."""
     value, found = b"v" * arguments.value_bytes, {}
-    nodes = [psutil.Process(node.pid) for node in state.nodes]
-    async with kvclient.connect([node.address for node in state.nodes], timeout=10) as kv:
+    nodes = cluster.processes().values()
+    async with cluster.connect(10) as kv:
         store = kv.store("default", consistency="strong")
-        await fill((f"key{number:08}" for number in range(arguments.keys)), partial(store.put, value=value))
+        await fill(key_names(arguments.keys), partial(store.put, value=value))
         operations: dict[str, Operation] = {
             "put": lambda _, key: store.put(key, value),
             "get": lambda _, key: store.get(key),
         }
         for name, operation in operations.items():
-            samples, used_s, (latencies, _) = await asyncio.gather(
-                _sample(nodes, arguments.seconds),
-                _used_s(nodes, arguments.seconds),
-                closed_loop(operation, arguments.concurrency, arguments.keys, arguments.seconds, KvError),
-            )
-            sample_us = used_s / samples.total() / len(latencies) * 1e6
+            workers, seconds = [operation] * arguments.concurrency, arguments.seconds
+            loop = closed_loop(workers, seconds, keys=arguments.keys, tolerated=KvError, meter=cluster.cpu_s)
+            samples, done = await asyncio.gather(_sample(nodes, seconds), loop)
+            sample_us = done.metered_us / samples.total()
             found[name] = {part: count * sample_us for part, count in samples.most_common()}
     return found
-
-
-async def _used_s(nodes: Iterable[psutil.Process], seconds: float) -> float:
-    await asyncio.sleep(WARM_UP_S)
-    before_s = sum(map(cpu_s, nodes))
-    await asyncio.sleep(seconds)
-    return sum(map(cpu_s, nodes)) - before_s
 
 
 async def _sample(nodes: Iterable[psutil.Process], seconds: float) -> Counter[str]:
@@ -142,3 +135,16 @@ def rows(found: Parts, before: Parts) -> list[tuple[str, ...]]:
 def headers(before: Parts) -> tuple[str, ...]:
     """Return the column headers for `rows`."""
     return ("µs on all nodes", *(("put before", "put", "get before", "get") if before else ("put", "get")))
+
+
+def run(arguments: argparse.Namespace) -> Report:
+    """Run the benchmark."""
+    if not (kvnode.is_compiled() and shutil.which("perf")):
+        raise SystemExit(
+            "parts needs perf (apt install linux-perf) and compiled modules (`KVNODE_COMPILE=1 scripts/test`)"
+        )
+    with running(arguments.nodes) as cluster:
+        found, before = uvloop.run(measure(arguments, cluster)), arguments.before or {}
+    if arguments.page:
+        write_into(arguments.page, "bench.py --parts", markdown(headers(before), rows(found, before)))
+    return Report(found, headers(before), rows(found, before))

@@ -10,8 +10,6 @@ arrives counts until the end of the run.
 
 kvnode is measured `--repeat` times, because one stall of the machine can decide the p99 of a run. Failures are added
 up, the time until `status` names the node is the longest, and the other figures are medians. etcd is measured once.
-
-`--degraded-soak` instead runs a healthy cluster at full load, and counts how often a node reports itself as degraded.
 """
 
 from __future__ import annotations
@@ -27,17 +25,18 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
-import kvclient
-from kvnode import config as configuration
-from kvnode.local import daemon, plan
+import uvloop
+
 from scripts.benchmarks import degraded_chart, impaired
-from scripts.benchmarks.common import closed_loop, machine, progress, quantile_ms
+from scripts.benchmarks.command import Report, options, path, some_of
+from scripts.benchmarks.common import machine, progress, quantile_ms
 from scripts.benchmarks.impaired import COUNTER_ADD, IMPAIRMENTS, Subject
-from scripts.benchmarks.other_stores import COPIES, PEERS, find
+from scripts.benchmarks.load import OpenLoop, Span, closed_loop
+from scripts.benchmarks.other_stores import PEERS, find
 
 HEADERS: Final = (
     "store", "one node", "rate/s", "failed", "unknown adds", "healthy p99 ms", "p99 ms", "p99 ratio", "watch ratio",
@@ -47,26 +46,20 @@ SETTLE_S: Final = 2.0
 """Time after the onset from which latencies count."""
 STORES: Final = {"kvnode": impaired.kvnode, "etcd": impaired.etcd}
 _CAPACITY_S, _WARM_UP_S, _HEALTHY_S, _IMPAIRED_S = 1.5, 1.0, 5.0, 7.0
-_IDLE_S: Final = 10.0
 _WORKERS, _KEYS = 64, 10_000
 _EVENT_PAUSE_S: Final = 0.05
 _TARGETS: Final = {"failed": 0, "p99_ratio": 2.0, "watch_ratio": 3.0, "lock_ratio": 3.0, "named_after_s": 5.0}
 now = time.perf_counter
+OPTIONS = options(
+    "repeat", impairments=some_of(IMPAIRMENTS), stores=some_of(STORES), picture=path("draw the results as SVG")
+)
 
 
-class _Span(NamedTuple):
-    """One request, change or hand-over."""
-
-    began_s: float
-    ended_s: float
-    kind: str = ""
-    error: str = ""
-
-
-async def _capacity(requests: Mapping[str, Callable[[str], Awaitable[object]]], seconds: float) -> float:
+async def capacity(requests: Mapping[str, Callable[[str], Awaitable[object]]], seconds: float) -> float:
+    """Return the rate that a closed loop sustains with an even mix of the requests."""
     calls = itertools.cycle(requests.values())
-    latencies_s, _ = await closed_loop(lambda rng, key: next(calls)(key), _WORKERS, _KEYS, seconds, Exception)
-    return len(latencies_s) / seconds
+    workers = [lambda rng, key: next(calls)(key)] * _WORKERS
+    return (await closed_loop(workers, seconds, keys=_KEYS, tolerated=Exception)).per_s
 
 
 class _Run:
@@ -74,49 +67,41 @@ class _Run:
 
     def __init__(self, subject: Subject) -> None:
         self._subject = subject
-        self.requests: list[_Span] = []
-        self.changes: list[_Span] = []
-        self.handovers: list[_Span] = []
+        self.load = OpenLoop(Exception, tick_s=0.001)
+        self.lock_failures: list[Span] = []
+        self.changes: list[Span] = []
+        self.handovers: list[Span] = []
         self.named: tuple[float, str] | None = None
         self._unseen: dict[int, float] = {}
         self._released_s: float | None = None
 
     async def send(self, rate: float, until_s: float) -> None:
         """Send requests at `rate` per second, and wait for all of them."""
-        rng, kinds, due_s = random.Random(1), itertools.cycle(self._subject.requests.items()), now()
-        async with asyncio.TaskGroup() as group:
-            while due_s < until_s:
-                if due_s > now():
-                    await asyncio.sleep(max(0.001, due_s - now()))
-                kind, call = next(kinds)
-                group.create_task(self._request(kind, call(f"key{rng.randrange(_KEYS):08}"), due_s))
-                due_s += 1 / rate
+        rng = random.Random(1)
 
-    async def _request(self, kind: str, call: Awaitable[object], due_s: float) -> None:
-        error = ""
-        try:
-            await call
-        except Exception as failure:
-            error = type(failure).__name__
-        self.requests.append(_Span(due_s, now(), kind, error))
+        def request(call: Callable[[str], Awaitable[object]]) -> Awaitable[object]:
+            return call(f"key{rng.randrange(_KEYS):08}")
+
+        requests = {kind: partial(request, call) for kind, call in self._subject.requests.items()}
+        await self.load.send(requests, rate, until_s - now())
 
     async def publish(self, until_s: float) -> None:
         """Write increasing numbers to the watched key."""
         for number in itertools.takewhile(lambda _: now() < until_s, itertools.count(1)):
             self._unseen[number] = now()
-            await self._request("watched put", self._subject.publish(number), now())
+            await self.load.record("watched put", partial(self._subject.publish, number), now())
             await asyncio.sleep(_EVENT_PAUSE_S)
 
     async def watch(self) -> None:
         """Record when each number, or a later one, is seen."""
         while True:
-            await self._request("watch", self._follow(), now())
+            await self.load.record("watch", self._follow, now())
             await asyncio.sleep(_EVENT_PAUSE_S)
 
     async def _follow(self) -> None:
         async for seen in self._subject.watch():
             for number in [number for number in self._unseen if number <= seen]:
-                self.changes.append(_Span(self._unseen.pop(number), now()))
+                self.changes.append(Span(self._unseen.pop(number), now()))
 
     async def contend(self, client: int, until_s: float) -> None:
         """Take the lock again and again."""
@@ -125,12 +110,12 @@ class _Run:
             try:
                 async with self._subject.locks[client]():
                     if self._released_s is not None:
-                        self.handovers.append(_Span(self._released_s, now()))
+                        self.handovers.append(Span(self._released_s, now()))
                     self._released_s = None
                     await asyncio.sleep(_EVENT_PAUSE_S)
                     self._released_s = now()
             except Exception as failure:
-                self.requests.append(_Span(began_s, now(), "lock", type(failure).__name__))
+                self.lock_failures.append(Span(began_s, now(), "lock", type(failure).__name__))
             await asyncio.sleep(_EVENT_PAUSE_S / 2)  # lets the other client go first if the lock has no queue
 
     async def diagnose(self, onset_s: float) -> None:
@@ -147,14 +132,14 @@ class _Run:
 
     def end(self) -> None:
         """Count the changes and the hand-over that are still outstanding."""
-        self.changes += [_Span(began_s, now()) for began_s in self._unseen.values()]
-        self.handovers += [] if self._released_s is None else [_Span(self._released_s, now())]
+        self.changes += [Span(began_s, now()) for began_s in self._unseen.values()]
+        self.handovers += [] if self._released_s is None else [Span(self._released_s, now())]
 
 
 async def _measure_one(subject: Subject) -> dict[str, Any]:
     for call in subject.requests.values():
         await call("first")  # a call that cannot work must stop the benchmark, not count as the store's failure
-    rate = await _capacity(subject.requests, _CAPACITY_S) / 3
+    rate = await capacity(subject.requests, _CAPACITY_S) / 3
     if not rate:
         raise SystemExit("the healthy cluster completed no request; run the benchmark on a quieter machine")
     run, healthy_s = _Run(subject), now() + _WARM_UP_S
@@ -178,31 +163,32 @@ async def _measure_one(subject: Subject) -> dict[str, Any]:
 
 
 def _figures(
-    run: _Run, changes: Sequence[_Span], handovers: Sequence[_Span], healthy_s: float, onset_s: float
+    run: _Run, changes: Sequence[Span], handovers: Sequence[Span], healthy_s: float, onset_s: float
 ) -> dict[str, Any]:
     settled_s = onset_s + SETTLE_S
+    requests = [span._replace(error=span.error.partition(":")[0]) for span in (*run.load.spans(), *run.lock_failures)]
 
-    def before(spans: Sequence[_Span]) -> list[float]:
-        return [span.ended_s - span.began_s for span in spans if healthy_s <= span.began_s and span.ended_s < onset_s]
+    def before(spans: Sequence[Span]) -> list[float]:
+        return [span.took_s for span in spans if healthy_s <= span.began_s and span.ended_s < onset_s]
 
-    def after(spans: Sequence[_Span]) -> list[float]:
-        return [span.ended_s - span.began_s for span in spans if span.began_s >= settled_s]
+    def after(spans: Sequence[Span]) -> list[float]:
+        return [span.took_s for span in spans if span.began_s >= settled_s]
 
-    def p99s(spans: Sequence[_Span]) -> dict[str, float]:
+    def p99s(spans: Sequence[Span]) -> dict[str, float]:
         return {"healthy_p99_ms": quantile_ms(before(spans), 0.99), "p99_ms": quantile_ms(after(spans), 0.99)}
 
-    failures = [span for span in run.requests if span.error and span.ended_s >= onset_s]
+    failures = [span for span in requests if span.error and span.ended_s >= onset_s]
     # An add that was sent to the impaired node before it was avoided cannot be repeated, so its outcome is unknown.
     unknown = [s for s in failures if (s.kind, s.error) == (COUNTER_ADD, "OutcomeUnknown") and s.began_s < settled_s]
     found: dict[str, Any] = {
-        "requests": sum(span.ended_s >= onset_s for span in run.requests),
+        "requests": sum(span.ended_s >= onset_s for span in requests),
         "failed": len(failures) - len(unknown),
         "unknown_adds": len(unknown),
         "errors": dict(Counter(f"{span.kind}: {span.error}" for span in failures)),
-        **p99s(run.requests),
+        **p99s(requests),
         "kinds": {
-            kind: p99s([span for span in run.requests if span.kind == kind])
-            for kind in sorted({span.kind for span in run.requests})
+            kind: p99s([span for span in requests if span.kind == kind])
+            for kind in sorted({span.kind for span in requests})
         },
     }
     # A stall may leave no healthy request. Without that baseline, the run cannot meet its target.
@@ -277,34 +263,7 @@ def rows(found: Mapping[str, Any]) -> list[tuple[object, ...]]:
     ]
 
 
-async def soak(seconds: float) -> dict[str, float]:
-    """Measure the cost of health monitoring, and then count the degraded reports of a healthy cluster at full load.
-
-    Monitoring costs the same at any load, so the whole CPU time of a node that serves a trickle of requests, and
-    therefore probes at the full rate, is an upper bound.
-    """
-    with tempfile.TemporaryDirectory(prefix="kvnode-bench-") as directory:
-        config = plan.on_free_ports(configuration.local(COPIES, Path(directory)))
-        with daemon.cluster(config):
-            async with kvclient.connect([node.address for node in config.nodes]) as kv:
-                await asyncio.sleep(_WARM_UP_S)
-                before, began_s = await kv.status(), now()
-                for number in itertools.takewhile(lambda _: now() < began_s + _IDLE_S, itertools.count()):
-                    await asyncio.gather(*(kv.get(f"key{number}-{at}") for at in range(2 * COPIES)))
-                    await asyncio.sleep(0.2)
-                after = await kv.status()
-                idle = max(after[name]["cpu_s"] - before[name]["cpu_s"] for name in after) / (now() - began_s)
-                delays_ms = [0.0]
-                loading = asyncio.create_task(_capacity(impaired.kvnode_requests(kv), seconds))
-                while not loading.done():
-                    await asyncio.wait([loading], timeout=1.0)
-                    with suppress(KeyError):  # a node did not reply in time
-                        delays_ms += [max(node["delays_ms"].values()) for node in (await kv.status()).values()]
-                reports = sum(node["times_degraded"] for node in (await kv.status()).values())
-    return {
-        "cpu_percent_at_most": 100 * idle,
-        "seconds_at_full_load": seconds,
-        "requests_per_s": loading.result(),
-        "longest_delay_ms": max(delays_ms),
-        "degraded_reports": reports,
-    }
+def run(arguments: argparse.Namespace) -> Report:
+    """Run the benchmark."""
+    found = uvloop.run(measure(arguments))
+    return Report(found, HEADERS, rows(found))

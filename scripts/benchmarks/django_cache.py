@@ -11,7 +11,6 @@ import argparse
 import random
 import statistics
 import tempfile
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -22,8 +21,10 @@ from typing import Any, Final
 import uvloop
 
 from kvnode.local import plan
-from kvnode.local.statefile import State
+from scripts.benchmarks.cluster import BenchCluster, running
+from scripts.benchmarks.command import Report, options
 from scripts.benchmarks.common import progress, quantile_ms
+from scripts.benchmarks.load import blocking_loop
 from scripts.benchmarks.other_stores import HOST, find, servers, when_ready
 
 KEYS: Final = [f"page:{number}" for number in range(200)]
@@ -33,15 +34,16 @@ REDIS_OPTIONS: Final = {
     "Redis, synced": ("--appendonly", "yes", "--appendfsync", "always"),
 }
 HEADERS: Final = ("backend and call", "calls/s", "p50 ms", "p99 ms")
+OPTIONS = options("nodes value-bytes repeat")
 
 
-def measure(arguments: argparse.Namespace, state: State) -> dict[str, list[float]]:
+def measure(arguments: argparse.Namespace, cluster: BenchCluster) -> dict[str, list[float]]:
     """Return the median rate and latencies of each backend's calls."""
     if not (find_spec("django") and find_spec("redis") and find("redis-server")):
         raise SystemExit("this benchmark needs `pip install django redis`, and redis-server on PATH")
     from kvclient.integrations.django import KvnodeCache
 
-    url = f"kvnode://{','.join(node.address for node in state.nodes)}"
+    url = f"kvnode://{','.join(cluster.seeds)}"
     value = "v" * arguments.value_bytes
     samples: dict[str, list[tuple[float, ...]]] = {}
     with _redis_caches() as redis_caches:
@@ -61,12 +63,11 @@ def measure(arguments: argparse.Namespace, state: State) -> dict[str, list[float
 
 
 def _sample(call: Callable[[str], object], expected: object) -> tuple[float, ...]:
-    times_s = []
-    end_s = time.perf_counter() + SAMPLE_S
-    while (began_s := time.perf_counter()) < end_s:
-        if (returned := call(random.choice(KEYS))) != expected:
+    def checked(rng: random.Random) -> None:
+        if (returned := call(rng.choice(KEYS))) != expected:
             raise SystemExit(f"the cache returned {returned!r:.80} instead of {expected!r:.80}")
-        times_s.append(time.perf_counter() - began_s)
+
+    times_s = blocking_loop(checked, SAMPLE_S, warm_up=False)
     return len(times_s) / sum(times_s), quantile_ms(times_s, 0.5), quantile_ms(times_s, 0.99)
 
 
@@ -91,3 +92,10 @@ def _redis_caches() -> Iterator[dict[str, Any]]:
 def rows(stats: dict[str, list[float]]) -> list[tuple[object, ...]]:
     """Return the rows of the result table."""
     return [(name, f"{rate:,.0f}", f"{p50:.2f}", f"{p99:.2f}") for name, (rate, p50, p99) in stats.items()]
+
+
+def run(arguments: argparse.Namespace) -> Report:
+    """Run the benchmark."""
+    with running(arguments.nodes) as cluster:
+        stats = measure(arguments, cluster)
+    return Report(stats, HEADERS, rows(stats))

@@ -9,8 +9,6 @@ from __future__ import annotations
 
 import argparse
 import logging
-import os
-import signal
 import statistics
 import time
 import uuid
@@ -18,19 +16,21 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any, Final
 
-from kvnode.local.statefile import State
+from scripts.benchmarks.cluster import BenchCluster, running
+from scripts.benchmarks.command import Report, options
 from scripts.benchmarks.common import progress
 
 CHORD_SIZES: Final = (100, 2000)
 REQUESTS: Final = 200
 HEADERS: Final = ("measure", "median ms", "max ms")
+OPTIONS = options("nodes repeat")
 
 
-def measure(arguments: argparse.Namespace, state: State) -> dict[str, list[float]]:
+def measure(arguments: argparse.Namespace, cluster: BenchCluster) -> dict[str, list[float]]:
     """Return the median and the maximum of each measure, in milliseconds. This kills the cluster's nodes."""
     if not all(map(find_spec, ("celery", "flask_caching", "flask_limiter"))):
         raise SystemExit("this benchmark needs `pip install celery flask-caching flask-limiter`")
-    url = f"kvnode://{','.join(node.address for node in state.nodes)}"
+    url = f"kvnode://{','.join(cluster.seeds)}"
     app = import_module("celery").Celery(backend=url, broker="memory://")
     _task_s(app, CHORD_SIZES[0])  # connects
     samples: dict[str, list[float]] = {}
@@ -40,9 +40,8 @@ def measure(arguments: argparse.Namespace, state: State) -> dict[str, list[float
             samples.setdefault(f"a task in a chord of {size:,}", []).append(_task_s(app, size))
     browser = _site(url).test_client()
     samples["a request, all nodes up"] = [_request_s(browser) for _ in range(REQUESTS)]
-    for node in state.nodes:
-        if node.pid:
-            os.kill(node.pid, signal.SIGKILL)
+    for process in cluster.processes().values():
+        process.kill()
     logging.disable()
     samples["the first request, all nodes down"] = [_request_s(browser)]
     samples["a later request, all nodes down"] = [_request_s(browser) for _ in range(REQUESTS)]
@@ -86,3 +85,10 @@ def _request_s(browser: Any) -> float:
 def rows(stats: dict[str, list[float]]) -> list[tuple[object, ...]]:
     """Return the rows of the result table."""
     return [(name, f"{median:.2f}", f"{most:.2f}") for name, (median, most) in stats.items()]
+
+
+def run(arguments: argparse.Namespace) -> Report:
+    """Run the benchmark."""
+    with running(arguments.nodes) as cluster:
+        stats = measure(arguments, cluster)
+    return Report(stats, HEADERS, rows(stats))

@@ -14,12 +14,12 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import itertools
 import statistics
 import subprocess
 import sys
-import tempfile
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from pathlib import Path
@@ -27,13 +27,16 @@ from typing import Any, NamedTuple
 
 import grpc
 import psutil  # type: ignore[import-untyped]
+import uvloop
 
 import kvclient
-from kvnode import config as configuration
 from kvnode.dapr.protos import common_pb2, runtime_pb2
-from kvnode.local import daemon, plan
+from kvnode.local import plan, statefile
 from scripts.benchmarks import echo_server
-from scripts.benchmarks.common import WARM_UP_S, cpu_s, fill, progress, quantile_ms
+from scripts.benchmarks.cluster import running
+from scripts.benchmarks.command import LOAD, Report, options
+from scripts.benchmarks.common import cpu_s, progress, quantile_ms
+from scripts.benchmarks.load import Operation, closed_loop, fill
 
 CHANNELS = 4
 STORE = "statestore"
@@ -47,8 +50,13 @@ SERVICE = "/dapr.proto.runtime.v1.Dapr/"
 METHODS = {"get": "GetState", "save": "SaveState"}
 WORKLOADS = ("save strong", "save eventual", "get strong", "get eventual")
 
-SendRequest = Callable[[int], Awaitable[bool]]
-"""Sends the request with the given sequence number and returns whether it succeeded."""
+_STRIDE = 7919
+"""The difference between consecutive request numbers. A prime visits every key, in an order that defeats caches."""
+OPTIONS = options(f"{LOAD} repeat")
+
+
+class RequestFailed(Exception):
+    """A server responded with an error, or a key was missing."""
 
 
 class Result(NamedTuple):
@@ -118,6 +126,7 @@ class Interfaces:
         self.arguments = arguments
         self._gateway = gateway
         self.value = b'"' + b"v" * (arguments.value_bytes - 2) + b'"'
+        self._numbers = itertools.count(0, _STRIDE)
         self._ports = {"HTTP": http_port, "gRPC": grpc_port}
 
     def key(self, number: int, consistency: str) -> str:
@@ -152,64 +161,56 @@ class Interfaces:
         if what == "get":
             get = runtime_pb2.GetStateRequest(store_name=STORE, key=self.key(number, consistency), consistency=level)
             return get.SerializeToString()
-        options = common_pb2.StateOptions(consistency=level)
-        item = common_pb2.StateItem(key=self.key(number, consistency), value=self.value, options=options)
+        settings = common_pb2.StateOptions(consistency=level)
+        item = common_pb2.StateItem(key=self.key(number, consistency), value=self.value, options=settings)
         return runtime_pb2.SaveStateRequest(store_name=STORE, states=[item]).SerializeToString()
 
     @asynccontextmanager
-    async def http(self, port: int, request: Callable[[int], bytes]) -> AsyncIterator[list[SendRequest]]:
+    async def http(self, port: int, request: Callable[[int], bytes]) -> AsyncIterator[list[Operation]]:
         """Open one HTTP connection per worker, and yield a request function for each."""
         loop = asyncio.get_running_loop()
         made = [await loop.create_connection(Connection, "127.0.0.1", port) for _ in range(self.arguments.concurrency)]
 
-        def worker(connection: Connection) -> SendRequest:
-            async def once(number: int) -> bool:
-                return await connection.send(request(number)) < 300
-
-            return once
+        async def once(connection: Connection, *_: object) -> None:
+            if (status := await connection.send(request(next(self._numbers)))) >= 300:
+                raise RequestFailed(status)
 
         try:
-            yield [worker(connection) for _, connection in made]
+            yield [partial(once, connection) for _, connection in made]
         finally:
             for _, connection in made:
                 connection.close()
 
     @asynccontextmanager
-    async def grpc(self, port: int, method: str, request: Callable[[int], bytes]) -> AsyncIterator[list[SendRequest]]:
+    async def grpc(self, port: int, method: str, request: Callable[[int], bytes]) -> AsyncIterator[list[Operation]]:
         """Yield one gRPC request function per worker. The workers share `CHANNELS` channels."""
-        options = [("grpc.use_local_subchannel_pool", 1)]
-        channels = [grpc.aio.insecure_channel(f"127.0.0.1:{port}", options) for _ in range(CHANNELS)]
+        unshared = [("grpc.use_local_subchannel_pool", 1)]
+        channels = [grpc.aio.insecure_channel(f"127.0.0.1:{port}", unshared) for _ in range(CHANNELS)]
 
-        def worker(number: int) -> SendRequest:
-            call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channels[number % CHANNELS].unary_unary(method)
-
-            async def once(number: int) -> bool:
-                try:
-                    await call(request(number))
-                except grpc.aio.AioRpcError:
-                    return False
-                return True
-
-            return once
+        async def once(call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes], *_: object) -> None:
+            await call(request(next(self._numbers)))
 
         try:
-            yield [worker(number) for number in range(self.arguments.concurrency)]
+            yield [
+                partial(once, channels[at % CHANNELS].unary_unary(method)) for at in range(self.arguments.concurrency)
+            ]
         finally:
             for channel in channels:
                 await channel.close()
 
     @asynccontextmanager
-    async def direct(self, kv: kvclient.Kv, workload: str) -> AsyncIterator[list[SendRequest]]:
+    async def direct(self, kv: kvclient.Kv, workload: str) -> AsyncIterator[list[Operation]]:
         """Yield one request function per worker that calls kvclient directly."""
         what, consistency = workload.split()
+        level: Any = consistency
         store, value = kv.store(STORE), self.value
 
-        async def put(number: int) -> bool:
-            await store.put(self.key(number, consistency), value, consistency=consistency)  # type: ignore[arg-type]
-            return True
+        async def put(*_: object) -> None:
+            await store.put(self.key(next(self._numbers), level), value, consistency=level)
 
-        async def get(number: int) -> bool:
-            return await store.get(self.key(number, consistency), consistency=consistency) is not None  # type: ignore[arg-type]
+        async def get(*_: object) -> None:
+            if await store.get(self.key(next(self._numbers), level), consistency=level) is None:
+                raise RequestFailed("the key is missing")
 
         yield [put if what == "save" else get] * self.arguments.concurrency
 
@@ -235,32 +236,12 @@ class Interfaces:
                     found[workload, interface] = await self._run(workers, server.process)
         return found
 
-    async def _run(self, workers: list[SendRequest], server: psutil.Process | None) -> Result:
+    async def _run(self, workers: list[Operation], server: psutil.Process | None) -> Result:
         """Run the workers in a closed loop and return the result, excluding the warm-up."""
-        latencies: list[float] = []
-        failed, number = 0, 0
-        start = time.perf_counter() + WARM_UP_S
-        stop = start + self.arguments.seconds
-
-        async def work(once: SendRequest) -> None:
-            nonlocal failed, number
-            while (begin := time.perf_counter()) < stop or not latencies:  # a stall may cover the whole period
-                number += 7919  # a prime stride visits every key in a cache-unfriendly order
-                is_done = await once(number)
-                if begin >= start:
-                    latencies.append(time.perf_counter() - begin)
-                    failed += not is_done
-
-        async def cpu() -> float:
-            await asyncio.sleep(WARM_UP_S)
-            begin_s = cpu_s(server) if server else 0.0
-            await asyncio.sleep(stop - time.perf_counter())
-            return cpu_s(server) - begin_s if server else 0.0
-
-        used_s, _ = await asyncio.gather(cpu(), asyncio.gather(*map(work, workers)))
-        p50_ms, p99_ms = (quantile_ms(latencies, part) for part in (0.5, 0.99))
-        cpu_us = used_s / max(len(latencies), 1) * 1e6
-        return Result(len(latencies) / self.arguments.seconds, p50_ms, p99_ms, cpu_us, failed)
+        meter, failures = partial(cpu_s, server) if server else None, (RequestFailed, grpc.aio.AioRpcError)
+        done = await closed_loop(workers, self.arguments.seconds, tolerated=failures, meter=meter)
+        p50_ms, p99_ms = (quantile_ms(done.latencies_s, part) for part in (0.5, 0.99))
+        return Result(done.per_s, p50_ms, p99_ms, done.metered_us, done.errors.total())
 
 
 def _post(path: str, body: bytes) -> bytes:
@@ -299,21 +280,18 @@ def _is_taken(port: int) -> bool:
 async def measure(arguments: argparse.Namespace) -> dict[tuple[str, str], Result]:
     """Return the median result for each pair of workload and interface."""
     found: dict[tuple[str, str], list[Result]] = {}
-    with tempfile.TemporaryDirectory(prefix="kvnode-bench-") as directory, echoes() as ports:
-        config = plan.on_free_ports(configuration.local(3, directory))
-        with daemon.cluster(config, with_gateway=True) as state:
-            assert state.gateway is not None
-            gateway = psutil.Process(state.gateway.pid)
-            interfaces = Interfaces(arguments, config.gateway.http_port, config.gateway.grpc_port, gateway)
-            async with kvclient.connect([node.address for node in state.nodes], timeout=10) as kv:
-                store = kv.store(STORE)
-                for level in ("strong", "eventual"):
-                    keys = (interfaces.key(number, level) for number in range(arguments.keys))
-                    await fill(keys, partial(store.put, value=interfaces.value, consistency=level))
-                for repetition in range(arguments.repeat):
-                    for name, result in (await interfaces.measure(kv, ports)).items():
-                        found.setdefault(name, []).append(result)
-                    progress(f"{repetition + 1}/{arguments.repeat}")
+    with echoes() as ports, running(with_gateway=True) as cluster:
+        child, settings = statefile.running(cluster.directory).gateway, cluster.config.gateway
+        assert child is not None
+        interfaces = Interfaces(arguments, settings.http_port, settings.grpc_port, psutil.Process(child.pid))
+        async with cluster.connect(10) as kv:
+            for level in ("strong", "eventual"):
+                keys = (interfaces.key(at, level) for at in range(arguments.keys))
+                await fill(keys, partial(kv.store(STORE).put, value=interfaces.value, consistency=level))
+            for repetition in range(arguments.repeat):
+                for name, result in (await interfaces.measure(kv, ports)).items():
+                    found.setdefault(name, []).append(result)
+                progress(f"{repetition + 1}/{arguments.repeat}")
     return {name: _median(results) for name, results in found.items()}
 
 
@@ -355,3 +333,9 @@ def json_report(found: dict[tuple[str, str], Result]) -> list[dict[str, Any]]:
         parts = dict(zip(names, ratios(found, workload, interface), strict=True))
         made.append({"workload": workload, "way": interface, **result._asdict(), **parts})
     return made
+
+
+def run(arguments: argparse.Namespace) -> Report:
+    """Run the benchmark."""
+    found = uvloop.run(measure(arguments))
+    return Report(json_report(found), HEADERS, rows(found))

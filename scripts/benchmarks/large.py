@@ -39,6 +39,7 @@ from tempfile import TemporaryDirectory, TemporaryFile
 from typing import Any, Final
 
 import psutil  # type: ignore[import-untyped]
+import uvloop
 
 import kvclient
 from kvnode import config as configuration
@@ -46,9 +47,11 @@ from kvnode.config import Config
 from kvnode.config.cluster import GC_GRACE_MIN_S
 from kvnode.local import daemon, plan, statefile
 from scripts.benchmarks import large_files
-from scripts.benchmarks.common import cpu_s, fill, machine
-from scripts.benchmarks.repair import BenchCluster, OpenLoad, offered
-from scripts.benchmarks.workloads import Bench, Operation, Result
+from scripts.benchmarks.cluster import BenchCluster
+from scripts.benchmarks.command import LOAD, Report, number, options, path, some_of
+from scripts.benchmarks.common import cpu_s, machine, markdown, quantile_ms, write_into
+from scripts.benchmarks.load import OpenLoop, Operation, fill
+from scripts.benchmarks.workloads import Bench, Result
 
 ON_EMPTY: Final = ("online-restore", "import", "purge")
 ON_FULL: Final = (
@@ -66,6 +69,12 @@ POLL_S: Final = 0.25
 
 Document = dict[str, dict[str, Any]]
 """For each size, the machine and the text of each figure by its title."""
+OPTIONS = options(
+    f"{LOAD} page",
+    only=some_of(MEASURES) | {"nargs": "*"},
+    sample=number(50_000, "most keys for a measure that writes each through a client"),
+    results=path("add each result to this JSON file"),
+)
 
 
 class Figures:
@@ -97,7 +106,7 @@ class Cluster(BenchCluster):
     """A running cluster and a client of it."""
 
     def __init__(self, config: Config, kv: kvclient.Kv) -> None:
-        super().__init__(config, statefile.running(config.data_dir))
+        super().__init__(config)
         self.kv = kv
 
     def nodes_cpu_s(self) -> dict[int, float]:
@@ -118,14 +127,6 @@ class Cluster(BenchCluster):
         """Kill n3, and remove its data directory."""
         await self.control("kill", "n3")
         await asyncio.to_thread(shutil.rmtree, self.directory / "n3")
-
-    def disk_bytes(self) -> int:
-        """Return the size of n1's files."""
-        total = 0
-        for path in (self.directory / "n1").rglob("*"):
-            with suppress(FileNotFoundError):  # a compaction has removed it
-                total += path.stat().st_size
-        return total
 
 
 def _kvnode(*words: str) -> tuple[float, float]:
@@ -230,7 +231,7 @@ class Run:
         return f"key{self._rng.randrange(self._keys):08}"
 
     async def _closed_loop(self, cluster: Cluster, operation: Operation) -> Result:
-        bench = Bench(self._arguments, cluster.kv, statefile.running(cluster.directory))
+        bench = Bench(self._arguments, cluster.kv, cluster)
         result = await bench.measure(operation, self._arguments.concurrency, self._keys)
         if result.errors:
             raise SystemExit(f"{result.errors} requests failed on a healthy cluster")
@@ -264,15 +265,16 @@ class Run:
                 await cluster.kv.put(key, self._value, consistency="strong")
 
         self._sustained_per_s = self._sustained_per_s or (await self._closed_loop(cluster, request)).ops_per_s
-        load, per_s = OpenLoad(cluster.kv, self._keys, b""), max(1, round(self._sustained_per_s / 4))
-        recorder = load.recorder
-        recorder.begin("before")
-        async with offered(load, "strong", request, per_s):
+        load, per_s = OpenLoop(kvclient.KvError), max(1, round(self._sustained_per_s / 4))
+        load.phase = "before"
+        async with load.sending({"strong": request}, per_s):
             await asyncio.sleep(self._arguments.seconds)
-            recorder.begin("during")
+            load.phase = "during"
             wall_s = await work()
-        p99 = " to ".join(f"{recorder.p99_ms(phase, 'strong'):.1f}" for phase in ("before", "during"))
-        clients = f"{per_s:,} requests/s, {sum(recorder.errors.values())} failed, p99 from {p99} ms"
+        p99 = " to ".join(
+            f"{quantile_ms(load.latencies_s(phase, 'strong'), 0.99):.1f}" for phase in ("before", "during")
+        )
+        clients = f"{per_s:,} requests/s, {load.failed()} failed, p99 from {p99} ms"
         self.figures.note(title, f"{self._rate(self._keys, wall_s)}; {clients}")
 
     # -- measures on an empty cluster
@@ -406,3 +408,11 @@ async def measure(arguments: argparse.Namespace) -> Document:
         run = Run(arguments, Path(folder))
         await run.run()
     return run.figures.document
+
+
+def run(arguments: argparse.Namespace) -> Report:
+    """Run the benchmark."""
+    document = uvloop.run(measure(arguments))
+    if arguments.page:
+        write_into(arguments.page, "bench.py large", markdown(*table(document)))
+    return Report(document, *table(document))

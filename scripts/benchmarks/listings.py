@@ -17,20 +17,25 @@ from pathlib import Path
 from typing import Final
 
 import psutil  # type: ignore[import-untyped]
+import uvloop
 
 import kvclient
 from kvnode import config as configuration
 from kvnode.local import daemon, plan
 from kvnode.local.statefile import State
 from scripts.benchmarks import other_stores
-from scripts.benchmarks.common import closed_loop, cpu_s, fill, progress, quantile_ms
+from scripts.benchmarks.command import Report, listed, number, options
+from scripts.benchmarks.common import cpu_s, progress, quantile_ms
+from scripts.benchmarks.load import closed_loop, fill
 
 LARGE_KEYS: Final = 1_000_000
 USER_KEYS: Final = 10
 PAGE_KEYS: Final = 20
-HEADERS: Final = ("measure", "value")
 
 Stats = dict[str, float]
+OPTIONS = options("concurrency value-bytes seconds") | {
+    "listings": number(LARGE_KEYS, "number of keys") | {"nargs": "?", "metavar": "KEYS"}
+}
 
 
 async def measure(arguments: argparse.Namespace) -> Stats:
@@ -94,8 +99,8 @@ async def _listings(
         count += 1
 
     before_s = sum(map(cpu_s, processes))
-    latencies_s, _ = await closed_loop(one, arguments.concurrency, 1, arguments.seconds)
-    return len(latencies_s) / arguments.seconds, (sum(map(cpu_s, processes)) - before_s) / count * 1e6
+    done = await closed_loop([one] * arguments.concurrency, arguments.seconds)
+    return done.per_s, (sum(map(cpu_s, processes)) - before_s) / count * 1e6
 
 
 async def _both_ends(arguments: argparse.Namespace, store: kvclient.Store, keys: int, value: bytes) -> Stats:
@@ -110,7 +115,7 @@ async def _both_ends(arguments: argparse.Namespace, store: kvclient.Store, keys:
             raise SystemExit(f"a page has fewer than {PAGE_KEYS} keys")
 
     first_ms, last_ms = [
-        quantile_ms((await closed_loop(partial(page, reverse), 1, 1, arguments.seconds))[0], 0.5)
+        quantile_ms((await closed_loop([partial(page, reverse)], arguments.seconds)).latencies_s, 0.5)
         for reverse in (False, True)
     ]
     return {
@@ -131,6 +136,6 @@ async def _etcd(arguments: argparse.Namespace, users: int, value: bytes) -> floa
             return (await _listings(arguments, listing, users))[0]
 
 
-def rows(stats: Stats) -> list[tuple[object, ...]]:
-    """Return the rows of the result table."""
-    return [(name, f"{value:,.0f}" if value >= 100 else f"{value:.2f}") for name, value in stats.items()]
+def run(arguments: argparse.Namespace) -> Report:
+    """Run the benchmark."""
+    return listed(uvloop.run(measure(arguments)))

@@ -25,17 +25,20 @@ import shutil
 import statistics
 import time
 from collections.abc import Callable
-from itertools import chain
 from typing import Any, Final
 
-import kvclient
+import uvloop
+
 from kvclient.errors import KvError
 from kvclient.wire.status import NodeStatus
 from kvnode.local import statefile
 from kvnode.server import messages as m
 from kvnode.tools.admin import probe
-from scripts.benchmarks.common import closed_loop, quantile_ms
-from scripts.benchmarks.repair import BenchCluster, LatencyRecorder, OpenLoad, offered, put_all, running
+from scripts.benchmarks.cluster import BenchCluster, running
+from scripts.benchmarks.command import Report, number, options, some_of
+from scripts.benchmarks.common import machine, quantile_ms
+from scripts.benchmarks.load import closed_loop
+from scripts.benchmarks.repair import WATCHED, PhasedLoop, put_all, rows
 
 PHASES: Final = ("before", "starting", "during", "after")
 WORKERS: Final = 64
@@ -46,6 +49,7 @@ START_S: Final = 90.0
 POLL_S: Final = 0.25
 
 Stats = dict[str, Any]
+OPTIONS = options("value-bytes", member_keys=number(20_000, "number of keys"), changes=some_of(("join", "replace")))
 
 
 class MembershipChange:
@@ -109,7 +113,7 @@ class MembershipChange:
 async def measure_change(what: str, keys: int, value: bytes, cluster: BenchCluster) -> Stats:
     """Measure a "join" or "replace" under load."""
     change = MembershipChange(cluster, what, "n4" if what == "join" else "n3")
-    async with kvclient.connect(cluster.seeds, timeout=30) as kv:
+    async with cluster.connect() as kv:
         await put_all(kv, range(keys), value, consistency="strong")
 
         async def one(rng: random.Random, key: str) -> None:
@@ -117,58 +121,54 @@ async def measure_change(what: str, keys: int, value: bytes, cluster: BenchClust
                 kv.get(key, consistency="strong") if rng.random() < 0.5 else kv.put(key, value, consistency="strong")
             )
 
-        latencies_s, _ = await closed_loop(one, WORKERS, keys, FIND_S, KvError)
-        per_s, rng = len(latencies_s) / FIND_S, random.Random(2)
-        load = OpenLoad(kv, keys, value)
-        load.recorder.begin("warm")
-        request = lambda: one(rng, f"key{rng.randrange(keys):08}")  # noqa: E731
-        async with offered(load, "strong", request, max(1, round(per_s / 2))):
+        per_s = (await closed_loop([one] * WORKERS, FIND_S, keys=keys, tolerated=KvError)).per_s
+        load, rng = PhasedLoop(), random.Random(2)
+        requests = {"strong": lambda: one(rng, f"key{rng.randrange(keys):08}")}
+        async with load.sending(requests, max(1, round(per_s / 2))):
             await asyncio.sleep(WARM_S)
-            await _run_phases(change, load.recorder, cluster, is_lost=what == "replace")
+            await _run_phases(change, load, cluster, is_lost=what == "replace")
     return {
         "keys": keys,
         "sustainable_per_s": round(per_s),
-        **_client_stats(load.recorder),
+        **_client_stats(load),
         **_streaming_stats(change, keys),
     }
 
 
-async def _run_phases(
-    change: MembershipChange, recorder: LatencyRecorder, cluster: BenchCluster, *, is_lost: bool
-) -> None:
+async def _run_phases(change: MembershipChange, load: PhasedLoop, cluster: BenchCluster, *, is_lost: bool) -> None:
     if not is_lost:
-        recorder.begin("starting")
+        load.begin("starting")
         await change.start()
         await asyncio.sleep(WARM_S)
-    recorder.begin("before")
+    load.begin("before")
     await asyncio.sleep(CALM_S)
     if is_lost:
-        recorder.begin("starting")
+        load.begin("starting")
         await cluster.control("kill", "n3")
         await asyncio.to_thread(shutil.rmtree, cluster.directory / "n3")
         await change.start()
-    recorder.begin("during")
+    load.begin("during")
     await change.run()
-    recorder.begin("after")
+    load.begin("after")
     await asyncio.sleep(CALM_S)
-    recorder.begin("")
+    load.begin("")
 
 
-def _client_stats(recorder: LatencyRecorder) -> Stats:
+def _client_stats(load: PhasedLoop) -> Stats:
     """Return the request counts, failures and latencies of each phase."""
 
     def each(of: Callable[[list[float]], float]) -> dict[str, float]:
-        return {phase: of([*chain(*recorder.phases.get((phase, "strong"), {}).values())]) for phase in PHASES}
+        return {phase: of(load.latencies_s(phase, "strong")) for phase in PHASES}
 
     p99_ms = each(lambda took_s: round(quantile_ms(took_s, 0.99), 1))
     return {
         "requests": each(len),
-        "failed": {phase: recorder.errors[phase] for phase in PHASES},
+        "failed": {phase: load.failed(phase) for phase in PHASES},
         "p50_ms": each(lambda took_s: round(quantile_ms(took_s, 0.5), 1)),
         "p99_ms": p99_ms,
         "p99_rises": round(p99_ms["during"] / max(p99_ms["before"], 0.001), 2),
         "slowest_request_s": each(lambda took_s: round(max(took_s, default=0.0), 3)),
-        "busy_percent": {phase: round(recorder.busy[phase]) for phase in PHASES},
+        "busy_percent": {phase: round(load.busy[phase]) for phase in PHASES},
     }
 
 
@@ -188,6 +188,12 @@ async def measure(arguments: argparse.Namespace) -> dict[str, Stats]:
     """Run the selected benchmarks, each on a new cluster."""
     found: dict[str, Stats] = {}
     for what in arguments.changes:
-        with running() as cluster:
+        with running(3, WATCHED) as cluster:
             found[what] = await measure_change(what, arguments.member_keys, b"v" * arguments.value_bytes, cluster)
     return found
+
+
+def run(arguments: argparse.Namespace) -> Report:
+    """Run the benchmark."""
+    found = uvloop.run(measure(arguments))
+    return Report({"machine": machine(), **found}, ("change", "what", "value"), rows(found))

@@ -6,7 +6,7 @@ in time, how quickly the rest are rejected, and whether throughput recovers afte
 The overload is open-loop: requests are sent on schedule regardless of earlier ones, like those of many independent
 clients. The sender uses the wire protocol directly, at about 10 µs per request, because real clients would use all the
 CPU that it shares with the nodes. It never retries. The same sender measures the sustainable rate, with `IN_FLIGHT`
-requests outstanding.
+requests outstanding. It sends in batches, because the loops of `load.py` need a task for each request in flight.
 
 The flood also queues in the sender's own connections. An observer therefore sends `OBSERVER_HZ` requests per second
 over separate connections, to measure how quickly other clients are rejected. It also measures the latency of Ping,
@@ -22,10 +22,13 @@ import time
 from collections import Counter
 from typing import Any, cast
 
+import uvloop
+
 from kvclient.net.routing import Table
 from kvclient.wire.frames import Decoder, encode
-from kvnode.local.statefile import State
 from kvnode.server import messages as m
+from scripts.benchmarks.cluster import BenchCluster, running
+from scripts.benchmarks.command import Report, listed, options
 from scripts.benchmarks.common import quantile_ms
 
 TIMES = 10
@@ -35,6 +38,7 @@ OBSERVER_HZ = 100
 _FRAME_BYTES_MAX = 1 << 24
 
 Stats = dict[str, Any]
+OPTIONS = options("nodes value-bytes seconds keys")
 
 
 class _Wire(asyncio.Protocol):
@@ -179,11 +183,11 @@ class Sender:
         self.done_s.clear()
 
 
-async def measure(arguments: argparse.Namespace, state: State) -> Stats:
+async def measure(arguments: argparse.Namespace, cluster: BenchCluster) -> Stats:
     """Measure the cluster at its sustainable rate, at `TIMES` that rate, and again immediately afterwards."""
     sender, observer = (Sender(arguments.keys, arguments.value_bytes, timeout_s=5.0) for _ in range(2))
     for each in (sender, observer):
-        await each.connect([node.address for node in state.nodes])
+        await each.connect(cluster.seeds)
     await sender.closed(2.0)
     sustainable = await sender.closed(arguments.seconds)
     await sender.open(TIMES * sustainable, arguments.seconds)
@@ -209,6 +213,8 @@ async def measure(arguments: argparse.Namespace, state: State) -> Stats:
     return stats
 
 
-def rows(stats: Stats) -> list[tuple[str, str]]:
-    """Return the rows of the result table."""
-    return [(name, f"{value:,.2f}" if isinstance(value, float) else str(value)) for name, value in stats.items()]
+def run(arguments: argparse.Namespace) -> Report:
+    """Run the benchmark."""
+    with running(arguments.nodes) as cluster:
+        stats = uvloop.run(measure(arguments, cluster))
+    return listed(stats)

@@ -15,9 +15,10 @@ from collections.abc import Awaitable
 from typing import Final
 
 import psutil  # type: ignore[import-untyped]
+import uvloop
 
-import kvclient
-from kvnode.local.statefile import State
+from scripts.benchmarks.cluster import BenchCluster, running
+from scripts.benchmarks.command import Report, listed, number, options
 from scripts.benchmarks.common import cpu_s, progress
 
 KEYS: Final = 100_000
@@ -27,11 +28,14 @@ IDLE_SHARE: Final = 0.05
 """A process that uses less than this share of a core is idle."""
 TARGETS: Final = (("count", "scan", 3.0), ("delete_prefix", "put_many", 1.0))
 """Each call, the call that it is compared with, and the least ratio of their rates."""
+OPTIONS = options("nodes value-bytes repeat") | {
+    "prefix_calls": number(KEYS, "number of keys") | {"nargs": "?", "metavar": "KEYS"}
+}
 
 
-async def measure(arguments: argparse.Namespace, state: State) -> dict[str, float]:
+async def measure(arguments: argparse.Namespace, cluster: BenchCluster) -> dict[str, float]:
     """Return the median rate and CPU time of each call, and the ratios that have a target."""
-    processes = [psutil.Process(), *(psutil.Process(node.pid) for node in state.nodes)]
+    processes = [psutil.Process(), *cluster.processes().values()]
     keys, value = arguments.prefix_calls, b"v" * arguments.value_bytes
     samples: dict[str, list[float]] = {}
 
@@ -46,7 +50,7 @@ async def measure(arguments: argparse.Namespace, state: State) -> dict[str, floa
         samples.setdefault(f"{name} CPU µs/key", []).append((sum(map(cpu_s, processes)) - cpu_before_s) / keys * 1e6)
         progress(f"{name}: {keys / took_s:,.0f} keys/s")
 
-    async with kvclient.connect([node.address for node in state.nodes], timeout=30) as kv:
+    async with cluster.connect() as kv:
 
         async def put_many(items: dict[str, bytes]) -> int:
             return len(await kv.put_many(items, raise_errors=True))
@@ -75,6 +79,8 @@ async def _settle(processes: list[psutil.Process]) -> None:
             return
 
 
-def rows(stats: dict[str, float]) -> list[tuple[object, ...]]:
-    """Return the rows of the result table."""
-    return [(name, f"{value:,.0f}" if value >= 100 else f"{value:.2f}") for name, value in stats.items()]
+def run(arguments: argparse.Namespace) -> Report:
+    """Run the benchmark."""
+    with running(arguments.nodes) as cluster:
+        stats = uvloop.run(measure(arguments, cluster))
+    return listed(stats)

@@ -11,31 +11,32 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import random
 import statistics
 import time
 from contextlib import AsyncExitStack, aclosing
 from typing import Any, Final
 
-import psutil  # type: ignore[import-untyped]
+import uvloop
 
 import kvclient
-from kvnode.local.statefile import State
-from scripts.benchmarks.common import closed_loop, cpu_s, progress, quantile_ms
+from scripts.benchmarks.cluster import BenchCluster, running
+from scripts.benchmarks.command import LOAD, Report, options
+from scripts.benchmarks.common import progress, quantile_ms
+from scripts.benchmarks.load import closed_loop
 
 WATCHES: Final = 100
 _SAMPLES: Final = 500
 _PAUSE_S: Final = 0.005
 
 Stats = dict[str, Any]
+OPTIONS = options(f"nodes {LOAD} repeat")
 
 
-async def measure(arguments: argparse.Namespace, state: State) -> Stats:
+async def measure(arguments: argparse.Namespace, cluster: BenchCluster) -> Stats:
     """Measure the delay of events, and the cost of watches for unrelated writes."""
-    addresses = [node.address for node in state.nodes]
-    async with kvclient.connect(addresses, timeout=30) as writer, kvclient.connect(addresses, timeout=30) as watcher:
+    async with cluster.connect() as writer, cluster.connect() as watcher:
         stats = {kind: await _delay(writer, watcher, kind) for kind in ("strong", "eventual")}
-        await _puts(arguments, state, writer)  # creates the keys
+        await _puts(arguments, cluster, writer)  # creates the keys
         runs: dict[int, list[tuple[float, float]]] = {0: [], WATCHES: []}
         for repetition in range(arguments.repeat):
             for count in sorted(runs, reverse=bool(repetition % 2)):
@@ -43,7 +44,7 @@ async def measure(arguments: argparse.Namespace, state: State) -> Stats:
                 async with AsyncExitStack() as stack:
                     for number in range(count):
                         await anext(await stack.enter_async_context(aclosing(watcher.watch_prefix(f"idle/{number}/"))))
-                    runs[count].append(await _puts(arguments, state, writer))
+                    runs[count].append(await _puts(arguments, cluster, writer))
     for name, count in (("without_watches", 0), ("with_watches", WATCHES)):
         rate, cpu_us = map(statistics.median, zip(*runs[count], strict=True))
         stats[name] = {"ops_per_s": rate, "nodes_cpu_us_per_op": cpu_us}
@@ -73,18 +74,12 @@ async def _delay(writer: kvclient.Kv, watcher: kvclient.Kv, consistency: Any) ->
     return {f"{name}_p{part}_ms": quantile_ms(each, part / 100) for name, each in times.items() for part in (50, 99)}
 
 
-async def _puts(arguments: argparse.Namespace, state: State, kv: kvclient.Kv) -> tuple[float, float]:
+async def _puts(arguments: argparse.Namespace, cluster: BenchCluster, kv: kvclient.Kv) -> tuple[float, float]:
     """Return the strong puts per second, and the nodes' CPU time for each in microseconds."""
-    value, nodes, count = b"v" * arguments.value_bytes, [psutil.Process(node.pid) for node in state.nodes], 0
-
-    async def put(rng: random.Random, key: str) -> None:
-        nonlocal count
-        count += 1
-        await kv.put(key, value, consistency="strong")
-
-    before_s = sum(map(cpu_s, nodes))
-    latencies_s, _ = await closed_loop(put, arguments.concurrency, arguments.keys, arguments.seconds)
-    return len(latencies_s) / arguments.seconds, 1e6 * (sum(map(cpu_s, nodes)) - before_s) / count
+    value = b"v" * arguments.value_bytes
+    workers = [lambda rng, key: kv.put(key, value, consistency="strong")] * arguments.concurrency
+    done = await closed_loop(workers, arguments.seconds, keys=arguments.keys, meter=cluster.cpu_s)
+    return done.per_s, done.metered_us
 
 
 def rows(stats: Stats) -> list[tuple[str, str]]:
@@ -98,3 +93,10 @@ def rows(stats: Stats) -> list[tuple[str, str]]:
     for name, run in (("no watches", without), (f"{WATCHES} other watches", watched)):
         made.append((f"puts, {name}", f"{run['ops_per_s']:,.0f}/s, {run['nodes_cpu_us_per_op']:.0f} µs of node CPU"))
     return [*made, ("rate with / without", f"{watched['ops_per_s'] / without['ops_per_s']:.3f}")]
+
+
+def run(arguments: argparse.Namespace) -> Report:
+    """Run the benchmark."""
+    with running(arguments.nodes) as cluster:
+        stats = uvloop.run(measure(arguments, cluster))
+    return Report(stats, ("measure", "value"), rows(stats))

@@ -24,27 +24,24 @@ from __future__ import annotations
 import argparse
 import asyncio
 import random
-import tempfile
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
-from dataclasses import replace
-from itertools import chain
-from pathlib import Path
+from collections.abc import Awaitable
 from typing import Any
 
 import psutil  # type: ignore[import-untyped]
+import uvloop
 
 import kvclient
 from kvclient.errors import KvError
 from kvclient.wire.status import NodeStatus
 from kvnode import config as configuration
-from kvnode.config import Config, StoreConfig
-from kvnode.local import daemon, plan, statefile
-from kvnode.local.statefile import State
+from kvnode.config import StoreConfig
 from kvnode.tools.admin import probe
 from kvnode.tools.lab import merkle_cost
-from scripts.benchmarks.common import cpu_s, fill, quantile_ms
+from scripts.benchmarks.cluster import BenchCluster, running
+from scripts.benchmarks.command import Report, number, options, some_of
+from scripts.benchmarks.common import cpu_s, quantile_ms
+from scripts.benchmarks.load import OpenLoop, fill
 from scripts.harness.quantiles import quantile
 
 MEASURES = ("return", "stale", "idle", "difference")
@@ -52,218 +49,105 @@ STRONG_PER_S = 400
 EVENTUAL_PER_S = 400
 WRITES_PER_S = 2500
 WARM_S = 5.0
-EQUAL_TIMEOUT_S = 300.0
+WATCHED = StoreConfig("watched", replicas=2)
 IDLE_S = 30.0
 ENTRY_OVERHEAD_BYTES = 62
 """Size of an overlay entry without its value: flags, version, timestamps and tag."""
 
 Stats = dict[str, Any]
+OPTIONS = options(
+    "value-bytes", scale=number(1.0, "factor for the key counts and durations", 0.0), measures=some_of(MEASURES)
+)
 
 
-class BenchCluster:
-    """A running three-node cluster, with helpers to query and control its nodes."""
-
-    def __init__(self, config: Config, state: State) -> None:
-        self.directory = config.data_dir
-        self.addresses = [(host, int(port)) for host, _, port in (n.address.rpartition(":") for n in state.nodes)]
-        self.seeds = [node.address for node in state.nodes]
-
-    async def stats(self) -> list[NodeStatus]:
-        """Return the status of every node that responds."""
-        statuses = await probe.statuses(self.addresses)
-        return [status for status in statuses if isinstance(status, dict)]
-
-    async def control(self, what: str, node: str) -> None:
-        """Kill or restart a node."""
-        await asyncio.to_thread(statefile.send_request, self.directory, 700.0, do=what, node=node)
-
-    async def until_equal(self, timeout_s: float = EQUAL_TIMEOUT_S) -> float:
-        """Wait until the Merkle roots of all nodes are equal, and return the seconds waited."""
-        began = time.perf_counter()
-        while time.perf_counter() - began < timeout_s:
-            stats = await self.stats()
-            trees = [one["anti_entropy"] for one in stats]
-            is_ready = len(trees) == 3 and all(tree["trees"] == 1 for tree in trees)
-            if is_ready and len({tree["roots"]["3"] for tree in trees}) == 1:
-                return time.perf_counter() - began
-            await asyncio.sleep(0.1)
-        raise SystemExit(f"the replicas did not converge within {timeout_s:g} s")
-
-    async def repair_counters(self) -> dict[str, int]:
-        """Return the anti-entropy counters, summed over all nodes."""
-        trees = [one["anti_entropy"] for one in await self.stats()]
-        return {name: sum(tree[name] for tree in trees) for name in ("sent_bytes", "sent_messages", "sent", "repaired")}
+async def _repair_counters(cluster: BenchCluster) -> dict[str, int]:
+    """Return the anti-entropy counters, summed over all nodes."""
+    trees = [one["anti_entropy"] for one in await cluster.stats()]
+    return {name: sum(tree[name] for tree in trees) for name in ("sent_bytes", "sent_messages", "sent", "repaired")}
 
 
-@contextmanager
-def running(**limits: Any) -> Iterator[BenchCluster]:
-    """Run three nodes with two stores: "default" with three replicas and "watched" with two."""
-    with tempfile.TemporaryDirectory(prefix="kvnode-bench-") as directory:
-        config = plan.on_free_ports(configuration.local(3, Path(directory)))
-        stores = {**config.stores, "watched": StoreConfig("watched", replicas=2)}
-        config = replace(config, stores=stores, limits=replace(config.limits, **limits))
-        with daemon.cluster(config) as state:
-            yield BenchCluster(config, state)
-
-
-async def put_all(kv: kvclient.Kv, numbers: range, value: bytes, **options: Any) -> None:
+async def put_all(kv: kvclient.Kv, numbers: range, value: bytes, **settings: Any) -> None:
     """Write the numbered keys concurrently."""
-    await fill((f"key{number:08}" for number in numbers), lambda key: kv.put(key, value, **options))
+    await fill((f"key{number:08}" for number in numbers), lambda key: kv.put(key, value, **settings))
 
 
-class LatencyRecorder:
-    """Records request latencies by benchmark phase, request kind and second."""
+class PhasedLoop(OpenLoop):
+    """An open loop that also records how busy the machine was in each phase."""
 
     def __init__(self) -> None:
-        self.phases: dict[tuple[str, str], dict[int, list[float]]] = {}
-        self.errors: dict[str, int] = {}
+        super().__init__(KvError)
         self.busy: dict[str, float] = {}
-        self.phase = ""
 
     def begin(self, phase: str) -> None:
-        """Start a new phase with the given name."""
+        """End the current phase, and start the named one."""
         self.busy[self.phase] = psutil.cpu_percent()
         self.phase = phase
-        self.errors[phase] = 0
-
-    def note(self, phase: str, kind: str, due_s: float) -> None:
-        """Record the latency of a request that was scheduled for `due_s` and has just completed."""
-        now_s = time.perf_counter()
-        self.phases.setdefault((phase, kind), {}).setdefault(int(now_s), []).append(now_s - due_s)
-
-    def p99_ms(self, phase: str, kind: str) -> float:
-        """Return the p99 latency of a phase, in milliseconds."""
-        return quantile_ms(chain(*self.phases.get((phase, kind), {}).values()), 0.99)
-
-    def p99_of_seconds_ms(self, phase: str, kind: str) -> float:
-        """Return the 90th percentile of a phase's per-second p99 latencies, in milliseconds."""
-        return (
-            quantile(sorted(quantile_ms(one, 0.99) for one in self.phases.get((phase, kind), {}).values()), 0.9) or 0.0
-        )
 
 
-class OpenLoad:
-    """An open-loop load generator for strong gets, strong puts and eventual writes."""
-
-    def __init__(self, kv: kvclient.Kv, keys: int, value: bytes) -> None:
-        self.recorder = LatencyRecorder()
-        self.written: set[int] = set()
-        """Keys of the measured data set that were written while the node was down."""
-        self.is_node_down = False
-        self._kv = kv
-        self._watched = kv.store("watched")
-        self._keys = keys
-        self._value = value
-        self._rng = random.Random(1)
-
-    async def strong(self) -> None:
-        """Send one strong get or put."""
-        store = self._kv if self.is_node_down else self._watched
-        key = f"w{self._rng.randrange(2000)}"
-        if self._rng.random() < 0.5:
-            await store.get(key, consistency="strong")
-        else:
-            await store.put(key, self._value, consistency="strong")
-
-    async def eventual(self) -> None:
-        """Send one eventual write."""
-        store = self._kv if self.is_node_down else self._watched
-        await store.put(f"w{self._rng.randrange(2000, 10_000)}", self._value, consistency="eventual")
-
-    async def write(self) -> None:
-        """Write one random key of the measured data set."""
-        number = self._rng.randrange(self._keys)
-        self.written.add(number)
-        await self._kv.put(f"key{number:08}", self._value, consistency="eventual")
-
-    async def offer(self, kind: str, request: Callable[[], Awaitable[None]], per_s: int) -> None:
-        """Start `per_s` requests per second until cancelled, then wait for those still in flight."""
-        open_: set[asyncio.Task[None]] = set()
-        due_s = time.perf_counter()
-        try:
-            while True:
-                while due_s <= time.perf_counter():
-                    task = asyncio.create_task(self._one(kind, request, due_s))
-                    open_.add(task)
-                    task.add_done_callback(open_.discard)
-                    due_s += 1 / per_s
-                await asyncio.sleep(max(0.0, due_s - time.perf_counter()))
-        finally:
-            await asyncio.gather(*open_)
-
-    async def _one(self, kind: str, request: Callable[[], Awaitable[None]], due_s: float) -> None:
-        phase = self.recorder.phase
-        try:
-            await request()
-        except KvError:
-            self.recorder.errors[phase] += 1
-        else:
-            self.recorder.note(phase, kind, due_s)
-
-
-@asynccontextmanager
-async def loaded(kv: kvclient.Kv, keys: int, value: bytes) -> AsyncIterator[OpenLoad]:
-    """Run the strong and eventual load for the duration of the block."""
-    load = OpenLoad(kv, keys, value)
-    load.recorder.begin("warm")
-    async with (
-        offered(load, "strong", load.strong, STRONG_PER_S),
-        offered(load, "eventual", load.eventual, EVENTUAL_PER_S),
-    ):
-        yield load
-
-
-@asynccontextmanager
-async def offered(load: OpenLoad, kind: str, request: Callable[[], Awaitable[None]], per_s: int) -> AsyncIterator[None]:
-    """Send `per_s` requests of one kind per second for the duration of the block."""
-    task = asyncio.create_task(load.offer(kind, request, per_s))
-    try:
-        yield
-    finally:
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
+def _p99_of_seconds_ms(load: OpenLoop, phase: str, kind: str) -> float:
+    """Return the 90th percentile of a phase's per-second p99 latencies, in milliseconds."""
+    seconds: dict[int, list[float]] = {}
+    for span in load.spans(phase):
+        if span.kind == kind and not span.error:
+            seconds.setdefault(int(span.ended_s), []).append(span.took_s)
+    return quantile(sorted(quantile_ms(one, 0.99) for one in seconds.values()), 0.9) or 0.0
 
 
 async def measure_return(keys: int, down_s: float, cluster: BenchCluster, value_bytes: int) -> Stats:
     """Measure convergence time and client latency when a node returns after missing writes."""
     value, quiet_s = b"v" * value_bytes, min(10.0, down_s)
-    async with kvclient.connect(cluster.seeds, timeout=30) as kv:
+    load, rng, written = PhasedLoop(), random.Random(1), set[int]()
+
+    def strong() -> Awaitable[object]:
+        key = f"w{rng.randrange(2000)}"
+        return (
+            store.get(key, consistency="strong") if rng.random() < 0.5 else store.put(key, value, consistency="strong")
+        )
+
+    def eventual() -> Awaitable[object]:
+        return store.put(f"w{rng.randrange(2000, 10_000)}", value, consistency="eventual")
+
+    def write() -> Awaitable[object]:
+        written.add(at := rng.randrange(keys))
+        return kv.put(f"key{at:08}", value, consistency="eventual")
+
+    async with cluster.connect() as kv:
         await put_all(kv, range(keys), value, consistency="eventual")
         await cluster.until_equal()
-        async with loaded(kv, keys, value) as load:
-            recorder = load.recorder
+        store = kv.store(WATCHED.name)
+        async with load.sending({"strong": strong}, STRONG_PER_S), load.sending({"eventual": eventual}, EVENTUAL_PER_S):
             await asyncio.sleep(WARM_S)
-            recorder.begin("before")
+            load.begin("before")
             await asyncio.sleep(quiet_s)
-            load.is_node_down = True
+            store = kv.store("default")
             await asyncio.sleep(1.0)
             await cluster.control("kill", "n3")
-            recorder.begin("down")
-            async with offered(load, "write", load.write, WRITES_PER_S):
+            load.begin("down")
+            async with load.sending({"write": write}, WRITES_PER_S):
                 await asyncio.sleep(down_s)
-            recorder.begin("starting")
-            before = await cluster.repair_counters()
+            load.begin("starting")
+            before = await _repair_counters(cluster)
             await cluster.control("restart", "n3")
-            load.is_node_down = False
-            recorder.begin("healing")
+            store = kv.store(WATCHED.name)
+            load.begin("healing")
             took_s = await cluster.until_equal()
-            after = await cluster.repair_counters()
-            recorder.begin("after")
+            after = await _repair_counters(cluster)
+            load.begin("after")
             await asyncio.sleep(quiet_s)
-            recorder.begin("")
+            load.begin("")
     phases = ("before", "down", "starting", "healing", "after")
     found = {
         "keys": keys,
         "down_s": down_s,
-        "keys_written_while_down": len(load.written),
+        "keys_written_while_down": len(written),
         "equal_after_s": round(took_s, 1),
         "keys_repaired_by_trees": after["repaired"] - before["repaired"],
-        "failed_while_healing": recorder.errors["healing"],
-        "busy_percent": {phase: round(recorder.busy[phase]) for phase in phases},
+        "failed_while_healing": load.failed("healing"),
+        "busy_percent": {phase: round(load.busy[phase]) for phase in phases},
     }
     for kind in ("strong", "eventual"):
-        p99 = {phase: recorder.p99_ms(phase, kind) for phase in phases}
-        seconds = {phase: recorder.p99_of_seconds_ms(phase, kind) for phase in phases}
+        p99 = {phase: quantile_ms(load.latencies_s(phase, kind), 0.99) for phase in phases}
+        seconds = {phase: _p99_of_seconds_ms(load, phase, kind) for phase in phases}
         found[f"{kind}_p99_ms"] = {phase: round(ms, 1) for phase, ms in p99.items()}
         found[f"{kind}_p99_s_ms"] = {phase: round(ms, 1) for phase, ms in seconds.items()}
         found[f"{kind}_p99_rises"] = round(p99["healing"] / max(p99["before"], 0.001), 2)
@@ -273,19 +157,19 @@ async def measure_return(keys: int, down_s: float, cluster: BenchCluster, value_
 async def measure_stale(keys: int, cluster: BenchCluster, value_bytes: int) -> Stats:
     """Measure how anti-entropy alone repairs a node on which 5% of the keys are stale or missing."""
     old, new, stale = b"o" * value_bytes, b"n" * value_bytes, keys // 20
-    async with kvclient.connect(cluster.seeds, timeout=30) as kv:
+    async with cluster.connect() as kv:
         await put_all(kv, range(keys), old, consistency="eventual", w=3)
         await cluster.until_equal()
         await cluster.control("kill", "n3")
         await asyncio.sleep(1.0)
         begin = keys - stale // 2  # half of these keys will be stale and half missing
         await put_all(kv, range(begin, begin + stale), new, consistency="eventual", w=2)
-        before = await cluster.repair_counters()
+        before = await _repair_counters(cluster)
         began = time.perf_counter()
         await cluster.control("restart", "n3")
         start_s = time.perf_counter() - began
         took_s = await cluster.until_equal()
-        after = await cluster.repair_counters()
+        after = await _repair_counters(cluster)
     spent = {name: after[name] - before[name] for name in before}
     differing_bytes = stale * (len("??default?key00000000") + ENTRY_OVERHEAD_BYTES + value_bytes)
     return {
@@ -304,13 +188,13 @@ async def measure_stale(keys: int, cluster: BenchCluster, value_bytes: int) -> S
 
 async def measure_idle(keys: int, cluster: BenchCluster, value_bytes: int) -> Stats:
     """Measure the CPU and network use of an idle cluster, and of one full anti-entropy pass."""
-    async with kvclient.connect(cluster.seeds, timeout=30) as kv:
+    async with cluster.connect() as kv:
         await put_all(kv, range(keys), b"v" * value_bytes, consistency="eventual")
     await cluster.until_equal()
     await asyncio.sleep(10.0)
     stats = await cluster.stats()
     idle = await _spent(stats, IDLE_S)
-    before = await cluster.repair_counters()
+    before = await _repair_counters(cluster)
     cpu_s = _cpu_s(stats)
     for host, port in cluster.addresses:
         await probe.repair(host, port, "", 1, "")
@@ -320,7 +204,7 @@ async def measure_idle(keys: int, cluster: BenchCluster, value_bytes: int) -> St
         replies = [await probe.repair(host, port, "", 0, "") for host, port in cluster.addresses]
         is_running = any(one["running"] for one in replies)
     comparison_s = max(after - earlier for after, earlier in zip(_cpu_s(stats), cpu_s, strict=True))
-    after = await cluster.repair_counters()
+    after = await _repair_counters(cluster)
     interval_s = configuration.Limits().repair_interval_s
     comparison_bytes = after["sent_bytes"] - before["sent_bytes"]
     rss_mib = max(stats["rss_bytes"] for stats in await cluster.stats()) / 2**20
@@ -359,13 +243,13 @@ async def measure(arguments: argparse.Namespace) -> dict[str, Stats]:
     scale, size = arguments.scale, arguments.value_bytes
     found: dict[str, Stats] = {}
     if "return" in arguments.measures:
-        with running() as cluster:
+        with running(3, WATCHED) as cluster:
             found["return"] = await measure_return(int(100_000 * scale), 60 * scale, cluster, size)
     if "stale" in arguments.measures:
-        with running(hint_bytes_max=0) as cluster:
+        with running(3, WATCHED, limits=configuration.Limits(hint_bytes_max=0)) as cluster:
             found["stale"] = await measure_stale(int(200_000 * scale), cluster, size)
     if "idle" in arguments.measures:
-        with running() as cluster:
+        with running(3, WATCHED) as cluster:
             found["idle"] = await measure_idle(int(1_000_000 * scale), cluster, size)
     if "difference" in arguments.measures:
         keys = int(1_000_000 * scale)
@@ -384,3 +268,9 @@ def rows(found: dict[str, Stats]) -> list[tuple[str, str, str]]:
             )
             lines.append((measure, name.replace("_", " "), formatted))
     return lines
+
+
+def run(arguments: argparse.Namespace) -> Report:
+    """Run the benchmark."""
+    found = uvloop.run(measure(arguments))
+    return Report(found, ("measure", "what", "value"), rows(found))

@@ -19,9 +19,10 @@ import os
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable
 from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -33,13 +34,14 @@ from kvnode import config as configuration
 from kvnode.config import Config
 from kvnode.local import daemon, plan
 from kvnode.tools.admin import probe
+from scripts.benchmarks.command import Report, number, options
 from scripts.benchmarks.common import progress, quantile_ms
+from scripts.benchmarks.load import OpenLoop, closed_loop, fill
 from scripts.harness.chaos import disks
 
 MB = 1_000_000
 SMALL_DISK_BYTES = 300 << 20
 RECLAIM_S = 180.0
-_WORKERS = 64
 _SMALL_VALUE_BYTES = 100
 _FILLS = 4
 _EMPTY_MB = 30.0
@@ -47,19 +49,7 @@ _STATUS_TIMEOUT_S = 30.0
 _EMPTYING_S_MAX = 300.0
 
 Row = dict[str, Any]
-
-
-def measure(options: argparse.Namespace) -> list[Row]:
-    """Run the selected benchmark, and return its table."""
-    if options.space == "full" and not disks.is_in_namespace():
-        disks.enter_namespace()
-    with tempfile.TemporaryDirectory(prefix="kvnode-space-") as name:
-        return uvloop.run(BENCHMARKS[options.space](Path(name), options))
-
-
-def table(rows: list[Row]) -> tuple[tuple[str, ...], list[tuple[object, ...]]]:
-    """Return the headers and the cells of a result."""
-    return tuple(name.replace("_", " ") for name in rows[0]), [tuple(row.values()) for row in rows]
+_each = partial(fill, workers=64)
 
 
 @dataclass
@@ -104,25 +94,15 @@ async def _cluster(directory: Path, **store: Any) -> AsyncIterator[_Cluster]:
             yield _Cluster(config, kv)
 
 
-async def _each(keys: Iterable[str], call: Callable[[str], Awaitable[object]]) -> None:
-    left = iter(keys)
-
-    async def worker() -> None:
-        for key in left:
-            await call(key)
-
-    await asyncio.gather(*(worker() for _ in range(_WORKERS)))
+def _keys(arguments: argparse.Namespace) -> list[str]:
+    return [f"key{number:08}" for number in range(arguments.space_mb * MB // arguments.space_value_bytes)]
 
 
-def _keys(options: argparse.Namespace) -> list[str]:
-    return [f"key{number:08}" for number in range(options.space_mb * MB // options.space_value_bytes)]
-
-
-async def _reclaim(directory: Path, options: argparse.Namespace) -> list[Row]:
-    keys, size, is_expiry = _keys(options), options.space_value_bytes, options.space == "expire"
+async def _reclaim(directory: Path, arguments: argparse.Namespace) -> list[Row]:
+    keys, size, is_expiry = _keys(arguments), arguments.space_value_bytes, arguments.space == "expire"
     async with _cluster(directory) as cluster:
         kv, peak_mb = cluster.kv, 0.0
-        gone_s = time.monotonic() + (options.space_ttl or 120)
+        gone_s = time.monotonic() + (arguments.space_ttl or 120)
 
         async def put(key: str) -> None:
             ttl_s = gone_s - time.monotonic()
@@ -151,11 +131,11 @@ async def _reclaim(directory: Path, options: argparse.Namespace) -> list[Row]:
     return rows
 
 
-async def _expiry(directory: Path, options: argparse.Namespace) -> list[Row]:
-    keys = [f"key{number:08}" for number in range(options.space_keys)]
+async def _expiry(directory: Path, arguments: argparse.Namespace) -> list[Row]:
+    keys = [f"key{number:08}" for number in range(arguments.space_keys)]
     async with _cluster(directory) as cluster:
         began_s = time.monotonic()
-        gone_s = began_s + (options.space_ttl or 60)
+        gone_s = began_s + (arguments.space_ttl or 60)
 
         async def put(key: str) -> None:
             if (ttl_s := gone_s - time.monotonic()) < 1:
@@ -175,19 +155,18 @@ async def _expiry(directory: Path, options: argparse.Namespace) -> list[Row]:
     return [{**rates, "ratio": round(expired_per_s / puts_per_s, 2), "target": "at least 0.7"}]
 
 
-async def _steady(directory: Path, options: argparse.Namespace) -> list[Row]:
+async def _steady(directory: Path, arguments: argparse.Namespace) -> list[Row]:
     async with _cluster(directory, gc_grace_s=60) as cluster:
         began_s, written, rows = time.monotonic(), 0, []
+        numbers, ttl_s = itertools.count(), arguments.space_ttl or 60
 
-        async def put(key: str) -> None:
+        async def put() -> None:
             nonlocal written
-            await asyncio.sleep(began_s + int(key) / options.space_rate - time.monotonic())
-            await cluster.kv.put(f"session/{key}", os.urandom(options.space_value_bytes), ttl=options.space_ttl or 60)
+            await cluster.kv.put(f"session/{next(numbers)}", os.urandom(arguments.space_value_bytes), ttl=ttl_s)
             written += 1
 
-        async with asyncio.TaskGroup() as group:
-            writer = group.create_task(_each(map(str, itertools.count()), put))
-            for minute in range(1, options.space_minutes + 1):
+        async with OpenLoop(tick_s=0.001).sending({"put": put}, arguments.space_rate):
+            for minute in range(1, arguments.space_minutes + 1):
                 before, samples = written, []
                 for second in range(5, 61, 5):  # the disk use is a sawtooth, so each minute reports its highest point
                     await asyncio.sleep(began_s + 60 * (minute - 1) + second - time.monotonic())
@@ -197,11 +176,10 @@ async def _steady(directory: Path, options: argparse.Namespace) -> list[Row]:
                 ratios = {f"{name}_to_live": round(row[f"{name}_mb"] / live_mb, 2) for name in ("disk", "memory")}
                 rows.append({"minute": minute, "puts_per_s": round((written - before) / 60), **row, **ratios})
                 print(rows[-1], file=sys.stderr)
-            writer.cancel()
     return rows
 
 
-async def _full(directory: Path, options: argparse.Namespace) -> list[Row]:
+async def _full(directory: Path, arguments: argparse.Namespace) -> list[Row]:
     with ExitStack() as stack:
         for node in configuration.local(3, directory).nodes:
             disk = disks.SmallDisk.mount(directory / node.id, SMALL_DISK_BYTES)
@@ -210,11 +188,11 @@ async def _full(directory: Path, options: argparse.Namespace) -> list[Row]:
             stack.callback(disk.unmount)
         async with _cluster(directory) as cluster:
             rows: list[Row] = []
-            ttl_s = options.space_ttl or 60
+            ttl_s = arguments.space_ttl or 60
             while sum(row["was_full"] for row in rows) < _FILLS:
                 if len(rows) == 2 * _FILLS:
                     raise SystemExit("the values expire before the disks are full; raise --space-ttl")
-                rows.append(await _fill_and_empty(cluster, len(rows) + 1, ttl_s, options.space_value_bytes))
+                rows.append(await _fill_and_empty(cluster, len(rows) + 1, ttl_s, arguments.space_value_bytes))
                 print(rows[-1], file=sys.stderr)
                 if not rows[-1]["was_full"]:  # the machine was too slow to fill the disks within the TTL
                     ttl_s *= 2
@@ -265,10 +243,15 @@ async def _fill_and_empty(cluster: _Cluster, number: int, ttl_s: int, value_byte
     }
 
 
-async def _pause(directory: Path, options: argparse.Namespace) -> list[Row]:
+async def _pause(directory: Path, arguments: argparse.Namespace) -> list[Row]:
     async with _cluster(directory) as cluster:
-        kv, keys, rows = cluster.kv, _keys(options), []
-        await _each(keys, lambda key: kv.put(key, os.urandom(options.space_value_bytes)))
+        kv, keys, rows = cluster.kv, _keys(arguments), []
+        await _each(keys, lambda key: kv.put(key, os.urandom(arguments.space_value_bytes)))
+
+        sample = itertools.cycle(keys[:30])
+
+        async def read(*_: object) -> None:
+            await kv.get(next(sample), consistency="eventual")
 
         async def idle() -> None:
             await asyncio.sleep(10.0)
@@ -282,11 +265,8 @@ async def _pause(directory: Path, options: argparse.Namespace) -> list[Row]:
 
         await asyncio.sleep(30.0)  # the commits of the last writes reach the disk
         for name, work in (("idle", idle), ("compaction", compact)):
-            task, times_s, sample = asyncio.ensure_future(work()), [], itertools.cycle(keys[:30])
-            while not task.done():
-                began_s = time.perf_counter()
-                await kv.get(next(sample), consistency="eventual")
-                times_s.append(time.perf_counter() - began_s)
+            task = asyncio.ensure_future(work())
+            times_s = (await closed_loop([read], warm_up=False, until=task.done)).latencies_s
             task.result()
             slowest = {"p99_ms": round(quantile_ms(times_s, 0.99), 2), "slowest_ms": round(max(times_s) * 1e3, 2)}
             rows.append({"during": name, "reads": len(times_s), **slowest})
@@ -301,3 +281,20 @@ BENCHMARKS = {
     "full": _full,
     "pause": _pause,
 }
+OPTIONS = options(
+    space_mb=number(1000, "MB of values"),
+    space_value_bytes=number(10_000, "value size in bytes"),
+    space_keys=number(100_000, "number of keys, for expiry"),
+    space_ttl=number(None, "TTL in seconds (default: 120 for expire, otherwise 60)"),
+    space_rate=number(200, "new keys per second, for steady"),
+    space_minutes=number(20, "duration of steady"),
+) | {"space": {"choices": tuple(BENCHMARKS)}}
+
+
+def run(arguments: argparse.Namespace) -> Report:
+    """Run the benchmark."""
+    if arguments.space == "full" and not disks.is_in_namespace():
+        disks.enter_namespace()
+    with tempfile.TemporaryDirectory(prefix="kvnode-space-") as name:
+        rows = uvloop.run(BENCHMARKS[arguments.space](Path(name), arguments))
+    return Report(rows, [name.replace("_", " ") for name in rows[0]], [tuple(row.values()) for row in rows])

@@ -13,21 +13,24 @@ If etcd is installed, it runs the same transfers right after kvnode, with the sa
 from __future__ import annotations
 
 import argparse
-import asyncio
 import random
 import statistics
 import tempfile
 import time
-from collections import Counter
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+import uvloop
+
 import kvclient
 from kvclient.errors import KvError
-from kvnode.local.statefile import State
 from scripts.benchmarks import other_stores
-from scripts.benchmarks.common import WARM_UP_S, quantile_ms
+from scripts.benchmarks.cluster import BenchCluster, running
+from scripts.benchmarks.command import Report, options
+from scripts.benchmarks.common import quantile_ms
+from scripts.benchmarks.load import WARM_UP_S, closed_loop
 
 ACCOUNTS: Final = 1000
 HOT: Final = "account-hot"
@@ -35,12 +38,13 @@ _REPEATS: Final = 200
 
 Stats = dict[str, Any]
 Move = Callable[[str, str], Awaitable[object]]
+OPTIONS = options("nodes concurrency seconds")
 
 
-async def measure(arguments: argparse.Namespace, state: State) -> Stats:
+async def measure(arguments: argparse.Namespace, cluster: BenchCluster) -> Stats:
     """Measure transaction latency, throughput and fairness."""
     stats: Stats = {}
-    async with kvclient.connect([node.address for node in state.nodes], timeout=30) as kv:
+    async with cluster.connect() as kv:
         stats |= await _latency(kv)
 
         async def move(source: str, target: str) -> None:
@@ -81,32 +85,22 @@ async def _latency(kv: kvclient.Kv) -> Stats:
 
 async def _moves(move: Move, arguments: argparse.Namespace, *, is_hot: bool = False) -> Stats:
     """Run closed-loop clients that transfer money between accounts, and return throughput, latency and fairness."""
-    done, times_s, failed = Counter[int](), list[float](), 0
+    counts = [0] * arguments.concurrency
     begins_s = time.perf_counter() + WARM_UP_S
-    ends_s = begins_s + arguments.seconds
 
-    async def client(number: int) -> None:
-        nonlocal failed
-        rng = random.Random(number)
-        while (start_s := time.perf_counter()) < ends_s:
-            source, target = (f"account-{at}" for at in rng.sample(range(ACCOUNTS), 2))
-            try:
-                await move(HOT if is_hot else source, target)
-            except KvError:
-                failed += 1
-                continue
-            if begins_s <= time.perf_counter() < ends_s:
-                done[number] += 1
-                times_s.append(time.perf_counter() - start_s)
+    async def transfer(client: int, rng: random.Random, key: str) -> None:
+        source, target = (f"account-{at}" for at in rng.sample(range(ACCOUNTS), 2))
+        await move(HOT if is_hot else source, target)
+        counts[client] += 0 <= time.perf_counter() - begins_s < arguments.seconds
 
-    await asyncio.gather(*map(client, range(arguments.concurrency)))
-    counts = [done[number] for number in range(arguments.concurrency)]
+    clients = [partial(transfer, client) for client in range(arguments.concurrency)]
+    done = await closed_loop(clients, arguments.seconds, tolerated=KvError)
     return {
         "per_s": sum(counts) / arguments.seconds,
-        "p50_ms": quantile_ms(times_s, 0.5),
-        "p99_ms": quantile_ms(times_s, 0.99),
+        "p50_ms": quantile_ms(done.latencies_s, 0.5),
+        "p99_ms": quantile_ms(done.latencies_s, 0.99),
         "slowest_to_mean": min(counts) / max(1e-9, statistics.mean(counts)),
-        "failed": failed,
+        "failed": done.errors.total(),
     }
 
 
@@ -155,3 +149,10 @@ def rows(stats: Stats) -> list[tuple[str, str]]:
     else:
         found.append(("etcd", stats["left_out"]))
     return found
+
+
+def run(arguments: argparse.Namespace) -> Report:
+    """Run the benchmark."""
+    with running(arguments.nodes) as cluster:
+        stats = uvloop.run(measure(arguments, cluster))
+    return Report(stats, ("measure", "value"), rows(stats))

@@ -1,27 +1,32 @@
-"""One round of `versions.py`: measure the installed kvnode in the current directory, and print the figures as JSON.
+"""One round of `bench.py versions`: measure the installed kvnode in the current directory, and print JSON.
 
 This program runs under each of the compared versions. It therefore uses only the commands and calls of release 0.2,
-and imports nothing from the clone.
+and imports only `load` from the clone.
 """
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 import json
-import random
 import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import psutil  # type: ignore[import-untyped]
 import uvloop
 
 import kvclient
+
+if TYPE_CHECKING:
+    from scripts.benchmarks import load
+else:  # The clone's root on the path could shadow the other release.
+    sys.path.append(str(Path(__file__).parent))
+    import load
 
 WORKERS = 64
 WARM_KEYS = 10_000
@@ -55,32 +60,21 @@ def cluster(ports: list[int]) -> Iterator[list[psutil.Process]]:
 
 async def rates(addresses: list[str], nodes: list[psutil.Process], seconds: float) -> dict[str, float]:
     """Measure strong puts and gets in a closed loop, with the CPU time of the nodes and the client."""
-    rng, numbers, done = random.Random(0), itertools.count(), 0
-    figures: dict[str, float] = {}
+    numbers, figures = itertools.count(), dict[str, float]()
 
-    def sample() -> tuple[float, float, float]:
-        return done, time.perf_counter(), sum(sum(one.cpu_times()[:2]) for one in (*nodes, psutil.Process()))
-
-    async def worker(operation: Callable[[str], Awaitable[object]], until: float) -> None:
-        nonlocal done
-        while time.perf_counter() < until:
-            await operation(f"key{rng.randrange(WARM_KEYS):08}")
-            done += 1
+    def cpu_s() -> float:
+        return float(sum(sum(one.cpu_times()[:2]) for one in (*nodes, psutil.Process())))
 
     async with kvclient.connect(addresses, consistency="strong", timeout=30) as kv:
-        await kv.put_many({f"key{number:08}": VALUE for number in range(WARM_KEYS)})
-        workloads: dict[str, Callable[[str], Awaitable[object]]] = {
-            "strong put": lambda key: kv.put(key, VALUE),
-            "strong get": kv.get,
-            "strong put of a new key": lambda key: kv.put(f"new{key}-{next(numbers)}", VALUE),
+        await kv.put_many(dict.fromkeys(load.key_names(WARM_KEYS), VALUE))
+        workloads: dict[str, load.Operation] = {
+            "strong put": lambda rng, key: kv.put(key, VALUE),
+            "strong get": lambda rng, key: kv.get(key),
+            "strong put of a new key": lambda rng, key: kv.put(f"new{key}-{next(numbers)}", VALUE),
         }
         for name, operation in workloads.items():
-            workers = asyncio.gather(*(worker(operation, time.perf_counter() + 1 + seconds) for _ in range(WORKERS)))
-            await asyncio.sleep(1)
-            before = sample()
-            await workers
-            count, wall_s, cpu_s = (end - begin for begin, end in zip(before, sample(), strict=True))
-            figures |= {f"{name}, per second": count / wall_s, f"{name}, CPU µs": cpu_s / count * 1e6}
+            done = await load.closed_loop([operation] * WORKERS, seconds, keys=WARM_KEYS, meter=cpu_s)
+            figures |= {f"{name}, per second": done.per_s, f"{name}, CPU µs": done.metered_us}
     return figures
 
 

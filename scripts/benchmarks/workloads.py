@@ -37,26 +37,25 @@ import ssl
 import statistics
 import subprocess
 import sys
-import tempfile
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
-from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
 import psutil  # type: ignore[import-untyped]
+import uvloop
 
 import kvclient
 from kvclient.errors import KvError
-from kvnode import config as configuration
 from kvnode import is_compiled
-from kvnode.local import daemon, plan
-from kvnode.local.statefile import State
-from kvnode.tools.admin import probe
-from scripts.benchmarks.common import WARM_UP_S, closed_loop, cpu_s, fill, machine, progress, quantile_ms
+from kvnode.local import plan
+from scripts.benchmarks.cluster import BenchCluster, running
+from scripts.benchmarks.command import LOAD, Report, flag, options, some_of
+from scripts.benchmarks.common import cpu_s, machine, progress, quantile_ms
+from scripts.benchmarks.load import WARM_UP_S, Operation, closed_loop, fill
 
 FLOOR = Path(__file__).parents[1] / "floor.py"
 NO_TLS_DIR = Path(__file__).resolve().parent / "no_tls"
@@ -80,7 +79,12 @@ NEAREST_FLOOR = {
 WORKLOADS = tuple(NEAREST_FLOOR)
 KEY_PREFIXES = {"first-write": "cas", "ttl-put": "ttl", "eventual-put": "ev", "one-trip-put": "ev"}
 """The workloads that have keys of their own."""
-Operation = Callable[[random.Random, str], Awaitable[object]]
+OPTIONS = options(
+    f"nodes {LOAD} repeat",
+    workloads=some_of(WORKLOADS),
+    floor={"action": argparse.BooleanOptionalAction, "default": True, "help": "also measure the floor"},
+    tls=flag("also measure each workload without TLS between nodes"),
+)
 
 
 class Result(NamedTuple):
@@ -102,13 +106,12 @@ class Result(NamedTuple):
 class Bench:
     """Runs workloads through one client, and tracks the CPU time of the client and node processes."""
 
-    def __init__(self, arguments: argparse.Namespace, kv: kvclient.Kv, state: State) -> None:
+    def __init__(self, arguments: argparse.Namespace, kv: kvclient.Kv, cluster: BenchCluster) -> None:
         self.arguments = arguments
         self.kv = kv
         self.value = b"v" * arguments.value_bytes
-        self.addresses = [(host, int(port)) for host, _, port in (n.address.rpartition(":") for n in state.nodes)]
-        self.processes = {node.id: psutil.Process(node.pid) for node in state.nodes}
-        self.processes["client"] = psutil.Process()
+        self.processes = cluster.processes() | {"client": psutil.Process()}
+        self._cluster = cluster
         self._etags: dict[str, str] = {}
         self._filled: dict[str, int] = {}
         self._new_keys = itertools.count()
@@ -167,14 +170,11 @@ class Bench:
 
     async def measure(self, operation: Operation, workers: int, keys: int) -> Result:
         """Run `operation` in a closed loop of `workers` on random keys, and return the result excluding the warm-up."""
-        seconds = self.arguments.seconds
-        costs, (latencies, errors) = await asyncio.gather(
-            self._costs(), closed_loop(operation, workers, keys, seconds, KvError)
-        )
-        cpu, syncs_per_s, kernel_per_s = costs
-        ops_per_s = len(latencies) / seconds
+        loop = closed_loop([operation] * workers, self.arguments.seconds, keys=keys, tolerated=KvError)
+        (cpu, syncs_per_s, kernel_per_s), samples = await asyncio.gather(self._costs(), loop)
+        ops_per_s, errors = samples.per_s, samples.errors.total()
         cpu_us_per_op = {name: used / max(ops_per_s, 1) * 1e6 for name, used in cpu.items()}
-        p50_ms, p99_ms, p999_ms = (quantile_ms(latencies, part) for part in (0.5, 0.99, 0.999))
+        p50_ms, p99_ms, p999_ms = (quantile_ms(samples.latencies_s, part) for part in (0.5, 0.99, 0.999))
         io_calls, switches = (count / max(ops_per_s, 1) for count in kernel_per_s)
         return Result(ops_per_s, p50_ms, p99_ms, p999_ms, cpu_us_per_op, syncs_per_s, errors, io_calls, switches)
 
@@ -203,8 +203,7 @@ class Bench:
         return {name: cpu_s(process) for name, process in self.processes.items()}
 
     async def _syncs(self) -> int:
-        statuses = await probe.statuses(self.addresses)
-        return sum(status.get("syncs", 0) for status in statuses if isinstance(status, dict))
+        return sum(status.get("syncs", 0) for status in await self._cluster.stats())
 
 
 def median(results: list[Result]) -> Result:
@@ -230,45 +229,35 @@ def run_floor(arguments: argparse.Namespace, concurrency: int) -> dict[str, Resu
 
 
 @contextmanager
-def running_cluster(nodes: int) -> Iterator[State]:
-    """Run a cluster on free ports in a temporary directory for the duration of the block."""
-    with tempfile.TemporaryDirectory(prefix="kvnode-bench-") as directory:
-        config = replace(configuration.local(nodes, directory), partitions=configuration.partitions_for(nodes))
-        with daemon.cluster(plan.on_free_ports(config)) as state:
-            yield state
-
-
-@contextmanager
-def running_plaintext_cluster(nodes: int) -> Iterator[State]:
+def running_plaintext_cluster(nodes: int) -> Iterator[BenchCluster]:
     """Run a cluster whose nodes do not use TLS. Exit if they still do, because the comparison would be meaningless."""
-    path = os.pathsep.join(filter(None, [str(NO_TLS_DIR), os.environ.get("PYTHONPATH")]))
+    search = os.pathsep.join(filter(None, [str(NO_TLS_DIR), os.environ.get("PYTHONPATH")]))
     with ExitStack() as stack:
-        with patch.dict(os.environ, PYTHONPATH=path):
-            state = stack.enter_context(running_cluster(nodes))
-        host, _, port = state.nodes[0].address.rpartition(":")
+        with patch.dict(os.environ, PYTHONPATH=search):
+            cluster = stack.enter_context(running(nodes))
         with suppress(ssl.SSLError):
-            ssl.get_server_certificate((host, int(port)), timeout=30)
+            ssl.get_server_certificate(cluster.addresses[0], timeout=30)
             raise SystemExit(
                 f"nodes still use TLS; update the patches in {NO_TLS_DIR} to match kvnode/server/security/"
             )
-        yield state
+        yield cluster
 
 
 async def measure_all(
-    arguments: argparse.Namespace, states: Mapping[str, State]
+    arguments: argparse.Namespace, clusters: Mapping[str, BenchCluster]
 ) -> tuple[dict[str, Result], dict[str, Result]]:
     """Return the median results of the workloads and of the baseline (`floor.py`).
 
-    The baseline results are "put", "get" and "latency" (one request at a time). `states` maps a workload name suffix to
-    the cluster that runs those workloads.
+    The baseline results are "put", "get" and "latency" (one request at a time). `clusters` maps a workload name suffix
+    to the cluster that runs those workloads.
     """
-    ours: dict[str, list[Result]] = {name + suffix: [] for name in arguments.workloads for suffix in states}
+    ours: dict[str, list[Result]] = {name + suffix: [] for name in arguments.workloads for suffix in clusters}
     floor: dict[str, list[Result]] = {}
     async with AsyncExitStack() as stack:
         benches = []
-        for suffix, state in states.items():
-            kv = await stack.enter_async_context(kvclient.connect([node.address for node in state.nodes], timeout=10))
-            benches.append((suffix, Bench(arguments, kv, state)))
+        for suffix, cluster in clusters.items():
+            kv = await stack.enter_async_context(cluster.connect(10))
+            benches.append((suffix, Bench(arguments, kv, cluster)))
         for repetition in range(arguments.repeat):
             for name in arguments.workloads:
                 for suffix, bench in benches:
@@ -363,3 +352,13 @@ def json_report(arguments: argparse.Namespace, ours: dict[str, Result], floor: d
         "cpu_with_tls_to_without": tls_costs(ours),
         "floor": {name: result._asdict() for name, result in floor.items()},
     }
+
+
+def run(arguments: argparse.Namespace) -> Report:
+    """Run the benchmark."""
+    with ExitStack() as stack:
+        clusters = {"": stack.enter_context(running(arguments.nodes))}
+        if arguments.tls:
+            clusters[WITHOUT_TLS] = stack.enter_context(running_plaintext_cluster(arguments.nodes))
+        ours, floor = uvloop.run(measure_all(arguments, clusters))
+    return Report(json_report(arguments, ours, floor), HEADERS, rows(ours, floor), notes(ours))

@@ -1,7 +1,12 @@
-"""Every command of `scripts/bench.py` runs to its end on real nodes. No test looks at a speed."""
+"""Every command of `scripts/bench.py` runs to its end on real nodes. No test looks at a speed.
+
+The commands in `LONGER` run only with KVNODE_BENCHMARKS=all, which `.ci/run-slow benchmarks` sets.
+"""
 
 import asyncio
 import json
+import os
+import runpy
 import shutil
 import subprocess
 import sys
@@ -11,7 +16,7 @@ import pytest
 
 from kvnode import is_compiled
 from scripts import bench
-from scripts.benchmarks import common
+from scripts.benchmarks import load
 
 ROOT = Path(__file__).resolve().parents[2]
 LOAD = "--seconds 0.5 --concurrency 4 --keys 20"
@@ -20,9 +25,7 @@ BRIEF = {
     "large": (f"{LOAD} --only import backup requests loaded-rebuild", ""),
     "overload": ("--seconds 0.5 --keys 20", "overload.IN_FLIGHT = 8"),
     "transactions": ("--seconds 0.5 --concurrency 2", "transactions._REPEATS = 3"),
-    "prefix-watch": (f"{LOAD} --repeat 1", "prefix_watch._SAMPLES = prefix_watch.WATCHES = 3"),
     "prefix-calls": ("50 --repeat 1", "prefix_calls.SETTLE_S = prefix_calls.SETTLE_S_MAX = 0.1"),
-    "listings": ("50 --seconds 0.5 --concurrency 2", ""),
     "django": ("--repeat 1", "django_cache.SAMPLE_S = 0.05"),
     "backends": ("--repeat 1", "frameworks.CHORD_SIZES, frameworks.REQUESTS = (2, 3), 2"),
     "gateway": (f"{LOAD} --repeat 1", "gateway.WORKLOADS = gateway.WORKLOADS[:1]"),
@@ -31,19 +34,36 @@ BRIEF = {
         "--repeat 1 --stores kvnode --impairments sync-200ms",
         "degraded._CAPACITY_S, degraded._HEALTHY_S, degraded._IMPAIRED_S, degraded.SETTLE_S = 0.5, 1, 1.5, 0.2",
     ),
-    "degraded-soak": ("0.5", "degraded._IDLE_S = degraded._WARM_UP_S = 0.1"),
     "space": ("delete --space-mb 1", "space.RECLAIM_S = 0"),
-    "healing": ("--scale 0.001 --measures return difference", "repair.WARM_S = 0.1"),
     "membership": (
         "--member-keys 20 --changes join",
         "membership.WORKERS = 1; membership.FIND_S = membership.WARM_S = membership.CALM_S = 0.3",
     ),
 }
 """For each command, its arguments and the statements that shorten its fixed waits."""
+LONGER = {
+    "listings": ("50 --seconds 0.5 --concurrency 2", ""),
+    "degraded-soak": ("0.5", "degraded_soak._IDLE_S = 0.1"),
+    "prefix-watch": (f"{LOAD} --repeat 1", "prefix_watch._SAMPLES = prefix_watch.WATCHES = 3"),
+    "healing": ("--scale 0.001 --measures return difference", "repair.WARM_S = 0.1"),
+    "compare": (f"{LOAD} --rounds 1 --only kvnode", ""),
+    "fairness": ("--writers 4 --seconds 1", ""),
+    "many-clients": (
+        "--clients 4 --processes 2 --seconds 2",
+        "client_crowd._LEAD_S = 0.2; client_crowd.OPTIONS['--seconds']['type'] = float",
+    ),
+    "budgets": ("--nodes 3 --profiles mixed --requests 100", ""),
+    "cache": ("--mb 1 --seconds 2", ""),
+    "snapshot": ("wait --keys 20 --rounds 1", ""),
+    "storage": ("--keys 200 --rounds 2", ""),
+    "scaling": ("3", "cluster_size.SECONDS, cluster_size.RINGS = 0.2, cluster_size.RINGS[:1]"),
+    "versions": (f"{sys.executable} {sys.executable} --rounds 1 --seconds 0.5 --keys 20", ""),
+}
+RUNS = BRIEF | LONGER
 
 PROGRAM = """
-from scripts.benchmarks import common
-common.WARM_UP_S = 0.05
+from scripts.benchmarks import load
+load.WARM_UP_S = 0.05
 from scripts import bench
 from scripts.benchmarks import {module}
 {statements}
@@ -52,11 +72,11 @@ bench.main()
 
 
 def test_every_command_has_a_brief_run():
-    assert set(BRIEF) == set(bench.COMMANDS)
+    assert set(RUNS) == set(bench.COMMANDS)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", BRIEF)
+@pytest.mark.parametrize("command", RUNS if os.environ.get("KVNODE_BENCHMARKS") == "all" else BRIEF)
 def test_a_brief_run_prints_its_table(command):
     if command == "parts" and not (is_compiled() and shutil.which("perf")):
         pytest.skip("needs perf and a compiled build")
@@ -64,25 +84,86 @@ def test_a_brief_run_prints_its_table(command):
         pytest.importorskip("redis", reason="needs .ci/requirements.lock")
     if command == "django" and not shutil.which("redis-server"):
         pytest.skip("needs redis-server")
-    arguments, statements = BRIEF[command]
-    program = PROGRAM.format(module=statements.partition(".")[0] or "common", statements=statements)
+    arguments, statements = RUNS[command]
+    program = PROGRAM.format(module=statements.partition(".")[0] or "load", statements=statements)
     done = subprocess.run(
         [sys.executable, "-c", program, command, *arguments.split()], cwd=ROOT, capture_output=True, text=True
     )
-    assert done.returncode == 0, done.stderr
-    _, *rows = done.stdout.splitlines()
-    assert any(character.isdigit() for row in rows for character in row), done.stdout
+    may_miss_a_target = command in ("fairness", "budgets", "cache") and "Traceback" not in done.stderr
+    assert done.returncode in (0, may_miss_a_target), done.stderr
+    *_, last = rows = done.stdout.splitlines() or [""]
+    assert any(character.isdigit() for row in (*rows[1:], last) for character in row), done.stderr
 
 
 async def test_a_closed_loop_measures_an_operation_although_a_stall_covers_its_period(monkeypatch):
-    monkeypatch.setattr(common, "WARM_UP_S", 0.01)
-    latencies_s, errors = await common.closed_loop(lambda rng, key: asyncio.sleep(0.05), 1, 1, 0.01)
-    assert (len(latencies_s), errors) == (1, 0)
+    monkeypatch.setattr(load, "WARM_UP_S", 0.01)
+    done = await load.closed_loop([lambda rng, key: asyncio.sleep(0.05)], 0.01)
+    assert (len(done.latencies_s), done.errors) == (1, {})
 
 
-@pytest.mark.parametrize("command", [name for name in BRIEF if name != "workloads"])
+async def test_a_closed_loop_counts_tolerated_failures_and_raises_others():
+    keys = []
+
+    async def fail(rng, key):
+        keys.append(key)
+        raise ValueError("no")
+
+    done = await load.closed_loop([fail], tolerated=ValueError, warm_up=False, until=lambda: len(keys) == 3)
+    assert (done.latencies_s, len(done.failed_s), done.errors) == ([], 3, {"ValueError: no": 3})
+    with pytest.raises(ValueError, match="no"):
+        await load.closed_loop([fail], 1, tolerated=KeyError)
+
+
+async def test_an_open_loop_sends_on_schedule_while_earlier_requests_wait():
+    loop, barrier = load.OpenLoop(ValueError), asyncio.Barrier(4)
+
+    async def fail():
+        await barrier.wait()
+        raise ValueError("no")
+
+    loop.phase = "during"
+    await loop.send({"good": barrier.wait, "bad": fail}, per_s=128, seconds=4 / 128)
+    spans = sorted(loop.spans("during"))
+    assert [(span.kind, span.error) for span in spans] == [("good", ""), ("bad", "ValueError: no")] * 2
+    assert [round((span.began_s - spans[0].began_s) * 128) for span in spans] == [0, 1, 2, 3]
+    assert (len(loop.latencies_s("during", "good")), loop.failed("during"), loop.failed("before")) == (2, 2, 0)
+
+
+@pytest.mark.parametrize(
+    ("line", "command"),
+    [
+        ("compare.py --only kvnode etcd --rounds 5", "compare"),
+        ("bench_backup.py", "large"),
+        ("bench_scaling.py", "scaling"),
+        ("benchmarks/backup.py", "large"),
+        ("benchmarks/cache.py", "cache"),
+        ("benchmarks/fairness.py", "fairness"),
+        ("benchmarks/many_clients.py", "many-clients"),
+        ("benchmarks/scaling.py", "scaling"),
+        ("benchmarks/snapshot.py wait", "snapshot"),
+        ("benchmarks/storage.py --rounds 5", "storage"),
+        ("benchmarks/versions.py OLD NEW --rounds 5 --keys 30000 --seconds 1.5", "versions"),
+    ],
+)
+def test_a_released_script_calls_the_entry_point(line, command, monkeypatch):
+    script, *words = line.split()
+    calls = []
+    monkeypatch.setattr(sys, "argv", [script, *words])
+    monkeypatch.setattr(os, "execl", lambda *arguments: calls.append(arguments[2:]))
+    runpy.run_path(str(ROOT / "scripts" / script), run_name="__main__")
+    ((program, *arguments),) = calls
+    assert (program, bench.parse(arguments).command) == (ROOT / "scripts/bench.py", command)
+
+
+@pytest.mark.parametrize("word", ["memory", "--memory"])
+def test_the_released_command_memory_runs_the_large_benchmark(word):
+    arguments = bench.parse([word, "--memory-keys", "50"])
+    assert (arguments.command, arguments.keys, arguments.only) == ("large", 50, ["requests"])
+
+
+@pytest.mark.parametrize("command", bench.FLAGS)
 def test_a_flag_selects_the_same_run_as_its_command(command, capsys):
-    words = BRIEF[command][0].split()
+    words = RUNS[command][0].split()
     new, old = vars(bench.parse([command, *words])), vars(bench.parse([f"--{command}", *words]))
     assert new == {name: old[name] for name in new}
     assert not capsys.readouterr().err
@@ -95,7 +176,7 @@ def test_without_a_command_the_workloads_run():
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        ("--django --large", "not allowed with argument --django"),
+        ("--django --healing", "not allowed with argument --django"),
         ("django --keys 5", "unrecognized arguments: --keys"),
         ("workloads --seconds 0.1", "at least 0.5"),
         ("--degraded-soak 0", "at least 0.5"),

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts import compare
+from scripts.benchmarks import comparison as compare
 
 SCRIPTS = Path(__file__).parents[2] / "scripts"
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from scripts import compare
 from scripts.benchmarks import chart, cpu_profile
+from scripts.benchmarks import comparison as compare
 from scripts.benchmarks.common import write_into
 from scripts.benchmarks.other_stores import PEERS
 

@@ -1,4 +1,4 @@
-"""One client process of `many_clients.py`. It imports only `kvclient`, so that it runs with any release of it.
+"""One client process of `bench.py many-clients`. It runs with any release of `kvclient`.
 
 Its arguments are the nodes' addresses and the number of clients. Each line of its input, `SECONDS RATE`, starts an open
 loop of calls. It prints a line of JSON once it has connected, and after each loop.
@@ -11,40 +11,35 @@ import json
 import random
 import resource
 import sys
-import time
-from typing import Any, Final
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
 
 import uvloop
 
 import kvclient
+
+if TYPE_CHECKING:
+    from scripts.benchmarks import load
+else:  # The clone's root on the path could shadow the other release.
+    sys.path.append(str(Path(__file__).parent))
+    import load
 
 _CONNECTING_MAX: Final = 16
 _KEYS: Final = 10_000
 
 
 async def _make_calls(clients: list[kvclient.Kv], seconds: float, per_s: float) -> dict[str, Any]:
-    latencies_s: list[float] = []
-    errors: list[str] = []
-
-    async def call(due_s: float) -> None:
+    async def call() -> None:
         kv, key = random.choice(clients), str(random.randrange(_KEYS))
         consistency: Any = random.choice(("strong", "eventual"))
-        try:
-            if random.getrandbits(1):
-                await kv.put(key, 1, consistency=consistency)
-            else:
-                await kv.get(key, consistency=consistency)
-        except kvclient.KvError as error:
-            errors.append(f"{type(error).__name__}: {error}")
-        latencies_s.append(time.monotonic() - due_s)  # from the planned start, so that a stalled loop counts
+        await (
+            kv.put(key, 1, consistency=consistency) if random.getrandbits(1) else kv.get(key, consistency=consistency)
+        )
 
-    began_s = time.monotonic()
-    async with asyncio.TaskGroup() as calls:
-        for number in range(int(seconds * per_s)):
-            due_s = began_s + number / per_s
-            await asyncio.sleep(due_s - time.monotonic())
-            calls.create_task(call(due_s))
-    return {"latencies_s": latencies_s, "errors": errors}
+    calls = load.OpenLoop(kvclient.KvError)
+    await calls.send({"call": call}, per_s, seconds)
+    spans = calls.spans()
+    return {"latencies_s": [span.took_s for span in spans], "errors": [span.error for span in spans if span.error]}
 
 
 async def _main(addresses: str, count: int) -> None:
