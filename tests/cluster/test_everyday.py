@@ -67,13 +67,14 @@ def test_the_commands_use_the_cluster_and_store_of_the_url(url: str, monkeypatch
 
 @pytest.mark.slow
 @pytest.mark.patches
+@pytest.mark.patches
 @pytest.mark.parametrize(("command", "printed"), [("scan", "only"), ("count", "1")])
 def test_listing_a_strong_store_without_a_quorum_warns(
     url: str, monkeypatch: pytest.MonkeyPatch, command: str, printed: str
 ) -> None:
     with kvclient.sync.connect(url) as kv:
         kv.store("listed").put("only", 1)
-    monkeypatch.setattr("kvclient.ops.scan.read_quorum", lambda *_: 4)
+    monkeypatch.setattr("kvclient.ops.scan_reader.read_quorum", lambda *_: 4)
     monkeypatch.setenv("KVNODE_URL", f"{url}{'&' if '?' in url else '?'}consistency=strong")
     line = f"{command} --store listed --timeout 2"
     default, eventual = run(line), run(f"{line} --no-complete")

@@ -21,7 +21,7 @@ from kvclient.errors import Overloaded
 from kvclient.net.connection import NodeConnection
 from kvclient.net.pool import ConnectionPool
 from kvclient.net.replies import Reply
-from kvclient.ops.scan import read_quorum
+from kvclient.ops.scan_reader import read_quorum
 from kvclient.wire.client_messages import MIN_VERSION_WATCH_PREFIX, ChangedKeys, ReadVersions, WatchPrefix
 
 WAIT_S: Final = 10.0

@@ -25,7 +25,7 @@ from kvclient.errors import KvError, NotConnected
 from kvclient.item import Item, V
 from kvclient.net.pool import ConnectionPool
 from kvclient.ops.confirm import read_confirmed
-from kvclient.ops.scan import read_quorum
+from kvclient.ops.scan_reader import read_quorum
 from kvclient.ops.subscriptions import Subscriptions
 from kvclient.ops.watch import PAUSE_S, is_outage, report_outage
 from kvclient.wire.lock_keys import TOKENS, is_queue_key

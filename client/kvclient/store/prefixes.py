@@ -10,6 +10,7 @@ from kvclient.ops import delete_listing
 from kvclient.ops import keys as key_ops
 from kvclient.ops import scan as scans
 from kvclient.ops.own_writes import OwnWrites
+from kvclient.ops.scan_reader import Read, read_quorum
 from kvclient.options import (
     Consistency,
     Copies,
@@ -187,10 +188,10 @@ class PrefixCalls(BatchCalls[V]):
     def _own_writes(self, timeout_s: float) -> OwnWrites:
         return OwnWrites(self._context, self._seen, self._name, self._defaults.plans.read, timeout_s)
 
-    def _strong_reader(self, timeout_s: float) -> scans.Read:
-        copies = scans.read_quorum(self._pool, self._name)
+    def _strong_reader(self, timeout_s: float) -> Read:
+        copies = read_quorum(self._pool, self._name)
         return partial(self.get_many, consistency="strong", r=copies, timeout=timeout_s, max_age=0)
 
     def _strong_check(self, timeout_s: float) -> key_ops.Exists:
-        copies = scans.read_quorum(self._pool, self._name)
+        copies = read_quorum(self._pool, self._name)
         return partial(self.exists, consistency="strong", r=copies, timeout=timeout_s)

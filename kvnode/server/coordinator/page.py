@@ -1,6 +1,7 @@
 """Builds one page of a scan: a k-way merge of the rows that this node has in the scan's partitions (R161).
 
 Each partition costs a seek, so the partitions without a row in the range are left out first, by a cheaper test.
+A short range of one partition, such as the keys of a hash tag, is read as one list instead of through generators.
 """
 
 from __future__ import annotations
@@ -51,6 +52,8 @@ class PageReader:
     def read(self) -> int:
         """Fill in the attributes, and return the value of `Page.more`."""
         start, end = self._bounds()
+        if (few := self._few_rows(start, end)) is not None:
+            return self._take(few[::-1] if self._reverse else few)
         prefixes = [number.to_bytes(2, "big") for number in sorted(set(self._scan.partitions))] if start < end else []
         if len(prefixes) > 1:
             prefixes = self._scans.occupied(prefixes, start, end)
@@ -75,6 +78,17 @@ class PageReader:
         if scan.before:
             end = min(end, scan.before.encode())
         return self._store + start, self._store + end
+
+    def _few_rows(self, start: bytes, end: bytes) -> list[tuple[bytes, KeyState]] | None:
+        """Return all rows of the range if the scan has a prefix, one partition, few rows and no gap (R96)."""
+        partitions: list[int] = self._scan.partitions
+        if len(partitions) != 1 or not self._scan.prefix or start >= end:
+            return None
+        prefix = partitions[0].to_bytes(2, "big")
+        gaps = self._registers.gaps.partitions.get(prefix)
+        if gaps is not None and gaps.touches(prefix + start, prefix + end):
+            return None
+        return self._scans.few_rows(prefix + start, prefix + end)
 
     def _merged(self, streams: list[_Rows]) -> Iterable[tuple[bytes, KeyState]]:
         return heapq.merge(*streams, key=_name, reverse=self._reverse)

@@ -122,6 +122,12 @@ class RowScans:
         keys = [] if rowless is None else [key for key in rowless if start <= key < end]
         return _with(scan, sorted(keys, reverse=reverse), reverse) if keys else scan
 
+    def few_rows(self, start: bytes, end: bytes) -> list[tuple[bytes, KeyState]] | None:
+        """Return what `rows` yields, or None unless the range is short and its stored rows need no correction."""
+        if self._arriving or self._deltas.held or start[:2] in self.rowless:
+            return None
+        return self._engine.few_rows(start, end)
+
     def some_rows(
         self, start: bytes, end: bytes, rows_max: int, bytes_max: int, *, durable_only: bool = False
     ) -> tuple[list[tuple[bytes, KeyState]], bool]:

@@ -26,6 +26,8 @@ from kvnode.server.storage.snapshot import Snapshot
 
 BACKLOG_BYTES_MAX: Final = 64 << 20
 """Maximum bytes queued for the disk before writes are rejected. At 100 MB/s this is more than half a second of work."""
+FEW_ROWS_MAX: Final = 32
+"""Maximum number of rows that `Engine.few_rows` returns."""
 
 
 class Footprint(NamedTuple):
@@ -108,6 +110,12 @@ class Engine(Protocol):
         """Lazily yield the rows with start <= key < end, in key order or its reverse, from one snapshot.
 
         Close the generator if you do not exhaust it. Raises DamagedRow if a row is corrupt.
+        """
+
+    def few_rows(self, start: bytes, end: bytes) -> list[tuple[bytes, KeyState]] | None:
+        """Return what `scan` yields, without the cost of its generators, or None unless the range is short.
+
+        A range is not short if it has more than `FEW_ROWS_MAX` rows, and may not be if they are large or were removed.
         """
 
     def may_have_rows(self, start: bytes, end: bytes) -> bool:

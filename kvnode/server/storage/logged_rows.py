@@ -23,6 +23,7 @@ from typing import Final, TypeVar
 
 from kvnode.core.model.record import KeyState
 from kvnode.server.storage.database import Database
+from kvnode.server.storage.engine import FEW_ROWS_MAX
 from kvnode.server.storage.group_commit import Callback, Group, GroupCommitter
 from kvnode.server.storage.log_files import WITNESS, LogFolder
 from kvnode.server.storage.log_format import CHECKPOINT_KEY, Checkpoint, Rows, record_at
@@ -39,6 +40,8 @@ of sorting them pauses the event loop for up to 8 ms.
 SLICE_ROWS: Final = 256
 _SLICE_BYTES: Final = 512 * 1024
 """With `SLICE_ROWS`, this limits a slice of a checkpoint to about half a millisecond."""
+_FEW_BYTES_MAX: Final = 64 * 1024
+"""`few_rows` gives up after this many bytes, which limits what its caller then reads for a second time."""
 _OVERFLOW: Final = 1.5
 _RETRY_S: Final = 0.02
 _BEHIND_S: Final = 1.0
@@ -176,6 +179,37 @@ class LoggedRows:
                 previous.release(older)
             if newer is not None:
                 current.release(newer)
+
+    def few_rows(self, start: bytes, end: bytes) -> list[tuple[bytes, KeyState]] | None:
+        """Return the rows with start <= key < end in key order, or None if there are too many or they are large."""
+        older, newer = (
+            self._previous.few_keys(start, end, FEW_ROWS_MAX),
+            self._current.few_keys(start, end, FEW_ROWS_MAX),
+        )
+        if older is None or newer is None:
+            return None
+        pending = {key: self._previous.rows[key] for key in older}
+        for key in newer:
+            pending[key] = self._current.rows[key]
+        found: dict[bytes, bytes] = {}
+        size_bytes = 0
+        stored = self._database.scan(start, end, False)
+        for key, row in stored:
+            if row is not None:
+                found[key] = row
+                size_bytes += len(row)
+            if len(found) > FEW_ROWS_MAX or size_bytes > _FEW_BYTES_MAX:
+                stored.close()
+                return None
+        for key, row in pending.items():
+            if row is None:
+                found.pop(key, None)
+                continue
+            size_bytes += len(row)
+            if size_bytes > _FEW_BYTES_MAX:
+                return None
+            found[key] = with_checksum(key, row)
+        return [(key, decode(key, found[key])) for key in sorted(found)] if len(found) <= FEW_ROWS_MAX else None
 
     def may_have_rows(self, start: bytes, end: bytes) -> bool:
         """Return whether the range start <= key < end has a row, or a removal that is not in the database yet."""

@@ -94,6 +94,15 @@ class PendingRows:
         at: int = bisect_left(self._keys, start, self._dropped)
         return at < len(self._keys) and self._keys[at] < end
 
+    def few_keys(self, start: bytes, end: bytes, keys_max: int) -> list[bytes] | None:
+        """Return the sorted keys with start <= key < end, or None if there are more than `keys_max`."""
+        if not self.rows:
+            return []
+        self._sort()
+        at: int = bisect_left(self._keys, start, self._dropped)
+        stop: int = bisect_left(self._keys, end, at, min(len(self._keys), at + keys_max + 1))
+        return self._keys[at:stop] if stop - at <= keys_max else None
+
     def snapshot(self, start: bytes, end: bytes, reverse: bool = False) -> Snapshot | None:
         """Return the rows with start <= key < end, or None if there are none. Pass the result to `release` later."""
         if not self.rows:

@@ -5,8 +5,9 @@ other class (R135). Messages from other nodes are never delayed, because they be
 
 *Slow* requests (SCAN, STATUS, EXPLAIN, repair) run one per event-loop iteration, or immediately if their class is idle.
 While others are waiting, each is followed by a pause as long as it took, which leaves half of the time for other work.
-Those that are usually short, such as the scan of one partition, run back to back until they have used `_SLICE_S`. Slow
-requests are never shed or displaced.
+Those that are usually short, such as the scan of one partition, run back to back until they have used `_SLICE_S`. If
+they really were short, the next ones start in the next iteration, without a pause. Slow requests are never shed or
+displaced.
 
 *Quick* requests, those for one key, start in part of each iteration, and those that start together share Paxos rounds
 (R14). A quick request is rejected (NOT_APPLIED, nothing was sent) if its expected wait exceeds half of its timeout.
@@ -246,7 +247,7 @@ class Backlog:
             self._slice_requests += 1
             if may_continue and self._slice_s < _SLICE_S and self._slice_requests < _SLICE_REQUESTS_MAX:
                 self._is_slow_busy = False
-            elif self._slow.count:
+            elif self._slow.count and not (may_continue and self._slice_s < 2 * _SLICE_S):
                 timers.call_later(self._slice_s, self._next_slow)
             else:
                 timers.call_soon(self._next_slow)

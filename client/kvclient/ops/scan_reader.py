@@ -1,0 +1,326 @@
+"""Reads a scan's rows: a k-way merge of paged key streams from the nodes that hold the partitions.
+
+Each partition is read from its best reachable replica, or from a read quorum, with one stream per node. If a node
+fails, its partitions are reassigned to their next replicas and resume after the last key received. No key is returned
+twice, and only one page per stream is held in memory. A prefix with a hash tag selects one partition (R164).
+
+A reverse scan works the same way. "After" and "last" then refer to the order of the scan, not to that of the keys.
+
+Invariant: a stream requests its next page only after all keys up to the end of its previous page have been returned.
+The copies of a key therefore always come from different nodes, however often streams are reassigned.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from itertools import chain
+from operator import itemgetter
+from typing import Any
+
+from kvclient.errors import InternalError, InvalidRequest, KvError, NotConnected, QuorumUnreachable
+from kvclient.item import Item, item_from_body
+from kvclient.net.connection import NodeConnection
+from kvclient.net.pool import ConnectionPool
+from kvclient.net.replies import LOST, Reply
+from kvclient.ops.own_writes import OwnWrites, Row
+from kvclient.ops.results import new_item
+from kvclient.ops.retry import DEATHS_MAX, PAUSE_S, REFUSALS_MAX, make_error
+from kvclient.wire.client_messages import (
+    MIN_VERSION_RANGES,
+    MIN_VERSION_UNDECIDED,
+    MORE_AFTER_CURSOR,
+    SCAN_COMPLETE,
+    SCAN_REVERSE,
+    SCAN_STEPS,
+    SCAN_UNDECIDED,
+    Failed,
+    Page,
+    Scan,
+)
+from kvclient.wire.lock_keys import TOKENS, is_queue_key
+from kvclient.wire.status import NO_QUORUM
+from kvclient.wire.values import BODY_HEADER_BYTES, TAG_JSON, VERSION_BYTES, Version
+
+Read = Callable[[list[str]], Awaitable[Mapping[str, Item | KvError | None]]]
+"""A strong read of several keys."""
+
+
+def read_quorum(pool: ConnectionPool, store: str) -> int:
+    """Return how many replicas a read needs in order to intersect every strong write quorum and every majority."""
+    settings = pool.table.settings(store)
+    return settings.replicas - min(settings.q2, settings.majority) + 1
+
+
+class _Stream:
+    """A paged stream of rows from some partitions on one node."""
+
+    def __init__(self, link: NodeConnection, after: str) -> None:
+        self.link = link
+        self.groups: list[int] = []
+        """The first partition of each group; see `Table.grouped`."""
+        self.after = after
+        self.rows: list[Row] = []
+        self.is_last = False
+
+    def take(self, page: Page) -> None:
+        """Buffer a page's rows and advance the cursor. Raises KvError if the page makes no progress."""
+        rows, more = page.rows, page.more
+        if more and (not rows or rows[-1][0] == self.after):
+            raise KvError(f"{self.link.name} sent a scan page that is not the last but makes no progress")
+        if rows:
+            self.after = rows[-1][0]
+        if more == MORE_AFTER_CURSOR:
+            rows.pop()
+        self.rows, self.is_last = rows, not more
+
+    def give(self, last: str, *, reverse: bool) -> list[Row]:
+        """Remove and return the buffered rows up to and including the key `last`."""
+        if reverse:
+            count = bisect_left(self.rows, True, key=lambda row: row[0] < last)
+        else:
+            count = bisect_right(self.rows, last, key=itemgetter(0))
+        given, self.rows = self.rows[:count], self.rows[count:]
+        return given
+
+
+class _RingChanged(Exception):
+    """The membership changed, so buffered rows may come from too few replicas or from the wrong ones."""
+
+
+class ScanReader:
+    """The progress of one scan. Call `next_rows` or `next_items`, one call at a time, until `is_finished` is true."""
+
+    def __init__(
+        self, pool: ConnectionPool, store: str, prefix: str, options: int, limit: int | None, timeout_s: float,
+        with_tokens: bool = True, after: str = "", stop: str = "",
+    ) -> None:  # fmt: skip
+        """Prepare a scan from the key `after` to the key `stop`, without either. An empty bound is no bound."""
+        self.pool = pool
+        self.store = store
+        self.prefix = prefix
+        self.options = options
+        self.limit = limit
+        """The most rows to request in one page, or None for as many as the nodes allow."""
+        self.timeout_s = timeout_s
+        self.with_tokens = with_tokens
+        self.after = after
+        """The key up to which all rows have been returned."""
+        self.stop = stop
+        self.partitions: Sequence[int] = ()
+        """The partitions to read, or nothing for all that may have keys with the prefix."""
+        self.wait_s = math.inf
+        """How long to wait for a connection to a replica, if that is less than `timeout_s`."""
+        self.node = ""
+        """The only node to read, or "" for any."""
+        self.is_finished = False
+        self._streams: list[_Stream] = []
+        self._ring: object = None
+        self._epoch = self._replicas = 0
+        self._copies = 1
+        """Number of replicas from which each partition is read."""
+        self._groups: Mapping[int, Sequence[int]] = {}
+        """The partitions to read. Those with the same replicas are always read together, from the same nodes."""
+        self._read_at: dict[int, list[str]] = {}
+        """Names of the nodes from which each group is currently being read."""
+        self._refusals: dict[str, int] = {}
+
+    def listed(self, rows: list[Row]) -> list[Row]:
+        """Drop the keys of lock queues, and the fencing token counter unless it was requested (R81)."""
+        hidden = "" if self.with_tokens else TOKENS
+        return [row for row in rows if row[0] != hidden and not is_queue_key(row[0])]
+
+    async def next_rows(self) -> list[Row]:
+        """Return the next sorted batch of rows, which ends at the last key that all streams have reached.
+
+        After a membership change, all streams restart from the last key returned.
+        """
+        while True:
+            todo = self._end_spent_streams() if self._streams else self._take_ring()
+            try:
+                self._streams.extend(await self._read(self.after, todo))
+                break
+            except _RingChanged:
+                self._streams = []
+        ends = [stream.after for stream in self._streams if not stream.is_last]
+        if not ends:
+            self.is_finished = True
+            return self._merged([stream.rows for stream in self._streams])
+        reverse = bool(self.options & SCAN_REVERSE)
+        self.after = max(ends) if reverse else min(ends)
+        return self._merged([stream.give(self.after, reverse=reverse) for stream in self._streams])
+
+    async def next_items(self, read: Read, own: OwnWrites | None) -> list[Item]:
+        """Return the next batch of a complete scan. Keys that the replicas or `own` leave in doubt go to `read`."""
+        batch = await self.next_rows()
+        rows = self.listed(batch if own is None else own.doubted(batch))
+        unsure = [key for key, body in rows if not body]
+        if not unsure:
+            return _items(rows, {})
+        found = await read(unsure)
+        for result in found.values():
+            if isinstance(result, KvError):
+                raise result
+        return _items(rows, found)
+
+    def _take_ring(self) -> list[int]:
+        """Adopt the client's current ring, and return each group once for every copy that must be read."""
+        table = self.pool.table
+        self._epoch, self._ring = table.epoch, table.ring
+        self._groups = table.grouped(self.partitions or table.prefix_partitions(self.store, self.prefix))
+        self._copies = read_quorum(self.pool, self.store) if self.options & SCAN_COMPLETE else 1
+        self._replicas = table.settings(self.store).replicas
+        self._read_at, self._refusals = {group: [] for group in self._groups}, {}
+        return list(self._groups) * self._copies
+
+    def _check_ring(self) -> None:
+        if self.pool.table.ring != self._ring:
+            raise _RingChanged
+
+    def _end_spent_streams(self) -> list[int]:
+        """Remove the streams that need their next page, and return their groups."""
+        spent = [stream for stream in self._streams if stream.after == self.after and not stream.is_last]
+        for stream in spent:
+            self._leave(stream)
+            self._streams.remove(stream)
+        return [group for stream in spent for group in stream.groups]
+
+    def _merged(self, parts: list[list[Row]]) -> list[Row]:
+        """Merge the streams' rows by key. If a key's copies differ or one is missing, its value is left empty."""
+        if parts == parts[:1] * self._copies:
+            return parts[0]
+        reverse = bool(self.options & SCAN_REVERSE)
+        rows = sorted(chain.from_iterable(parts), key=itemgetter(0), reverse=reverse)
+        if self._copies == 1:
+            return rows
+        first = rows[:: self._copies]
+        if all(rows[copy :: self._copies] == first for copy in range(1, self._copies)):
+            return first
+        found = defaultdict(list)
+        for key, body in rows:
+            found[key].append(body)
+        return [(key, bodies[0] if bodies == bodies[:1] * self._copies else b"") for key, bodies in found.items()]
+
+    def _leave(self, stream: _Stream) -> None:
+        """Record that the stream's node is no longer being read for its partitions, so it can be chosen again."""
+        for group in stream.groups:
+            self._read_at[group].remove(stream.link.name)
+
+    async def _read(self, after: str, todo: list[int]) -> list[_Stream]:
+        """Fetch the next page of the groups in `todo` concurrently, with failover, and return the new streams."""
+        deadline_s = self.pool.loop.time() + self.timeout_s
+        read = []
+        deaths: dict[int, int] = {}
+        while todo:
+            streams = await self._assign(after, todo, deadline_s)
+            if self._refusals and any(stream.link.name in self._refusals for stream in streams):
+                await asyncio.sleep(PAUSE_S)  # the node may be about to adopt the new ring
+            if self.stop or self.options & SCAN_REVERSE:
+                self._check_ranges(streams)
+            pending = [(stream, self._request_page(stream, deadline_s)) for stream in streams]
+            todo, last = [], None
+            for stream, future in pending:
+                reply = await future
+                if isinstance(reply, Page):
+                    stream.take(reply)
+                    self._refusals.pop(stream.link.name, None)
+                    deadline_s = self.pool.loop.time() + self.timeout_s  # progress resets the deadline
+                    read.append(stream)
+                else:
+                    self._leave(stream)
+                    last = self._refused(stream, reply)
+                    todo += stream.groups
+                    if reply is LOST and stream.link.has_died:
+                        for group in stream.groups:
+                            deaths[group] = deaths.get(group, 0) + 1
+            if deaths and max(deaths.values()) >= DEATHS_MAX:
+                raise InternalError(f"{DEATHS_MAX} connections broke while this scan was pending: see the nodes' logs")
+            self._check_ring()  # a node announces a new ring before it replies
+            if last is not None and self._all_replicas_failed(todo):
+                raise last
+        return read
+
+    def _check_ranges(self, streams: list[_Stream]) -> None:
+        if old := sorted(stream.link.name for stream in streams if stream.link.version < MIN_VERSION_RANGES):
+            raise NotConnected(
+                f"a scan with before or reverse needs release 0.5, but {' and '.join(old)} runs an older one: upgrade"
+                " all nodes"
+            )
+
+    def _request_page(self, stream: _Stream, deadline_s: float) -> Any:
+        limit = self.pool.table.scan_page_max
+        if self.limit is not None:
+            limit = min(limit, self.limit)
+        options = self.options | SCAN_STEPS
+        if (options & SCAN_COMPLETE or self.node) and stream.link.version >= MIN_VERSION_UNDECIDED:
+            options |= SCAN_UNDECIDED
+        partitions = [partition for group in stream.groups for partition in self._groups[group]]
+        after, before = (self.stop, stream.after) if options & SCAN_REVERSE else (stream.after, self.stop)
+        epoch = self._epoch if len(partitions) == 1 == len(self._groups) else 0  # R164
+        message = Scan(0, self.store, self.prefix, partitions, after, limit, options, before, epoch)
+        return stream.link.send_request(message.for_version(stream.link.version), deadline_s)
+
+    def _refused(self, stream: _Stream, reply: Reply) -> KvError:
+        name = stream.link.name
+        self._refusals[name] = self._refusals.get(name, 0) + 1
+        error = make_error(stream.link, reply)
+        if isinstance(error, InvalidRequest):
+            raise error
+        if isinstance(reply, Failed) and isinstance(error, NotConnected):
+            stream.link.note_serving(False)
+        return error
+
+    def _refusals_of(self, link: NodeConnection) -> int:
+        return self._refusals.get(link.name, 0)
+
+    def _all_replicas_failed(self, partitions: list[int]) -> bool:
+        owners = {link.name for partition in partitions for link in self._owners(partition)}
+        return bool(owners) and all(self._refusals.get(name, 0) >= REFUSALS_MAX for name in owners)
+
+    def _owners(self, partition: int) -> list[NodeConnection]:
+        """Return a partition's usable replicas, best first, except those from which the scan is already reading it."""
+        links = self.pool.router.owners(partition, self._replicas)
+        return [link for link in links if link.name not in self._read_at[partition] and self.node in ("", link.name)]
+
+    async def _assign(self, after: str, groups: list[int], deadline_s: float) -> list[_Stream]:
+        """Assign each group to the available replica with the fewest failures, and return one stream per node."""
+        shares: dict[str, _Stream] = {}
+        for partition in groups:
+            links = self._owners(partition) or await self._await_owner(partition, deadline_s)
+            link = min(links, key=self._refusals_of) if self._refusals else links[0]
+            self._read_at[partition].append(link.name)
+            if link.name not in shares:
+                shares[link.name] = _Stream(link, after)
+            shares[link.name].groups.append(partition)
+        return list(shares.values())
+
+    async def _await_owner(self, partition: int, deadline_s: float) -> list[NodeConnection]:
+        pool = self.pool
+        deadline_s = min(deadline_s, pool.loop.time() + self.wait_s)
+        while not pool.is_closed and (left_s := deadline_s - pool.loop.time()) > 0:
+            self._check_ring()
+            if links := self._owners(partition):
+                return links
+            causes = {link.health.degraded for link in pool.router.owners(partition, self._replicas)}
+            if self.wait_s != math.inf and causes == {NO_QUORUM}:
+                break
+            await pool.wait_for_node(left_s)
+        if self._copies > 1:
+            few = f"fewer than {self._copies} replicas of partition {partition} are connected"
+            raise QuorumUnreachable(f"no quorum for a complete scan: {few}")
+        raise NotConnected(f"cannot finish the scan: no replica of partition {partition} is connected")
+
+
+def _items(rows: list[Row], found: Mapping[str, Item | KvError | None]) -> list[Item]:
+    """Return the items of the keys that exist. `found` has the result for each row with an empty body."""
+    items: list[Item] = []
+    for key, body in rows:
+        if len(body) > BODY_HEADER_BYTES and body[BODY_HEADER_BYTES] <= TAG_JSON:
+            version, header = Version(body[:VERSION_BYTES]), body[:BODY_HEADER_BYTES]
+            items.append(new_item(key, version, body[BODY_HEADER_BYTES:], header, None))
+        elif isinstance(item := item_from_body(key, body) if body else found[key], Item):
+            items.append(item)
+    return items
