@@ -1,7 +1,8 @@
 """`bench.py listings`: complete listings of ten keys with and without a hash tag, and the latest keys of one tag.
 
 Each listing reads the keys of a random user. If etcd is installed, it serves the same keys as ranges, set up as in
-`compare.py`. The CPU time is that of the client and all nodes together.
+`compare.py`. All stores run at once and are measured in turn, and each figure is the median of `ROUNDS` rounds. The CPU
+time is that of the client and all nodes together.
 """
 
 from __future__ import annotations
@@ -9,11 +10,13 @@ from __future__ import annotations
 import argparse
 import random
 import tempfile
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections import defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from statistics import median
 from typing import Final
 
 import psutil  # type: ignore[import-untyped]
@@ -31,8 +34,11 @@ from scripts.benchmarks.load import closed_loop, fill
 LARGE_KEYS: Final = 1_000_000
 USER_KEYS: Final = 10
 PAGE_KEYS: Final = 20
+ROUNDS: Final = 5
 
 Stats = dict[str, float]
+Listing = Callable[[str], Awaitable[int]]
+"""A function that lists the keys with a prefix, and returns their number."""
 OPTIONS = options("concurrency value-bytes seconds") | {
     "listings": number(LARGE_KEYS, "number of keys") | {"nargs": "?", "metavar": "KEYS"}
 }
@@ -41,28 +47,46 @@ OPTIONS = options("concurrency value-bytes seconds") | {
 async def measure(arguments: argparse.Namespace) -> Stats:
     """Return the rates, times and ratios. The small cluster has a 50th of the large one's keys, and one tag a 10th."""
     large, value = arguments.listings, b"v" * arguments.value_bytes
-    users, stats = max(1, large // 50 // USER_KEYS), Stats()
-    with _cluster(256) as state:
-        async with kvclient.connect([node.address for node in state.nodes], timeout=30) as kv:
-            for name in ("tagged", "default"):
-                store, label = kv.store(name), "with a tag" if name == "tagged" else "without a tag"
-                await fill(_keys(users), partial(_put, store, value))
-                rate, cpu_us = await _listings(arguments, partial(_scan, store), users, state)
-                stats |= {f"listings/s {label}": rate, f"CPU µs per listing {label}": cpu_us}
-            stats |= await _both_ends(arguments, kv.store("tagged"), max(PAGE_KEYS, large // 10), value)
-    small_rate = stats["listings/s with a tag"]
-    if missing := other_stores.PEERS["etcd"].missing():
-        progress(missing)
-    else:
-        stats["listings/s in etcd"] = rate = await _etcd(arguments, users, value)
-        stats["with a tag / etcd (target: at least 1.25)"] = small_rate / rate
-    users = max(1, large // USER_KEYS)
-    with _cluster(4096) as state:
-        async with kvclient.connect([node.address for node in state.nodes], timeout=30) as kv:
-            await fill(_keys(users), partial(_put, kv.store("tagged"), value))
-            rate, _ = await _listings(arguments, partial(_scan, kv.store("tagged")), users, state)
-    stats[f"listings/s with a tag, 4,096 partitions and {large:,} keys"] = rate
-    return stats | {"large / small cluster (target: at least 0.7)": rate / small_rate}
+    users, large_users = max(1, large // 50 // USER_KEYS), max(1, large // USER_KEYS)
+    tagged, at_size = "with a tag", f"with a tag, 4,096 partitions and {large:,} keys"
+    subjects: dict[str, tuple[Listing, int, State | None]] = {}
+    async with AsyncExitStack() as stack:
+
+        async def start(partitions: int) -> tuple[kvclient.Kv, State]:
+            state = stack.enter_context(_cluster(partitions))
+            connecting = kvclient.connect([node.address for node in state.nodes], timeout=30)
+            return await stack.enter_async_context(connecting), state
+
+        (large_kv, large_state), (kv, state) = await start(4096), await start(256)
+        for label, store, count, nodes in (
+            (at_size, large_kv.store("tagged"), large_users, large_state),
+            (tagged, kv.store("tagged"), users, state),
+            ("without a tag", kv.store("default"), users, state),
+        ):
+            await fill(_keys(count), partial(_put, store, value))
+            subjects[label] = partial(_scan, store), count, nodes
+        if missing := other_stores.PEERS["etcd"].missing():
+            progress(missing)
+        else:
+            subjects["in etcd"] = await stack.enter_async_context(_etcd(users, value)), users, None
+        stats = await _alternate(arguments, subjects)
+        rate = stats[f"listings/s {tagged}"]
+        if not missing:
+            stats["with a tag / etcd (target: at least 1.25)"] = rate / stats["listings/s in etcd"]
+        stats["large / small cluster (target: at least 0.7)"] = stats[f"listings/s {at_size}"] / rate
+        return stats | await _both_ends(arguments, kv.store("tagged"), max(PAGE_KEYS, large // 10), value)
+
+
+async def _alternate(arguments: argparse.Namespace, subjects: dict[str, tuple[Listing, int, State | None]]) -> Stats:
+    """Measure each subject in turn, and return the medians. A subject has the arguments of `_listings`."""
+    samples: defaultdict[str, list[float]] = defaultdict(list)
+    for _ in range(ROUNDS):
+        for label, (listing, users, state) in subjects.items():
+            rate, cpu_us = await _listings(arguments, listing, users, state)
+            samples[f"listings/s {label}"].append(rate)
+            if state is not None:
+                samples[f"CPU µs per listing {label}"].append(cpu_us)
+    return {name: median(values) for name, values in samples.items()}
 
 
 @contextmanager
@@ -87,7 +111,7 @@ async def _scan(store: kvclient.Store, prefix: str) -> int:
 
 
 async def _listings(
-    arguments: argparse.Namespace, listing: Callable[[str], Awaitable[int]], users: int, state: State | None = None
+    arguments: argparse.Namespace, listing: Listing, users: int, state: State | None
 ) -> tuple[float, float]:
     """Return the listings per second, and the CPU microseconds of one."""
     processes, count = [psutil.Process(), *(psutil.Process(node.pid) for node in (state.nodes if state else ()))], 0
@@ -125,7 +149,8 @@ async def _both_ends(arguments: argparse.Namespace, store: kvclient.Store, keys:
     }
 
 
-async def _etcd(arguments: argparse.Namespace, users: int, value: bytes) -> float:
+@asynccontextmanager
+async def _etcd(users: int, value: bytes) -> AsyncIterator[Listing]:
     with tempfile.TemporaryDirectory(prefix="kvnode-bench-etcd-") as directory:
         async with other_stores.etcd(Path(directory)) as calls:
 
@@ -133,7 +158,7 @@ async def _etcd(arguments: argparse.Namespace, users: int, value: bytes) -> floa
                 return len(list(await calls.client.get_prefix(prefix.encode())))
 
             await fill(_keys(users), lambda key: calls.put(key, value))
-            return (await _listings(arguments, listing, users))[0]
+            yield listing
 
 
 def run(arguments: argparse.Namespace) -> Report:

@@ -42,7 +42,7 @@ BRIEF = {
 }
 """For each command, its arguments and the statements that shorten its fixed waits."""
 LONGER = {
-    "listings": ("50 --seconds 0.5 --concurrency 2", ""),
+    "listings": ("50 --seconds 0.5 --concurrency 2", "listings.ROUNDS = 1"),
     "degraded-soak": ("0.5", "degraded_soak._IDLE_S = 0.1"),
     "prefix-watch": (f"{LOAD} --repeat 1", "prefix_watch._SAMPLES = prefix_watch.WATCHES = 3"),
     "healing": ("--scale 0.001 --measures return difference", "repair.WARM_S = 0.1"),
