@@ -274,7 +274,10 @@ class View:
         return self._rings if int(number) == self.epoch else self._rings._replace(epoch=int(number), is_local=False)
 
     def of(self, name: bytes) -> Placement:
-        """Return the placement of the name `store + 0x00 + key`. Raises BadName."""
+        """Return the placement of the name `store + 0x00 + key`. Raises BadName.
+
+        The *recent store* is cached, because consecutive requests usually name the same store (decision 0006).
+        """
         is_recent = name.startswith(self._recent_store)
         store_bytes = len(self._recent_store) - 1 if is_recent else _store_end(name, 0)
         if not 0 < store_bytes <= STORE_BYTES_MAX or not 0 < len(name) - store_bytes - 1 <= KEY_BYTES_MAX:

@@ -55,10 +55,9 @@ _HOT_KEYS_MAX: Final = 20
 Callback = Callable[[Result], None]
 
 _fields: Final = astuple
-"""Returns a message's fields in their order on the wire, for less than it costs compiled code to read three by name."""
+"""Returns a message's fields in their order on the wire, for *unpacking by position* (decision 0006)."""
 _GetFields = tuple[int, bytes, int, int, int, int]
 _MutateFields = tuple[int, bytes, bytes, int, int, int, int, int, int, int, str, bytes, int, int]
-_WriteFields = tuple[int, bytes, int, int, bytes, int, Version, bytes]
 
 
 class Maintenance(Protocol):
@@ -328,9 +327,9 @@ class Admission:
         request.reply(m.Result(request.number, self._maintenance.repair_progress()))
 
     def _get(self, request: Request, placement: Placement, get: m.Get) -> None:
-        _number, name, strong, r, timeout_ms, flags = cast(_GetFields, _fields(get))
+        _number, name, strong, r, timeout_ms, explain = cast(_GetFields, _fields(get))
         key = placement.prefix + name
-        request.set_read_flags(flags)
+        request.set_read_flags(explain)
         self._check_timeout(timeout_ms)
         if not 0 <= r <= placement.store.replicas:
             raise BadField(f"invalid r={r}: this store has {placement.store.replicas} replicas")
@@ -422,9 +421,9 @@ class Admission:
             raise SkewedRequest("the operation's issue time is over an hour ahead of this node; try another node")
 
     def _write(self, request: Request, placement: Placement, message: m.Write) -> None:
-        _number, name, w, timeout_ms, content, ttl_ms, token, timestamp = cast(_WriteFields, _fields(message))
+        name, content, ttl_ms, timestamp = message.name, message.content, message.ttl_ms, message.stamp
         request.open_writes = self._fence.admit(name)
-        write = self._eventual_write(request, placement, name, timeout_ms, w, token)
+        write = self._eventual_write(request, placement, name, message.timeout_ms, message.w, message.token)
         self._edits.check_content(content, ttl_ms)
         write.content, write.ttl_ms = content, ttl_ms
         request.weigh(content)
