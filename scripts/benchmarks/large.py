@@ -66,6 +66,8 @@ IDLE_S: Final = 10.0
 """How long the nodes' CPU use without work is measured, to subtract it from that of the purge."""
 WAIT_S_MAX: Final = 3600.0
 POLL_S: Final = 0.25
+TICK_S: Final = 0.001
+"""The shortest sleep of the open loop. Without it, the loop would poll and take a core from the nodes."""
 
 Document = dict[str, dict[str, Any]]
 """For each size, the machine and the text of each figure by its title."""
@@ -265,7 +267,7 @@ class Run:
                 await cluster.kv.put(key, self._value, consistency="strong")
 
         self._sustained_per_s = self._sustained_per_s or (await self._closed_loop(cluster, request)).ops_per_s
-        load, per_s = OpenLoop(kvclient.KvError), max(1, round(self._sustained_per_s / 4))
+        load, per_s = OpenLoop(kvclient.KvError, TICK_S), max(1, round(self._sustained_per_s / 4))
         load.phase = "before"
         async with load.sending({"strong": request}, per_s):
             await asyncio.sleep(self._arguments.seconds)
