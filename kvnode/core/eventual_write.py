@@ -29,10 +29,10 @@ def is_unconfirmed(seen: Version, key_state: KeyState) -> bool:
 
 
 def is_past(seen: Version, register: Register) -> bool:
-    """Return whether the key's ballots have passed the base of `seen`, so that every later strong write is above it.
+    """Return whether the key's ballot has reached the base ballot of the version `seen` (R7).
 
-    The caller must have read the key strongly. If `seen` is still unconfirmed after that, and yet past, its base is a
-    change that has been purged, and a write may keep that base (R7).
+    If so, every later strong write gets a version above `seen`. The caller must have read the key strongly. If this
+    replica still does not know the base of `seen` to be chosen, that base has been purged, and a write may keep it.
     """
     return version_base_ballot(seen) <= (register.latest.committed_ballot or register.promise)
 
@@ -41,7 +41,7 @@ def new_version(key_state: KeyState, token: Version, hlc: HybridClock, now_ms: i
     """Return the version of a write on top of `key_state`, and whether it builds on an absent key (R7).
 
     The base is the latest chosen change, never a proposal. `token` is the greatest version that the client has seen.
-    It must be confirmed or past.
+    Its base must be known to be chosen, or `is_past` must hold for it.
     """
     committed, overlay = key_state.committed.version, key_state.overlay
     base, is_absent = committed, version_is_absent(committed) or key_state.settled

@@ -37,7 +37,7 @@ def zone_spellings(zones: Iterable[str]) -> list[list[str]]:
 def critical_domains(
     nodes: Sequence[Location], preference: Iterable[Sequence[int]], stores: Collection[Quorums], down: Collection[str]
 ) -> dict[str, list[str]]:
-    """Return the zones, hosts and nodes whose loss would leave some key without a quorum, under those three names.
+    """Return the zones, hosts and nodes whose loss would leave some key without a quorum, as lists by kind of domain.
 
     `preference` has each partition's preference list, as indexes into `nodes`. `down` names the nodes that are already
     lost. Stores with one replica are ignored if there are others. "zone" is left out if the zones describe nothing but

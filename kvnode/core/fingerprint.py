@@ -23,16 +23,16 @@ def fingerprint(key: bytes, ballot: bytes, entry: bytes, is_settled: bool) -> by
 
 
 def batch_digest(fingerprints: list[bytes]) -> bytes:
-    """Return the hash of a batch's fingerprints, which must be in key order."""
+    """Return the digest of a batch of streamed keys, given the keys' fingerprints (hashes) in key order."""
     return xxh3_128_digest(b"".join(fingerprints))
 
 
 def split_fingerprints(joined: bytes) -> set[bytes]:
-    """Return the fingerprints of which `joined` is the concatenation."""
+    """Split `joined`, a concatenation of fixed-size fingerprints (hashes of key states), into a set."""
     return {joined[at : at + FINGERPRINT_BYTES] for at in range(0, len(joined), FINGERPRINT_BYTES)}
 
 
 def ends_batch(key: bytes) -> bool:
-    """Return whether a batch ends with `key`, which is true of one key in 512."""
+    """Return whether `key` ends a batch of streamed keys, which is true of one key in 512."""
     digest = _digest(key)
     return digest[0] == 0 and digest[1] < 128

@@ -34,7 +34,10 @@ def is_read_or_delete(operation: Operation) -> bool:
 
 
 def spare_disk(operations: list[Operation]) -> None:
-    """Keep the unconditional deletes among `operations` from using the reserve for keys that are absent (R110)."""
+    """Flag the unconditional deletes in `operations`, so that on a full disk they write nothing for absent keys.
+
+    A tombstone for an absent key would use up the disk's reserve (R110).
+    """
     for operation in operations:
         operation.spares_disk = not operation.is_read and all(
             step.check == CHECK_NONE and step.crdt_op is None and _deletes(step) for step in operation.steps
@@ -42,14 +45,14 @@ def spare_disk(operations: list[Operation]) -> None:
 
 
 def admits_prepare(key_state: KeyState, now_ms: int) -> bool:
-    """Return whether a Prepare may serve to purge a deleted or expired key, or to end a transaction."""
+    """Return whether a full disk admits a Prepare, which must purge a deleted or expired key or end a transaction."""
     body = key_state.accepted.body or visible_body(key_state)
     is_dead = bool(body) and (body_is_absent(body) or 0 < body_expires_ms(body) <= now_ms)
     return is_dead or _ends_transaction(key_state, NO_RECORD)
 
 
 def admits_proposal(key_state: KeyState, record: Record) -> bool:
-    """Return whether a proposal deletes a stored key or ends a transaction."""
+    """Return whether a full disk admits a proposal: one that deletes a stored key or ends a transaction."""
     return deletes_stored_key(key_state, record.body) or _ends_transaction(key_state, record)
 
 
@@ -59,7 +62,10 @@ def deletes_stored_key(key_state: KeyState, body: bytes) -> bool:
 
 
 def _ends_transaction(key_state: KeyState, record: Record) -> bool:
-    """Return whether the key has a record with transaction state, and `record` is no larger than that one (R54)."""
+    """Return whether `record` may end a transaction: it is no larger than a stored record with transaction state.
+
+    A record has transaction state while it holds an intent or a commit record (R54).
+    """
     size = len(record.body) + len(record.dedup_table)
     return any(
         has_txn_state(held.dedup_table) and size <= len(held.body) + len(held.dedup_table)

@@ -1,8 +1,8 @@
 """Estimate how much of a node's files is garbage, from the size of its live data.
 
-Compression and the overhead of a row are unknown, so the estimate is relative to the last compaction. Garbage is what
-the files have grown beyond the ratio of files to data measured then, or the part of them by which the data has shrunk
-since, whichever is greater. A compaction that frees nothing corrects the ratio, so it is not repeated.
+Compression and the overhead of a row are unknown, so each compaction measures the ratio of file size to data size. The
+garbage is the greater of two estimates: the file size beyond what that ratio predicts, and the files' share of the data
+that has been deleted since the compaction. A compaction that frees nothing corrects the ratio, so it is not repeated.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _FULL_GARBAGE_PART: Final = 1 / 50
 
 
 class GarbageEstimate:
-    """Tracks the size of the data between compactions."""
+    """Estimates the garbage in a node's files, from how the size of the live data changes between compactions."""
 
     def __init__(self) -> None:
         self._ratio = 1.0
@@ -39,7 +39,7 @@ class GarbageEstimate:
         self._peak_bytes = max(self._peak_bytes, self._data_bytes)
 
     def is_worth_compacting(self, files_bytes: int, *, is_full: bool) -> bool:
-        """Return whether files of this size have enough garbage. Call `observe` first."""
+        """Return whether files of `files_bytes` hold enough garbage to justify a compaction. Call `observe` first."""
         garbage_bytes = self._garbage_bytes(files_bytes)
         if is_full:
             return garbage_bytes >= max(_MIB, _FULL_GARBAGE_PART * files_bytes)
@@ -54,7 +54,7 @@ class GarbageEstimate:
         return max(grown_bytes, files_bytes * (1 - self._data_bytes / self._peak_bytes))
 
     def on_started(self) -> None:
-        """Record that a compaction starts. What is deleted from now on may outlast it."""
+        """Record that a compaction starts. Data that is deleted from now on may remain in the files afterwards."""
         self._earlier_peak_bytes, self._peak_bytes = self._peak_bytes, self._data_bytes
 
     def on_compacted(self, files_bytes: int) -> None:

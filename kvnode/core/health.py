@@ -20,29 +20,32 @@ from kvclient.wire.status import CATCHING_UP, NO_QUORUM, SLOW_DISK, SLOW_LOOP, S
 
 SLOT_S: Final = 0.25
 LIMITS_S: Final = {SLOW_LOOP: 0.1, SLOW_DISK: 0.1, SLOW_NETWORK: 0.06}
-"""The shortest delay that counts as slow, by cause. A lagging loop inflates the other measurements, so it is first."""
+"""The shortest delay that counts as slow, for each cause: the event loop, the disk and the network.
+
+The event loop is listed first, and so takes precedence, because its lag inflates the other measurements.
+"""
 RECOVERY_SLOTS: Final = 8
-"""Consecutive slots in which a slow node's median delay must be below half of the limit before it is healthy again."""
+"""Consecutive sampling periods with a median delay below half the limit, after which a slow node is healthy again."""
 NO_QUORUM_SLOTS: Final = 3
-"""Consecutive slots without a majority after which a healthy node is degraded. A reconnection takes less time."""
+"""Consecutive sampling periods without a majority after which a node is degraded. A reconnection takes less time."""
 DISTANCE_S: Final = 0.02
-"""The unit in which distances are compared. All nodes of one region are then equally near, and share the reads."""
+"""The unit to which round-trip times are rounded down, so that all nodes of a region are equally near for reads."""
 _WINDOW: Final = 5
 _TIMES_THE_OTHERS: Final = 3.0
 _BASELINE_S: Final = 300.0
 
 
 class Delays:
-    """The latest samples of one delay."""
+    """A sliding window of samples of one kind of delay, such as event-loop lag."""
 
     def __init__(self) -> None:
         self._samples: deque[float] = deque([0.0] * _WINDOW, maxlen=_WINDOW)
         self.sustained_s = 0.0
-        """The delay that all samples but one have reached."""
+        """The second-lowest delay in the window, which all samples but one have reached."""
         self.median_s = 0.0
 
     def add(self, delay_s: float) -> None:
-        """Add the sample of one slot."""
+        """Add the delay of one sampling period, and update the median and the sustained delay."""
         self._samples.append(delay_s)
         ordered = sorted(self._samples)
         self.sustained_s, self.median_s = ordered[1], ordered[_WINDOW // 2]
@@ -63,23 +66,23 @@ class Baseline:
 
     @property
     def distance(self) -> int:
-        """The shortest round trip in whole `DISTANCE_S`, or 0 before the first."""
+        """The link's shortest recent round-trip time in whole units of `DISTANCE_S`, or 0 if none was measured."""
         shortest_s = min(self._earlier_s, self._current_s)
         return 0 if shortest_s == float("inf") else int(shortest_s / DISTANCE_S)
 
     def excess_s(self, rtt_s: float) -> float:
-        """Return how much longer than usual `rtt_s` is, or 0 before the first round trip."""
+        """Return by how much `rtt_s` exceeds the link's shortest recent round trip, or 0 if none was measured."""
         return max(0.0, rtt_s - min(self._earlier_s, self._current_s))
 
 
 def is_outlier(delay_s: float, others_s: Sequence[float]) -> bool:
-    """Return whether at least half of all nodes, counting the one with `delay_s`, are several times faster than it."""
+    """Return whether `delay_s` is several times the delay of at least half of all nodes, including its own."""
     faster = len([other_s for other_s in others_s if _TIMES_THE_OTHERS * other_s < delay_s])
     return 2 * faster > len(others_s)
 
 
 class Slowness:
-    """Whether one delay of one node makes that node slow."""
+    """Decides whether a node is slow, from the samples of one kind of delay, such as that of its disk."""
 
     def __init__(self, limit_s: float) -> None:
         self.delays = Delays()
@@ -88,7 +91,7 @@ class Slowness:
         self._good_slots = 0
 
     def add(self, delay_s: float, others_s: Sequence[float]) -> None:
-        """Add the sample of one slot, and update `is_slow`. `others_s` are the median delays of the other nodes."""
+        """Add the delay of one sampling period, and update `is_slow`. `others_s` are the other nodes' median delays."""
         delays = self.delays
         delays.add(delay_s)
         if delays.sustained_s >= self._limit_s and is_outlier(delays.sustained_s, others_s):
@@ -101,7 +104,7 @@ class Slowness:
 
 
 class NodeHealth:
-    """A node's verdict on itself."""
+    """A node's assessment of its own health: whether it is degraded, and why."""
 
     def __init__(self) -> None:
         self.degraded = ""
@@ -114,7 +117,7 @@ class NodeHealth:
 
     @property
     def delay_s(self) -> float:
-        """The greatest median delay of any cause, with which the other nodes compare theirs."""
+        """The greatest of this node's median loop, disk and network delays. Other nodes compare theirs with it."""
         return max([slowness.delays.median_s for slowness in self.causes.values()])
 
     def on_sync_age(self, age_s: float) -> None:
@@ -128,7 +131,10 @@ class NodeHealth:
             self.degraded = CATCHING_UP if is_catching_up else ""
 
     def add(self, delays_s: dict[str, float], others_s: Sequence[float], has_quorum: bool) -> None:
-        """Add one slot's sample of each cause, and update `degraded`. `others_s` are the other nodes' `delay_s`."""
+        """Add one sampling period's delays, by cause, and update `degraded`.
+
+        `others_s` are the median delays that the other nodes report.
+        """
         for cause, slowness in self.causes.items():
             slowness.add(delays_s[cause], others_s)
         if delays_s[SLOW_LOOP] >= 2 * SLOT_S:  # otherwise, the longer the stalls, the later they would be detected

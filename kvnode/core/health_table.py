@@ -23,12 +23,16 @@ MISSED_READS_S: Final = 0.5
 """How long a node is queried last after it has missed several reads."""
 
 Rank = tuple[bool, bool, bool, float, int]
-"""The verdict on a node: suspected, avoided, busy, until when it counts as missing reads, distance. Less is better."""
+"""The sort key that orders nodes from best to worst for a request.
+
+Its fields are whether the node is suspected, is avoided and is busy, the time until which it is queried last for having
+missed reads, and its distance.
+"""
 _HEALTHY: Final[Rank] = (False, False, False, 0.0, 0)
 
 
 class HealthRow:
-    """The detectors' findings about one node. They take effect with the next `HealthTable.rank`."""
+    """What the health detectors have found about one node. Changes take effect with the next `HealthTable.rank`."""
 
     __slots__ = ("degraded", "distance", "is_busy", "is_slow", "misses_reads_until_s")
 
@@ -54,10 +58,10 @@ class HealthTable:
         """Bitmask of the nodes that are suspected, degraded or slow. It may include the local one."""
         self._ranks: list[Rank] = []
         self._read_orders: dict[tuple[int, ...], list[tuple[int, ...]]] = {}
-        """For each set of replicas in the ring, the order of each turn. It is valid until a rank changes."""
+        """Cache of the orders in which reads query each replica set, one per rotation. A change of rank clears it."""
 
     def on_epoch(self, nodes: int) -> None:
-        """Extend the table to `nodes` rows, and forget the orders of the previous ring."""
+        """Extend the table to `nodes` rows for a new ring, and clear the cached replica orders."""
         while len(self.rows) < nodes:
             self.rows.append(HealthRow())
             self._ranks.append(_HEALTHY)
@@ -71,7 +75,7 @@ class HealthTable:
             self.rank(self.suspected, now_s)
 
     def rank(self, suspected: int, now_s: float) -> None:
-        """Update each node's verdict from its row. `suspected` is the failure detector's bitmask."""
+        """Rank all nodes by the detectors' latest findings. `suspected` is the failure detector's bitmask."""
         ranks: list[Rank] = []
         self.suspected = self.avoided = suspected
         for index, row in enumerate(self.rows):
@@ -88,8 +92,8 @@ class HealthTable:
     def order(self, nodes: tuple[int, ...], read_turn: int = -1) -> tuple[int, ...]:
         """Return `nodes`, which must not be empty, in the order in which to contact them.
 
-        For a read, pass a counter as `read_turn`: the whole verdict counts, and equal nodes take turns. Otherwise only
-        avoided nodes move, and the others keep their order.
+        For a read, pass a counter as `read_turn`: nodes are sorted by health, load and distance, and equal ones take
+        turns. Otherwise suspected, degraded and slow nodes go last, and the others keep their order.
         """
         if read_turn < 0:
             return self._sorted(nodes, 2) if self.avoided else nodes

@@ -46,7 +46,7 @@ class Candidate(NamedTuple):
     node: RingNode
     address: Address
     reads_hosts: bool = True
-    """Whether its version can read a ring with host labels."""
+    """Whether the node's release can read a ring with host labels."""
 
 
 class Epoch(NamedTuple):
@@ -219,7 +219,7 @@ def _next_stable_epoch(epoch: Epoch, ring: RingRecord) -> Epoch:
 
 
 def _successor(before: Epoch, after: Epoch) -> Epoch:
-    """Return `after`, having asserted that it may follow `before`. Once chosen, a wrong epoch could not be undone."""
+    """Assert that the epoch `after` may follow `before`, and return it. A wrong epoch cannot be undone once chosen."""
     nodes = (*after.ring.nodes, *(after.next.nodes if after.next else ()))
     assert after.number == before.number + 1
     assert after.is_joint != before.is_joint, "a change takes two steps"

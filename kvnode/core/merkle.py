@@ -60,7 +60,10 @@ def item_hash(key: bytes, state: KeyState) -> i64:
 
 
 def item_versions(state: KeyState) -> bytes:
-    """Return the versions that a key's item covers: of its unsettled committed record, and of its overlay entry."""
+    """Return the versions that a key's Merkle tree hash covers, concatenated.
+
+    They are those of the committed record, unless it is a settled tombstone, and of the overlay entry.
+    """
     body = state.committed.body
     if state.settled or not body:
         return entry_version(state.overlay) if state.overlay else b""
@@ -68,7 +71,7 @@ def item_versions(state: KeyState) -> bytes:
 
 
 def versions_hash(key: bytes, versions: bytes, has_overlay: bool, has_value: bool) -> i64:
-    """Return the `item_hash` of a key, given its `item_versions`, which must not be empty."""
+    """Return the hash that a key contributes to its Merkle tree, given its non-empty `item_versions`."""
     item = read_i64_be(_digest(key + versions, 1) if has_overlay else _digest(key + versions), 0)
     return item | 1 if has_value else item & ~1
 
@@ -106,11 +109,11 @@ class MerkleTree:
 
     @property
     def root(self) -> int:
-        """The XOR of all items, as an unsigned number."""
+        """The root hash: the XOR of the hashes of all keys, as an unsigned number."""
         return int(self._root) & _MASK
 
     def copy(self) -> MerkleTree:
-        """Return an independent tree with the same items."""
+        """Return an independent copy of the tree."""
         tree = MerkleTree(self.bits)
         tree.leaves[:], tree._root, tree.count = self.leaves, self._root, self.count
         return tree

@@ -16,12 +16,12 @@ Addresses = Mapping[str, tuple[str, int]]
 
 
 def without_hosts(ring: RingRecord) -> RingRecord:
-    """Return `ring` with the placement that ignores hosts."""
+    """Return `ring` without host labels, so that its placement ignores which nodes share a host."""
     return ring._replace(nodes=tuple(node._replace(host="") for node in ring.nodes))
 
 
 def spread_over_hosts(ring: RingRecord, addresses: Addresses) -> RingRecord:
-    """Return `ring` with the placement for nodes that run at `addresses`, which are given by node name."""
+    """Return `ring` with host labels that spread replicas over hosts. `addresses` are the nodes', by name."""
     return _labelled(ring, {node.id: host_name(addresses[node.id][0]) for node in ring.nodes})
 
 
@@ -31,7 +31,7 @@ def is_spread(ring: RingRecord, addresses: Addresses) -> bool:
 
 
 def carry_hosts(old: RingRecord, new: RingRecord, before: Addresses, after: Addresses) -> RingRecord:
-    """Return `new`, the result of a join, leave or replacement in `old`, with the host labels that follow from `old`.
+    """Return the ring `new` with host labels carried over from `old`, the ring before a join, leave or replacement.
 
     `before` and `after` are the addresses of the nodes of the two rings. Members keep their labels, even if their
     addresses have changed. A new node takes the label of a member on its host, or else that of the node which it
@@ -61,7 +61,7 @@ def _labelled(ring: RingRecord, hosts: Mapping[str, str]) -> RingRecord:
 
 
 def _has_same_replicas(one: RingRecord, other: RingRecord) -> bool:
-    """Compare two rings that differ only in their host labels."""
+    """Return whether two rings that differ only in their host labels give every key the same replicas."""
     mine, others = get_ring(one.nodes, one.partitions), get_ring(other.nodes, other.partitions)
     counts = {sizes.n for sizes in one.stores.values()}
     return mine is others or all(

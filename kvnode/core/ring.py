@@ -146,7 +146,7 @@ def _preference(nodes: Sequence[RingNode], partition: int) -> tuple[int, ...]:
 
 
 def _in_rotation(order: list[int], domains: list[tuple[str, str]]) -> list[int]:
-    """Return the first node of each failure domain, then the second of each, and so on. Each turn keeps `order`."""
+    """Interleave the nodes in `order` by failure domain: the first of each domain, then the second, and so on."""
     turns: list[list[int]] = []
     taken: dict[tuple[str, str], int] = {}
     for index in order:

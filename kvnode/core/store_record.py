@@ -17,10 +17,10 @@ Value = int | float | str
 Tables = Mapping[str, Mapping[str, Value]]
 """The settings of each declared store, including "default". Every table has all keys."""
 ChangedIn = Mapping[str, Mapping[str, int]]
-"""By store and key, the epoch in which a setting last changed. Settings that never changed are omitted."""
+"""By store and setting name, the epoch in which a setting last changed. Settings that never changed are omitted."""
 
 DECLARED: Final = "declared"
-"""The pseudo-key whose value says whether a store has a table."""
+"""The name of a pseudo-setting whose value says whether a store is declared, that is, has its own settings table."""
 NO_BUDGET: Final[Mapping[str, Value]] = {"bytes_max": 0, "when_full": "refuse"}
 NOT_INHERITED: Final[Mapping[str, Value]] = {**NO_BUDGET, "hash_tags": False}
 """The settings that an undeclared store does not take from "default" (R130, R162)."""
@@ -29,21 +29,21 @@ LAYOUT_KEYS: Final = ("type", "hash_tags")
 _REMOVED_MAX: Final = 256
 """Number of removed stores whose removal the record remembers. The oldest are forgotten first."""
 _AGREED_MAX: Final = 4096
-"""Limit of `FileMemory.agreed`. Beyond it the memory stays as it is, so that the node proposes less."""
+"""Maximum length of `FileMemory.agreed`. An update beyond it is skipped, so the node proposes fewer of its edits."""
 
 
 class StoreRecord(NamedTuple):
     """The store settings of one epoch."""
 
     tables: Tables
-    """Empty until the first change. Until then, each node uses its own settings (R122)."""
+    """The settings of each store. Empty until the first change; until then each node uses its own (R122)."""
     changed_in: ChangedIn
     fenced: tuple[str, ...] = ()
     """The stores that serve no requests, because their type or `hash_tags` is about to change (R121)."""
 
     @property
     def added(self) -> list[str]:
-        """The declared stores that a change of the record has added."""
+        """The stores that were declared by a change of the settings, rather than in the initial cluster file."""
         return [store for store in self.tables if DECLARED in self.changed_in.get(store, {})]
 
 
@@ -51,7 +51,7 @@ NO_RECORD: Final = StoreRecord({}, {})
 
 
 class Change(NamedTuple):
-    """A setting in which two sets of tables differ."""
+    """A store setting that differs between two configurations, with both values."""
 
     store: str
     key: str
@@ -65,7 +65,7 @@ class Change(NamedTuple):
         return f"[stores.{self.store}] {self.key}: {json.dumps(self.was)} -> {json.dumps(self.now)}"
 
     def contrast(self, subject: str, other: str) -> str:
-        """Describe the difference, where `subject` has the value `now` and `other` has `was`."""
+        """Describe the setting as having the value `now` in the place named `subject`, and `was` in `other`."""
         if self.key == DECLARED:
             has, lacks = (subject, other) if self.now else (other, subject)
             return f"[stores.{self.store}] is declared in {has}, but not in {lacks}"
@@ -95,7 +95,7 @@ def differences(before: Tables, after: Tables) -> list[Change]:
 
 
 def retyped(before: Tables, after: Tables) -> list[str]:
-    """Return the stores whose `LAYOUT_KEYS` differ. That includes adding or removing a store with CRDTs or tags."""
+    """Return the stores whose type or `hash_tags` differs, including added or removed stores with CRDTs or tags."""
     return sorted({change.store for change in differences(before, after) if change.key in LAYOUT_KEYS})
 
 
@@ -113,7 +113,7 @@ def except_stores(wanted: Tables, current: Tables, stores: Iterable[str]) -> Tab
 
 
 def next_record(record: StoreRecord, tables: Tables, changes: Iterable[Change], epoch: int) -> StoreRecord:
-    """Return the record in which `changes` lead to `tables` in `epoch`."""
+    """Return the store record that follows `record`: it has the settings `tables`, and dates `changes` to `epoch`."""
     changed_in = {store: dict(keys) for store, keys in record.changed_in.items()}
     for change in changes:
         changed_in.setdefault(change.store, {})[change.key] = epoch
@@ -124,7 +124,7 @@ def next_record(record: StoreRecord, tables: Tables, changes: Iterable[Change], 
 
 
 def record_from_list(plain: Any) -> StoreRecord:
-    """Decode `list(record)`. Raises ValueError, TypeError or AttributeError if it is malformed."""
+    """Decode a `StoreRecord` from a list of its fields. Raises ValueError, TypeError or AttributeError if malformed."""
     tables, changed_in, fenced = plain
     return StoreRecord(
         tables_from_plain(tables) if tables else {},
@@ -134,7 +134,7 @@ def record_from_list(plain: Any) -> StoreRecord:
 
 
 def tables_from_plain(plain: Any) -> Tables:
-    """Return decoded input as tables. Raises ValueError if it has another shape."""
+    """Return decoded input as settings tables by store name. Raises ValueError if it has another shape."""
     if not isinstance(plain, dict) or not all(
         isinstance(store, str)
         and isinstance(table, dict)
@@ -149,18 +149,28 @@ def tables_from_plain(plain: Any) -> Tables:
 
 
 class FileMemory(NamedTuple):
-    """What a node remembers of its cluster file: the base of the three-way merge."""
+    """What a node remembers of its cluster file: the base of the three-way merge with the cluster's store settings."""
 
     tables: Tables
     """The file's settings at the node's last start or reload."""
     changed_in: ChangedIn
-    """The changes of the record that the file has caught up with, or that preceded that start or reload."""
+    """For each store setting, the epoch of the cluster's latest change that this node's file has accounted for.
+
+    A change counts if it preceded the node's last start or reload, or if the file has since had the same value.
+    """
     agreed: tuple[tuple[str, str, Value], ...] = ()
-    """The (store, key, value) that the file and the record have shared since then. They are not edits."""
+    """Each (store, setting, value) that the file has had in common with the cluster since the last start or reload.
+
+    Such a value in the file does not count as a local edit.
+    """
 
 
 def merge(memory: FileMemory, file: Tables, current: Tables, changed_in: ChangedIn) -> Tables:
-    """Return `current` with each setting that the file has changed and the record has not (R122)."""
+    """Return the cluster's store settings `current`, with the edits that were made to this node's `file` (R122).
+
+    `memory` describes the file before those edits. An edit is ignored if the cluster has changed the same setting
+    meanwhile.
+    """
     agreed = set(memory.agreed)
 
     def is_known(store: str, key: str) -> bool:
@@ -184,7 +194,7 @@ def merge(memory: FileMemory, file: Tables, current: Tables, changed_in: Changed
 
 
 def observe(memory: FileMemory, file: Tables, current: Tables, changed_in: ChangedIn) -> FileMemory:
-    """Return `memory` with the changes of the record that the file on disk has caught up with.
+    """Return `memory`, updated with the cluster's changes of store settings that the file on disk now has too.
 
     After `kvnode apply`, no node restarts. Without this step, the next edit of the same setting would count as a
     conflict with that change.

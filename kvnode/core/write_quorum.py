@@ -18,7 +18,7 @@ class WriteAcks:
     __slots__ = ("_local", "_voters", "_w", "awaited", "holders", "may_be_kept", "stand_ins")
 
     def __init__(self, voters: Voters, w: int, local: int, may_be_kept: bool) -> None:
-        """`local` is the coordinator's bit. `may_be_kept` is true if the write was already sent in another count."""
+        """Start counting. `local` is the coordinator's bit, and `may_be_kept` is true if the write was sent before."""
         self._voters = voters
         self._w = w
         self._local = local
@@ -28,7 +28,7 @@ class WriteAcks:
         """The replicas that have the write, or a greater version, on disk."""
         self.stand_ins = 0
         self.may_be_kept = may_be_kept
-        """False only while no replica has stored the write, apart from those in `awaited`."""
+        """Whether some replica may have stored the write. Replicas whose replies are outstanding do not count."""
 
     def on_stored(self, replica: int, is_stand_in: bool) -> None:
         """Count the acknowledgement of the node with index `replica`."""

@@ -42,7 +42,7 @@ MIN_VERSION_CATCH_UP: Final = 7
 MIN_VERSION_BUDGETS: Final = 8
 """First version in which nodes exchange `BudgetReport` (R157)."""
 MIN_VERSION_TRANSFER: Final = 8
-"""First version in which nodes accept the fields that have a default; see `shaped`."""
+"""First version in which nodes accept the optional message fields; see `shaped`."""
 MIN_VERSION_PURGE_BATCH: Final = 8
 """First version in which nodes accept `PurgeBatch` (R149)."""
 
@@ -54,9 +54,13 @@ COMMITS_MAX: Final = 32_768
 QUERIED_STORES_MAX: Final = 4096
 RECORDS_MAX: Final = 1024
 EARLIER_RECORDS_MAX: Final = 64
-"""The limit of a node before `MIN_VERSION_TRANSFER`."""
+"""Maximum number of records in one message to a node of release 0.4, or while a repair rate is configured."""
 NO_MARK, EARLIER_MARK = 0, -1
-"""Values of a field `mark` (R145): the sender has none, or its release has no such field and must get none."""
+"""Special values of the `mark` fields, which otherwise hold a replica's count of purged keys (R145).
+
+NO_MARK means that the sender has no mark. EARLIER_MARK means that its release has no such field, so the reply must omit
+it too.
+"""
 RECORD_FIELDS: Final = 5
 """Fields per record sent between replicas: key, committed ballot, body, deduplication table and overlay entry.
 
@@ -80,7 +84,7 @@ class HealthReply(Message, tag=122):
     """The reply to `HealthProbe`. A link has at most one probe outstanding."""
 
     degraded: str
-    """As in `HealthUpdate`."""
+    """The cause for which the responder is degraded, or "" if it is healthy."""
     delay_us: int
     """The responder's recent delay from any cause, with which the other nodes compare their own."""
 
@@ -116,7 +120,7 @@ class Prepare(Message, tag=30):
 
 
 class PrepareInReserve(Message, tag=100):
-    """Like `Prepare`, for a round of only reads and deletes, which may use the reserve of a full disk (R68)."""
+    """Paxos phase 1 for a round of only reads and deletes, which may use the reserve of a full disk (R68)."""
 
     number: int
     epoch: int
@@ -321,7 +325,10 @@ class Commits(Message, tag=46):
 
 
 BUDGET_READY, BUDGET_COUNTING, BUDGET_BEHIND = 0, 1, 2
-"""Values of `BudgetReport.state`: the sender can lead, is still counting its rows, or is behind (R159)."""
+"""Values of `BudgetReport.state`: the sender's sizes are current, it is still counting rows, or it missed writes.
+
+A node that has missed writes leads no partition (R159).
+"""
 
 
 class BudgetReport(Struct, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -330,17 +337,20 @@ class BudgetReport(Struct, array_like=True, forbid_unknown_fields=True, gc=False
     store: str
     state: int
     sizes: Annotated[list[tuple[int, int]], Meta(max_length=4096)]
-    """The number and the live bytes of each partition that the sender leads."""
+    """Pairs of (partition, live bytes) for the partitions that the sender leads."""
     growing_bytes: int
-    """What the sender's writes in flight add to the store."""
+    """The bytes that the sender's writes in flight add to the store."""
     shrinking_bytes: int
-    """What its writes in flight free, in a store that refuses."""
+    """The bytes that the sender's writes in flight free. Reported only for a store that refuses writes when full."""
     leaving_bytes: int
-    """The size of the led keys that are being evicted or have expired."""
+    """The total size of the keys that are being evicted or have expired, in the partitions that the sender leads."""
     unlisted_bytes: int
-    """The size of the led keys whose last use is unknown."""
+    """The total size of the keys whose last use is unknown, in the partitions that the sender leads."""
     oldest: Annotated[list[tuple[int, int]], Meta(max_length=257)]
-    """The other led keys, oldest first, as pairs of a time and the size of the keys that are unused for that long."""
+    """A summary of the sender's LRU list, oldest keys first.
+
+    Each pair is a time in milliseconds and the total size of the keys that have been unused for that long.
+    """
 
 
 class GenerationUpdate(Message, tag=47):
@@ -385,7 +395,7 @@ class BacklogReport(Message, tag=141):
     hints: int
     """The number of hints that are pending for the receiver; -1 if the sender has not begun to deliver them."""
     has_dropped: int
-    """1 if the sender has missed or dropped hints, which only anti-entropy can make up for."""
+    """1 if the sender has missed or dropped hints, so that only anti-entropy can repair the receiver."""
 
 
 # -- batches of requests, one item per key (R97); see kvnode.server.cluster.batching
@@ -534,7 +544,7 @@ class Remove(PurgeStep, tag=62):
 
 
 PURGE_STEPS: Final[tuple[type[PurgeStep], ...]] = (Anchor, Settle, Remove)
-"""The single form of each `PurgeBatch.step`."""
+"""The single-key message type for each value of `PurgeBatch.step`."""
 
 
 class PurgeReply(Message, tag=63):
@@ -567,7 +577,7 @@ class Hints(Message, tag=70):
     epoch: int
     fields: Annotated[list[bytes], Meta(max_length=HINTS_MAX * RECORD_FIELDS)]
     mark: int = EARLIER_MARK
-    """A mark that the receiver gave before these records were read (R145)."""
+    """The receiver's count of purged keys from before these records were read, to detect later purges (R145)."""
 
 
 class HintsReply(Message, tag=71):
@@ -579,7 +589,7 @@ class HintsReply(Message, tag=71):
     outcomes: bytes
     """One HINT_* byte per key."""
     mark: int = EARLIER_MARK
-    """The responder's current mark, for the next `Hints`."""
+    """The responder's current count of purged keys, which the sender returns in its next `Hints` (R145)."""
 
 
 # -- anti-entropy (R32); the packed fields are defined in kvnode.server.repair.anti_entropy.codec
@@ -634,7 +644,7 @@ class TreeKeys(Message, tag=83):
     last: bytes = b""
     """The list covers the row keys with after < key <= last. An empty bound is that of the partition."""
     mark: int = EARLIER_MARK
-    """The sender's current mark, for the `Records` that it gets in return (R145)."""
+    """The sender's current count of purged keys, to be returned in the `Records` that answer this message (R145)."""
 
 
 class TreeKeysReply(Message, tag=84):
@@ -646,7 +656,7 @@ class TreeKeysReply(Message, tag=84):
     lacking: bytes
     """The encoded Merkle tree positions of the listed keys for which the responder needs the sender's state."""
     mark: int = EARLIER_MARK
-    """The responder's current mark, for the `Records` of those keys (R145)."""
+    """The responder's current count of purged keys, to be returned in the `Records` that it asks for (R145)."""
 
 
 class Records(Message, tag=85):
@@ -658,7 +668,7 @@ class Records(Message, tag=85):
     settled: bytes = b""
     """The packed indexes of the records that are settled tombstones. Only streaming sends those (R42)."""
     mark: int = EARLIER_MARK
-    """A mark that the receiver gave before these records were read (R145)."""
+    """The receiver's count of purged keys from before these records were read, to detect later purges (R145)."""
 
 
 class RecordsReply(Message, tag=86):
@@ -753,16 +763,16 @@ EARLIER_SHAPES: Final[dict[type[Message], type[Any]]] = {
     for kind in BETWEEN_NODES
     if kind.__struct_defaults__
 }
-"""For each type that has fields with a default, a type with the same tag and without those fields."""
+"""For each message type with optional fields, a type with the same tag and without them, for release 0.4."""
 
 
 def shaped_reply(reply: Message, mark: int) -> Message:
-    """Return `reply` as the sender of a request with `mark` can read it."""
+    """Return `reply` without its optional fields if the request's `mark` shows that an older release sent it."""
     return shaped(reply, MIN_VERSION_PEER) if mark == EARLIER_MARK else reply
 
 
 def shaped(message: Message, version: int) -> Message:
-    """Return `message` as a node of `version` can read it. Release 0.4 rejects the fields that have a default."""
+    """Return `message` in a form that a node of `version` can read. Release 0.4 rejects the optional fields."""
     earlier = EARLIER_SHAPES.get(type(message)) if version < MIN_VERSION_TRANSFER else None
     if earlier is None:
         return message

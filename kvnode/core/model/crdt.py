@@ -147,10 +147,10 @@ def apply_op(body: bytes, op: CrdtOp, origin: Origin) -> bytes:
 
 
 def restored_body(tag: int, operands: list[Any], timestamp: int, times: tuple[int, int]) -> bytes:
-    """Return the body of a value that the Paxos register has put at `timestamp` as the key's first operation (R146).
+    """Return the body of a CRDT value from a backup, as if a Paxos round had written it at `timestamp` (R146).
 
-    There is one operand, or one for each sibling with the oldest first. No size limit applies, because joins may have
-    taken the value beyond it. Raises ValueError.
+    `operands` holds the value, or one value for each sibling with the oldest first. No size limit applies, because
+    joins may have taken the value beyond it. Raises ValueError.
     """
     if len(operands) != 1 and tag != TAG_SIBLINGS:
         raise ValueError("a counter or set cannot have siblings")

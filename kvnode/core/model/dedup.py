@@ -155,7 +155,7 @@ def fenced(run: int, issued_ms: int, deadline_ms: int) -> Completed:
 
 
 class _Series:
-    """The outcomes of one series, in the order in which they were recorded. There is always at least one."""
+    """The recorded outcomes of one client's series of operations, in the order of recording. It is never empty."""
 
     __slots__ = ("first_incomplete", "name", "outcomes")
 
@@ -396,7 +396,7 @@ def _inheriting(outcome: Completed, replaced: Completed) -> Completed:
 
 
 def ends_ms(encoded: bytes) -> int:
-    """Return the ballot time from which a round may drop a whole encoded table, or 0 if the table is empty (R24)."""
+    """Return the ballot time from which a round may drop a whole deduplication table, or 0 if it is empty (R24)."""
     last_ms = forgot_until_ms = 0
     if has_txn_state(encoded):
         encoded, state = split_txn_state(encoded)
@@ -417,7 +417,7 @@ def has_txn_state(encoded: bytes) -> bool:
 
 
 def check_txn_state(encoded: bytes) -> None:
-    """Raise ValueError if the transaction state in an encoded table, for which `has_txn_state` holds, is malformed."""
+    """Raise ValueError if the transaction state in an encoded deduplication table is malformed. It must be present."""
     validate_txn_state(encoded, ENTRY_BYTES)
 
 

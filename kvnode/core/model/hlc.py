@@ -77,7 +77,7 @@ class HybridClock:
         self._far = 0
         """The greatest far-future timestamp issued so far."""
         self._is_far = False
-        """Whether `writer` has the flag `_FAR`. Testing a bit of so large a number is slow."""
+        """Whether the writer id has the far-future flag. It is cached, because testing a bit of a large int is slow."""
 
     def issue(self, physical_ms: int, above: int = 0) -> int:
         """Return a new timestamp greater than `above`, which must not exceed TIMESTAMP_MAX.

@@ -22,9 +22,9 @@ from kvnode.core.model.value_object import ValueObject
 
 _LENGTH_BYTES: Final = 4
 _UNCOMPRESSED_HEADER: Final = b"\x78\x01\x01"
-"""The header of a zlib stream, and that of a final block without compression. The size and its complement follow."""
+"""The zlib header, followed by the header of a final uncompressed block. The block's size and its complement follow."""
 _UNCOMPRESSED_AT: Final = 7
-"""The offset of the data in such a stream."""
+"""The offset of the data in a zlib stream that consists of one uncompressed block."""
 _UNCOMPRESSED_BYTES_MAX: Final = 256
 """A key list up to this size is not worth compressing."""
 _ADLER_BYTES: Final = 4
@@ -181,7 +181,7 @@ def split_txn_state(encoded: bytes) -> tuple[bytes, TxnState]:
 def intent_in(encoded: bytes) -> Intent | None:
     """Return the intent of an encoded deduplication table that has valid transaction state, or None.
 
-    The commit records are not decoded if the intent, which follows the one-byte header of the list, is nil.
+    If there is no intent, one byte shows that, and the commit records are not decoded.
     """
     start = len(encoded) - _LENGTH_BYTES - int.from_bytes(encoded[-_LENGTH_BYTES:], "big")
     return None if encoded[start + 1] == _NIL else split_txn_state(encoded)[1].intent

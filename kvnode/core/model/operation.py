@@ -174,7 +174,7 @@ ANCHOR: Final = 3
 A record that is not a tombstone is left as it is.
 """
 EVICT: Final = 4
-"""Like RESOLVE, but the value expires now if it has the version in the operation's only step (R131)."""
+"""Kind of internal Paxos round that makes a value expire now, if it has the version in the operation's step (R131)."""
 
 
 def identity_read(
@@ -250,7 +250,7 @@ class Result(ValueObject):
 
     @property
     def version(self) -> Version:
-        """For APPLIED, the new version, if the operation is one whose `payload` is only that."""
+        """The new version in an APPLIED result. Valid only for operations whose `payload` holds nothing else."""
         return Version(self.payload)
 
 

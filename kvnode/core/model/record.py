@@ -70,7 +70,10 @@ class Record(ValueObject):
 
 
 def expiry_ms(body: bytes, at: int = 0) -> int:
-    """Return the same as `body_expires_ms`, faster. The client has no `librt`, and uses that function."""
+    """Return the expiry time in Unix milliseconds of the body at offset `at`, or 0 if it has none.
+
+    This is a faster form of `body_expires_ms`, which the client uses because it has no `librt`.
+    """
     return read_u64(body, at + VERSION_BYTES) if body else 0
 
 

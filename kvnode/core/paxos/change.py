@@ -109,7 +109,7 @@ def apply(
 
 
 def bare_tombstone(ballot: Ballot, base: Record) -> Record:
-    """Return the record that an ANCHOR round proposes at `ballot`, if that is the tombstone `base` with an empty table.
+    """Return the tombstone `base` without its deduplication table, if all of that table has expired at `ballot`.
 
     Otherwise return NO_RECORD. This shortcut for `apply` lets a purge do without operations and results (R149), and a
     property test keeps the two equal.
@@ -160,7 +160,7 @@ def _run(key: WorkingState, operation: Operation) -> Result:
 
 
 def evict(key: WorkingState, version: Version) -> None:
-    """Let the value with `version` expire now. Repeating this changes nothing, so it needs no deduplication (R131)."""
+    """Expire the key's value now if it has `version`. This is idempotent, so it needs no deduplication (R131)."""
     if key.content and key.version == version and not key.is_locked:
         # mark: value-evicted
         key.follow(TOMBSTONE, 0, key.ballot_ms)
@@ -272,12 +272,12 @@ def _execute(key: WorkingState, operation: Operation) -> Result:
 
 
 def _keeps_expiry(operation: Operation) -> bool:
-    """Return whether the client cannot compute the expiry that `operation` leaves."""
+    """Return whether `operation` keeps the key's existing expiry time, which the client then cannot compute."""
     return operation.steps[-1].keeps_expiry
 
 
 def _with_expiry(key: WorkingState, payload: bytes) -> Result:
-    """Return APPLIED with the key's current expiry. The deduplication table has no space for an earlier one (R106)."""
+    """Return APPLIED with the key's current expiry, because the deduplication table records no earlier one (R106)."""
     return Result(APPLIED, payload, expires_at_ms=expiry_ms(key.body) if key.content else 0)
 
 

@@ -74,7 +74,10 @@ class WorkingState:
         self.body = body_pack(self.version, expires_at_ms, created_at_ms, content)
 
     def follow(self, content: bytes, expires_at_ms: int, created_at_ms: int) -> None:
-        """Replace the key's content under the successor of its version, which supersedes no other write (R109)."""
+        """Replace the key's content, and give it the version just above the current one (R109).
+
+        An expiry or a touch uses this version, because it supersedes no other write.
+        """
         if self.version.startswith(self.ballot):  # no eventual write can be based on this round yet
             # mark: successor-within-round
             self.set(content, expires_at_ms, created_at_ms)

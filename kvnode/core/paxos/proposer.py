@@ -147,7 +147,7 @@ class Round:
         self.sent = False
         """True once the record may have been sent to an acceptor."""
         self.refused = 0
-        """Bitmask of the acceptors that rejected the record. If all did, the operations are not in doubt (R21)."""
+        """Bitmask of the acceptors that rejected the record. If all did, the operations were not applied (R21)."""
         self._newly_proposed: list[Operation] = []
 
     # -- Phase 1: prepare

@@ -224,9 +224,10 @@ class Register:
         return Verdict.DONE
 
     def commit_settled(self, ballot: Ballot, record: Record, now_ms: int) -> Verdict:
-        """Commit a tombstone that another replica has settled, and settle it in the same step (R42).
+        """Commit a tombstone that another replica has settled (marked ready to purge), and settle it here too (R42).
 
-        The eventual write stays. It may come from a replica that has removed the tombstone, and is then below it.
+        The key's overlay entry is kept even if its version is lower, because it may come from a replica that has
+        already removed the tombstone.
         """
         state, durable = self.latest, self.durable
         verdict = self.commit(ballot, record)
@@ -238,7 +239,10 @@ class Register:
         return Verdict.DONE
 
     def _may_be_purged(self) -> bool:
-        """Return whether the key may have been purged here: it has no record from the time of the floor or before."""
+        """Return whether the key may have been purged here.
+
+        That is so if it has no committed record, and no accepted record at or below the purge floor.
+        """
         state = self.latest
         return not state.committed_ballot and not NO_BALLOT < state.accepted_ballot <= self.floor
 
@@ -431,7 +435,7 @@ def _is_unseen(overlay: Entry, record: Record, base: Version) -> bool:
 
 
 def _at_purge_step(state: KeyState, overlay: Entry, settled: bool, anchored_ms: int) -> KeyState:
-    """Return `state` with the fields that a purge changes, without the dictionaries that `_replace` builds."""
+    """Return a copy of `state` with the three fields that a purge step changes. This is faster than `_replace`."""
     return KeyState(
         state.promised, state.accepted_ballot, state.accepted, state.committed_ballot, state.committed, overlay,
         settled, anchored_ms,
@@ -474,7 +478,7 @@ def visible_body(state: KeyState) -> bytes:
 
 
 def exposed_body(state: KeyState) -> bytes:
-    """Return the body that a client gets: the visible one, or none if that is a settled tombstone (R38).
+    """Return the key's visible body for a client, or empty bytes if it is a settled (ready to purge) tombstone (R38).
 
     Other replicas may have removed that tombstone, and its version would outrank the writes that they took since.
     """

@@ -117,18 +117,21 @@ class Prewrite(ValueObject):
 
 
 def _ready(key: WorkingState, operation: Operation, new_body: bytes) -> Result:
-    """Return the result of a prewrite that holds the key's lock."""
+    """Return the result of a successful prewrite: the key's body if it is only read, and otherwise its new version."""
     return _locked_read(key) if _only_reads(operation) else Result(APPLIED, body_version(new_body))
 
 
 def _only_reads(operation: Operation) -> bool:
-    """Return whether the transaction neither changes the key nor has a condition on it, and so asks for it (R58)."""
+    """Return whether a transaction only reads the key, which is a step without a change or a condition (R58)."""
     step = operation.steps[0]
     return step.only_checks and step.check == CHECK_NONE and len(operation.steps) == 1
 
 
 def _locked_read(key: WorkingState) -> Result:
-    """Return APPLIED with the key's whole body. It is never empty, because that would mean "no longer known"."""
+    """Return APPLIED with the body of a key that a transaction has locked to read it.
+
+    An absent key yields a tombstone, because an empty body would tell the client that the value is no longer known.
+    """
     return Result(APPLIED, key.body or body_pack(ABSENT_VERSION, 0, 0, TOMBSTONE))
 
 

@@ -49,9 +49,10 @@ Item = tuple[bytes, ...]
 
 
 class RequestKind:
-    """The two forms of a request: `one(number, epoch, item)` and `many(number, epoch, items)` build the message.
+    """Builds the message for one kind of request, either for a single key or for a batch of keys.
 
-    `many` is None for a request that has no batch form, and `one` for a request that is always sent as a batch.
+    `one(number, epoch, item)` builds the single form, and `many(number, epoch, items)` the batch form. Either is None
+    if the request lacks that form.
     """
 
     def __init__(
@@ -74,7 +75,7 @@ class KeyRpc:
         self.reached = 0
         """Bitmask of the nodes that the current request may reach."""
         self.ticket = 0
-        """Identifies the current request."""
+        """A counter that identifies the current request, so that replies to earlier ones can be dropped."""
 
     def end(self) -> None:
         """End the current request, so that further replies to it are dropped."""
@@ -86,11 +87,11 @@ class KeyRpc:
         raise NotImplementedError
 
     def on_ack(self, index: int, ack: bytes) -> None:
-        """Handle the entry for this request in a `BatchReply` of node `index`."""
+        """Handle node `index`'s acknowledgement of this request, which arrived in a `BatchReply`."""
         raise NotImplementedError
 
     def on_internal_error(self) -> None:
-        """Abandon the work after one of the other methods has raised; see `ErrorOwner`."""
+        """Abandon the exchange after one of its reply handlers has raised an exception; see `ErrorOwner`."""
         raise NotImplementedError
 
 
@@ -108,14 +109,14 @@ class Batch:
         self.items: list[Item] = []
         self.rpcs: list[KeyRpc] = []
         self.tickets: list[int] = []
-        """The ticket that each RPC had when it added its item, or -1 once the item has had its event."""
+        """For each item, the ticket (id) of its RPC's request, or -1 once the item is answered or has failed."""
         self.size_bytes = 0
         self.left = 0
-        """Number of items that have not had their event."""
+        """Number of items that have neither been answered nor failed."""
         self.link: Link | None = None
 
     def take(self, position: int) -> KeyRpc | None:
-        """Record the event of an item. Return its RPC, or None if that no longer waits for the event."""
+        """Mark the item at `position` as answered or failed. Return its RPC, or None if that no longer waits for it."""
         ticket = self.tickets[position]
         if ticket < 0:
             return None
@@ -128,7 +129,7 @@ class Batch:
         return rpc
 
     def is_awaited(self) -> bool:
-        """Return whether any RPC still waits for the event of its item."""
+        """Return whether any RPC still waits for the reply to its item in this batch."""
         return any(rpc.ticket == ticket for rpc, ticket in zip(self.rpcs, self.tickets, strict=True))
 
 
@@ -164,7 +165,7 @@ class Batcher:
         return now_ms
 
     def now_s(self) -> float:
-        """Return the monotonic time, like `now_ms`."""
+        """Return the monotonic time. After a `hold` the clock is read only once, for all keys that are handled."""
         now_s = self._now_s if self._now_s >= 0.0 else self._monotonic_s()
         if self._holds:
             self._now_s = now_s
@@ -312,7 +313,7 @@ class Batcher:
             self._deliver(batch, position, reply)
 
     def notify(self, rpc: KeyRpc, index: int, reply: m.Message | NoReply) -> None:
-        """Pass an event to `rpc`. An exception fails only that RPC, where that is safe (see `error_boundary`)."""
+        """Pass a reply, or the reason for its absence, to `rpc`. An exception fails only that RPC, if that is safe."""
         if not self.is_stopped:
             try:
                 rpc.on_reply(index, reply)

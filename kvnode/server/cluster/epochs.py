@@ -36,7 +36,10 @@ def load_epoch(engine: RowReader) -> Epoch | None:
 
 
 def epoch_at_start(engine: RowReader, config: Config) -> Epoch | None:
-    """Return the stored epoch. A first one, which only a restore stores, gets the addresses of the cluster file."""
+    """Return the epoch stored on disk, or None if there is none.
+
+    Only a restore stores the initial epoch. In that case, its node addresses are replaced by those in `config`.
+    """
     epoch = load_epoch(engine)
     if epoch is None or epoch.number != EPOCH:
         return epoch

@@ -25,20 +25,20 @@ from kvnode.server.runtime import Clock
 from kvnode.server.storage.engine import Engine
 
 _IDLE_SLOTS: Final = 4
-"""Slots between two probes of a peer while the node is idle."""
+"""Number of sampling periods between two health probes of a peer while this node is idle."""
 _PROBES_PER_SLOT: Final = 16
-"""In a larger cluster than this, peers that show no delay are probed less often."""
+"""The intended number of health probes per sampling period. With more peers, fast ones are probed less often."""
 _NOTABLE_S: Final = LIMITS_S[SLOW_NETWORK] / 2
-"""A delay that makes the node probe in every slot."""
+"""A delay of at least this length makes the node send health probes in every sampling period."""
 _CAUSE_CHARACTERS_MAX: Final = 40
 _PROBE_ROW: Final = "health-probe"
-"""The name of a metadata value that never exists. Removing it costs a sync and changes nothing."""
+"""The name of a metadata value that never exists. The disk probe removes it, which costs a sync and changes nothing."""
 
 _log: Final = logging.getLogger("kvnode")
 
 
 class _Probing:
-    """The probes of one peer on its current link."""
+    """The state of the health probes sent to one peer on its current link."""
 
     def __init__(self, link: Link) -> None:
         self.link = link
@@ -69,7 +69,7 @@ class HealthMonitor:
         self._slot = 0
         self._slot_ends_s = 0.0
         self._loop_s = self._sync_s = 0.0
-        """The longest delays in the current slot."""
+        """The longest event-loop lag, and the longest disk write, in the current sampling period."""
         self._completed = self._sync_ticks = self._activity = self._times_degraded = 0
 
     def handlers(self) -> dict[type[m.Message], Callable[[Any, Any], None]]:
@@ -96,7 +96,7 @@ class HealthMonitor:
         row.degraded, row.distance = reply.degraded[:_CAUSE_CHARACTERS_MAX], probing.baseline.distance
 
     def tick(self, now_s: float, is_serving: bool) -> None:
-        """Sample the local delays, and update the verdicts at the end of a slot. Call it after `Peers.tick`."""
+        """Sample the local delays, and update node health when a sampling period ends. Call it after `Peers.tick`."""
         groups = self._engine.groups
         if groups.is_idle:
             self._sync_ticks = 0
@@ -157,7 +157,7 @@ class HealthMonitor:
             self._on_change()
 
     def _send_probes(self, now_s: float) -> None:
-        """Probe the peers that are due and, if the disk is slow but has nothing to do, the disk."""
+        """Send health probes to the peers that are due for one. Also probe the disk if it is slow and idle."""
         self._slot += 1
         activity = sum(self._statistics.done.values()) + self._completed
         slots = max(1 if activity != self._activity else _IDLE_SLOTS, len(self._probings) // _PROBES_PER_SLOT)

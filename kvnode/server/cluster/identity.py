@@ -185,10 +185,10 @@ class Identities:
         }
 
     def _placing(self) -> int:
-        """Return the digest that two nodes in the same epoch must share.
+        """Return the placement digest for handshakes, which two nodes in the same epoch must share.
 
-        In the first epoch it covers the backup, so that release 0.4 refuses a restored node too. Later rings name the
-        founders' ids, and a node that joins one gets its rows from them (R147).
+        In the first epoch of a restored cluster it also covers the backup, so that even release 0.4 refuses a node with
+        other data. Later rings name their members' ids, and a node that joins one gets its rows from them (R147).
         """
         if self.restored_from and self._view.membership.number == EPOCH:
             return self._view.digest ^ int(self.restored_from, 16)
@@ -250,7 +250,7 @@ class Identities:
         )
 
     def _check_without_tags(self, name: str) -> tuple[str, str] | None:
-        """Return the rejection for a node whose release would hash whole keys in every store (R163), or None."""
+        """Return the rejection (code, text) for a node whose release lacks hash tags, or None to accept it (R163)."""
         if self._view.tagged:
             return codes.IDENTITY_REJECTED, (
                 f'{name} runs a release that does not know the hash tags of store "{min(self._view.tagged)}"; upgrade'

@@ -150,7 +150,7 @@ class Peers:
         self.transferring = 0
         """Bitmask of the nodes to or from which a large message has recently made progress."""
         self.health = NodeHealth()
-        """The local node's verdict on itself."""
+        """The local node's assessment of its own health."""
         self.late_s = 0.0
         """How late the latest tick was."""
         self.detector = FailureDetector(limits.heartbeat_s)

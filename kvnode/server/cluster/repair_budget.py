@@ -19,16 +19,19 @@ from kvnode.server.runtime import Clock
 
 BYTES_PER_S: Final = 16 << 20
 OPERATIONS_PER_S: Final = 6000
-"""The rates of the repair that is not a transfer, unless others are configured."""
+"""Default limit on repair operations per second. It does not apply to streaming, hints or anti-entropy."""
 _REST_FACTOR_MAX: Final = 3.0
-"""Transfers keep a quarter of the time however slow the clients are, because a replica is missing until they end."""
+"""Maximum ratio of a bulk transfer's pause to the work before it.
+
+Transfers thus keep a quarter of the time however slow the clients are, because a replica is missing until they end.
+"""
 _WORK_S_MAX: Final = 0.01
-"""The most work that one batch counts as. A longer time means that the process was not running."""
+"""Cap on the measured duration of one batch of a transfer. A longer one means that the process was paused."""
 _IDLE_SAMPLES_MAX: Final = 1
 """A node with at most this many latency samples in a second, or about 15 requests, is idle."""
 _OBSERVE_S: Final = 0.25
 _OBSERVE_S_MAX: Final = 1.0
-"""Client latency is evaluated as soon as there are enough samples, but at intervals between `_OBSERVE_S` and this."""
+"""Maximum interval between two evaluations of client latency. With enough samples, they are more frequent."""
 _RECEIVING_S: Final = 1.0
 _BEHIND: Final = 8.0
 """Factor by which low-priority background work slows down while this node is receiving hints."""
@@ -55,7 +58,7 @@ class RepairBudget:
         self._limits_bytes = limits.repair_bytes_per_s > 0
         self._limits_operations = limits.repair_operations_per_s > 0
         self.is_configured = self._limits_bytes or self._limits_operations
-        """Whether a rate limits transfers too. They then use small batches, so that they keep to it evenly."""
+        """Whether a repair rate is configured. It then also limits bulk transfers, which use small batches to match."""
         self._rates = (limits.repair_bytes_per_s or BYTES_PER_S, limits.repair_operations_per_s or OPERATIONS_PER_S)
         self.budget = RateLimiter(self._rates[0], self._rates[1], self._clock.monotonic_s())
 
@@ -74,20 +77,23 @@ class RepairBudget:
         return self.transfer_wait_s()
 
     def take_transfer(self, size_bytes: int, operations: int) -> bool:
-        """Like `take`, for a batch of a transfer. If it returns False, wait for `transfer_wait_s`."""
+        """Return whether a batch of streaming, hints or anti-entropy may be sent now, and if so, deduct its cost.
+
+        If the result is False, wait for `transfer_wait_s`.
+        """
         if self.transfer_wait_s():
             return False
         self.charge_transfer(size_bytes, operations)
         return True
 
     def charge_transfer(self, size_bytes: int, operations: int) -> None:
-        """Like `charge`, for a batch of a transfer. Only a configured rate pays for it."""
+        """Record the cost of a batch of streaming, hints or anti-entropy. Only a configured rate is charged."""
         self.charge(size_bytes * self._limits_bytes, operations * self._limits_operations)
         self.budget.used_bytes += 0 if self._limits_bytes else size_bytes
         self.budget.used_operations += 0 if self._limits_operations else operations
 
     def rest_after(self, began_s: float) -> None:
-        """Make transfers rest after work that began at the monotonic time `began_s`, unless the node is idle.
+        """Pause bulk transfers after work that began at the monotonic time `began_s`, unless the node is idle.
 
         They get half of the node's time at most, and down to a quarter as client latency rises.
         """
@@ -102,7 +108,7 @@ class RepairBudget:
         return max(self.rest_s(), self.wait_s() if self.is_configured else 0.0)
 
     def rest_s(self) -> float:
-        """Return the seconds that are left of the rest after the latest batches."""
+        """Return the seconds that remain of the pause that bulk transfers take after each batch, or 0."""
         rest_s = self._rests_until_s - self._clock.monotonic_s()
         return rest_s + 0.001 if rest_s > 0.0 else 0.0
 

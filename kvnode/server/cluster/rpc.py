@@ -286,7 +286,10 @@ class Inbox(Generic[T]):
         return self._values.pop(0)
 
     def get_before_deadline(self) -> Waiting[T | None]:
-        """Like `get`, but return None if the RPC's deadline passes first. No replies may be outstanding."""
+        """Wait for the oldest value and return it, or return None if the RPC's deadline passes first.
+
+        The RPC must have no outstanding replies.
+        """
         if not self._values:
             yield from self._wait()
         return self._values.pop(0) if self._values else None
@@ -304,7 +307,7 @@ class RpcTable:
         self.peers = peers
         self.errors = ErrorBoundary()
         self.batcher = Batcher(peers, self.errors, runtime)
-        """The requests that travel in batches. Their numbers are negative."""
+        """Sends the requests that travel in batches. Their request numbers are negative."""
         self.open: dict[int, Rpc] = {}
         """Open RPCs by request number, which each request and its replies carry."""
         self.is_stopped = False
@@ -343,7 +346,10 @@ class RpcTable:
         self.batcher.on_lost(index)
 
     def tick(self, now_s: float) -> None:
-        """Time out the RPCs whose deadline has passed. One without a client's deadline waits for large messages."""
+        """Time out the RPCs whose deadline has passed.
+
+        An RPC that serves no client request keeps waiting while a large message delays its replies.
+        """
         for rpc in [late for late in self.open.values() if late.until_s < now_s]:
             if rpc.owner is not None or not self.peers.is_delayed_by_transfer(rpc.pending, now_s - rpc.until_s):
                 rpc.expire()

@@ -24,9 +24,9 @@ assert min(SLOT_S, LIMITS_S[SLOW_DISK], MISSED_READS_S) >= 2 * TICK_S, "these ar
 # -- commit notifications
 
 _ROUND_S: Final = 0.03
-"""The time allowed for the round of an accepted proposal to end, before its commit notification is even queued."""
+"""Time allowed for a Paxos round to finish after a replica has accepted its proposal, without the commit delay."""
 _COMMIT_DELAY_S_MAX: Final = 0.1
-"""The longest `commit_delay_s` for which an eventual write waits. Beyond it, a query is much faster."""
+"""The largest `commit_delay_s` at which an eventual write waits for a commit rather than query the replicas."""
 
 
 def undecided_wait_s(limits: Limits) -> float:
@@ -45,9 +45,9 @@ def undecided_query_s(limits: Limits) -> float:
 # -- recovery after a restart (R65)
 
 RECOVERY_QUERY_S: Final = 0.25
-"""How long a query for digests waits for the remaining replies, if a quorum has replied."""
+"""How long a key's recovery waits for the remaining replicas' digests once a quorum has replied."""
 RECOVERY_S: Final = 1.0
-"""How long a query waits for a quorum, and how long a watch or a peer's read waits for the recovery of its key."""
+"""How long a key's recovery waits for a quorum, and how long a watch or a peer's read waits for that recovery."""
 
 assert RECOVERY_QUERY_S < RECOVERY_S / 2, "a silent replica must leave a waiting read time for a Paxos round"
 
@@ -81,7 +81,7 @@ INTENT_DOUBLINGS_MAX: Final = 5
 INTENT_WAIT_S: Final = 1.0
 """Maximum time for which an eventual operation waits for a transaction's intent to be resolved."""
 TXN_REPLY_S: Final = 0.5
-"""Timeout after which a step is sent again: to the same replica, or to the next if that one is avoided (R102)."""
+"""Timeout after which a transaction step is sent again, to the next replica if the first is unhealthy (R102)."""
 TXN_STATUS_S: Final = 2.0
 """Total time allowed for querying a transaction's status."""
 TXN_LAST_QUERY_MS: Final = 1000
@@ -94,13 +94,13 @@ assert TXN_LAST_QUERY_MS < KEEP_AFTER_DEADLINE_MS, "the primary must still have 
 # -- changes of membership and store settings
 
 REPORT_S: Final = 2.0
-"""How long the node that makes a change waits for the reports of the others."""
+"""How long the node that changes the membership or the store settings waits for the other nodes' reports."""
 HURRIED_REPORT_S: Final = 0.4
-"""How long a mere query waits for them while a node is avoided, so that `kvnode status` names that node promptly."""
+"""How long a status query waits for the nodes' reports while one is unhealthy, so that `kvnode status` stays fast."""
 FENCED_S: Final = 4.0
-"""How long a change of type may wait for the nodes' reports before the fence is lifted (R121)."""
+"""How long a change of a store's type waits for the nodes' reports before it unblocks the store's writes (R121)."""
 FENCE_ABANDONED_S: Final = 10.0
-"""The time after which any node lifts the fence, because the node that raised it may have failed."""
+"""Time after which any node lifts a store's write fence, because the node that raised it may have failed."""
 RING_UPDATE_JITTER_S: Final = 1.0
 """The longest random delay before a client is sent a new ring or new store settings."""
 CLIENTS_FOLLOW_S: Final = 1.5

@@ -121,9 +121,9 @@ def promise_message(number: int, key_state: KeyState, floor: Ballot, before: Bal
 
 
 def holds_only(key_state: KeyState, ballot: Ballot) -> bool:
-    """Return whether `committed_only` of any state with the committed ballot `ballot` describes `key_state` (R97).
+    """Return whether `key_state` holds the record committed at `ballot`, and no proposal or overlay entry (R97).
 
-    A ballot has only one record (R18), so the ballots suffice for the comparison.
+    A settled tombstone does not qualify. A ballot has only one record (R18), so comparing the ballots suffices.
     """
     is_plain = not (key_state.accepted_ballot or key_state.overlay or key_state.settled)
     return is_plain and key_state.committed_ballot == ballot

@@ -43,7 +43,7 @@ RING_PREFIX: Final = b"\xff\xfe"
 _RINGS: Final = b"\0ring/"
 _DIGITS_MAX: Final = 18
 _name_digest: Final = xxh3_64_digest
-"""The client's `name_hash` as eight big-endian bytes. Compiled code would need an object for the 64-bit integer."""
+"""Hashes a name like the client's `name_hash`, but returns eight big-endian bytes, which compiled code reads faster."""
 _STORE_FIELDS: Final = tuple(field.name for field in fields(StoreConfig) if field.name != "name")
 _CLIENT_FALLBACKS: Final = 2
 """Number of fallback nodes per partition in the clients' routing table.
@@ -152,7 +152,7 @@ class View:
         undeclared = self.stores[DEFAULT_STORE].inherited_by(DEFAULT_STORE)
         self._default = [each._replace(store=undeclared, traffic=None) for each in self._tables[b"default"]]
         self._recent_store, self._recent_table = b"\0", self._default
-        """The latest store that was looked up, with its zero byte, and its placements. The next is usually the same."""
+        """Cache of the last store looked up (its name and a zero byte) and its placements. Lookups usually repeat."""
         self._recent_has_tags = False
         self.ranges = [
             {store.replicas: self._tables[name.encode()][partition] for name, store in self.stores.items()}
@@ -293,7 +293,7 @@ class View:
         return self._recent_table[u64_modulo(_name_digest(name), self.partitions)]
 
     def check_name(self, name: bytes) -> None:
-        """Raise BadName if the store of a valid name is undeclared and that is refused, or StoreFenced (R163)."""
+        """Raise StoreFenced if the name's store is fenced (R163), or BadName if it is undeclared and must not be."""
         store = name.partition(b"\0")[0]
         if self.is_fenced(store.decode()):
             self.fence.check(name)
@@ -304,7 +304,7 @@ class View:
             )
 
     def is_fenced(self, store: str) -> bool:
-        """Return whether the keys of `store` may be about to move, or have moved in an epoch that this node lacks."""
+        """Return whether the cluster has blocked requests to `store` while its type or `hash_tags` changes."""
         return store in self.membership.stores.fenced
 
     def of_store(self, store: str) -> list[Placement]:
@@ -331,7 +331,10 @@ class View:
             return False
 
     def may_load(self, key: bytes) -> bool:
-        """Return whether `key` may have a register: it is a row key, or may be a stale one, which stays empty."""
+        """Return whether a register may be loaded for `key`.
+
+        It must be a valid row key, or one from before a change of its store's `hash_tags`, whose register stays empty.
+        """
         return self.is_row_key(key) or (bool(self._retagged) and self._is_stale(key))
 
     def _is_stale(self, key: bytes) -> bool:

@@ -15,7 +15,7 @@ class StoreFenced(Exception):
 
 
 class OpenWrites:
-    """The number of unfinished writes among those admitted between two changes of the fence."""
+    """Counts the unfinished writes of one period. A new period begins whenever a store is closed to writes."""
 
     __slots__ = ("count",)
 
@@ -34,12 +34,12 @@ class WriteFence:
         self._earlier: list[OpenWrites] = []
 
     def set_decided(self, stores: Iterable[str]) -> None:
-        """Fence the stores that the current epoch names."""
+        """Block writes to `stores`, which the current epoch lists as fenced."""
         self._decided = frozenset(store.encode() for store in stores)
         self._update()
 
     def set_wanted(self, stores: Iterable[str]) -> None:
-        """Fence the stores whose type this node's file changes, so that no write makes that change impossible."""
+        """Block writes to `stores`, whose type this node's cluster file changes. A write could prevent that change."""
         self._wanted = frozenset(store.encode() for store in stores)
         self._update()
 
@@ -67,7 +67,10 @@ class WriteFence:
             )
 
     def admit(self, name: bytes) -> OpenWrites:
-        """Count a write to `name`. The caller must decrement the result when the write ends. Raises StoreFenced."""
+        """Count a write to `name` as open, and return the counter, which the caller decrements when the write ends.
+
+        Raises StoreFenced.
+        """
         if self.stores:
             self.check(name)
         writes = self._open

@@ -248,12 +248,12 @@ class Admission:
             self._queue_slow_request(request, message)
 
     def _fits_budget(self, request: Request, placement: Placement, message: Any) -> bool:
-        """Return whether a request may run now. If not, it was refused, or will begin again shortly (R130)."""
+        """Return whether the store's budget lets a request run now. If not, it was refused or delayed (R130)."""
         timeout_s = _timeout_s(message, self._batcher.now_ms())
         return self._budgets.admit(request, placement, message, timeout_s, self.begin)
 
     def _hold(self, request: Request, message: Any, reason: str) -> None:
-        """Begin a request to a fenced store again shortly, or reject it if it has waited too long (R121)."""
+        """Schedule another try of a request to a fenced store, or reject it if it has waited too long (R121)."""
         if request.open_writes is not None:  # a transaction whose primary is in another store
             request.open_writes.count -= 1
             request.open_writes = None

@@ -17,7 +17,7 @@ from kvnode.server.net.listener import Listener
 from kvnode.server.runtime import Runtime
 
 _STORES_UPDATE_S: Final = 0.005
-"""Jitter per client for new store settings, up to `RING_UPDATE_JITTER_S`. A few clients learn of them at once."""
+"""Random delay, per connected client, over which new store settings are announced; at most `RING_UPDATE_JITTER_S`."""
 _PRIVATE: Final = ("incarnation", "process", "found", "age", "ring", "placing")
 """Identity fields that only nodes may see (R1). Clients get 0 for each, because older clients require them."""
 
@@ -28,7 +28,7 @@ class ClientUpdates:
     def __init__(
         self, config: Config, peers: Peers, listener: Listener, runtime: Runtime, welcome: Callable[[], dict[str, Any]]
     ) -> None:
-        """`welcome` returns the fields of WELCOME that describe this node."""
+        """Build the routing table for clients. `welcome` returns the fields of WELCOME that describe this node."""
         self._config = config
         self._peers = peers
         self._view = view = peers.view
@@ -39,7 +39,7 @@ class ClientUpdates:
         """Clients that have not been sent the current ring yet."""
         self._table = table_for_clients(config, view)
         self._stores = view.store_tables
-        """The store settings in that table."""
+        """The store settings from which the clients' routing table was last built."""
 
     def welcome(self, user: User | None) -> dict[str, Any]:
         """Return the WELCOME fields for a client. A user sees only the stores that it may read or back up."""

@@ -35,12 +35,14 @@ class Contention:
         self.clients: dict[Link, str] = {}
         """The zone of each client connection that has one. While it is empty, callers skip this class."""
         self._keys: dict[bytes, tuple[float, str | None]] = {}
-        """For each contended row key, when that ends and the zone of its latest request, oldest first."""
+        """For each contended row key, the time at which the contention ends and its latest request's zone; oldest
+        first.
+        """
         self._epoch = 0
         self._zones: dict[int, str] = {}
 
     def handlers(self) -> dict[type[m.Message], Callable[[Any, Any], None]]:
-        """Return the handler for the notices of nodes that run steps of this node's transactions."""
+        """Return the handler for `Contended`, by which another node reports competition for a transaction's key."""
         return {m.Contended: self._on_contended}
 
     def _on_contended(self, link: Link, notice: m.Contended) -> None:
@@ -61,7 +63,7 @@ class Contention:
         return key in self._keys and self._keys[key][0] > self._clock.monotonic_s()
 
     def advising(self, link: Link, key: bytes, callback: Callback) -> Callback:
-        """Return a callback that calls `advise` before `callback`."""
+        """Wrap `callback` so that the client on `link` is first told whether `key` is contended."""
         return partial(self._advise_and_call, link, key, callback)
 
     def _advise_and_call(self, link: Link, key: bytes, callback: Callback, result: Result) -> None:

@@ -16,11 +16,11 @@ from kvnode.server.replica.register_cache import Registers
 from kvnode.server.replica.row_traits import held_bytes
 
 STEPS: Final = 2048
-"""Work limit for one reply, in the steps of a scan: one for each row, and one for every `_STEP_BYTES` of it."""
+"""Work limit for one reply to a key count. Each row costs one step, plus one for every `_STEP_BYTES` of its size."""
 _STEP_BYTES: Final = 16 * 1024
 _SEEK_STEPS: Final = 16
 _UNDECIDED_STEPS: Final = 4
-"""Extra steps for a key that is returned, which keep a reply with the longest keys below half a megabyte."""
+"""Extra work charged for each undecided key in a count's reply, which keeps that reply below half a megabyte."""
 _TOKENS: Final = TOKENS.encode()
 _QUEUE_MARK: Final = b"\x1f"
 
@@ -28,7 +28,7 @@ _QUEUE_MARK: Final = b"\x1f"
 def count_keys(
     registers: Registers, reading: LiveRows, scan: m.Scan, now_ms: int, has_locks: bool, unrecovered: list[bytes]
 ) -> tuple[int, int, str, list[tuple[str, bytes]]]:
-    """Return the fields of `CountedInPart` for one batch of work. The internal keys of locks are not counted.
+    """Count the keys of `scan`, except internal lock keys, up to the work limit. Return `CountedInPart`'s fields.
 
     Row keys that need recovery are appended to `unrecovered` (R65).
     """

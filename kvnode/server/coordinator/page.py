@@ -50,7 +50,7 @@ class PageReader:
         """The examined row keys that need recovery (R65)."""
 
     def read(self) -> int:
-        """Fill in the attributes, and return the value of `Page.more`."""
+        """Read one page of keys into this object's attributes, and return the value for the reply's `more` field."""
         start, end = self._bounds()
         if (few := self._few_rows(start, end)) is not None:
             return self._take(few[::-1] if self._reverse else few)
@@ -116,7 +116,7 @@ class PageReader:
         return m.NO_MORE
 
     def _body(self, row_key: bytes, stored: KeyState) -> bytes | None:
-        """Return what the page has for a row: its visible body in the requested form, or None if the key is absent.
+        """Return a row's visible body in the form that the scan requests, or None if the key is absent.
 
         The body is empty for a key whose latest write is undecided (see SCAN_UNDECIDED), unless marks were requested.
         """

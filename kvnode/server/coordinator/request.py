@@ -89,7 +89,7 @@ class Request:
         self.may_have_effect = False
         """True once a message was sent or a write was made that may change data, so "not applied" may be false."""
         self.open_writes: OpenWrites | None = None
-        """For a write, the count that includes it until it is answered (R121)."""
+        """For a write, the write fence's counter of unfinished writes, which the reply decrements (R121)."""
         self._value_bytes = 0
         self.is_open = True
 

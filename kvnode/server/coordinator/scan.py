@@ -113,7 +113,10 @@ class Scans:
             self._dispatch(request, scan)
 
     def _is_confirmed_by_client(self, scan: m.Scan) -> bool:
-        """Return whether the replies that the client collects from a quorum confirm this node's ring (R164)."""
+        """Return whether the scan may skip asking other nodes if this node's ring is current (R164).
+
+        It may if the client uses the same stable ring, because the client then collects replies from a quorum.
+        """
         view = self._view
         is_stable = view.is_active and not view.membership.is_joint and not view.is_fenced(scan.store)
         return is_stable and scan.epoch == view.epoch
@@ -208,7 +211,7 @@ class Scans:
         return self._eventual.timestamp_if_clear(write)
 
     def _count(self, request: Request, scan: m.Scan, attempted: frozenset[bytes]) -> None:
-        """Reply with the number of keys in one batch of work, after recovering keys as `_make_page` does (R107)."""
+        """Reply with a count of keys, up to the work limit, after recovering the keys that need it (R107)."""
         unrecovered: list[bytes] = []
         has_locks = self._view.of_partition(scan.store, 0).store.type == "value"
         reading = LiveRows(self._registers)

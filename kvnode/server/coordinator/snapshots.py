@@ -73,7 +73,7 @@ class Snapshots:
             self._backlog.take_slow(request, partial(self._read, request, message))
 
     def tick(self, now_s: float) -> None:
-        """Close the snapshots that may no longer keep their disk space."""
+        """Close each snapshot whose client has disconnected or whose lease has ended, and all if the disk is full."""
         for link, lease in list(self._leases.items()):
             if not link.is_open:
                 self._close(link)

@@ -26,13 +26,16 @@ LARGE_BYTES: Final = 4 * CHUNK_BYTES
 """Encoded size from which a message is sent in chunks."""
 WINDOW_MIN: Final = 4
 _WINDOW_MAX: Final = 256
-"""16 MiB, which fills a link of 1 Gbit/s with a round trip of 130 ms."""
+"""Maximum number of unacknowledged chunks. That is 16 MiB, which fills a 1 Gbit/s link with a 130 ms round trip."""
 _QUEUEING_S: Final = 0.06
 _IN_ORDER: Final = frozenset[type[m.Message]](
     (m.Commits, m.CheckCommits, m.Hints, m.PendingHints, m.Records, m.TreeKeysReply, m.PartitionStreamed, m.Anchor,
      m.Settle, m.Remove, m.PurgeBatch, m.BacklogReport, *m.EARLIER_SHAPES.values())
 )  # fmt: skip
-"""Messages that refer to earlier messages for several keys, or report that those were sent, and the purge steps."""
+"""Message types that must not overtake a large message that is waiting to be sent.
+
+They refer to earlier messages for several keys, report that those were sent, or are purge steps.
+"""
 _ARRAY_OF_ONE: Final = b"\x91"
 _read: Final = m.reader(tuple(kind for kind in m.BETWEEN_NODES if kind not in (m.Chunk, m.ChunkAck)))
 
@@ -57,7 +60,7 @@ class ChunkSender:
         self.pings_ns: deque[int] = deque()
         """For each message whose last chunk is unacknowledged, the send time of the last PING before it."""
         self.stalled_s = 0.0
-        """How long no chunk was acknowledged although one is outstanding. The link advances it."""
+        """For how long chunks have been outstanding without any being acknowledged. The link advances this time."""
         self._waiting: deque[_Waiting] = deque()
         self._keys: Counter[bytes | None] = Counter()
         self._offset = 0
@@ -68,7 +71,7 @@ class ChunkSender:
         self._fastest_s = math.inf
 
     def holds_back(self, message: m.Message) -> bool:
-        """Return whether a small message must wait behind the waiting ones."""
+        """Return whether a small message must wait behind the large messages that are queued on the link."""
         key = _key_of(message)
         return type(message) in _IN_ORDER or (key is not None and key in self._keys)
 

@@ -238,7 +238,7 @@ class SocketLink(asyncio.Protocol):
         self._decoder = Decoder(HANDSHAKE_BYTES_MAX, _read_handshake)
         self._call_soon = self._loop.call_soon
         self._flush_later: Callable[[], object] = self.flush
-        """`flush`, bound once because compiled code does that slowly."""
+        """The bound method `flush`, cached because compiled code creates bound methods slowly."""
         self._outbox: list[bytes] = []
         self._outbox_bytes = 0
         self._large_writes: list[int] = []
@@ -254,7 +254,7 @@ class SocketLink(asyncio.Protocol):
         self._chunks_out: ChunkSender | None = None
         self._chunks_in: ChunkReceiver | None = None
         self._is_chunking = False
-        """Whether messages wait in `_chunks_out`."""
+        """Whether large messages, or small ones that must follow them, are waiting to be sent in chunks."""
         self.quiet_s = self._greeting_s = self._frame_s = self._full_s = self._linger_s = self._silence_s_max = 0.0
 
     # -- sending
@@ -313,7 +313,7 @@ class SocketLink(asyncio.Protocol):
         return True
 
     def _send_later(self, chunks: ChunkSender, message: Message, packed: bytes) -> bool:
-        """Queue a large message, or one that must follow it, and return whether there was room for it."""
+        """Queue a large message for chunking, or a small one that must follow it. Return whether there was room."""
         if self.unsent_bytes >= self._outbox_bytes_max or not self._fits(packed):
             return False
         chunks.add(message, packed, self.pinged_ns)
@@ -321,7 +321,7 @@ class SocketLink(asyncio.Protocol):
         return True
 
     def _send_chunks(self, chunks: ChunkSender, *, everything: bool = False) -> None:
-        """Move to the outbox what the window allows, or `everything`."""
+        """Move chunks to the outbox: as many as the send window allows, or all of them with `everything`."""
         taken = chunks.take(self._loop.time(), everything=everything)
         self._is_chunking = chunks.waiting_bytes > 0
         if taken and not self._outbox:
@@ -332,7 +332,7 @@ class SocketLink(asyncio.Protocol):
     def delivered_ns(self, replied_ns: int) -> int:
         """Return the send time of the latest PING before which every message has arrived.
 
-        `replied_ns` is that of a PING that was just answered, and which may have passed a large message.
+        `replied_ns` is the send time of a PING that was just answered, which may have overtaken a large message.
         """
         chunks = self._chunks_out
         return min(replied_ns, chunks.pings_ns[0]) if chunks is not None and chunks.pings_ns else replied_ns

@@ -49,7 +49,7 @@ class Handshakes:
         self._store_file = store_file
         self._addresses = addresses
         self.rejected: dict[str, str] = {}
-        """Why each member's latest process was rejected for good, until another is admitted (R123)."""
+        """By member, why its latest process was permanently rejected. Admitting a new process clears it (R123)."""
 
     def admit_client(
         self, link: SocketLink, hello: dict[str, Any], callback: Callable[[dict[str, Any] | Refusal], None]

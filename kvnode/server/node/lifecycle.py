@@ -1,4 +1,4 @@
-"""A node's life cycle: when it starts to serve, and how it leaves the cluster or stops.
+"""A node's lifecycle: when it starts to serve, and how it leaves the cluster or stops.
 
     JOINING --> SERVING --> LEAVING --> LEFT        any state --> DRAINING --> STOPPED
 
@@ -143,7 +143,7 @@ class Lifecycle:
         self.waiting_reason = ""
         """The latest reason that a peer gave for not admitting this node."""
         self._votes: dict[type[Message], Callable[[Any, Any], None]] = {}
-        """The handlers for `_VOTES`, withheld while peers may still reject this node (R1)."""
+        """The handlers for messages that count as votes, withheld while peers may still reject this node (R1)."""
 
     # -- starting
 

@@ -30,7 +30,7 @@ _ASKED_MAX: Final = 8
 
 
 class _Survey(NamedTuple):
-    """What the peers have reported. Sets of nodes are bitmasks."""
+    """The peers' reports on which nodes are running, from which readiness is decided. Sets of nodes are bitmasks."""
 
     absent: int = 0
     """The nodes that had no link with this one when the survey began."""
@@ -41,7 +41,7 @@ class _Survey(NamedTuple):
 
 
 class Readiness:
-    """Follows which peers can use this node, and explains why it is not ready."""
+    """Decides whether this node is ready, by tracking which peers can use it, and gives the reason if it is not."""
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class Readiness:
         limits: Limits,
         progress: Callable[[], dict[str, Any]],
     ) -> None:
-        """`progress` returns the fields of a `Progress` report that concern a membership change."""
+        """Create the check. `progress` returns the progress in a membership change that this node reports."""
         self._rpcs = rpcs
         self._peers = rpcs.peers
         self._view = rpcs.peers.view
@@ -118,7 +118,8 @@ class Readiness:
     def _awaits_data(self) -> bool:
         """Return whether this node is joining, or is the first of the members that take over a dead node's data.
 
-        One such member is enough to hold an orchestrator back. The others stay ready for those who route by the probe.
+        One unready member is enough to make an orchestrator wait. The others stay ready, for load balancers that route
+        by the readiness probe.
         """
         view, epoch = self._view, self._view.membership
         if not epoch.is_joint:

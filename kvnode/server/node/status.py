@@ -27,7 +27,7 @@ _REJECTIONS: Final = (
 
 
 class StatusReport:
-    """Reads a node's components, and changes none of them."""
+    """Builds the STATUS fields from a node's components, without changing them."""
 
     def __init__(
         self,
@@ -69,7 +69,10 @@ class StatusReport:
         return stats
 
     def _clients_without_tags(self) -> NodeStatus:
-        """Return the clients that may take a node for a replica of a tagged key although it only forwards (R165)."""
+        """Return the STATUS field that lists the clients that are too old for hash tags (R165).
+
+        They may send a tagged key to a node that only forwards it. The field is omitted if every node is a replica.
+        """
         view = self._view
         if not any(view.stores[store].replicas <= len(view.others) for store in view.tagged):
             return {}

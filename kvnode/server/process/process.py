@@ -297,7 +297,10 @@ async def _serve(
     reread: Callable[[], Config],
     followed: Config | None,
 ) -> None:
-    """Serve until `stopped` is set. `followed` is the file at the start, if its changes are to cause reloads."""
+    """Start the node, and serve until `stopped` is set.
+
+    If changes of the cluster file are to cause reloads, `followed` is its content at the start, and otherwise None.
+    """
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopped.set)
     sys.setswitchinterval(SWITCH_INTERVAL_S)

@@ -29,7 +29,7 @@ from kvnode.server.replica.row_traits import held_bytes
 
 ROWS_MAX: Final = 1024
 BYTES_MAX: Final = 512 * 1024
-"""A batch ends with the row that reaches this size, with row number `ROWS_MAX`, or where `ends_batch` says."""
+"""Size limit of a streamed batch. The batch ends with the row that reaches it."""
 _REMEMBERED_MAX: Final = 65_536
 
 Selection = frozenset[Voters] | None
@@ -37,13 +37,13 @@ Selection = frozenset[Voters] | None
 
 
 class Summary:
-    """What a sender needs of a batch that the receiver already holds."""
+    """The digest, end and greatest promise of a streamed batch, which suffice if the receiver already has its rows."""
 
     __slots__ = ("digest", "following", "promised")
 
     def __init__(self, digest: bytes, following: bytes, promised: Ballot) -> None:
         self.digest = digest
-        """Empty if the batch has nothing to send."""
+        """The hash of the batch's contents; empty if the batch has nothing to send."""
         self.following = following
         """The start of the next batch, or empty at the end of the partition."""
         self.promised = promised
@@ -51,7 +51,7 @@ class Summary:
 
 
 class Batch:
-    """The durable states of consecutive selected keys."""
+    """One batch of a partition's rows for streaming: the durable states of consecutive keys."""
 
     __slots__ = ("fingerprints", "following", "promised", "states", "undecided")
 
@@ -60,7 +60,7 @@ class Batch:
         self.undecided: dict[bytes, Ballot] = {}
         """The ballots of the proposals that were not known to be chosen."""
         self.fingerprints: dict[bytes, bytes] = {}
-        """By key, for the keys that have a committed record or an overlay entry. `summarize` computes them."""
+        """The hash of each key that has a committed record or an overlay entry. `summarize` computes them."""
         self.following = b""
         self.promised = NO_BALLOT
 
@@ -75,7 +75,10 @@ class Batch:
         return Summary(digest, self.following, self.promised)
 
     def records(self, held: set[bytes], is_settled: bool) -> list[list[bytes]]:
-        """Return the settled or the other records, without those whose fingerprints are in `held`."""
+        """Return the batch's records whose fingerprints are not in `held`.
+
+        With `is_settled`, only settled (ready to purge) tombstones are returned, and otherwise only the other records.
+        """
         records: list[list[bytes]] = []
         for key, found in self.fingerprints.items():
             state = self.states[key]
@@ -86,7 +89,7 @@ class Batch:
 
 
 class Batches:
-    """Reads this node's batches, and remembers their summaries and digests."""
+    """Reads this node's rows in batches for streaming, and caches the batches' summaries and digests."""
 
     def __init__(self, view: View, registers: Registers) -> None:
         self._view = view
@@ -98,7 +101,10 @@ class Batches:
         """Set once the writes of earlier rings are on disk."""
 
     def on_epoch(self) -> None:
-        """Forget what was read. The digests outlast the end of a change, for the former replicas' handover (R43)."""
+        """Clear the cached batch summaries and digests for a new epoch.
+
+        The digests are kept when a membership change ends, because former replicas check them as they hand over (R43).
+        """
         epoch = self._view.membership
         if epoch.is_joint or epoch.number != self._joint_number + 1:
             self._held.clear()
@@ -107,7 +113,7 @@ class Batches:
         self.is_flushed = False
 
     def select(self, partition: int, matches: Callable[[Voters], bool]) -> Selection:
-        """Return the selection of a partition's keys whose replicas satisfy the predicate."""
+        """Return the replica sets of a partition that satisfy `matches`, or None if all of them do."""
         voters = {placement.voters for placement in self._view.placements(partition)}
         selected = frozenset([each for each in voters if matches(each)])
         return None if len(selected) == len(voters) else selected

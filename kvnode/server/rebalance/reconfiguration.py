@@ -39,7 +39,7 @@ _PROPOSE_MS: Final = 5000
 _WITHOUT_QUORUM_S: Final = 30.0
 """A change is aborted automatically after it has left some key without a quorum for this long."""
 _SHOWN: Final = ("epoch", "have", "wanted", "leaving", "bytes", "keys", "received_bytes", "filled", "to_fill")
-"""The fields of a progress report that the commands get. Release 0.4 lacks the last four."""
+"""The fields of a progress report that the command line receives. Release 0.4 lacks the last four."""
 
 Reports = dict[str, dict[str, Any]]
 
@@ -164,7 +164,10 @@ class Reconfiguration:
             )
 
     def bind(self, epoch: Epoch, reports: Reports) -> Epoch:
-        """Return `epoch` with the nodes' current ids and addresses, for a successor. Raises ChangeRejected (R44)."""
+        """Return `epoch` with the nodes' current ids and addresses, from which to build the next epoch (R44).
+
+        Raises ChangeRejected.
+        """
         return membership.bind_node_ids(epoch, self._ids(reports))._replace(addresses=self._addresses(epoch))
 
     def _change_nodes(
@@ -201,7 +204,10 @@ class Reconfiguration:
         raise ChangeRejected(f"unknown membership change {change.what!r}")
 
     def _begin_apply(self, epoch: Epoch, target: RingRecord, waiting: dict[str, Candidate]) -> Epoch:
-        """Return the joint epoch of `apply`. The first host labels wait until every node can read them (R124)."""
+        """Return the joint epoch that applies the ring `target` from a cluster file.
+
+        Host labels are introduced only once every node can read them (R124).
+        """
         unready = [] if epoch.ring.has_hosts else self._unready_for_hosts(epoch)
         if unready and not epoch.ring.difference(target) and not placement.is_spread(epoch.ring, epoch.addresses):
             raise NothingToChange(  # so that the file's store settings can still be applied
@@ -211,13 +217,13 @@ class Reconfiguration:
         return membership.begin_apply(epoch, target, waiting, may_spread=not unready)
 
     def _unready_for_hosts(self, epoch: Epoch) -> list[str]:
-        """Return the present members that are alive in `epoch`, but are too old for host labels or not connected."""
+        """Return the names of the live members that are too old to read host labels, or are not connected."""
         alive = {node.id for node in epoch.ring.nodes if node.node_id not in epoch.dead}
         peers = [self._peers.nodes[index] for index in self._view.others if self._view.names[index] in alive]
         return [peer.name for peer in peers if peer.link is None or peer.version < m.MIN_VERSION_HOSTS]
 
     def _addresses(self, epoch: Epoch) -> dict[str, tuple[str, int]]:
-        """Return the addresses of `epoch`. They follow the peers' handshakes, but lack a move of this node."""
+        """Return the node addresses in `epoch`, with this node's replaced by the one that it announces now."""
         return {**epoch.addresses, self._identities.own.name: self._identities.address}
 
     def _ids(self, reports: Reports) -> dict[str, int]:
@@ -419,7 +425,10 @@ def _check_candidates(joint: Epoch, waiting: dict[str, Candidate]) -> None:
 
 
 def _critical_domains(epoch: Epoch) -> dict[str, list[str]]:
-    """Return the zones, hosts and nodes that the ring at the end of `epoch` cannot lose with all its nodes running."""
+    """Return the zones, hosts and nodes whose loss alone would cost some key its quorum.
+
+    If `epoch` is a membership change, the result is for the ring after the change.
+    """
     ring = epoch.next or epoch.ring
     nodes = [Location(node.zone, host_name(epoch.addresses[node.id][0]), node.id) for node in ring.nodes]
     dead = [node.id for node in ring.nodes if node.node_id in epoch.dead]

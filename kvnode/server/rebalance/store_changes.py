@@ -54,7 +54,7 @@ class StoreHasData(ChangeRejected):
 
 
 class NoRecordYet(ChangeRejected):
-    """The cluster cannot create its record of the settings now, so each node keeps using its own."""
+    """The cluster cannot agree on shared store settings yet, so each node keeps using its own."""
 
 
 class Report(NamedTuple):
@@ -63,11 +63,11 @@ class Report(NamedTuple):
     epoch: int
     ids: dict[str, int]
     is_drained: bool
-    """Whether the writes that the node admitted before its fence had ended when it looked for data."""
+    """Whether all writes that the node admitted before the store was fenced had ended when it checked for data."""
     holds: list[str]
     """The queried stores of which the node has data."""
     tables: Tables
-    """The settings that the node uses; empty if they are those of the record."""
+    """The node's own store settings; empty if it uses those that the cluster has decided."""
 
 
 Reports = dict[str, Report]
@@ -110,7 +110,7 @@ class StoreChanges:
         self._limits = limits
         self._audit = audit
         self._fence = (0, inf)
-        """The latest epoch with a fence, and the monotonic time at which this node may lift it."""
+        """The latest epoch that blocks a store, and the monotonic time at which this node may unblock it."""
 
     def handlers(self) -> dict[type[m.Message], Any]:
         """Return the handlers of this component, by message type."""
@@ -119,7 +119,7 @@ class StoreChanges:
     # -- reports
 
     def on_query(self, link: Link, query: m.StoreQuery) -> None:
-        """Reply with this node's report."""
+        """Reply to a `StoreQuery` with this node's store settings and the queried stores of which it has data."""
         self._report(query.stores, lambda report: link.send(m.ProgressReply(query.number, report._asdict())))
 
     def _report(self, stores: list[str], callback: Callable[[Report], object]) -> None:
@@ -238,7 +238,10 @@ class StoreChanges:
         return changes
 
     def _others_use(self, tables: Tables, reports: Reports) -> bool:
-        """Return whether there are other nodes, and all use `tables` without a record, which would block a rollback."""
+        """Return whether there are other nodes, and all of them already use `tables` as their own store settings.
+
+        Recording the settings in the epoch is then unnecessary, and would prevent a rollback to an older release.
+        """
         names = [self._view.names[index] for index in self._view.others]
         return bool(names) and all(name in reports and reports[name].tables == tables for name in names)
 
@@ -269,7 +272,7 @@ class StoreChanges:
             )
 
     def _outdated(self, version: int) -> list[str]:
-        """Return the nodes below the feature version `version`, judging by their latest handshake."""
+        """Return the nodes whose latest handshake reported a feature version below `version`."""
         peers = [self._peers.nodes[index] for index in self._view.others]
         return [
             peer.name
@@ -281,7 +284,7 @@ class StoreChanges:
         return [node.id for node in self._view.membership.live_nodes if node.id not in reports]
 
     def _fence_and_drain(self, rpc: Rpc, epoch: Epoch, stores: list[str], wanted: Tables) -> Waiting[Epoch]:
-        """Return a fenced epoch in which `stores` have no data and can get none. Raises ChangeRejected."""
+        """Block writes to `stores`, and return an epoch in which they are known to be empty. Raises ChangeRejected."""
         until_s = self._clock.monotonic_s() + FENCED_S
         for _ in range(2):
             epoch = yield from self._advance(rpc, epoch, epoch.stores._replace(fenced=tuple(stores)))
@@ -319,7 +322,10 @@ class StoreChanges:
             yield from sleep(_POLL_S)
 
     def _advance(self, rpc: Rpc, epoch: Epoch, record: StoreRecord) -> Waiting[Epoch]:
-        """Have the successor of `epoch` chosen, with `record`, and return it. Raises ChangeRejected."""
+        """Propose the epoch after `epoch` with the store settings `record`, and return it once it is chosen.
+
+        Raises ChangeRejected.
+        """
         if self._view.membership.number != epoch.number:
             raise _concurrent_change()
         following = epoch._replace(number=epoch.number + 1, stores=record)
@@ -328,14 +334,14 @@ class StoreChanges:
         return following
 
     def _lift(self, rpc: Rpc, epoch: Epoch) -> Steps:
-        """Try to end the fence of `epoch` without changing any setting. If that fails, `tick` tries again."""
+        """Try to unblock the stores that `epoch` fences, without changing a setting. If that fails, `tick` retries."""
         try:
             yield from self._advance(rpc, epoch, epoch.stores._replace(fenced=()))
         except ChangeRejected:
             return
 
     def tick(self, now_s: float) -> None:
-        """Lift a fence whose change has stopped."""
+        """Unblock fenced stores if the change of settings that fenced them was abandoned."""
         epoch = self._view.membership
         if not epoch.stores.fenced:
             return
@@ -348,7 +354,10 @@ class StoreChanges:
 
 
 def _overridden(changes: list[Change], wanted: Tables, reports: Reports, *, is_forced: bool) -> list[Change]:
-    """Return what `wanted` changes on other nodes besides `changes`. Raises NoRecordYet unless that `is_forced`."""
+    """Return the other nodes' own store settings that `wanted` would override, apart from those in `changes`.
+
+    Raises NoRecordYet if there are any, unless `is_forced` is true.
+    """
     known = {(change.store, change.key) for change in changes}
     found = []
     for name, report in sorted(reports.items()):

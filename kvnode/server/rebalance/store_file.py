@@ -29,27 +29,27 @@ from kvnode.server.runtime import Clock
 from kvnode.server.storage.engine import Engine
 
 TYPES_META: Final = "types"
-"""Meta key for the types of the CRDT stores in use, until the cluster has a record. Release 0.3 maintains it too."""
+"""Meta key for the types of the CRDT stores, until the cluster has decided its settings. Release 0.3 uses it too."""
 _META: Final = "store-file"
 _RETRY_S_MIN: Final = 0.1
 _RETRY_S_MAX: Final = 2.0
 _ANNOUNCE_S: Final = 5.0
-"""How long a starting node waits for the decision on its edits before it announces that it is serving."""
+"""How long a starting node waits for the cluster to decide its file's edits before it announces that it serves."""
 _LISTED_MAX: Final = 8
 
 _log: Final = logging.getLogger("kvnode")
 
 
 class Saved(NamedTuple):
-    """What a node stores about the store settings, besides the epoch."""
+    """What a node saves on disk about the store settings, besides the epoch."""
 
     memory: FileMemory
     own: Tables
-    """The settings in use while the cluster has no record; otherwise empty."""
+    """The node's own store settings while the cluster has not decided any; otherwise empty."""
 
 
 def load_saved(engine: Engine) -> Saved | None:
-    """Return what an earlier process has stored, or None if there is nothing or it is obsolete."""
+    """Return the saved state of the store settings from an earlier process, or None if it is missing or obsolete."""
     if not (packed := engine.load_meta(_META)):
         return None
     tables, changed_in, agreed, own = msgpack.unpackb(packed, use_list=False)
@@ -59,7 +59,7 @@ def load_saved(engine: Engine) -> Saved | None:
 
 
 class StoreFile:
-    """The store settings in this node's cluster file, and their way into the cluster's record."""
+    """Tracks the store settings in this node's cluster file, and proposes their edits to the cluster."""
 
     def __init__(
         self,
@@ -70,7 +70,10 @@ class StoreFile:
         saved: Saved | None,
         on_stores: Callable[[], None],
     ) -> None:
-        """Call `load` next. `on_stores` is called when the view's settings have changed without a new epoch."""
+        """Create the component, on which the caller must call `load` next.
+
+        `on_stores` is called when the view's store settings have changed without a new epoch.
+        """
         self._rpcs = rpcs
         self._peers = rpcs.peers
         self._view = rpcs.peers.view
@@ -80,26 +83,26 @@ class StoreFile:
         self._saved = saved
         self._on_stores = on_stores
         self._loaded: Tables | None = None
-        """The file at the latest start or reload, until its edits are decided or refused."""
+        """The file's store settings at the latest start or reload, kept until its edits are decided or refused."""
         self._on_disk: Tables = {}
         self._refused: dict[str, str] = {}
         """The reason for each store whose edit was refused."""
         self._obstacle = ""
-        """Why the latest proposal failed, if it is to be repeated."""
+        """Why the latest proposal of the file's edits failed, if it will be retried; otherwise ""."""
         self._is_proposing = False
         self._next_s, self._retry_s = 0.0, _RETRY_S_MIN
         self._announce: Callable[[], None] | None = None
         self._announce_s = inf
 
     def load(self, file: Tables) -> None:
-        """Take the file's settings at a start or reload."""
+        """Load the cluster file's store settings at a start or reload, so that `tick` proposes their edits."""
         self._loaded = self._on_disk = file
         self._refused, self._obstacle = {}, ""
         self._next_s, self._retry_s = 0.0, _RETRY_S_MIN
         self._fence(self._wanted())
 
     def observe(self, file: Tables) -> None:
-        """Take the settings that the file has now, after it or the record has changed. This proposes nothing."""
+        """Record the file's current store settings after they or the cluster's changed. This proposes nothing."""
         self._on_disk = file
         if self._saved is not None:
             view = self._view
@@ -117,7 +120,7 @@ class StoreFile:
         self.tick(now_s)
 
     def tick(self, now_s: float) -> None:
-        """Propose the file's edits, or finish with the file if there are none. The node must be serving."""
+        """Propose the file's pending edits, or save it as the merge base if none remain. The node must be serving."""
         if self._announce is not None and now_s >= self._announce_s:
             announce, self._announce = self._announce, None
             announce()
@@ -146,14 +149,17 @@ class StoreFile:
         self._view.fence.set_wanted(store_record.retyped(self._view.store_tables, wanted))
 
     def _is_up_to_date(self) -> bool:
-        """Return whether a majority has accepted this node with its types, and none of them has a later epoch."""
+        """Return whether this node is connected to a majority, and no connected node has a later epoch."""
         view, peers = self._view, self._peers
         number = view.membership.number
         is_behind = any(peer.link is not None and (peer.epoch or 0) > number for peer in peers.nodes)
         return not is_behind and view.of_key(ring_key(number)).voters.can_complete_round(peers.up)
 
     def _propose(self, rpc: Rpc, wanted: Tables) -> Steps:
-        """Propose the edits that keep all types, or else the others, which may have to wait for a node."""
+        """Propose the file's edits, starting with those that change no store's type.
+
+        A change of type goes last, because it needs every node and may have to wait for one.
+        """
         view = self._view
         current = view.store_tables
         same_types = store_record.except_stores(wanted, current, store_record.retyped(current, wanted))
@@ -185,7 +191,7 @@ class StoreFile:
             self._on_stores()
 
     def on_handshake(self, fields: dict[str, Any]) -> None:
-        """Switch to the file's types if a peer without a record already uses them, and would reject the old ones.
+        """Adopt the store types in this node's file if a peer already uses them as its own, and would reject others.
 
         That peer has taken them from its file at an upgrade or as release 0.3. This node could never propose them.
         """

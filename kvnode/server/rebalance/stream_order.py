@@ -24,11 +24,11 @@ class StreamOrder:
 
     def __init__(self, view: View) -> None:
         self.ready: defaultdict[int, deque[int]] = defaultdict(deque)
-        """By node, the partitions that a stream may take next."""
+        """For each receiving node, the partitions that may be streamed to it next."""
         self.streams: defaultdict[int, int] = defaultdict(int)
         """By node, the number of running streams."""
         self._empty: dict[int, int] = {}
-        """By partition, the bitmask of the empty replicas for which the others wait."""
+        """For each partition, the bitmask of its new replicas, to which it is streamed before the other replicas."""
         self._staying: dict[int, list[int]] = {}
         sent = [
             (view.preference[partition].index(view.local), partition, voters)
@@ -45,7 +45,10 @@ class StreamOrder:
                 self.ready[index].append(partition)
 
     def release(self, partition: int, index: int) -> list[int]:
-        """Stop holding back a partition for node `index`, and return the nodes for which it has become ready."""
+        """Stop making a partition's other replicas wait until it is streamed to the new replica `index`.
+
+        Return the nodes to which the partition may now be streamed.
+        """
         if left := self._empty.pop(partition, 0) & ~(1 << index):
             self._empty[partition] = left
             return []

@@ -57,12 +57,12 @@ _PAUSE_S: Final = 0.002
 _BUSY: Final = "busy"
 _BUSY_S: Final = 0.05
 _FILLING_S: Final = 1.0
-"""How long after a sender's latest batch of a new partition the other senders are turned away."""
+"""How long after one node's latest batch of a new partition this node rejects records from other senders."""
 _FIRST_RETRY_S: Final = 0.02
 _RETRY_S: Final = 0.25
 _MOSTLY_LACKING: Final = 8
 _CHECK_S: Final = 1.0
-"""How long a former replica waits for the replies to a digest before it sends its eventual writes."""
+"""How long a former replica waits to learn which of its eventual writes the replicas have, before it sends all."""
 _UNDECIDED_S: Final = 0.02
 _STAGGER_S: Final = 0.2
 """Delay per position in the preference list before a replica runs a round to decide an undecided proposal."""
@@ -124,7 +124,7 @@ class Streaming:
         self.leaving: list[int] = []
         """Partitions that still have rows to be dropped."""
         self._unclaimed: deque[int] = deque()
-        """Those of `leaving` on which no task works yet."""
+        """The partitions with rows to drop on which no cleanup task has started yet."""
 
     def handlers(self) -> dict[type[m.Message], Any]:
         """Return the handlers of this component, by message type."""
@@ -238,7 +238,7 @@ class Streaming:
     def _stream(self, delivery: Delivery, order: StreamOrder) -> Steps:
         """Stream partitions to one node until none is ready or the ring changes.
 
-        The first retries are quick, because a node that has just heard of the ring needs a moment to adopt it and to
+        The first retries are quick, because a node that has just learned of the ring needs a moment to adopt it and to
         connect. A partition that keeps failing goes to the back, and no longer holds up its other receivers.
         """
         index, partitions, retry_s = delivery.index, order.ready[delivery.index], _FIRST_RETRY_S
@@ -307,7 +307,7 @@ class Streaming:
         return self._rpcs.peers.nodes[index].losses != losses
 
     def _selection(self, partition: int, sender: int, receiver: int) -> Selection:
-        """Return the keys of a partition that one node streams to another, or after the change hands over to it."""
+        """Return which keys of a partition `sender` streams to `receiver`, or hands over to it after the change."""
         if self._view.membership.is_joint:
             return self._batches.select(partition, lambda it: bool(it.members >> sender & it.joining >> receiver & 1))
         return self._batches.select(partition, lambda it: bool(~it.members >> sender & it.members >> receiver & 1))
@@ -463,7 +463,7 @@ class Streaming:
         self._new = set(filter(self._is_new_to_some, lacking))
 
     def transferred(self) -> dict[str, int]:
-        """Return the keys and bytes that this process received in the latest change, and its new partitions.
+        """Return counts for the latest membership change: keys and bytes received, and partitions filled and to fill.
 
         A partition is filled once one old replica has streamed it. The others then send little more than digests.
         """
@@ -532,7 +532,7 @@ class Streaming:
             yield from sleep(wait_s)
 
     def _hand_over(self, rpc: Rpc, number: int, start: bytes, batch: Batch) -> Steps:
-        """Wait until a majority of their replicas have a batch's eventual writes, or the ring is no longer `number`."""
+        """Send a batch's eventual writes to their replicas until a majority has each, or ring `number` ends."""
         for entries in self._by_owners(batch):
             for key in (yield from self._find_held(rpc, start, batch, entries)):
                 del entries[key]
@@ -544,7 +544,7 @@ class Streaming:
                         yield from sleep(_RETRY_S)
 
     def _find_held(self, rpc: Rpc, start: bytes, batch: Batch, entries: dict[bytes, Entry]) -> Waiting[list[bytes]]:
-        """Return the keys of `entries` in which a majority of the replicas have had this node's state (R143)."""
+        """Return the keys of `entries` for which a majority of the replicas already have this node's state (R143)."""
         placement, peers = rpc.place(next(iter(entries))), self._rpcs.peers
         asked = tuple(index for index in placement.others if peers.nodes[index].version >= m.MIN_VERSION_TRANSFER)
         majority, digest = len(placement.owners) // 2 + 1, batch.summarize().digest
@@ -574,7 +574,10 @@ class Streaming:
                 yield [(key, key_state) for key, key_state in rows if self._is_leftover(key)]
 
     def _is_leftover(self, key: bytes) -> bool:
-        """A restore with other settings than the cluster's puts rows into partitions to which they do not belong."""
+        """Return whether this node must drop the row `key` before it becomes a replica of the partition.
+
+        That includes rows in the wrong partition, which a restore with other settings than the cluster's leaves behind.
+        """
         return not self._view.is_row_key(key) or self._is_new_to(self._view.of_key(key))
 
     def _by_owners(self, batch: Batch) -> list[dict[bytes, Entry]]:

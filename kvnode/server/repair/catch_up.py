@@ -32,9 +32,9 @@ class _Awaited:
 
     def __init__(self, now_s: float) -> None:
         self.least = inf
-        """The smallest backlog that the peer has reported."""
+        """The smallest number of pending hints for this node that the peer has reported."""
         self.progress_s = now_s
-        """When the backlog last shrank."""
+        """The monotonic time at which the peer's number of pending hints last shrank."""
         self.has_dropped = False
 
 
@@ -62,7 +62,7 @@ class CatchUp:
         self._reconnection_s = reconnection_s(limits)
         self._awaited: dict[int, _Awaited] = {}
         self._outage = 0
-        """The number of the latest outage, which tells the reports about it from earlier ones."""
+        """The number of this node's latest outage, which distinguishes the peers' reports on it from older ones."""
         self._since_s = 0.0
         self._frozen_after_s = inf
         self._had_quorum = self._is_cut_off = False
@@ -80,7 +80,7 @@ class CatchUp:
                 self._begin(now_s)
 
     def tick(self, now_s: float) -> None:
-        """Follow the node's quorum, and query the awaited peers. Call it after `Peers.tick`."""
+        """Detect the loss and return of the quorum, and query the peers' backlogs. Call it after `Peers.tick`."""
         self.check_for_freeze()
         self._frozen_after_s = now_s + self._freeze_s
         if self._peers.is_cut_off():
@@ -127,7 +127,7 @@ class CatchUp:
         self._on_change(bool(self._awaited))
 
     def _on_query(self, link: Link, query: m.BacklogQuery) -> None:
-        """Reply on this node's own link, behind the writes that it has sent there."""
+        """Reply to a `BacklogQuery` on this node's outbound link, so that the reply follows the writes sent there."""
         own = self._peers.nodes[link.index].link
         if own is not None:
             hints, has_dropped = self._hints.backlog(link.index)

@@ -50,14 +50,14 @@ class Compaction:
         self._worked_s = 0.0
         self._is_running = False
         self._is_requested = False
-        """Whether an operator waits for a run that has not started yet."""
+        """Whether an operator has requested a compaction that has not started yet."""
         self._is_hurried = False
         self._done = 0.0
         self._runs = self._freed_bytes = 0
         self._error = ""
 
     def request(self) -> None:
-        """Start a run without pauses. If one is in progress, it may have passed recent deletes, so another follows."""
+        """Start a compaction without pauses. If one is running, another follows, to cover the latest deletes."""
         self._is_requested = self._is_hurried = True
         self._check_s, self._error = -inf, ""
 
@@ -72,7 +72,7 @@ class Compaction:
         }
 
     def tick(self, now_s: float) -> None:
-        """Start a run if one was requested or is worthwhile."""
+        """Start a compaction if one was requested or is worthwhile."""
         if self._is_running or now_s < self._check_s:
             return
         self._check_s = now_s + _CHECK_S

@@ -14,9 +14,9 @@ WINDOW_S: Final = 1.0
 DELETES_MIN: Final = 200
 """Number of deletes within one window that make it part of a burst."""
 PAUSE_S_MAX: Final = 60.0
-"""The full allowance. Deletes that go on for longer are the normal load, and the purge must keep up with them."""
+"""The longest time for which a burst of deletes can pause the purge. Longer bursts count as normal load."""
 REFILL: Final = 0.25
-"""Seconds of allowance gained in each second without a burst. The purge thus runs at least four fifths of the time."""
+"""Seconds of pause that the purge earns per second without a burst of deletes, so it runs 80% of the time or more."""
 
 
 class DeleteBursts:
@@ -30,7 +30,7 @@ class DeleteBursts:
         self._allowance_s = PAUSE_S_MAX
 
     def should_pause(self, now_s: float) -> bool:
-        """Return whether a burst is in progress and the allowance is not used up. Call it at every tick."""
+        """Return whether the purge should pause: a burst is in progress and pause time is left. Call it every tick."""
         gained_s = (now_s - self._checked_s) * (-1.0 if self._is_in_burst else REFILL)
         self._allowance_s, self._checked_s = min(PAUSE_S_MAX, max(0.0, self._allowance_s + gained_s)), now_s
         if self.deletes >= DELETES_MIN:

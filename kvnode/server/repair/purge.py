@@ -52,13 +52,13 @@ _QUIET_S: Final = 1.0
 _RETRY_S: Final = 10.0
 """Average delay before a blocked key is retried."""
 _GATHER_S: Final = 0.25
-"""Tombstones are due at multiples of this time, so that a steady stream of them shares messages and syncs (R149)."""
+"""Tombstones' due times are rounded up to a multiple of this, so that their purges share messages and syncs (R149)."""
 _RUNNING_MAX: Final = 64
-"""Maximum number of concurrent rounds of `Strong`. It bounds their work in one loop iteration."""
+"""Maximum number of concurrent Paxos rounds for the purge, which bounds their work in one loop iteration."""
 _RUNNING_BYTES_MAX: Final = 1 << 20
 """No further round starts while the running ones remove this many bytes of values, which every promise carries."""
 _SOON_MS: Final = round(1500 * INTERVAL_S)
-"""A value that expires within this time is tracked, because the next reading of its partition could come too late."""
+"""A value that expires within this time is tracked in memory, because the next row walk could come too late."""
 _NOTICED_MAX: Final = 512
 """Maximum number of newly noticed keys scheduled per tick, which takes about a millisecond."""
 _CHECKED_MAX: Final = 256
@@ -119,12 +119,14 @@ class Purge:
         self._expiries = DeleteBursts(self._clock.monotonic_s())
         self._running_bytes = 0
         self._running = 0
-        """Number of keys for which a round of `Strong` is in progress."""
+        """Number of keys for which the purge has a Paxos round in progress."""
         self._is_armed = False
         self._diverged: set[bytes] = set()
         """Keys for which some replica has a different record. The version may be equal, so hash trees miss this."""
         self._settled: dict[bytes, Ballot] = {}
-        """The tombstones that a round has found settled, although a new replica has yet to anchor them (R42)."""
+        """By key, the ballot of a tombstone that a round found settled although a new replica has not anchored it
+        (R42).
+        """
         self._blocked: dict[bytes, int] = {}
         """For each blocked key, the index of the replica that it is waiting for."""
         self._followed = (0, 0)
@@ -152,7 +154,7 @@ class Purge:
                 self._leave(key, self._clock.monotonic_s() + max(_QUIET_S, self._idle_ms(key, after) / 1000))
 
     def _leave(self, key: bytes, due_s: float) -> None:
-        """Have the row walker pass an untracked key to `on_row` when it is due."""
+        """Leave a key to the row walker, which passes it to `on_row` at about `due_s`."""
         self._walker.request(self, key, key + b"\0", due_s)
 
     @property
@@ -161,7 +163,7 @@ class Purge:
 
     @property
     def has_room(self) -> bool:
-        """Whether a batch of rows can be tracked. A key that found no room would wait for the next reading."""
+        """Whether the purge can take a batch of rows from the row walker: it has room and is not paused."""
         return self._room >= min(ROWS, self._keys_max // 4) and not self._is_paused(self._clock.monotonic_s())
 
     def on_row(self, key: bytes, key_state: KeyState) -> bool:
@@ -182,7 +184,10 @@ class Purge:
         return self._is_primary(placement) or (holds_value and self._replaces_primary(placement))
 
     def _is_primary(self, placement: Placement) -> bool:
-        """A key that was tracked before its store's `hash_tags` changed has no replicas (R163)."""
+        """Return whether this node is the first replica in `placement`.
+
+        A key that was tracked before its store's `hash_tags` changed has no replicas (R163).
+        """
         return bool(placement.owners) and placement.owners[0] == self._view.local
 
     def _replaces_primary(self, placement: Placement) -> bool:
@@ -207,7 +212,10 @@ class Purge:
                     self._walker.request(self, placement.prefix, placement.prefix + b"\xff", now_s)
 
     def _idle_ms(self, key: bytes, key_state: KeyState) -> int:
-        """Return how long a key needs no work: until it expires, its outcomes may be dropped, or its grace ends."""
+        """Return the milliseconds until the purge next has work to do on a key.
+
+        That is when its value expires, its deduplication table may be dropped, or its tombstone's grace period ends.
+        """
         body = visible_body(key_state)
         if not body_is_absent(body):
             due_ms = body_expires_ms(body) or _INFINITE_MS
@@ -231,7 +239,7 @@ class Purge:
         self._go_on(now_s)
 
     def _is_paused(self, now_s: float) -> bool:
-        """Return whether a bulk delete goes first. On a full disk it does not, because the purge frees its values."""
+        """Return whether the purge yields to a bulk delete. On a full disk it does not, because it frees space."""
         return self._bursts.should_pause(now_s) and self._engine.writable
 
     def _on_free(self) -> None:
@@ -312,7 +320,7 @@ class Purge:
         heapq.heappush(self._due, (ceil(due_s / _GATHER_S) * _GATHER_S, key))
 
     def _schedule(self, key: bytes, wait_s: float, *, holds_value: bool) -> None:
-        """Check a tracked key again after `wait_s`, or leave it to the row walker if its place is needed for others."""
+        """Check a key again after `wait_s`, or leave it to the row walker if too many keys are tracked."""
         due_s, wait_ms = self._clock.monotonic_s() + wait_s, wait_s * 1000
         queued = len(self._due_values if holds_value else self._due)
         if wait_ms > _SOON_MS:

@@ -36,7 +36,7 @@ from kvnode.server.replica.register_cache import Registers
 from kvnode.server.replica.tombstones import ACK_BYTES, parse_ack
 
 ATTEMPTS_MAX: Final = 128
-"""Number of concurrent attempts. They travel as one batch, which blocks a replica for a few milliseconds."""
+"""Maximum number of keys purged at once. They travel as one batch, which blocks a replica for a few milliseconds."""
 _REPLY_TIMEOUT_S: Final = 5.0
 _ITEM_BYTES: Final = 200
 """Approximate size of a request without its key."""
@@ -60,21 +60,21 @@ def _single(kind: type[m.PurgeStep]) -> RequestKind:
 
 _BATCHED: Final = [_batched(step) for step in range(len(m.PURGE_STEPS))]
 _SINGLE: Final = [_single(kind) for kind in m.PURGE_STEPS]
-"""The requests for a node of release 0.4."""
+"""The request kind for each purge step in the single-key form, which nodes of release 0.4 need."""
 
 
 class Ending(IntEnum):
-    """How an attempt has ended."""
+    """How an attempt to purge a tombstone has ended."""
 
     PURGED = 0
     IN_GRACE = 1
-    """The tombstone is anchored everywhere, and can be settled after `Attempt.wait_ms`."""
+    """All replicas have completed purge step 1. Step 2 can follow after `Attempt.wait_ms`."""
     NEEDS_ROUND = 2
-    """The round has met anything but the usual case."""
+    """The purge's simplified round got an unexpected reply or none, so the key needs a full Paxos round."""
     BLOCKED = 3
     """The replica `Attempt.blocker` has not performed a step, but may do so later."""
     DIVERGED = 4
-    """That replica has another state, so the purge must start over with a round that all N accept."""
+    """A replica has a different state of the key, so the purge must restart with a round that all N accept."""
 
 
 class Attempt(KeyRpc):
@@ -89,35 +89,35 @@ class Attempt(KeyRpc):
         self.stage = _PREPARE
         self.until_s = 0.0
         self.base_ballot = NO_BALLOT
-        """During the round, the ballot at which every replica must hold the tombstone."""
+        """The committed ballot that every replica must report for the tombstone during the prepare phase."""
         self.next_ballot = NO_BALLOT
         self.record = NO_RECORD
         self.was_found_settled = False
         self.age_ms = _INFINITE_MS
-        """The shortest time for which a replica has had the tombstone anchored."""
+        """The shortest time that any replica reports since it performed purge step 1 for the tombstone."""
         self.wait_ms = 0
         self.blocker = -1
 
     def on_ack(self, index: int, ack: bytes) -> None:
-        """Handle the entry for this key in a `BatchReply`."""
+        """Handle node `index`'s acknowledgement for this key, which arrived in a `BatchReply`."""
         self._steps.on_ack(self, index, ack)
 
     def on_reply(self, index: int, reply: m.Message | NoReply) -> None:
-        """Handle any other reply, or the reason why there is none."""
+        """Handle a reply of node `index` that came outside a `BatchReply`, or the reason why there is none."""
         self._steps.on_reply(self, index, reply)
 
     def on_internal_error(self) -> None:
-        """Leave the key for a later attempt."""
+        """End this purge attempt after an internal error, so that the key is tried again later."""
         self._steps.end(self, Ending.BLOCKED)
 
 
 class PurgeSteps:
-    """Runs the attempts of this node."""
+    """Runs this node's attempts to purge tombstones, by sending each step to all replicas."""
 
     def __init__(
         self, rpcs: RpcTable, registers: Registers, strong: Strong, on_end: Callable[[Attempt, Ending], None]
     ) -> None:
-        """`on_end` is called once for each attempt, and never by the call that starts it."""
+        """Create the component. `on_end` is called once per attempt, and never from the call that starts it."""
         self._batcher = rpcs.batcher
         self._peers = rpcs.peers
         self._view = rpcs.peers.view
@@ -128,13 +128,14 @@ class PurgeSteps:
 
     @property
     def is_full(self) -> bool:
-        """Whether further keys should wait."""
+        """Whether the limit on concurrent purge attempts is reached."""
         return len(self._attempts) >= ATTEMPTS_MAX
 
     def start_round(self, key: bytes, placement: Placement, key_state: KeyState) -> bool:
-        """Start with the round, for a key whose local state is a committed tombstone and nothing else.
+        """Start a purge with the Paxos round in which all replicas accept the key's tombstone at one ballot.
 
-        Return False, and send nothing, if that round is left to `Strong`.
+        The key's local state must be a committed tombstone and nothing else. Return False, and send nothing, if the key
+        is busy or needs a full round of `Strong`.
         """
         ballots = self._strong.ballots_for(key)
         if ballots is None:
@@ -175,7 +176,7 @@ class PurgeSteps:
     # -- replies
 
     def on_ack(self, attempt: Attempt, index: int, ack: bytes) -> None:
-        """Handle an acknowledgement of replica `index`, which in the round stands for the usual reply (R97)."""
+        """Handle a batched acknowledgement of replica `index`: a promise, an accept or a step's outcome (R97)."""
         if attempt.stage < _ANCHOR:
             if not attempt.pending:
                 self._advance(attempt)
@@ -201,7 +202,11 @@ class PurgeSteps:
             self._on_outcome(attempt, index, m.PURGE_SOON, 0)
 
     def _is_usual(self, attempt: Attempt, reply: m.Message | NoReply) -> bool:
-        """Return whether `reply` counts like an acknowledgement in the round. `ANCHOR` checks the overlay again."""
+        """Return whether `reply` lets the purge's round continue.
+
+        It must be an `Accepted`, or a `Promise` that reports only the expected tombstone. The anchor step checks the
+        overlay again.
+        """
         if attempt.stage == _ACCEPT:
             return isinstance(reply, m.Accepted)
         return isinstance(reply, m.Promise) and holds_only(to_key_state(parse_promise(reply)), attempt.base_ballot)

@@ -29,7 +29,7 @@ INTERVAL_S: Final = 10.0
 _ROWS_PER_TICK: Final = 4 * ROWS
 _YIELD_MIN: Final = 1 / 16
 _ROWS_PER_DELETE: Final = 4
-"""The rows that each delete pays for, so that scattered deletes in a large store cause little reading."""
+"""Number of rows that may be read per deleted key, so that scattered deletes in a large store cause little reading."""
 _GATHER_S: Final = 2.0
 _FIRST_S: Final = 2.0
 _ALL: Final = 1 << 40
@@ -55,7 +55,7 @@ class _Range:
 
 
 class _Walk:
-    """The ranges of one source, which are read one after the other, the earliest first."""
+    """A queue of row ranges that are read one after the other, in the order in which they are due."""
 
     def __init__(self, listeners: list[RowListener], interval_s: float) -> None:
         self.listeners = listeners
@@ -75,7 +75,7 @@ class _Walk:
             known.due_s, known.rows = min(known.due_s, due_s), min(known.rows + rows, _ALL)
 
     def due(self, now_s: float) -> _Range | None:
-        """Return the range to read from now, if any. One with too few deletes for a gap waits for more."""
+        """Return the range of rows to read now, or None. A range with too few deletes to form a gap waits for more."""
         if now_s < self.rests_until_s or (self.current is None and not self._waiting):
             return None
         if self.listeners and not any(each.has_room for each in self.listeners):
@@ -146,7 +146,7 @@ class RowWalker:
         return cost + RUN_MIN  # a seek costs as much as that many rows
 
     def _deliver(self, listeners: list[RowListener], rows: list[tuple[bytes, KeyState]], now_s: float) -> int:
-        """Pass rows to the listeners, and return how many yield work. Rows of another partition count are skipped."""
+        """Pass rows to the listeners, and return how many yield work. Rows with invalid keys are skipped."""
         rows, work = [row for row in rows if self._registers.is_row_key(row[0])], 0
         for listener in listeners:
             if listener.has_room:

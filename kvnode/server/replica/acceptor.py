@@ -503,7 +503,7 @@ class Acceptor:
         return placement if is_owned and key.startswith(placement.prefix) else None
 
     def _ignores_floor(self, link: Link, key: bytes, placement: Placement, mark: int) -> bool:
-        """Return whether a record from `link` cannot belong to a life of the key that was purged here.
+        """Return whether a record from `link` is exempt from the purge floor, because it cannot revive a purged key.
 
         That holds at a new replica, whose floor is from an earlier ring (R42), and for a replica's record that was read
         after `mark`, unless the key was removed since (R145).
@@ -571,7 +571,10 @@ class Acceptor:
         return is_taken
 
     def takes_entries(self, link: Link, number: int, epoch: int, keys: list[bytes], entries: list[bytes]) -> bool:
-        """Like `takes`, for eventual writes. A full disk takes them if all are deletes, and some key is stored."""
+        """Return whether a request with eventual writes can be served now. If it cannot, send the rejection.
+
+        A full disk accepts the writes if all are deletes and at least one of their keys is stored.
+        """
         frees_space = (
             self.disk.is_write_stalled
             and all(body_is_absent(entry, ENTRY_BODY_AT) for entry in entries)
@@ -621,7 +624,7 @@ class Acceptor:
         self._write(register, acks)
 
     def _write(self, register: CachedRegister, callback: Callable[[], None], is_promise: bool = False) -> None:
-        """Write the register's state; a promise or a tombstone without the value that the row holds (R95)."""
+        """Write the register's row. A promise or a delete of a large value is written as a delta without it (R95)."""
         key = register.key
         if not self._generation.is_noted:
             self._generation.note()

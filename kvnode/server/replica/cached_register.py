@@ -15,7 +15,7 @@ MISSED: Final = Ballot(b"\xff" * BALLOT_BYTES)
 _ROW_OVERHEAD_BYTES: Final = 600
 """Memory overhead of one decoded row, measured with `sys.getsizeof` for an accepted and a committed record."""
 LARGE_ROW_BYTES: Final = _ROW_OVERHEAD_BYTES + SHARED_BYTES_MIN
-"""The `size_bytes` from which a register may hold a value that is worth a delta."""
+"""The register size from which a value may be large enough to write a delta instead of the whole row."""
 
 
 class CachedRegister(Register):
@@ -32,7 +32,7 @@ class CachedRegister(Register):
         self.is_listed = False
         """True while the register is in the cache's list of those that may be dirty."""
         self.dirty_s = 0.0
-        """Monotonic time at which the register entered that list."""
+        """Monotonic time at which the register was listed as possibly having an unwritten commit."""
         self.needs_recovery = key_state.accepted_ballot
         """Non-empty if this node may have missed a chosen value, and must ask other replicas for the key (R65).
 

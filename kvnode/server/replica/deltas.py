@@ -21,9 +21,12 @@ _COUNT_MAX: Final = 16_384
 _BYTES_MIN: Final = 4 << 20
 _BYTES_MAX: Final = 128 << 20
 _FREE_PART: Final = 4
-"""The rows under deltas may take a quarter of the free disk space, within `_BYTES_MIN` and `_BYTES_MAX`."""
+"""The free disk space divided by this limits the total size of the rows that have deltas."""
 _LINGER_S: Final = 10.0
-"""Age from which a delta makes room for newer ones. Its tombstone is waiting for a quorum, or it holds a promise."""
+"""Age from which a delta may be merged into its row to make room for newer deltas.
+
+A delta lasts that long if its tombstone is waiting for a quorum, or if it holds a promise.
+"""
 
 
 class _Held:
@@ -105,7 +108,7 @@ class Deltas:
         self._superseded.clear()
 
     def tick(self, now_s: float) -> list[bytes]:
-        """Do the periodic work, and return the keys whose whole rows should be written to make room for new deltas."""
+        """Remove superseded deltas, and return the keys whose whole rows should be written to make room for more."""
         self._now_s = now_s
         self.remove_superseded()
         if len(self.held) * 2 < _COUNT_MAX and self._row_bytes * 8 < _BYTES_MIN:

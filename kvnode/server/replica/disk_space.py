@@ -13,7 +13,7 @@ from kvnode.core.model.record import KeyState, Record
 from kvnode.server.storage.engine import Engine
 
 _ROUNDS_MAX: Final = 4096
-"""Number of rounds in the reserve that are remembered. The Accept of a forgotten one is rejected."""
+"""Maximum number of remembered rounds that may use the disk's reserve. A forgotten round's Accept is rejected."""
 
 
 class DiskSpace:

@@ -36,11 +36,11 @@ def is_deleted(state: KeyState) -> bool:
 
 
 class Gaps:
-    """The gaps of all partitions."""
+    """For each partition, the key ranges that hold only tombstones, which scans can skip."""
 
     def __init__(self) -> None:
         self.partitions: dict[bytes, RangeSet] = {}
-        """The gaps of each partition that has any, by the two-byte prefix of its row keys."""
+        """The tombstone-only ranges of each partition that has any, by the two-byte prefix of its row keys."""
         self.count = 0
 
     def add(self, start: bytes, end: bytes) -> None:
@@ -53,13 +53,13 @@ class Gaps:
         self._on_resized(len(ranges) - before)
 
     def on_put(self, key: bytes, state: KeyState) -> None:
-        """Keep the invariant for a state that is about to be written."""
+        """Remove `key` from its tombstone-only range, unless the `state` about to be written is deleted too."""
         ranges = self.partitions.get(key[:2])
         if ranges is not None and ranges.end_of(key) and not is_deleted(state):
             self.exclude(key)
 
     def exclude(self, key: bytes) -> None:
-        """Remove `key` from its gap, if it is in one."""
+        """Remove `key` from the tombstone-only range that contains it, if there is one."""
         ranges = self.partitions.get(key[:2])
         if ranges is not None:
             before = len(ranges)

@@ -16,9 +16,10 @@ _NO_GAPS: Final = RangeSet()
 
 
 class LiveRows:
-    """One reading of rows. Create it, read, close the generators and call `finish`, all in one event-loop iteration.
+    """One scan of rows, which skips known runs of tombstones and records new ones.
 
-    A write in between could put a value into a range that has already been found empty.
+    Create it, read, close the generators and call `finish`, all in one event-loop iteration. A write in between could
+    put a value into a range that has already been found empty.
     """
 
     def __init__(self, registers: Registers) -> None:
@@ -26,7 +27,7 @@ class LiveRows:
         self._found: list[tuple[bytes, bytes]] = []
 
     def rows(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState], None, None]:
-        """Yield the rows of one partition like `RowScans.rows`, without most of those that lie in gaps.
+        """Yield the rows of one partition with start <= key < end, skipping known runs of tombstones.
 
         The caller must still expect tombstones. One is yielded for each seek, so that it can limit the work.
         """
@@ -60,7 +61,7 @@ class LiveRows:
                 self._found.append((run_start, run_end))
 
     def rows_reversed(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState], None, None]:
-        """Yield what `rows` yields, in descending order."""
+        """Yield one partition's rows with start <= key < end in descending order, skipping known tombstone runs."""
         gaps = self._registers.gaps.partitions.get(start[:2], _NO_GAPS)
         run_start, run_end, run_rows = end, end, 0
         at = gaps.start_below(end) or end
@@ -90,7 +91,7 @@ class LiveRows:
                 self._found.append((run_start, run_end))
 
     def record(self, start: bytes, rows: list[tuple[bytes, KeyState]]) -> int:
-        """Record the gaps among consecutive rows that were just read from `start`. Return the number of tombstones."""
+        """Record the runs of tombstones in consecutive `rows` read from `start`. Return the number of tombstones."""
         gaps, run_start, run_end, run_rows, deleted = _NO_GAPS, b"", b"", 0, 0
         for key, key_state in rows:
             is_gone = self._is_deleted(key, key_state)
@@ -107,7 +108,7 @@ class LiveRows:
         return deleted
 
     def finish(self) -> None:
-        """Record the gaps that were found, without the keys whose first rows have not become readable yet."""
+        """Save the runs of tombstones that the scan found, except for keys whose pending writes may hold a value."""
         if not self._found:
             return
         registers = self._registers

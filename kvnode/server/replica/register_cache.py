@@ -66,13 +66,13 @@ _BYTES_PER_TICK: Final = 256 * 1024
 _WRITTEN_TOGETHER: Final = 64
 """Rows written at once when there are too many unwritten commits; about half a millisecond of work."""
 _BYTES_TOGETHER: Final = 1 << 20
-"""Size from which those rows are fewer, so that large values cannot overrun the disk's reserve."""
+"""Size limit for unwritten commits that are written at once, so that large values cannot overrun the disk's reserve."""
 OnChange = Callable[[bytes, KeyState, KeyState], None]
 """A change listener. It receives the row key, the previous state and the new state."""
 
 
 class _Arrival:
-    """The callback of an arriving register's row."""
+    """The callback that runs once the first row of a key is durable, if the key was stored without the cache."""
 
     __slots__ = ("arriving", "key_state", "register")
 
@@ -135,13 +135,13 @@ class Registers:
         (R38).
         """
         self.special_listeners: list[OnChange] = []
-        """Like `listeners`, but not called if a change leaves a plain value; see `is_plain` (R98)."""
+        """Change listeners that are skipped if the key is left with a plain value; see `is_plain` (R98)."""
         self.floors = load_floors(engine)
         """The purge floor of each partition that has one (R36), including floors that are still being written."""
         self.behind = 0
         """Bitmask of the nodes that may still hold hints for writes that this node missed before it started."""
         self.awaited = 0
-        """Like `behind`, for the writes that this node missed while it was cut off or frozen (R113).
+        """Bitmask of the nodes that may hold writes that this node missed while it was cut off or frozen (R113).
 
         The two are separate because they end differently: losing the quorum clears this one, but must not end the
         recovery after a restart, and scans wait only for `behind`.
@@ -226,7 +226,7 @@ class Registers:
         return register
 
     def begin_inserts(self, first: bytes, last: bytes) -> None:
-        """Let `blank` skip the disk for the keys from `first` to `last`, if one seek finds no row among them.
+        """Check with one seek whether the keys from `first` to `last` lack rows, so that `blank` can skip the disk.
 
         The caller must call `end_inserts` before it returns to the event loop, where queued rows are written.
         """
@@ -234,7 +234,7 @@ class Registers:
             self._vacant_first, self._vacant_last = first, last
 
     def end_inserts(self) -> None:
-        """End the effect of `begin_inserts`."""
+        """Forget the range that `begin_inserts` found empty, so that `blank` reads the disk again."""
         self._vacant_first = self._vacant_last = b""
 
     def blank(self, key: bytes) -> CachedRegister | None:
@@ -360,7 +360,10 @@ class Registers:
         self.deltas.supersede(key)
 
     def await_backlog(self, awaited: int) -> None:
-        """Set `awaited`. While it is not empty, every key needs recovery on its first use, also a cached one."""
+        """Set the bitmask of the nodes that may hold writes that this node missed during an outage.
+
+        While it is not 0, every key needs recovery on its first use, even if it is cached.
+        """
         before, self.awaited = self.awaited, awaited
         if awaited and not before:
             for register in self._cache.values():

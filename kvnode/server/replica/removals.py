@@ -16,7 +16,10 @@ _COUNT_BITS: Final = 38
 
 
 class Removals:
-    """Numbers the removals of one process. The marks of a node's processes do not overlap."""
+    """Counts the keys that this process has purged, to tell whether a key was purged after a given count (*mark*).
+
+    The marks of a node's processes do not overlap.
+    """
 
     def __init__(self, incarnation: int) -> None:
         self.mark = incarnation << _COUNT_BITS
@@ -33,5 +36,5 @@ class Removals:
         self._numbers[key] = self.mark
 
     def has_spared(self, key: bytes, mark: int) -> bool:
-        """Return whether `key` has certainly not been removed since `mark`."""
+        """Return whether `key` has certainly not been purged since the removal counter had the value `mark`."""
         return self._oldest <= mark <= self.mark and self._numbers.get(key, 0) <= mark

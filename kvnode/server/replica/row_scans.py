@@ -33,7 +33,7 @@ class RowScans:
         arriving: dict[bytes, CachedRegister],
         load: Callable[[bytes], CachedRegister],
     ) -> None:
-        """`load` moves a register from `arriving` to `cache`. Scans change the two in no other way."""
+        """Create the scanner. `load` moves a register from `arriving` to `cache`, which scans otherwise only read."""
         self._engine = engine
         self._deltas = deltas
         self._cache = cache
@@ -43,7 +43,10 @@ class RowScans:
         """By partition, the keys that were committed before their first row reached the local disk."""
 
     def stored(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[tuple[bytes, KeyState], None, None]:
-        """Yield the rows with start <= key < end, like `Engine.scan`. One that may not be durable is in the cache."""
+        """Yield the stored rows with start <= key < end, with their deltas applied.
+
+        If a row may not be durable yet, its key's register is in the cache when the row is yielded.
+        """
         scan = self._engine.scan(start, end, reverse)
         if self._arriving:
             scan = self._loading_arrivals(scan)
@@ -99,7 +102,7 @@ class RowScans:
         return body
 
     def occupied(self, prefixes: list[bytes], start: bytes, end: bytes) -> list[bytes]:
-        """Return those of the partitions in which `rows` may find a name with start <= name < end.
+        """Return the partition prefixes among `prefixes` that may have a name with start <= name < end.
 
         A test costs about a third of the seek that it saves, so the tests end once most of them have found a row.
         """

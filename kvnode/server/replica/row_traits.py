@@ -9,7 +9,7 @@ from kvnode.server.cluster.view import RING_PREFIX
 
 
 def is_plain(key: bytes, key_state: KeyState) -> bool:
-    """Return whether a key of a client holds only values without an expiry, and no transaction state."""
+    """Return whether a key holds only values without an expiry, has no transaction state, and is no ring key."""
     committed, overlay = key_state.committed, key_state.overlay
     if overlay and is_expiring(overlay, ENTRY_BODY_AT):
         return False

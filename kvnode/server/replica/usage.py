@@ -24,7 +24,7 @@ UNDECLARED_MAX: Final = 65_536
 
 
 class Usage(NamedTuple):
-    """What some partitions hold."""
+    """The live keys, live bytes and tombstones that a set of partitions holds."""
 
     keys: int = 0
     live_bytes: int = 0
@@ -33,7 +33,7 @@ class Usage(NamedTuple):
 
 
 class Counts:
-    """A mutable `Usage`. Every change also applies to `total`, if there is one."""
+    """Mutable counts of keys, live bytes and tombstones. Every change also applies to `total`, if it is set."""
 
     __slots__ = ("keys", "live_bytes", "tombstones", "total")
 
@@ -62,7 +62,7 @@ class PartitionUsage:
         """The replication factors of the stores that this node replicates in the partition."""
         self.stores: dict[bytes, Counts] = {}
         self.totals: dict[str, Counts] | None = None
-        """The node's totals, once they include this partition."""
+        """The node's totals by store, or None until this partition is included in them."""
         self._recent: Counts | None = None
         self._recent_store = b""
 

@@ -24,7 +24,7 @@ _HEADER: Final = _MAGIC + (1).to_bytes(4, "little") + bytes(22)
 _RECORD: Final = struct.Struct("<QQQII")
 _FOOTER_BYTES: Final = 32
 _STAND_IN_BYTES: Final = 1 << 30
-"""The apparent size of a stand-in, which is sparse. No blob file is as large."""
+"""The apparent size of the sparse file that replaces a damaged blob file. No real blob file is as large."""
 
 
 def is_intact(content: bytes) -> bool:

@@ -40,7 +40,7 @@ RING_FILE = "ring.json"
 PROGRESS_FILE = "progress.json"
 RESTORED_FILE = "restored.json"
 _PROGRESS_FIELDS = ("generation", "salt", "sequence")
-"""The names of a checkpoint's fields in that file."""
+"""The names under which `progress.json` stores the fields of a checkpoint."""
 FORMAT = 2
 """Version of the directory layout. Increase it for any change that an older release would misread or fail to maintain.
 
@@ -65,7 +65,7 @@ would serve an unfinished build, or vote with nodes that lack the backup (R147, 
 _LOGGED_FORMATS = {
     FORMAT: 4, CHANGED_FORMAT: 5, HOSTS_FORMAT: 7, TAGS_FORMAT: TAGS_FORMAT, RESTORED_FORMAT: RESTORED_FORMAT,
 }  # fmt: skip
-"""What each format becomes while the write-ahead log may hold rows. Older releases would ignore those rows (R93)."""
+"""Maps each directory format to the one used while the log may hold rows, which old releases would ignore (R93)."""
 _CLOSED_FORMATS = {logged: closed for closed, logged in _LOGGED_FORMATS.items()}
 NODE_ID_BITS = 64
 
@@ -166,7 +166,7 @@ class DataDirectory:
 
     @classmethod
     def claim(cls, path: Path, cluster: str, node: str, random_bits: Callable[[int], int]) -> DataDirectory:
-        """Lock the directory for `begin_restore`, and create it if necessary. Raises StorageError like `open`."""
+        """Lock the directory for a restore, and create it if necessary. Raises StorageError if it cannot be used."""
         _make(path)
         with _locking(path) as lock:
             found = read_identity(path) or _new_identity(path, cluster, node, random_bits)
@@ -267,7 +267,10 @@ def restored_digest(path: Path) -> str:
 
 
 def last_run(path: Path) -> LastRun:
-    """Return what the intact files of the data directory `path` say. Raises StorageError like `cluster_name`."""
+    """Return what the intact files of the data directory `path` record about the previous process.
+
+    Raises StorageError if the directory cannot be read, or has a format that this version does not support.
+    """
     with suppress(DamagedRow):
         if (identity := read_identity(path)) is not None:
             return _last_run(path, identity)
@@ -275,7 +278,10 @@ def last_run(path: Path) -> LastRun:
 
 
 def _last_run(path: Path, identity: DirectoryIdentity) -> LastRun:
-    """Without an intact `progress.json` of this node, the directory is checked like one of an older release."""
+    """Return what a data directory's identity and `progress.json` record about the previous process.
+
+    Without an intact `progress.json` of this node, the result has no checkpoint, as for an older release.
+    """
     progress = _read_if_intact(path / PROGRESS_FILE) or {}
     is_own = progress.get("node_id") == identity.node_id
     reached = Checkpoint(*(progress[name] for name in _PROGRESS_FIELDS)) if is_own else NO_CHECKPOINT

@@ -36,7 +36,7 @@ class Footprint(NamedTuple):
     rows_bytes: int = 0
     """Size of the files that compaction rewrites: everything but the log."""
     dead_blob_bytes: int = 0
-    """The part of them that consists of large values to which no row refers any more."""
+    """The part of `rows_bytes` that consists of large values to which no row refers any more."""
     has_old_blobs: bool = False
     """Whether a compaction moves any large values. It takes the oldest quarter of their files, rounded down."""
     usable_bytes: int = 0
@@ -48,11 +48,11 @@ class Footprint(NamedTuple):
     steps: int = 1
     """Number of key ranges into which a compaction of all rows should be divided."""
     backlog_bytes_max: int = BACKLOG_BYTES_MAX
-    """The limit of `GroupCommitter.backlog_bytes` for which the reserve provides. It never changes."""
+    """The most bytes that may be queued for the disk. The disk's reserve has room for them. It never changes."""
 
 
 class RowReader(Protocol):
-    """The reads of an `Engine` that the rows of a stopped node offer too."""
+    """The read methods that both a running `Engine` and a stopped node's data directory provide."""
 
     def load_meta(self, name: str) -> bytes | None:
         """Return the metadata value `name`, or None."""

@@ -62,7 +62,7 @@ class Checkpoint(NamedTuple):
     """The first record to replay, or 0 if the log was closed and nothing is to be replayed."""
 
     def precedes(self, other: Checkpoint) -> bool:
-        """Return whether a database stores this checkpoint earlier than `other`."""
+        """Return whether this checkpoint comes before `other` in the history of a database."""
         return (self.cycle, self.sequence or math.inf) < (other.cycle, other.sequence or math.inf)
 
     def __str__(self) -> str:

@@ -39,7 +39,7 @@ of sorting them pauses the event loop for up to 8 ms.
 """
 SLICE_ROWS: Final = 256
 _SLICE_BYTES: Final = 512 * 1024
-"""With `SLICE_ROWS`, this limits a slice of a checkpoint to about half a millisecond."""
+"""Maximum bytes that a checkpoint writes per event-loop iteration, which takes about half a millisecond."""
 _FEW_BYTES_MAX: Final = 64 * 1024
 """`few_rows` gives up after this many bytes, which limits what its caller then reads for a second time."""
 _OVERFLOW: Final = 1.5
@@ -50,7 +50,7 @@ _WITNESS_S: Final = 0.05
 _INLINE_BYTES_MAX: Final = 16 * 1024
 """A smaller group that needs no sync is written on the event loop, because that costs less than a hand-off."""
 _BARRIER: Final = "checkpoint"
-"""The name of a metadata value that never exists. Removing it forms a group."""
+"""The name of a metadata value that never exists. Removing it forces a group commit without changing anything."""
 
 T = TypeVar("T")
 SaveProgress = Callable[[Checkpoint], None]
@@ -108,7 +108,7 @@ class LoggedRows:
         fatal: Callable[[BaseException], None],
         save_progress: SaveProgress,
     ) -> None:
-        """`syncer` writes the log and `flusher` flushes the database, so that a slow flush delays no commit."""
+        """Create the store. The thread `syncer` writes the log and `flusher` flushes, so a flush delays no commit."""
         self.log = log
         self.groups = GroupCommitter(loop.call_soon, self._write, fatal)
         self.syncs = 0
@@ -116,7 +116,7 @@ class LoggedRows:
         """Called on the syncer's thread before it writes a group."""
         self.append_to_log: Callable[[Rows, bool], None] = log.append
         self.sync_log: Callback = log.sync
-        """Fault injection replaces these two calls, because a compiled `log` cannot be wrapped."""
+        """Syncs the log. Fault injection replaces this callable, because a compiled `log` cannot be wrapped."""
         self._database = database
         self._save_progress = save_progress
         self._loop = loop
@@ -126,7 +126,7 @@ class LoggedRows:
         """The arguments of `Worker.submit` for a group. Compiled code creates bound methods slowly."""
         self._current = PendingRows()
         self._previous = PendingRows()
-        """The rows of the other segment, until the running checkpoint has written all of them."""
+        """The rows of the previous log segment, until the running checkpoint has written all of them."""
         self._target: Checkpoint | None = None
         """The position that the running checkpoint will store, or None if no checkpoint is running."""
         self._group = Group()
@@ -134,9 +134,9 @@ class LoggedRows:
         self._is_waiting = False
         self._is_switching = False
         self._requests: list[Callback] = []
-        """The callers of `checkpoint` that need the next checkpoint."""
+        """The callbacks of `checkpoint` calls that wait for the next checkpoint."""
         self._covered: list[Callback] = []
-        """The callers of `checkpoint` that need the running checkpoint."""
+        """The callbacks of `checkpoint` calls that wait for the running checkpoint."""
         self._behind_timer: asyncio.TimerHandle | None = None
         self._is_witness_due = False
         self._is_stopped = False

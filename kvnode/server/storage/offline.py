@@ -75,7 +75,7 @@ class Damage:
 
 @dataclass(frozen=True, slots=True)
 class _Tables:
-    """An open view, and the search for its readable rows."""
+    """A read-only view of a possibly damaged database, from which it reads the rows that are still readable."""
 
     views: Views
     manifest: Manifest
@@ -265,7 +265,7 @@ def _choose_manifest(views: Views, last: LastRun, damage: Damage) -> tuple[Manif
 
 
 def _omits_only_leftovers(views: Views, manifest: Manifest, database: Rdict, last: LastRun) -> bool:
-    """Return whether the table files that `manifest` does not list are unneeded. `database` is its view.
+    """Return whether the table files that `manifest` omits are unneeded. `database` was opened with that manifest.
 
     A crash leaves such files during a flush, a compaction or a backup, and they can bring back deleted rows. They are
     unneeded if a node could start. If it could not, the cause may be another file, so the tables themselves decide.
@@ -289,7 +289,7 @@ def _copy_rocksdb_logs(views: Views, flushed: int, damage: Damage) -> None:
 
 
 def _checkpoint(database: Rdict) -> Checkpoint:
-    """Return the database's checkpoint, or the one before all cycles if it is unreadable."""
+    """Return the database's checkpoint, or `NO_CHECKPOINT` if it is missing or unreadable."""
     with suppress(DamagedRow), closing(read_range(database, CHECKPOINT_KEY, AFTER_ALL_KEYS)) as rows:
         for _, row in islice(rows, 1):
             return Checkpoint.decode(row)

@@ -19,7 +19,7 @@ _BLOB_BYTES_MIN = 32 * 1024
 however large: 256 seeks among eight 8 MiB keys, each written twelve times, take minutes instead of 0.3 s.
 """
 BLOB_AGE_CUTOFF = 0.25
-"""The oldest part of the blob files, whose live values a compaction moves to new ones. The reserve provides for it."""
+"""The fraction of the blob files, oldest first, whose live values a compaction moves to new files."""
 _BLOOM_BITS = 10
 """Bloom filter bits per key: about 1% false positives for 1.25 bytes per key."""
 _MEMTABLE_BLOOM_RATIO = 0.02

@@ -19,7 +19,7 @@ _UNSORTED_MAX: Final = 4096
 _INSERTED_MAX: Final = 128
 """Up to this many new keys are inserted one by one, which is cheaper than a sort that compares all keys."""
 _RUNS_MAX: Final = 32
-"""More new keys than that are sorted with all others if they belong in more than this many places."""
+"""If many new keys belong in more than this many places of the sorted list, the whole list is sorted again."""
 
 Item = tuple[bytes, bytes | None]
 """A key and its row with the checksum, or None if the row is removed."""
@@ -44,7 +44,7 @@ class Snapshot:
             yield key, None if row is None else with_checksum(key, row)
 
     def detach(self) -> None:
-        """Stop sharing the keys and rows."""
+        """Copy the snapshot's remaining keys and rows, so that later writes do not affect it."""
         keys, rows = self._keys[self._at : self._end], self._rows
         self._keys, self._rows, self._at, self._end = keys, {key: rows[key] for key in keys}, 0, len(keys)
 
@@ -83,7 +83,7 @@ class PendingRows:
         return items
 
     def drop(self, count: int) -> None:
-        """Skip the `count` rows that `first` has just returned. They stay in `rows`, which is freed as a whole."""
+        """Exclude from scans the `count` rows that `first` just returned. `rows` keeps them until it is freed."""
         self._dropped += count
 
     def has(self, start: bytes, end: bytes) -> bool:
@@ -129,7 +129,7 @@ class PendingRows:
             self._snapshots.pop().detach()
 
     def _sort(self) -> None:
-        """Merge the latest additions into the sorted keys. The long runs of a transfer are inserted whole."""
+        """Merge the newly added keys into the sorted list. Consecutive new keys are inserted as one slice."""
         keys = self._keys
         if not (count := len(self.rows) - len(keys)):
             return

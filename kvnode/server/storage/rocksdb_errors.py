@@ -13,7 +13,7 @@ _DATA_FILE: Final = re.compile(r"\d{6,}\.(?:sst|log|blob)")
 _OTHER_FILE: Final = re.compile(r"MANIFEST-\d+|CURRENT|OPTIONS-\d+")
 _LOCKED: Final = re.compile("While lock file|lock hold by")
 _UNREADABLE: Final = re.compile(r"No such file|read.*: (?:Input/output error|Bad message|Structure needs|No data)")
-"""A missing file, or one of the errors of `sectors` during a read."""
+"""Matches RocksDB's error messages for a missing file, or for a read that failed because of a damaged disk."""
 
 
 def storage_error(reason: str, problem: str, path: Path, find_damaged: Callable[[], str | None]) -> StorageError:

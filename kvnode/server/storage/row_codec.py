@@ -61,13 +61,13 @@ def encode(key: bytes, state: KeyState) -> bytes:
 
 
 def encode_committed(key: bytes, ballot: Ballot, body: bytes) -> bytes:
-    """Return what `encode` does for a state with only a committed body, without building that state."""
+    """Encode the row of a key that has only a committed body. It equals `encode`'s result, but is built faster."""
     unchecked = _HEAD.pack(ROW_FORMAT, _COMMITTED, 0, 0, len(body), 0, 0) + ballot + body
     return unchecked + _CRC.pack(_checksum(key, unchecked))
 
 
 def with_checksum(key: bytes, unchecked: bytes) -> bytes:
-    """Complete the result of `content` or `meta_content` with its checksum."""
+    """Append its checksum, which also covers `key`, to an encoded row or metadata value."""
     crc = BytesWriter()
     write_u32(crc, _checksum(key, unchecked))
     return unchecked + crc.getvalue()

@@ -47,7 +47,7 @@ def key_of(name: str) -> bytes:
 
 
 def encode(base: KeyState, state: KeyState) -> bytes:
-    """Return the delta from `base` to `state`, or empty bytes if `state` has a new large value or none at all."""
+    """Return the delta from `base` to `state`, or empty bytes if `state` has a new large value or no large value."""
     held = _contents(base)
     bodies: list[tuple[bytes, int]] = []
     for body, content, at in zip(_bodies(state), _contents(state), _CONTENT_AT, strict=True):

@@ -14,7 +14,7 @@ from typing import Final
 _DAMAGE: Final = frozenset(
     getattr(errno, name) for name in ("EIO", "EBADMSG", "EUCLEAN", "ENODATA") if hasattr(errno, name)
 )
-"""The errors of drives and of the file systems' own checks. Others, such as a missing permission, can be corrected."""
+"""The errno values that mean unreadable data. Other errors, such as a missing permission, can be corrected."""
 _CHUNK_BYTES: Final = 1 << 20
 _PAGE_BYTES: Final = 4096
 """The kernel reads whole pages, so no smaller read gets closer to a bad sector."""
@@ -43,7 +43,10 @@ def read(path: Path) -> tuple[bytes, bool]:
 
 
 def _read_range(descriptor: int, offsets: range, parts: list[bytes]) -> bool:
-    """Append the bytes of a range to `parts`, in pieces of its step. Return whether all were readable."""
+    """Read a range of a file into `parts`, with zeros for unreadable pages. Return whether all were readable.
+
+    Each read covers `offsets.step` bytes.
+    """
     is_whole = True
     for at in offsets:
         size = min(offsets.step, offsets.stop - at)

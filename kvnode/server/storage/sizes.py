@@ -30,7 +30,7 @@ def fit_to_disk(limits: Limits, path: Path) -> Limits:
 
 @dataclass(frozen=True)
 class Sizes:
-    """The sizes for a file system of `capacity_bytes`."""
+    """The sizes of RocksDB's buffers and files on a file system of `capacity_bytes`."""
 
     capacity_bytes: int
     buffer_bytes: int

@@ -22,7 +22,7 @@ class Snapshot:
     """The key states that an engine held at one moment."""
 
     def __init__(self, rows: FrozenRows, deltas: Iterable[tuple[str, bytes]]) -> None:
-        """`deltas` are the metadata values under `row_delta.PREFIX` at the same moment."""
+        """Wrap frozen `rows`. `deltas` are the stored row deltas (name and encoding) of the same moment."""
         self._rows: FrozenRows | None = rows
         self._deltas = {row_delta.key_of(name): encoded for name, encoded in deltas}
 

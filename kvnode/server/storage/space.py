@@ -48,7 +48,7 @@ class SpaceMonitor:
 
     def __init__(self, path: Path, limits: Limits, groups: GroupCommitter, database: Rdict) -> None:
         self.configured_bytes = limits.disk_reserve_bytes
-        """The smallest reserve. Half of it is the least working space."""
+        """The setting `disk_reserve_bytes`: the minimum reserve. Half of it is the minimum kept for compaction."""
         self.appears_full = False
         """Set by fault injection to reject writes although there is space."""
         self._path = path
@@ -109,7 +109,7 @@ class SpaceMonitor:
         return sum(stats.st_size for _, stats in self._files())
 
     def footprint(self) -> Footprint:
-        """Return the latest measurement."""
+        """Return the latest measurement of the engine's use of the disk."""
         return self._footprint
 
     def compact(self, start: bytes, end: bytes, all_blobs: bool, on_done: Callable[[], None]) -> None:
@@ -140,7 +140,7 @@ class SpaceMonitor:
         return stats.f_bavail * stats.f_frsize if stats.f_bavail or stats.f_blocks else _UNLIMITED_BYTES
 
     def _usable_bytes(self) -> int:
-        """Return the free space that a running compaction started with, without counting freed input twice."""
+        """Return the free disk space, counting the output of a running compaction as free."""
         free_bytes = self._free_bytes()
         return max(free_bytes, min(free_bytes + self._unfinished_bytes, self._footprint.usable_bytes))
 

@@ -31,21 +31,21 @@ _SEARCH_S: Final = 10.0
 
 
 class Stuck(NamedTuple):
-    """Where and why an iterator ended early."""
+    """The key at which a database iterator stopped because of an error, and the reason."""
 
     key: bytes
-    """The lowest key that it has not passed."""
+    """The lowest key that the iterator has not read."""
     reason: str
 
 
 class Views:
-    """The views of one database."""
+    """Opens read-only views of one database: temporary directories with links to its files."""
 
     def __init__(self, rows: Path, scratch: Path) -> None:
         self.rows = rows
         self.scratch = scratch
         self.files = {file.name: file for suffix in (".sst", ".blob") for file in numbered_files(rows, suffix)}
-        """What each name links to. A caller may add files, or put a copy in `scratch` in the place of one."""
+        """The path to which a view links each file name. Callers may add files or substitute copies in `scratch`."""
 
     def names(self, suffix: str) -> list[str]:
         """Return the names of the files that end in `suffix`."""
@@ -137,7 +137,10 @@ class Views:
 
 @contextmanager
 def views_of(rows: Path, *, may_write: bool = False) -> Iterator[Views]:
-    """Provide views of the database in `rows`. With `may_write`, `rows` serves if there is no temporary directory."""
+    """Provide a `Views` for the database directory `rows`, with scratch space that is removed afterwards.
+
+    With `may_write`, the scratch space is created inside `rows` if there is no usable temporary directory.
+    """
     try:
         scratch = TemporaryDirectory(prefix=_PREFIX)
     except OSError as error:
@@ -175,7 +178,7 @@ def read_range(
 
 
 def seek_error(database: Rdict, key: bytes, end: bytes) -> Stuck | None:
-    """Return the error of reading the first row with `key` <= its key < `end`, if there is one."""
+    """Return the error from reading the first row in the range [`key`, `end`), or None if there is no error."""
     with closing(read_range(database, key, end)) as rows:
         try:
             next(rows)

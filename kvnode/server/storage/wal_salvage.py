@@ -32,7 +32,7 @@ class LogCopier:
     """Copies the logs of one database. Pass them to `copy` oldest first."""
 
     def __init__(self, flushed: int) -> None:
-        """`flushed` is the last sequence number in the manifest. The logs must hold every later write."""
+        """Create a copier. `flushed` is the manifest's last sequence number; the logs must hold all later writes."""
         self._flushed = flushed
         self._lost = 0
         self._following = 0

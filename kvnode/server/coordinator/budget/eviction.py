@@ -36,15 +36,15 @@ from kvnode.server.runtime import Clock
 
 _RUNNING_MAX: Final = 512
 _RUNNING_BYTES_MAX: Final = 4 << 20
-"""No further round starts while the running ones remove this many bytes."""
+"""No further eviction starts while the running ones together remove at least this many bytes."""
 _CHECKED_MAX: Final = 256
-"""Maximum number of keys examined at a time."""
+"""Maximum number of keys that one eviction pass examines."""
 _SCANNED_MAX: Final = 2048
-"""Number of rows that may be scanned between two ticks. Beyond that, listed keys are evicted instead."""
+"""Maximum number of rows scanned per tick for keys to evict. Beyond it, keys from the LRU list are evicted instead."""
 _RESCAN_S: Final = 10.0
 """Minimum time between two scans of a store that is over its budget, but has no known key to evict."""
 _FAILED_S: Final = 1.0
-"""How long after a failed round a node offers no keys, so that the other leaders make room instead."""
+"""How long after a failed eviction a node reports no keys to evict, so that the other nodes make room instead."""
 
 
 class Evictor:
@@ -60,7 +60,7 @@ class Evictor:
         clock: Clock,
         wake: Callable[[], None],
     ) -> None:
-        """`wake` has `evict` called in the next loop iteration."""
+        """Create the evictor. `wake` schedules a call of `evict` for the next event-loop iteration."""
         self.gauge = gauge
         self.recency = Recency(gauge.name, registers)
         self._rpcs = rpcs
@@ -70,14 +70,14 @@ class Evictor:
         self._wake = wake
         self._led: set[int] = set()
         self._latest = b""
-        """The row key of the store's latest write, if this node leads it."""
+        """The row key of the store's latest write, if this node leads its partition. That key is not evicted."""
         self._running = 0
         self._running_bytes = 0
         self._scanned = 0
         self._rescan_s = 0.0
         self._offers_after_s = 0.0
         self._is_paused = False
-        """True from a failed round until the next tick."""
+        """Whether eviction is paused, which it is from a failed eviction round until the next tick."""
         self._clock = clock
 
     def on_read(self, key: bytes) -> None:
@@ -97,11 +97,11 @@ class Evictor:
         self._wake()
 
     def on_other_write(self) -> None:
-        """Note that the partitions of another leader have grown."""
+        """Note that the store has grown in partitions that another node leads, so the latest write is not local."""
         self._latest = b""
 
     def tick(self, now_s: float) -> None:
-        """Follow the gauge's led partitions, and evict if necessary."""
+        """Update the set of partitions that this node leads, and evict keys if the store is over its budget."""
         if self._led is not self.gauge.led:
             self.recency.follow(self._led, self.gauge.led)
             self._led = self.gauge.led
@@ -124,11 +124,11 @@ class Evictor:
         return max(0, self.gauge.own_bytes - self.recency.listed_bytes - self._running_bytes)
 
     def _is_behind(self) -> bool:
-        """Return whether this node may count values that were deleted or evicted in its absence (R159)."""
+        """Return whether this node may have missed deletes or evictions, and so overestimates the store (R159)."""
         return self.gauge.state == m.BUDGET_BEHIND or bool(self._registers.behind or self._registers.awaited)
 
     def evict(self) -> bool:
-        """Start rounds for this node's part of the excess. Return False if it has no key left to evict."""
+        """Start evicting this node's share of the bytes over budget. Return False if it has no key left to evict."""
         excess_bytes, recency, now_ms = self.gauge.excess_bytes(), self.recency, self._clock.wall_ms()
         recency.expire(now_ms)
         if excess_bytes <= 0 or self.gauge.awaits_reports or self._is_behind():
@@ -153,7 +153,7 @@ class Evictor:
             self._rpcs.batcher.release()
 
     def _bytes_ahead(self) -> int:
-        """Return the size of the keys that the other leaders evict before this node's next one."""
+        """Return the total size of the keys that other nodes would evict before this node's next key."""
         if self.recency.expired_bytes:
             return 0
         used_s, ahead_bytes = self.recency.next_used_s, 0

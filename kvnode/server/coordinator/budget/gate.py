@@ -58,11 +58,11 @@ class _Waiting(NamedTuple):
 
 
 class _Demand:
-    """What one request does to one store with a budget."""
+    """How many bytes one request writes to a store with a budget, and by how many it grows that store."""
 
     def __init__(self, placement: Placement) -> None:
         self.placement = placement
-        """The placement of one of the keys."""
+        """The placement of one of the keys that the request writes in this store."""
         self.growth_bytes = 0
         self.written_bytes = 0
 
@@ -93,11 +93,11 @@ class Budgets:
         self._evictors: dict[bytes, Evictor] = {}
         self._waiting: dict[StoreBudget, list[_Waiting]] = {}
         self._fetched: dict[Request, dict[bytes, int]] = {}
-        """The sizes of a transaction's keys on other replicas, while it is being admitted again."""
+        """For each transaction that is being readmitted, the sizes of its keys as fetched from other replicas."""
         self._listener: Callable[[bytes, KeyState, KeyState], None] = self._on_change
 
     def tick(self, now_s: float) -> None:
-        """Follow the store settings, report the sizes of the stores, and evict from those over their budgets."""
+        """Apply changed store settings, report the stores' sizes, and evict from those that are over their budgets."""
         self._follow_settings()
         if self._budgets:
             is_behind, is_cut_off = bool(self._registers.behind or self._registers.awaited), self._peers.is_cut_off()
@@ -105,7 +105,7 @@ class Budgets:
                 budget.tick(now_s, is_behind=is_behind, is_cut_off=is_cut_off)
 
     def on_report(self, index: int, report: m.BudgetReport) -> None:
-        """Take a report of node `index`, unless this node knows of no such budget. Raises MessageError."""
+        """Handle a budget report from node `index`, unless the store has no budget here. Raises MessageError."""
         self._follow_settings()
         budget = self._budgets.get(report.store)
         if budget is not None:
@@ -200,7 +200,7 @@ class Budgets:
     def _demands(
         self, steps: list[Step], first: Placement, first_name: bytes, fetched: dict[bytes, int] | None
     ) -> dict[StoreBudget, _Demand]:
-        """Return what `steps` do to each store with a budget. Raises BadField."""
+        """Return the bytes that `steps` would write and add to each store that has a budget. Raises BadField."""
         demands: dict[StoreBudget, _Demand] = {}
         for step in steps:
             placement = first if step.name == first_name else self._view.of(step.name)
@@ -252,7 +252,7 @@ class Budgets:
     # -- the keys of a transaction on other replicas
 
     def _remote_steps(self, message: Any, steps: list[Step]) -> list[tuple[Step, Placement, int]]:
-        """Return the steps of a transaction that may free more than this node knows, each with the replica to ask."""
+        """Return a transaction's steps whose keys' sizes must be fetched, each with its placement and a replica."""
         remote: list[tuple[Step, Placement, int]] = []
         if isinstance(message, m.Mutate) and message.action == m.ATOMIC:
             for step in steps:
@@ -296,7 +296,7 @@ class Budgets:
         self._waiting[budget].append(waiting)
 
     def _resume(self, budget: StoreBudget) -> None:
-        """Begin the waiting writes again, in order, if there is room, their time is up, or they will be refused."""
+        """Retry, in order, the writes that wait for room in a store, except those that must still wait."""
         if self._rpcs.is_stopped:
             return
         now_s, size_bytes = self._clock.monotonic_s(), budget.gauge.size_bytes()

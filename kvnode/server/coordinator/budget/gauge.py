@@ -17,14 +17,14 @@ from kvnode.server.cluster.peers import Peers
 from kvnode.server.replica.usage import StoreUsage, Usage
 
 REFRESH_S: Final = 0.5
-"""The longest time between two reports of a node."""
+"""The longest time between two budget reports of a node."""
 _SILENCE_S: Final = 4 * REFRESH_S
-"""The time without a report after which other replicas lead a node's partitions."""
+"""Time without a budget report from a node after which other replicas take over reporting its partitions."""
 _NUMBER_MAX: Final = 1 << 56
 
 
 class Received:
-    """The latest report of another node."""
+    """The latest budget report of another node, and when it arrived."""
 
     def __init__(self, report: m.BudgetReport, at_s: float) -> None:
         self.report = report
@@ -44,9 +44,9 @@ class Gauge:
         self.led: set[int] = set()
         """The partitions that this node leads. It reports their sizes and evicts their keys."""
         self.own_bytes = 0
-        """The size of the partitions that this node takes from its own counts, as of the latest `size_bytes`."""
+        """The total size of the partitions that this node measures itself, as of the latest `size_bytes` call."""
         self.reports: list[Received] = []
-        """The reports of the nodes that may lead partitions, as of the latest tick."""
+        """The latest budget report of each other node that is responsive and still reporting, as of the last tick."""
         self.awaits_reports = True
         """Whether the budget is so new that some node has yet to send its first report."""
         self._peers = peers
@@ -57,18 +57,18 @@ class Gauge:
         self._owners: list[tuple[int, ...]] = []
         self._local: list[int] = []
         self._own: set[int] = set()
-        """The led partitions, and the local ones that have no leader."""
+        """The partitions that this node measures itself: those that it leads, and its replicas without a leader."""
         self._sizes: list[int] = []
         self._total_bytes = 0
         self._unreported = 0
         """Number of partitions that only nodes of release 0.4 can count."""
         self._followed = (-1, -1, -1)
         self._counted = Usage()
-        """The store's usage on this node when `_own` was last read."""
+        """The store's usage on this node when the sizes of its partitions were last read."""
         self.configure(store)
 
     def configure(self, store: StoreConfig) -> None:
-        """Adopt other store settings or another ring. The next tick finds the leaders."""
+        """Adopt new store settings or a new ring. The next tick determines each partition's leader."""
         view = self._peers.view
         placements = [view.of_partition(store.name, at) for at in range(view.partitions)]
         self.store, self.bytes_max, self.nodes = store, store.bytes_max, 1 + len(view.others)
@@ -80,7 +80,7 @@ class Gauge:
             self._count()
 
     def on_report(self, index: int, report: m.BudgetReport, now_s: float) -> bool:
-        """Take the report of node `index`, and return whether that node needs one in return. Raises MessageError."""
+        """Record the budget report of node `index`, and return whether to send it one back. Raises MessageError."""
         numbers = [report.growing_bytes, report.shrinking_bytes, report.leaving_bytes, report.unlisted_bytes]
         numbers += [number for pairs in (report.sizes, report.oldest) for pair in pairs for number in pair]
         if min(numbers) < 0 or max(numbers) > _NUMBER_MAX:
@@ -97,7 +97,7 @@ class Gauge:
         return is_new
 
     def tick(self, now_s: float, *, is_behind: bool) -> None:
-        """Find the leaders among the nodes that are available now, and read this node's counts."""
+        """Determine which available node leads (reports the size of) each partition, and read the local sizes."""
         peers, partitions = self._peers, self._usage.partitions
         self._has_counted = self._has_counted or all(partitions[at] is not None for at in self._local)
         self.state = m.BUDGET_BEHIND if is_behind else m.BUDGET_READY if self._has_counted else m.BUDGET_COUNTING
@@ -138,7 +138,7 @@ class Gauge:
                 self._set(at, 0)
 
     def _count(self) -> None:
-        """Read the sizes of `_own`. A partition keeps its last size while it is being counted again."""
+        """Read the sizes of the partitions that this node measures. One that is being recounted keeps its size."""
         self._counted, own_bytes = self._usage.of(self.store.name), 0
         for at in self._own:
             partition = self._usage.partitions[at]
@@ -153,14 +153,14 @@ class Gauge:
         self._sizes[at] = size_bytes
 
     def on_change(self, at: int, grown_bytes: int) -> None:
-        """Follow a change in a led partition that is being counted again, so that its evictions reduce the size."""
+        """Add `grown_bytes` to the size of partition `at` if it is being recounted, so that evictions still show."""
         if self._usage.partitions[at] is None:
             grown_bytes = max(grown_bytes, -self._sizes[at])
             self._set(at, self._sizes[at] + grown_bytes)
             self.own_bytes += grown_bytes
 
     def size_bytes(self) -> int:
-        """Return the size of one copy of the store. Far from the budget, it may lack this tick's changes."""
+        """Return the store's size, counting each key once. Far from the budget, it may lack this tick's changes."""
         usage = self._usage.of(self.store.name)
         if usage != self._counted:
             drift_bytes = abs(usage.live_bytes - self._counted.live_bytes)
@@ -173,12 +173,12 @@ class Gauge:
         return self._total_bytes * partitions // max(1, partitions - self._unreported)
 
     def excess_bytes(self) -> int:
-        """Return how many bytes the leaders should evict together; 0 or less if none."""
+        """Return how many bytes all nodes together should evict from the store; 0 or less if none."""
         partitions = len(self._sizes)
         return (self.size_bytes() - self.bytes_max) * (partitions - self._unreported) // partitions
 
     def led_sizes(self) -> list[tuple[int, int]]:
-        """Return the number and size of each led partition whose size this node knows."""
+        """Return (partition, size) for each partition that this node leads and whose size it knows."""
         self._count()
         return [(at, self._sizes[at]) for at in self.led if self._sizes[at] or self._usage.partitions[at] is not None]
 

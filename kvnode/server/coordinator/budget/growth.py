@@ -73,9 +73,9 @@ def _size_bytes(name: bytes, content: bytes) -> int:
 
 
 def growth_bytes(step: Step, store_type: str, held: int) -> int:
-    """Return the bytes that a step would add to a key of the size `held`. They are negative if it frees some.
+    """Return the bytes that a write step adds to a key whose current size is `held`; negative if it frees some.
 
-    A step that only keeps a lock working adds none. Neither does an increment of an existing number, which is bounded.
+    A step that only maintains a lock counts as 0. So does an increment of an existing number, whose size is bounded.
     """
     name, action, content = step.name, step.action, step.content
     if action == m.DELETE:

@@ -15,7 +15,7 @@ from kvnode.server.coordinator.request import Request
 from kvnode.server.replica.register_cache import Registers
 
 _SHARE: Final = 0.05
-"""The fraction of the budget that all nodes together allow, within the following limits for each node."""
+"""The fraction of a store's budget by which locks may exceed it, before each node's minimum and maximum apply."""
 _BYTES_MIN: Final = 4 * 1024
 _BYTES_MAX: Final = 64 * 1024
 

@@ -21,17 +21,17 @@ from kvnode.core.paxos.register import visible_body
 from kvnode.server.replica.register_cache import Registers
 
 _ENTRY_BYTES: Final = 300
-"""Memory overhead of one listed key."""
+"""Memory overhead of one key in the LRU list."""
 _SCAN_ROWS: Final = 256
 _SCAN_BYTES: Final = 1 << 20
 _EXPIRED_MAX: Final = 1024
-"""Maximum number of expiry times examined at a time."""
+"""Maximum number of expiry times that one call of `Recency.expire` examines."""
 _SUMMARIZED_MAX: Final = 256
-"""Maximum number of keys that a summary describes one by one or in small groups."""
+"""Maximum number of least recently used keys that a budget report describes in detail."""
 
 
 class _Use:
-    """The last use of a listed key, and its value at that time."""
+    """The time at which a key in the LRU list was last used, and its value's size and expiry at that time."""
 
     __slots__ = ("at_s", "expires_ms", "size_bytes")
 
@@ -48,22 +48,22 @@ class Recency:
         self._store = store
         self._registers = registers
         self.bytes_max = 0
-        """Limit of the list's memory. Beyond it, the oldest keys are left to the scan."""
+        """Memory limit of the LRU list. Beyond it the oldest keys are dropped, and a scan finds them again."""
         self.listed_bytes = 0
-        """The live size of the listed keys, including the expired ones."""
+        """The total live size of the keys in the LRU list, including the expired ones."""
         self.expired_bytes = 0
         self._listed: OrderedDict[bytes, _Use] = OrderedDict()
-        """The expired keys, and then the others from the oldest."""
+        """The LRU list: first the expired keys, then the others, least recently used first."""
         self._bytes = 0
         self._expiries: list[tuple[int, bytes]] = []
-        """Heap of the listed keys that expire. It may also have entries for their earlier values."""
+        """Heap of (expiry time, key) for the keys in the LRU list. It may also have entries for replaced values."""
         self._expired: set[bytes] = set()
         self._unscanned: set[int] = set()
-        """The partitions that may have unlisted keys."""
+        """The partitions that may have keys that are not in the LRU list."""
         self._cursor = b""
         """The row key at which the scan of a partition resumes, or empty."""
         self._found: list[bytes] = []
-        """Keys from the latest batch of the scan."""
+        """Eviction candidates from the latest batch of scanned rows: live keys that are not in the LRU list."""
 
     def on_read(self, key: bytes, now_s: float) -> None:
         """Make a row key the most recently used one, if it has a value that has not expired. Raises DamagedRow."""
@@ -102,7 +102,7 @@ class Recency:
         return key
 
     def expire(self, now_ms: int) -> None:
-        """Move the listed keys that have expired to the start of the list."""
+        """Move the keys that have expired to the front of the LRU list, so that they are evicted first."""
         for _ in range(_EXPIRED_MAX):
             if not self._expiries or self._expiries[0][0] > now_ms:
                 return
@@ -114,35 +114,35 @@ class Recency:
                 self.expired_bytes += use.size_bytes
 
     def follow(self, before: set[int], led: set[int]) -> None:
-        """Change from the led partitions `before` to `led`."""
+        """Update the LRU list after the partitions that this node leads have changed from `before` to `led`."""
         if before - led:
             for key in [key for key in self._listed if partition_of(key) not in led]:
                 self._remove(key)
         self._unscanned = (self._unscanned & led) | (led - before)
 
     def rescan(self, partitions: set[int]) -> None:
-        """Note that `partitions` may have keys that are not listed."""
+        """Schedule a scan of `partitions` for keys that are not in the LRU list."""
         self._unscanned |= partitions
 
     @property
     def may_have_unlisted(self) -> bool:
-        """Whether the scan has found, or may still find, keys that are not listed."""
+        """Whether a scan of the rows has found, or may still find, keys that are not in the LRU list."""
         return bool(self._found or self._cursor or self._unscanned)
 
     @property
     def needs_scan(self) -> bool:
-        """Whether there may be unlisted keys that `pop` does not know yet."""
+        """Whether rows must be scanned before `pop`, because older keys may exist outside the LRU list."""
         return not self._found and bool(self._cursor or self._unscanned)
 
     @property
     def next_used_s(self) -> float | None:
-        """When the key that `pop` returns next was last used. None if it is unlisted, or if there is no key."""
+        """When the next key to evict was last used. None if that key is not in the LRU list, or there is none."""
         return None if self._found or not self._listed else self._listed[next(iter(self._listed))].at_s
 
     def scan(self, now_ms: int) -> int:
-        """Search one batch of rows for unlisted keys, and return its length. Requires `needs_scan`.
+        """Scan one batch of rows for keys that are not in the LRU list, and return the number of rows read.
 
-        Raises DamagedRow.
+        `needs_scan` must be true. Raises DamagedRow.
         """
         start = self._cursor or self._unscanned.pop().to_bytes(2, "big") + self._store + b"\0"
         self._cursor = b""  # a damaged row ends the scan of its partition
@@ -158,16 +158,17 @@ class Recency:
         return len(rows)
 
     def pop(self) -> bytes:
-        """Remove and return the next of the known keys to evict, or empty bytes. It may have no value."""
+        """Remove and return the next key to evict, or empty bytes. The key may no longer have a value."""
         if self._found and not self._expired:
             key = self._found.pop()
             return b"" if key in self._listed else key
         return self._remove(next(iter(self._listed))) if self._listed else b""
 
     def oldest(self, now_s: float, wanted_bytes: int) -> list[tuple[int, int]]:
-        """Summarize the listed keys that have not expired, as in `BudgetReport.oldest`.
+        """Summarize the unexpired keys of the LRU list as pairs of (idle milliseconds, cumulative bytes).
 
-        The summary is detailed for about `wanted_bytes`. Each pair adds at least a quarter to the one before it.
+        The oldest keys come first, and the summary is detailed for about `wanted_bytes`. Each pair has at least a
+        quarter more bytes than the one before it. The last pair covers all remaining keys.
         """
         pairs: list[tuple[int, int]] = []
         total_bytes = 0
@@ -182,9 +183,10 @@ class Recency:
 
 
 def bytes_used_before(oldest: list[tuple[int, int]], idle_ms: float) -> int:
-    """Return the size of the keys in the summary `oldest` that have been unused for longer than `idle_ms`.
+    """Return the total size of the keys that have been unused for longer than `idle_ms`, according to `oldest`.
 
-    The keys that only the last pair covers are assumed to have been used at an even pace.
+    `oldest` has pairs of (idle milliseconds, cumulative bytes), as from `Recency.oldest`. The keys that only the last
+    pair covers are assumed to have been used at an even pace.
     """
     before_ms = before_bytes = 0
     for at, (pair_ms, total_bytes) in enumerate(oldest):

@@ -27,17 +27,17 @@ _MARGIN_BYTES_MIN: Final = 8 * 1024
 """A store that evicts may exceed its budget by the fraction `_MARGIN`, or by this much, before its writes wait."""
 _PRECISION: Final = 50
 _MESSAGE_S: Final = 0.005
-"""The reports of small changes are spaced by this time for each node that receives them."""
+"""The interval between budget reports of small changes is this time multiplied by the number of nodes."""
 _REFUSING_S: Final = 60.0
-"""How long after a refusal a store counts as refusing, unless it has room for that write."""
+"""How long after refusing a write a store is reported as refusing, unless it has room for that write again."""
 _LOWERED_S: Final = 600.0
-"""How long the status says that a store was larger than a new budget."""
+"""How long STATUS keeps reporting that a store exceeded its budget when that budget was set."""
 
 _log: Final = logging.getLogger("kvnode")
 
 
 class _InFlight:
-    """The sum of some bytes of admitted writes, each counted until the write is answered."""
+    """A running total of the bytes that admitted writes add or free, each counted until the write is answered."""
 
     def __init__(self) -> None:
         self._writes: deque[tuple[Request, int]] = deque()
@@ -49,11 +49,11 @@ class _InFlight:
         self._bytes += size_bytes
 
     def recent_bytes(self) -> int:
-        """Return the sum, including the writes that were answered in this tick or the previous one."""
+        """Return the bytes of the writes in flight, and of those answered in this tick or the previous one."""
         return self._bytes + self._answered_bytes
 
     def open_bytes(self) -> int:
-        """Return the sum from the oldest write that is not answered."""
+        """Return the bytes of the oldest unanswered write and of all writes that were admitted after it."""
         while self._writes and not self._writes[0][0].is_open:
             self._bytes -= self._writes.popleft()[1]
         return self._bytes
@@ -79,7 +79,10 @@ class StoreBudget:
         self._send = send
         self._growing, self._shrinking = _InFlight(), _InFlight()
         self._backlog_bytes = -1
-        """The smallest excess since the settings changed, or -1. Writes do not wait for a lowered budget."""
+        """The store's smallest excess over its budget since the settings changed, or -1 if it is not measured yet.
+
+        This much excess is tolerated, so that writes do not wait while a store shrinks to a lowered budget.
+        """
         self._sent = m.BudgetReport(gauge.store.name, m.BUDGET_BEHIND, [], 0, 0, 0, 0, [])
         self._sent_bytes = 0
         self._sent_s = -inf
@@ -91,25 +94,29 @@ class StoreBudget:
         self._refused_bytes, self._refused_s = 0, -inf
 
     def on_settings(self) -> None:
-        """Begin to use the gauge's new settings or ring."""
+        """Reset the tolerated excess and make a budget report due, after the store's settings or the ring changed."""
         self._backlog_bytes, self._sent_s = -1, -inf
 
     # -- writes
 
     @property
     def ceiling_bytes(self) -> int:
-        """The size beyond which writes wait."""
+        """The store size beyond which writes wait: the budget, plus a margin if the store evicts."""
         if self.evictor is None:
             return self.gauge.bytes_max
         margin_bytes = max(_MARGIN_BYTES_MIN, int(_MARGIN * self.gauge.bytes_max))
         return self.gauge.bytes_max + margin_bytes + max(0, self._backlog_bytes)
 
     def _growing_bytes(self) -> int:
-        """A store that refuses cannot undo an excess, so its writes count until their leaders have reported them."""
+        """Return the bytes that this node's writes in flight add to the store.
+
+        A store that refuses writes when full cannot undo an excess. Its writes therefore count a little longer, until
+        the partitions' leaders have reported them.
+        """
         return self._growing.recent_bytes() if self.evictor is None else self._growing.open_bytes()
 
     def must_wait(self, size_bytes: int, growth_bytes: int) -> bool:
-        """Return whether the writes in flight decide if a store of `size_bytes` has room for `growth_bytes`.
+        """Return whether a write of `growth_bytes` must wait, because whether it fits depends on the writes in flight.
 
         Other nodes may just have admitted as much as this one. A store that evicts makes room only after a write, so
         the write's own size does not count there.
@@ -139,7 +146,7 @@ class StoreBudget:
     # -- reports and eviction
 
     def on_report(self, index: int, report: m.BudgetReport) -> None:
-        """Take the report of node `index`. Raises MessageError."""
+        """Handle the budget report of node `index`. Raises MessageError."""
         before_bytes = self.gauge.size_bytes()
         if self.gauge.on_report(index, report, self._clock.monotonic_s()):
             self._sent_s = -inf
@@ -149,7 +156,7 @@ class StoreBudget:
             self.wake()
 
     def tick(self, now_s: float, *, is_behind: bool, is_cut_off: bool) -> None:
-        """Follow the other nodes, evict if necessary, and report if that is due."""
+        """Update the store's size, evict keys if it is over its budget, and send a budget report if one is due."""
         gauge = self.gauge
         gauge.tick(now_s, is_behind=is_behind or is_cut_off)
         self._growing.tick()

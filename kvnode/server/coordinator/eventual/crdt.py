@@ -31,7 +31,7 @@ from kvnode.server.runtime import Runtime
 
 
 class _CrdtWrite(PendingWrite):
-    """The state of a CRDT after an operation. Its client gets the new value, and cannot retry."""
+    """An eventual write of a CRDT's new state. The client is sent the new value, and must not retry the operation."""
 
     __slots__ = ()
 

@@ -33,7 +33,7 @@ class DigestRead(KeyRpc):
         local: int,
         on_done: Callable[[DigestRead, bool], None],
     ) -> None:
-        """`digest` is that of the local replica, whose index is `local`.
+        """Prepare to compare the other replicas' digests with `digest`, that of the local replica with index `local`.
 
         `on_done` receives this read, and whether R replicas agree. The caller enforces `deadline_s`.
         """

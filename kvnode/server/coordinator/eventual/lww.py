@@ -165,7 +165,7 @@ class Eventual:
             rpc.run(self._when_clear(rpc, write, self._reply_timestamp))
 
     def timestamp_if_clear(self, write: EventualWrite) -> bytes:
-        """Return what `get_timestamp` would reply with, or empty bytes if it would have to wait (R107)."""
+        """Return the version that `write` would get, packed for the client, or empty bytes if it must wait (R107)."""
         if not self._is_clear(write.key, write.token):
             return b""
         key_state = self._registers.get(write.key).latest

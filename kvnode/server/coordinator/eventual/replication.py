@@ -48,7 +48,7 @@ class PendingWrite:
         self.entry = NO_ENTRY
         """The write in the form in which replicas store it. It is set before the write is submitted."""
         self.superseded = 0
-        """1 once a replica has reported that it holds a greater version."""
+        """1 once a replica has reported that it holds a greater version than this write's; otherwise 0."""
 
     def reply_applied(self) -> None:
         """Tell the client that the write is durable."""

@@ -34,7 +34,7 @@ _REPLY_S: Final = 1.0
 """How long a forwarded read waits for one replica before it tries the next, or the local copy if that has caught up."""
 _POLL_S: Final = 0.02
 _HINTS_S: Final = 60.0
-"""How long after the disk has caught up the writes that it rejected are expected as hints."""
+"""How long after a stalled disk has recovered the writes that it rejected are still expected to arrive as hints."""
 
 
 class _Unsynced(NamedTuple):
@@ -42,7 +42,7 @@ class _Unsynced(NamedTuple):
     holders: int
     """Bitmask of the replicas that have acknowledged the write."""
     barrier: int
-    """The number of the first write barrier that follows the write."""
+    """The number of the first write barrier (a wait for all pending disk writes) that was begun after this write."""
 
 
 class UnsyncedWrites:
@@ -55,9 +55,9 @@ class UnsyncedWrites:
         self._clock = clock
         self.keys: OrderedDict[bytes, _Unsynced] = OrderedDict()
         self._barriers = 0
-        """Number of write barriers begun. Exactly one is outstanding while `keys` is not empty."""
+        """Number of write barriers (waits for pending disk writes) begun. One is outstanding while `keys` has any."""
         self._passed: OrderedDict[bytes, _Unsynced] = OrderedDict()
-        """The keys whose barrier has passed. The write is on the local disk unless that had rejected it."""
+        """The keys whose wait for the local disk has ended. Each write is on disk, unless this replica rejected it."""
         self._passed_until_s = 0.0
 
     def add(self, key: bytes, version: Version, holders: int) -> None:

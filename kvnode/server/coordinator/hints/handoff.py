@@ -109,7 +109,10 @@ class Hints:
         self._delivering: set[int] = set()
         """Nodes to which hints are being delivered."""
         self._marks: dict[int, int] = {}
-        """The latest mark of each target in this epoch, with which it takes records below its purge floors (R145)."""
+        """The latest mark (count of purged keys) that each target node has reported in this epoch.
+
+        Hints that carry the mark may deliver records from below the target's purge floors (R145).
+        """
         self._available = 0
         self._reported: dict[int, tuple[int, bool]] = {}
         """For each node, the state at the last PendingHints report to it.

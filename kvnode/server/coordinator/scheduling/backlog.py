@@ -63,7 +63,7 @@ TEXT: Final = "this node is overloaded; retry later and reduce the request rate"
 _SMOOTHING: Final = 0.1
 _SLICE_S: Final = 0.001
 _SLICE_REQUESTS_MAX: Final = 32
-"""Bounds on the slow requests that run back to back because they are usually short."""
+"""Maximum number of slow-class requests, such as scans, that run back to back if they are usually short."""
 
 Work = Callable[[], None]
 
@@ -96,13 +96,13 @@ class Backlog:
         self._begin = begin
         self._errors = errors
         self._quick: TenantQueues[tuple[Message, float]] = TenantQueues()
-        """Each request comes with its message and its monotonic deadline."""
+        """The queued requests for single keys, each with its message and its monotonic deadline."""
         self._slow: TenantQueues[tuple[Work, bool]] = TenantQueues()
-        """Each request comes with its work, and whether that is usually short."""
+        """The queued slow requests, such as scans, each with its work and whether that is usually short."""
         self._is_slow_busy = False
         """True while a slow request runs, and during the pause after it."""
         self._slice_s, self._slice_requests = 0.0, 0
-        """The time and the number of the slow requests since the last pause."""
+        """The total duration and the number of the slow requests that have run since the last pause."""
         self._is_armed = False
         self._share = SHARE_MAX
         self._usual_s = 0.0

@@ -47,7 +47,7 @@ NO_DEADLINE_MS: Final = 1 << 62
 _UNKNOWN: Final = Result(UNKNOWN, code=codes.IN_DOUBT)
 _NO_PREWRITES: Final[dict[TxnId, Operation]] = {}
 _NO_ENDINGS: Final[list[Operation]] = []
-"""Shared by the queues without transactions, which are nearly all. `add_part` replaces them before it adds anything."""
+"""An empty list that all queues without transaction steps share. `add_part` replaces it before adding a step."""
 
 
 class State(Enum):
@@ -113,17 +113,17 @@ class KeyQueue(KeyRpc):
         self.batch: list[Operation] = []
         """The operations of the running round or read."""
         self.round: Round | None = None
-        """The running round. After it has failed, it is kept during the pause that follows, for its late replies."""
+        """The running round. After it has failed, it is kept during the next pause, to collect late replies."""
         self.reading: Reading | None = None
         self.known: ReplicaState | None = None
-        """The promise that an acknowledgement of the round's Prepare stands for."""
+        """The replica state that an empty acknowledgement of the round's batched Prepare implies."""
         self.since_s = 0.0
         self.until_s = inf
         """Monotonic time at which the running round times out."""
         self.attempts = 0
         """Number of consecutive failed rounds."""
         self.setbacks: tuple[Setback, ...] = ()
-        """What has happened to those rounds."""
+        """The causes of the consecutive failed rounds, which change how the next round runs."""
         self.seen: Ballot = NO_BALLOT
         """The highest ballot encountered by the failed rounds."""
         self.rejection_code = ""
@@ -139,12 +139,12 @@ class KeyQueue(KeyRpc):
         self.state = State.SELECTING
 
     def begin_read(self, reading: Reading) -> None:
-        """Pass the following replies to `reading`."""
+        """Enter the state READING, in which replies go to the quorum read `reading`."""
         assert self.state is State.SELECTING, self.state
         self.state, self.reading = State.READING, reading
 
     def begin_round(self, round_: Round) -> None:
-        """Pass the following replies to `round_`."""
+        """Enter the state VOTING, in which replies go to the Paxos round `round_`."""
         assert self.state is State.SELECTING, self.state
         self.state, self.round = State.VOTING, round_
 
@@ -165,7 +165,7 @@ class KeyQueue(KeyRpc):
         self.state = State.BLOCKED
 
     def unblock(self) -> None:
-        """Stop waiting for the intent. The caller must have the queue started."""
+        """Stop waiting for the transaction intent that locks the key. The caller must then schedule `start`."""
         assert self.state is State.BLOCKED, self.state
         self.state = State.READY
 
@@ -176,7 +176,7 @@ class KeyQueue(KeyRpc):
         self.state = State.CLOSED
 
     def abort(self) -> None:
-        """Abandon whatever the queue was doing when an internal error occurred. The caller must have it started."""
+        """Abandon the running round or read after an internal error. The caller must then schedule `start`."""
         assert self.state is not State.CLOSED
         self.state = State.READY
         self._drop_replies()
@@ -190,7 +190,7 @@ class KeyQueue(KeyRpc):
     # -- replies and failures
 
     def note(self, setback: Setback) -> None:
-        """Remember `setback` until the queue's failures are forgotten."""
+        """Record why a round failed, until `forget_failures` is called."""
         if setback not in self.setbacks:
             self.setbacks += (setback,)
 
@@ -199,11 +199,11 @@ class KeyQueue(KeyRpc):
         self.attempts, self.setbacks, self.seen, self.rejection_code, self.refusers = 0, (), NO_BALLOT, "", 0
 
     def on_reply(self, index: int, reply: m.Message | NoReply) -> None:
-        """Pass a reply to the owner."""
+        """Pass a reply of node `index` to the `QueueOwner`, which runs the round or read."""
         self.strong.on_reply(self, index, reply)
 
     def on_ack(self, index: int, ack: bytes) -> None:
-        """Pass an acknowledgement to the owner."""
+        """Pass an acknowledgement of node `index` to the `QueueOwner`, which runs the round or read."""
         self.strong.on_ack(self, index, ack)
 
     def on_internal_error(self) -> None:

@@ -44,7 +44,7 @@ _SAMPLES: Final = 128
 
 
 class Step(Enum):
-    """The next action of a read that has neither a result nor an error yet."""
+    """The next action of a strong read that has neither a result nor an error yet."""
 
     WAIT = "wait for another reply"
     AGAIN = "pause, so that a concurrent write can finish, and then query all replicas again"
@@ -148,7 +148,7 @@ class StrongReads:
         """Counts the frames with reads. The reads of one frame query the replicas in the same order."""
         self._turn_at = -1
         self._order: tuple[int, ...] = ()
-        """The order of the frame's latest read, for the replicas in the bitmask `_ordered_members`."""
+        """The cached order in which this frame's reads query the replicas in the bitmask `_ordered_members`."""
         self._ordered_members = 0
         self._completed = 0
 
@@ -177,7 +177,7 @@ class StrongReads:
         return WAIT
 
     def begin_again(self, reading: Reading) -> Found:
-        """Start the second try, after the pause that AGAIN asks for."""
+        """Start a read's second try, which queries all replicas, after the first try was inconclusive."""
         if reading.placement.epoch != self._peers.view.membership.number:
             # mark: ring-changes-between-reads
             return ROUND  # the ring has changed, and the local copy may have been dropped (R40)

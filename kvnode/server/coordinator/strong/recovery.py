@@ -95,7 +95,10 @@ class Recovery:
         yield from done.get()
 
     def learn_all(self, keys: Collection[bytes], deadline_s: float, callback: Callback) -> None:
-        """Recover the distinct `keys` like `learn`, and call `callback` once with whether all were recovered."""
+        """Recover the distinct `keys`: find out from the other replicas which value of each is chosen.
+
+        `callback` is called once, with whether all were recovered in time for a request with the deadline `deadline_s`.
+        """
         now_s = self._clock.monotonic_s()
         until_s = now_s + _WAIT_FRACTION * (deadline_s - now_s)
         left, are_known = len(keys), True

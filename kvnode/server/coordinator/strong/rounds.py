@@ -169,7 +169,7 @@ class Strong(QueueOwner):
             self._unblock(queue)
 
     def submit_part(self, key: bytes, placement: Placement, operation: Operation) -> None:
-        """Like `submit`, for a step of a multi-key transaction."""
+        """Queue a step of a multi-key transaction. The dispatcher calls `start_ready` at the end of the frame."""
         queue = self._queues.get(key) or self._open(key, placement, operation)
         if queue is not None:
             queue.add_part(operation, self._waiting_max)
@@ -364,7 +364,7 @@ class Strong(QueueOwner):
             self._work(queue)
 
     def _pause(self, queue: KeyQueue, delay_s: float, then: Callable[[], bool] | None = None) -> bool:
-        """Continue with `then`, or else with the next batch, after `delay_s` seconds. Always returns False."""
+        """Pause the queue for `delay_s` seconds, then call `then` or run the next batch. Always returns False."""
         queue.pause()
         self._rpcs.pause(partial(self._resume, queue, queue.ticket, then), delay_s)
         return False

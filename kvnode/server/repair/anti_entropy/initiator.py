@@ -43,7 +43,7 @@ HINTS_S = 60.0
 _SETTLE_S = 0.5
 _LOOK_S = 0.1
 _LOOKS_MAX = 4
-"""How often the differing leaves are compared again, each time after `_LOOK_S`."""
+"""Maximum number of times that differing leaves are compared again, each time after a pause of `_LOOK_S`."""
 _THOROUGH_EVERY = 6
 _ROUNDS_MAX = 6
 _KEYS_MAX = 16_384
@@ -67,9 +67,9 @@ class _Leaves(NamedTuple):
 
     level: int
     differing: list[int]
-    """The nodes whose keys must be listed."""
+    """The Merkle tree nodes that differ from the peer's, and whose keys must therefore be listed."""
     changing: dict[int, int]
-    """The nodes that may differ only by writes in flight, each with its local hash at the latest comparison."""
+    """The tree nodes that may differ only by writes in flight, each with its local hash at the last comparison."""
 
 
 class AntiEntropy:
@@ -341,7 +341,10 @@ class AntiEntropy:
         return _Leaves(level, [], hashes)
 
     def _look_again(self, delivery: Delivery, range_id: Range, leaves: _Leaves) -> Waiting[bool]:
-        """Compare the changing leaves. Drop those that match now, and count the unchanged ones as differing."""
+        """Compare again the tree leaves that may differ only by writes in flight. Returns False on a failure.
+
+        Leaves that now match are dropped. Those that still differ, and have not changed locally, count as differing.
+        """
         parents = sorted({number >> 1 for number in leaves.changing})
         hashes = yield from self._compare_nodes(delivery, range_id, leaves.level - 1, leaves.level, parents)
         if hashes is None:
@@ -399,7 +402,10 @@ class AntiEntropy:
         return True
 
     def _list_keys(self, delivery: Delivery, head: m.TreeKeys, *, is_divisible: bool) -> Waiting[bool]:
-        """Read the keys under the tree nodes that `head` names, and exchange them in lists like it."""
+        """Read the keys under the tree nodes that `head` names, and exchange the differing ones with the peer.
+
+        `head` is the template of each `TreeKeys` message. Returns False on a failure.
+        """
         keys: dict[int, bytes] = {}
         summaries: list[bytes] = []
         numbers, after = frozenset(codec.unpack_numbers(head.numbers)), b""
@@ -483,7 +489,7 @@ class Partner:
         self._every_s = every_s
         self._failures = 0
         self._quick = 0
-        """Number of sessions before the next thorough one."""
+        """Number of sessions before the next thorough one, which also compares the keys that keep changing."""
         self.bits = 0
         """The peer's trees have 2 ** bits leaves, according to its latest reply."""
         self.due_s = 0.0 if every_s < NEVER_S else NEVER_S

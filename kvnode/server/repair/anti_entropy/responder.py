@@ -48,9 +48,9 @@ REPLY_TIMEOUT_S = 120.0
 """Reply timeout. It is long because the peer may have to read a partition and wait for its repair budget."""
 _BATCH_BYTES = 64 * 1024
 _LARGE_BATCH_BYTES = 1 << 20
-"""The limit in place of `_BATCH_BYTES` while no rate is configured."""
+"""Size limit of a batch of records while no repair rate is configured."""
 _IN_FLIGHT_BYTES = 4 << 20
-"""Size of the unacknowledged records for one node, and of the receiver's unwritten rows, from which a batch waits."""
+"""A batch waits while the unacknowledged records for its node, or the receiver's unwritten rows, exceed this size."""
 _IN_FLIGHT_S = 0.005
 _SESSION_IDLE_S = 5.0
 """How long the current initiator may be silent before another may start a session with this node."""
@@ -71,7 +71,7 @@ class Delivery:
         self.rpc = rpc
         self.index = index
         self.mark = m.NO_MARK
-        """A mark that the receiver gave before the records that are sent from now on were read (R145)."""
+        """The receiver's count of purged keys, as reported before the records to be sent were read (R145)."""
         self.sent = 0
         """Number of records sent, plus commit notifications that made sending the record unnecessary."""
         self.changed = 0
@@ -129,7 +129,7 @@ class Responder:
 
     @property
     def mark(self) -> int:
-        """This replica's current mark (R145)."""
+        """This replica's count of purged keys, by which it can later tell which keys it has purged since (R145)."""
         return self._registers.removals.mark
 
     # -- responding
@@ -278,7 +278,10 @@ class Responder:
         return True
 
     def stream(self, delivery: Delivery, records: list[list[bytes]], *, are_settled: bool) -> Waiting[bool]:
-        """Like `send` in a joint ring, for records that the peer is known to lack (R42)."""
+        """Send records that the peer is known to lack, in batches, during a membership change (R42).
+
+        Returns False if the peer does not reply.
+        """
         for batch in self._in_batches(delivery, records):
             if not (yield from self._send_records(delivery, batch, inf, are_settled=are_settled)):
                 return False
@@ -343,7 +346,7 @@ class Responder:
         return True
 
     def _reread(self, batch: list[list[bytes]]) -> list[list[bytes]]:
-        """Return the current records of a batch's keys. If they have outgrown it, the rest awaits the next session."""
+        """Read a batch's records again. If they have grown too large for it, the rest is left to the next session."""
         records: list[list[bytes]] = []
         room_bytes = sum(map(_size_bytes, batch)) + _BATCH_BYTES
         for record in self.read_records([record[0] for record in batch]):
@@ -411,7 +414,7 @@ class Responder:
         return True
 
     def _known_as_unsettled(self, link: Link, message: m.Records, records: list[list[bytes]]) -> list[list[bytes]]:
-        """Return the records of a joint ring that the purge floor must not reject, because their keys are not purged.
+        """Return the streamed records that are not settled tombstones, and so are exempt from the purge floor.
 
         Nothing is removed in that ring, so the current mark is as good as an earlier one (R145). Release 0.4 does not
         say which tombstones are settled.

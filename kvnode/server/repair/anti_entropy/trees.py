@@ -60,11 +60,11 @@ The pause grows while client latency is raised or this node is receiving hints. 
 LAGGING_MAX: Final = 16_384
 """Maximum number of keys whose latest change is not in a tree yet. Each takes about 250 bytes."""
 _IDLE_CATCH_UP: Final = 512
-"""Lagging keys that a tick applies if no change was noted since the previous tick."""
+"""Number of deferred key changes that an idle tick applies to the Merkle trees."""
 _BARRIER_S: Final = 0.005
 _CHANGES_MAX: Final = 65_536
 _OCCUPIED_MAX: Final = 16
-"""The search for empty partitions ends after this many others, because each test may have to read from the disk."""
+"""The search for empty partitions stops after this many non-empty ones, because each test may read from the disk."""
 _BARRIER_META: Final = "trees/barrier"
 
 
@@ -72,7 +72,7 @@ _log: Final = logging.getLogger("kvnode.repair.anti_entropy.trees")
 
 
 class _Lag:
-    """The item of a key that its tree contains, and what is needed to compute the current one."""
+    """A deferred update of a Merkle tree: the key's hash in the tree, and the versions that give its new hash."""
 
     __slots__ = ("has_overlay", "in_tree", "versions")
 
@@ -249,7 +249,7 @@ class Trees:
             building.on_change(key, copies, position, old, new, size, grown)
 
     def _defer(self, partition: int, key: bytes, before: KeyState, after: KeyState) -> bool:
-        """Note a change for later if it only replaces a value, and return whether it was noted.
+        """Defer the tree update for a change that only replaces a value, and return whether it was deferred.
 
         Otherwise the caller must first apply any earlier note for the key.
         """
@@ -270,7 +270,7 @@ class Trees:
         return True
 
     def tick(self) -> None:
-        """Apply some noted changes, so that the trees of an idle node are soon up to date."""
+        """Apply some deferred key changes, so that the trees of an idle node are soon up to date."""
         left = 0 if self._has_deferred else _IDLE_CATCH_UP
         self._has_deferred = False
         while self.lagging and left > 0:
@@ -283,7 +283,7 @@ class Trees:
                 self._catch_up(partition)
 
     def _catch_up(self, partition: int) -> int:
-        """Apply the noted changes of a partition, and return their number."""
+        """Apply the deferred key changes to a partition's trees, and return their number."""
         trees, lags = self._trees[partition], self._lags[partition]
         if trees is None or not lags:
             return 0
