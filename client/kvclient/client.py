@@ -57,7 +57,7 @@ HEALTH_TIMEOUT_S = 1.0
 """A node that does not report its status within this time counts as unhealthy."""
 USAGE_TIMEOUT_S = 2.0
 _UNSET = {"cache_bytes_max": (BYTES_MAX,), "connect_timeout": (CONNECT_TIMEOUT_S,)}
-"""The defaults of `connect`, other than None and "", that an option in the URL overrides."""
+"""The defaults of `connect` that are neither None nor "". A URL's option overrides an argument with its default."""
 
 T = TypeVar("T")
 Where = str | os.PathLike[str] | Iterable[str] | None
@@ -557,7 +557,7 @@ class Partitions:
         self.table = kv._pool.table
         """The routing table (partitions, nodes and stores) at the time this object was created."""
         self.connections = dict(kv._pool.links)
-        """The open connections at that time, by node name."""
+        """The connections that were open when this object was created, by node name."""
         self.timeout_s = kv._defaults.timeout_s
 
     def concentrate(self, in_flight: int) -> None:

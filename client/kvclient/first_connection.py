@@ -30,11 +30,11 @@ class _Client(Protocol):
 
 Client = TypeVar("Client", bound=_Client)
 Open = Callable[[Outage, float], Coroutine[Any, Any, Client]]
-"""Makes one attempt to connect. Its second argument is the time for which the first caller can wait."""
+"""A function that makes one attempt to connect a client, given its `Outage` and the first caller's timeout."""
 
 
 class FirstConnection(Generic[Client]):
-    """One client of one event loop, before and after it has connected."""
+    """Connects one client on one event loop, in attempts that concurrent callers share, and then holds the client."""
 
     def __init__(self, open_client: Open[Client], fail_fast_after_s: float) -> None:
         self.client: Client | None = None
@@ -65,7 +65,7 @@ class FirstConnection(Generic[Client]):
         return attempt.result()
 
     async def open(self) -> Client:
-        """Make one whole attempt, regardless of `fail_fast_after`, and return the client."""
+        """Wait until the connection attempt ends, regardless of `fail_fast_after`, and return the client."""
         return await self._start(inf)
 
     async def close(self) -> None:
@@ -79,7 +79,7 @@ class FirstConnection(Generic[Client]):
             await self.client.close()
 
     def _start(self, wait_s: float) -> asyncio.Task[Client]:
-        """Return the current attempt, or a new one if that has failed."""
+        """Return the task of the current connection attempt. Start one if there is none, or if the last one failed."""
         if self._attempt is None or (self._attempt.done() and self.client is None):
             if self._timer is not None:
                 self._timer.cancel()
@@ -117,7 +117,7 @@ async def wait_for_first_connection(connect: Callable[[], Awaitable[Client]]) ->
 
 
 def limit_s(*timeouts: object) -> float:
-    """Return the shortest of the `timeouts` in seconds, or infinity. The call itself rejects an invalid one."""
+    """Return the shortest valid one of `timeouts` in seconds, or infinity if there is none."""
     given = [each.total_seconds() if isinstance(each, timedelta) else each for each in timeouts]
     return min((each for each in given if isinstance(each, int | float) and each > 0), default=inf)
 

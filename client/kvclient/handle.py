@@ -23,7 +23,7 @@ class StoreHandle(Generic[V]):
         raise NotImplementedError
 
     def _connected(self) -> object:
-        """Return the async store behind this handle, or None if its client has not connected here.
+        """Return the async store behind this handle, or None if its client has not connected in this process and loop.
 
         This must be called on the client's event loop, and does not wait.
         """

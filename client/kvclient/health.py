@@ -20,7 +20,7 @@ UP = "up"
 UNREACHABLE = "unreachable"
 """State of a node that did not reply to this client. Other nodes may still be able to reach it."""
 UNRESPONSIVE = "unresponsive"
-"""The cause of degradation of a node that is connected to its peers, but is too stalled to report a cause itself."""
+"""The cause of degradation for a node that its peers find slow or silent, and that reports no cause itself."""
 
 
 class _Fields(NamedTuple):

@@ -37,7 +37,7 @@ UNDECODED: Final = object()
 Times = tuple[int, int] | bytes
 """The expiry and the creation time in milliseconds, or a body's header that has not been decoded."""
 Fields = tuple[str, Version, bytes, Times, Mapping[str, Any] | None, bytes]
-"""All that an item holds. It is one tuple, so that `ops.results.new_item` needs only two assignments."""
+"""An item's key, version, content, times, explanation and CRDT state, in one tuple that is cheap to assign."""
 _KEY: Final = 0
 _VERSION: Final = 1
 _CONTENT: Final = 2

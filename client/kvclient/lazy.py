@@ -30,7 +30,10 @@ class _Clients:
     def __init__(self, open_client: Open[Any], fail_fast_after_s: float) -> None:
         self._open_client, self._fail_fast_after_s = open_client, fail_fast_after_s
         self._places: dict[tuple[int, asyncio.AbstractEventLoop], FirstConnection[Any]] = {}
-        """A forked child keeps its parent's entries, so that garbage collection never closes the parent's sockets."""
+        """The connection of each (process id, event loop).
+
+        A forked child keeps its parent's entries, so that garbage collection never closes the parent's sockets.
+        """
         self._is_closed = False
 
     def connected(self) -> Any:
@@ -68,7 +71,7 @@ class _Clients:
 
 
 class LazyStore(StoreHandle):
-    """Stands in for a `Store`."""
+    """A proxy for a `Store`, which connects at its first call."""
 
     def __init__(self, clients: _Clients, name: str, find: Callable[[Any], Any], timeout: object) -> None:
         """`find` returns the real store of a connected client, and is called once for each client.
@@ -97,7 +100,10 @@ class LazyStore(StoreHandle):
         raise TypeError(NOT_PICKLED)
 
     def __getattr__(self, name: str) -> Any:
-        """Forward what cannot wait for a connection, such as the property `type`."""
+        """Return an attribute of the real store, such as `type`.
+
+        Raises NotConnected before the client has connected.
+        """
         if name.startswith("_") or not hasattr(Store, name):
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
         if (kv := self._clients.connected()) is None:
@@ -137,7 +143,7 @@ class LazyStore(StoreHandle):
 
 
 class _LazyPrefixWatch:
-    """Stands in for a `PrefixWatch`, which can continue after an exception, unlike a generator."""
+    """A proxy for a `PrefixWatch`. It is not a generator, because iteration must be able to continue after an error."""
 
     def __init__(self, store: Callable[[], Awaitable[Any]], start: Callable[[Any], Any]) -> None:
         self._store, self._start = store, start
@@ -157,7 +163,7 @@ class _LazyPrefixWatch:
 
 
 class LazySession(LazyStore):
-    """Stands in for a `Session`."""
+    """A proxy for a `Session`, which connects at its first call."""
 
     def store(self, name: str | StoreHandle, **options: Any) -> LazyStore:
         """Return a lazy store. Its options are validated at its first call."""
@@ -167,7 +173,7 @@ class LazySession(LazyStore):
 
 
 class LazyKv(LazySession):
-    """Stands in for a `Kv`. Awaiting it connects at once."""
+    """A proxy for a `Kv`, which connects at its first call or when it is awaited."""
 
     def session(self, token: str | None = None) -> LazySession:
         """Return a lazy session. Each process and event loop starts it from `token`."""
@@ -208,7 +214,7 @@ class _LazyResumed(LazySession):
 
     @property
     def token(self) -> str:
-        """The session's state."""
+        """The session's current token, or the token that it was created with if it has not been used yet."""
         session = self._found[1]
         return self._token if session is None else str(session.token)
 
@@ -220,7 +226,10 @@ name_class_after("PrefixWatch", _LazyPrefixWatch)
 
 
 def forward(real: type, proxy: type) -> None:
-    """Give `proxy` each public coroutine and async iterator of `real` that it lacks, and name its own after `real`."""
+    """Add a forwarding method to the class `proxy` for each public async method of `real` that it lacks.
+
+    The proxy's own methods are renamed, so that error messages show them as methods of `real`.
+    """
     name_methods_after(real, proxy)
     for name, method in inspect.getmembers(real, inspect.isfunction):
         if name.startswith("_") or hasattr(proxy, name):

@@ -22,7 +22,7 @@ from kvclient.model_changes import MASK, Change, changes, is_equal
 Parse = Callable[[bytes], Any]
 _MASK_BYTES: Final = MASK.encode()
 _warned: Final[set[str]] = set()
-"""The models whose warning has been issued. A program may create a handle for each request."""
+"""The names of the models for which a warning about changed values has been issued, so that it is issued once."""
 
 
 def _to_plain(value: Any) -> Any:
@@ -99,7 +99,7 @@ class Model:
         return contents.RawJson(raw.decode())
 
     def _refuse_loss(self, change: Change) -> None:
-        """Raise InvalidRequest if `change` destroys data, or makes one member of a union another."""
+        """Raise InvalidRequest if `change` loses a secret or an infinity, or reads back as another union member."""
         written, read = change.written, change.read
         if change.is_masked_secret:
             problem = f'is a secret, which would be stored as "{MASK}": give the field a serializer, or make it a str'
@@ -115,7 +115,7 @@ class Model:
         raise InvalidRequest(f"cannot store this {self.name}: {change.path:.200} {problem}")
 
     def keeps_fields(self, raw: bytes) -> bool:
-        """Return whether the JSON object `raw` is an instance of the model, which ignores none of its fields."""
+        """Return whether the model accepts the JSON object `raw` without dropping any of its fields."""
         try:
             kept = msgspec.json.decode(self._encoder.encode(self._parse(raw)))
         except (TypeError, ValueError, RecursionError, msgspec.MsgspecError):

@@ -61,7 +61,7 @@ def changes(written: Any, read: Any, path: str = "value") -> Iterator[Change]:
 
 
 def _parts(value: Any) -> Mapping[Any, Any] | None:
-    """Return the fields, entries or elements of `value`, or None if it has none that can be paired."""
+    """Return the fields, entries or elements of `value` by name or index, or None for a scalar or a set."""
     kind = type(value)
     if isinstance(value, Mapping):
         return value
@@ -81,7 +81,7 @@ def _parts(value: Any) -> Mapping[Any, Any] | None:
 
 
 def _counterparts(parts: Mapping[Any, Any], read: Mapping[Any, Any]) -> Iterator[Any]:
-    """Yield the part of `read` for each of `parts`. JSON may have turned a key into a string."""
+    """Yield the value in `read` for each key of `parts`, also if JSON has turned that key into a string."""
     return (read[name] if name in read else read.get(str(name), _MISSING) for name in parts)
 
 
@@ -94,7 +94,7 @@ def _is_same_kind(written: Any, read: Any) -> bool:
 
 
 def _set_changes(written: Set[Any], read: Set[Any] | list[Any], path: str) -> Iterator[Change]:
-    """Elements have no position, so each one that is missing is compared with one that has appeared."""
+    """Yield the differences between a set and what was read back. Each lost element is compared with a new one."""
     if isinstance(read, list):  # an untyped field, which has kept the order of iteration
         yield Change(path, written, read)
         yield from changes(list(written), read, path)

@@ -107,7 +107,7 @@ class ModelStore(Store):
         return {key: None if isinstance(each, Item) and self._is_lock(each) else each for key, each in found.items()}
 
     def _is_lock(self, item: Item) -> bool:
-        """Return whether `item` is a lock's record, unless the model itself has that form."""
+        """Return whether `item` looks like a held lock, and is not also a complete instance of the store's model."""
         return is_lock(item) and not self._model.keeps_fields(item.raw)
 
     async def update(self, key: str, function: Callable[[Any], Any], *, default: Any = None, **options: Any) -> Item:

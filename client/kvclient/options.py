@@ -88,7 +88,7 @@ class Options:
 
 
 class StoreOptions(TypedDict, total=False):
-    """The options of `store`, for its typed overloads."""
+    """The keyword arguments of `Session.store`, as its typed overloads declare them."""
 
     consistency: Consistency | None
     concurrency: Concurrency | None
@@ -102,7 +102,7 @@ class StoreOptions(TypedDict, total=False):
 
 
 class ConnectOptions(TypedDict, total=False):
-    """The options of `connect`, for its typed overloads."""
+    """The keyword arguments of `connect`, as its typed overloads declare them."""
 
     cluster: str
     ca: str | os.PathLike[str]

@@ -13,7 +13,10 @@ import time
 monotonic_s = time.monotonic
 """The clock of a sync client's event loop, which its calling threads can read too. The simulator has no such client."""
 _JITTER = random.SystemRandom()
-"""Not the global generator, whose sequence belongs to the program. It has no state that forked workers could share."""
+"""The random generator for jitter.
+
+It leaves the program's global generator alone, and forked workers never share its sequence.
+"""
 
 
 def now_s() -> float:

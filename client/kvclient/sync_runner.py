@@ -123,10 +123,10 @@ class Thread:
         return self.connection.client
 
     def run_here(self, work: Coroutine[Any, Any, T], timeout: object = None, *, has_effect: bool = False) -> T:
-        """Like `run`, but start `work` on the calling thread. It moves to the loop if and when it first suspends.
+        """Run `work` on the calling thread, move it to the event loop if it suspends, and return its result.
 
-        Until then it may touch only thread-safe state. It must send requests through `ops.call.send`, and must await
-        `ConnectionPool.enter_loop` before it uses anything else of asyncio.
+        Until it suspends, `work` may touch only thread-safe state. It must send requests through `ops.call.send`, and
+        must await `ConnectionPool.enter_loop` before it uses anything else of asyncio.
         """
         if self._is_stopped or self._current_thread() == self._loop_thread or sys.is_finalizing():
             return self.run(work)  # raises the reason
@@ -297,7 +297,7 @@ class Shared:
             raise
 
     def here(self, timeout_s: float = inf) -> Thread:
-        """Return this process's thread, after waiting up to `timeout_s` for it to connect. Raises NotConnected."""
+        """Return this process's background thread, once it has connected. Raises NotConnected after `timeout_s`."""
         process = os.getpid()
         thread = self._threads.get(process) or self._begin(process)
         if thread.connection.client is None:
@@ -347,7 +347,7 @@ class Shared:
 
 
 def _check_threads() -> None:
-    """Raise ConfigError if eventlet has made threads greenlets, where an event loop would block all the others."""
+    """Raise ConfigError if eventlet has patched threads or select, because the event loop needs a real thread."""
     eventlet = sys.modules.get("eventlet.patcher")
     if eventlet and any(map(eventlet.is_monkey_patched, ("thread", "select"))):
         raise ConfigError(

@@ -82,7 +82,7 @@ class Tracer:
     """Creates the spans of one store's calls."""
 
     def __init__(self, cluster: str, store: str, store_type: str, consistency: str, *, with_keys: bool) -> None:
-        """`consistency` is the store's default level."""
+        """Create the tracer of one store, whose default level is `consistency`. With `with_keys`, spans record keys."""
         self._api = import_module("opentelemetry.trace")
         self._tracer = self._api.get_tracer("kvclient")
         self._store, self._consistency, self._with_keys = store, consistency, with_keys
@@ -183,7 +183,7 @@ class Tracer:
 
 
 def _shortened(key: str) -> str:
-    """Return at most as much of `key` as a valid key has. The span starts before the call validates it."""
+    """Truncate `key` to the maximum key size for a span, which starts before the call has validated the key."""
     return key[:KEY_BYTES_MAX].encode(errors="replace")[:KEY_BYTES_MAX].decode(errors="ignore")
 
 

@@ -78,7 +78,7 @@ def is_loopback(host: str) -> bool:
 
 
 SPARE_CONNECTIONS = 16
-"""Slots beyond `connections_max` for an operator's commands, and as many for connections that are about to close."""
+"""Connections allowed beyond `connections_max`: this many for operators' commands, and as many that are closing."""
 _OTHER_USERS_CONNECTIONS = 1024
 
 
@@ -146,7 +146,7 @@ class Limits:
     prefix_watches_max: int = integer(1024, 0, 65536)
     prefix_watch_keys_max: int = integer(4096, 1, 65536)
     file_limit: FileLimit | None = None
-    """Not a setting: the node's process sets it if it has had to lower `connections_max`."""
+    """The limit on open files, if it has forced the node to lower `connections_max`. It is not a setting."""
 
     @cached_property
     def frame_bytes_max(self) -> int:
@@ -392,7 +392,7 @@ class Config:
             )
 
     def restart_keys(self, edited: Config, node_id: str = "") -> list[str]:
-        """Return the keys of `edited` that the node `node_id`, running with this configuration, takes only at a start.
+        """Return the keys that differ in `edited`, and that take effect only when the node `node_id` restarts.
 
         Without `node_id`, return those of all nodes and the gateway, except for `data_dir`, which an option overrides.
         """
@@ -486,7 +486,7 @@ class CachedFile:
         self._cached: tuple[str, Config] | None = None
 
     def load(self) -> Config:
-        """Like the function `load`, but return the same object as long as the file's text is the same.
+        """Load and validate the cluster file. Return the previous `Config` object if the text is unchanged.
 
         A pipe is read only once, because a second read would find nothing or block.
         """
@@ -662,7 +662,7 @@ def check_store_name_and_type(store: StoreConfig) -> None:
 
 
 def check_budget(store: StoreConfig) -> None:
-    """Raise ConfigError if the store is set to evict, but cannot."""
+    """Raise ConfigError if the store has `when_full = "evict"`, but has no `bytes_max` or holds CRDTs."""
     where = f'{_store_heading(store.name)} when_full = "evict"'
     if store.when_full == "evict" and not store.bytes_max:
         raise ConfigError(f"{where} needs a budget; set bytes_max in the same table, or remove when_full")

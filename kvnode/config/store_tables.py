@@ -27,7 +27,7 @@ from kvnode.config.schema import read_table, table_fields
 TABLES_BYTES_MAX: Final = 2 << 20
 """Limit of the encoded settings of all stores. With their other fields they fit into a client's WELCOME of 4 MiB."""
 _STORES_THAT_FIT: Final = 1024
-"""This many stores are accepted under any limits, as in release 0.4."""
+"""Up to this many stores are exempt from the size limit on store settings, because release 0.4 accepts them."""
 RING_KEYS: Final = ("replicas", "q1", "q2")
 """The settings of a store that belong to the ring (R27)."""
 FIELDS: Final = {key: item.name for key, (item, _) in table_fields(StoreConfig).items() if key not in RING_KEYS}
@@ -89,7 +89,7 @@ def check_table(store: str, table: Table, limits: Limits) -> None:
 
 
 def check_size(tables: Mapping[str, Table], limits: Limits) -> None:
-    """Raise ConfigError if `tables` are too large for the cluster's record, of which one message may hold two."""
+    """Raise ConfigError if the encoded store settings are too large. Two copies must fit into one message."""
     size, size_max = len(msgpack.encode(tables)), min(limits.frame_bytes_max // 4, TABLES_BYTES_MAX)
     if size > size_max and len(tables) > _STORES_THAT_FIT:
         remedy = "declare fewer stores" if size > TABLES_BYTES_MAX else "raise [limits] value_bytes_max"
@@ -99,7 +99,7 @@ def check_size(tables: Mapping[str, Table], limits: Limits) -> None:
 
 
 def to_toml(tables: Mapping[str, Table]) -> str:
-    """Format tables with their ring keys for a cluster file, leaving out the keys that a store would get anyway."""
+    """Format store settings, including replicas and quorums, as [stores.*] tables without the default values."""
     shared = _needed_keys(tables[DEFAULT_STORE], {})
     inherited = {key: value for key, value in shared.items() if key not in (*BUDGET_KEYS, "hash_tags")}
     own = {store: _needed_keys(table, inherited) for store, table in sorted(tables.items()) if store != DEFAULT_STORE}
@@ -107,7 +107,7 @@ def to_toml(tables: Mapping[str, Table]) -> str:
 
 
 def _needed_keys(table: Table, inherited: Table) -> Table:
-    """Return the keys that a file must give, if the store inherits `inherited` from [stores.default]."""
+    """Return the settings of `table` that differ from the defaults and from `inherited`, those of [stores.default]."""
     majority = table["replicas"] // 2 + 1
     implied = {**DEFAULTS, "replicas": StoreConfig.replicas, "q1": majority, "q2": majority, **inherited}
     if table.get("when_full") == "evict":

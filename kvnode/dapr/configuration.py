@@ -43,7 +43,7 @@ class Setting(NamedTuple):
 Send = Callable[[str, Mapping[str, Setting]], Awaitable[None]]
 """Sends one message with a subscription's id and changed items."""
 Feed = AsyncGenerator[dict[str, Setting], None]
-"""Yields no items once it has read the current state, and then each change."""
+"""A generator of configuration changes. It first yields an empty dictionary, once it has read the current state."""
 
 
 async def get(
@@ -153,7 +153,7 @@ class Subscriptions:
 
 
 class _Stream:
-    """Merges the feeds of one subscription into its messages, of which the first has only the id."""
+    """Merges the change feeds of one subscription into one stream of messages. The first message has only the id."""
 
     def __init__(self, identifier: str, send: Send, feeds: int) -> None:
         self._identifier, self._send, self._starting = identifier, send, feeds

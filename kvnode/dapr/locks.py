@@ -24,7 +24,7 @@ from kvnode.dapr.state import StateStore
 PREFIX = "lock" + SEPARATOR
 TOKEN_HEADER = "fencing-token"
 CLAIM_S_MAX = 15
-"""Longest life of a key that has no token yet, so that a gateway that dies halfway blocks a long lock only briefly."""
+"""Maximum TTL of a lock's key until it has a fencing token, so that a gateway's crash blocks the lock only briefly."""
 WITHDRAW_S = 1.0
 """Time allowed for deleting the key of an attempt that has failed. Otherwise the key expires."""
 

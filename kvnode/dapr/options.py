@@ -51,7 +51,7 @@ class Save(NamedTuple):
     """"first-write" without an ETag writes only if the key does not exist."""
     consistency: Consistency | None = None
     ttl: Ttl | None = None
-    """None means the store's default."""
+    """The value's time to live. None means the store's default."""
     amount: int | list[str] | None = None
     """If set, add this number or these elements to the current integer or set instead of replacing it (R72, R84)."""
     least: int | None = None

@@ -65,9 +65,9 @@ class GatewaySettings:
     app_id: str = ""
     host: str = "127.0.0.1"
     http_port: int = 3500
-    """0 selects any free port."""
+    """The port of the HTTP API; 0 selects any free port."""
     grpc_port: int = 50001
-    """0 selects any free port."""
+    """The port of the gRPC API; 0 selects any free port."""
     is_local: bool = True
     """Whether only this machine can reach `host`."""
     allowed_hosts: tuple[str, ...] = ()

@@ -229,7 +229,7 @@ def send_request(directory: str | os.PathLike[str], timeout_s: float, **request:
 
 
 ask = send_request
-"""Another name that fault-injection scripts use (docs/reference/fault-injection.md)."""
+"""An alias of `send_request`, which fault-injection scripts use (docs/reference/fault-injection.md)."""
 
 
 def parse_children(reply: Mapping[str, Any]) -> list[NodeState]:

@@ -20,7 +20,7 @@ from kvnode.testing.faults import Action, Faults
 from kvnode.testing.simulation.world import MAIN, SimHost, SimWorld
 
 PARTITIONS_A_NODE = 4
-"""Enough for every node to be the primary of some keys, and few enough for a cluster to start in milliseconds."""
+"""Partitions per simulated node: enough for each node to be a primary, and few enough to start in milliseconds."""
 EVENTS_MAX = 40
 """Number of recent events that a failure report includes."""
 CALM_S = (0.001, 1.0)

@@ -1,4 +1,4 @@
-"""Facts about the machine and this process that Linux and macOS provide in different ways."""
+"""Information about the machine and this process that Linux and macOS provide in different ways."""
 
 from __future__ import annotations
 

@@ -35,9 +35,9 @@ from kvclient.item import Item
 from kvclient.tracing import expecting
 
 TAKEOVER_S: Final = 30.0
-"""How long a worker waits for another one to end the chord. Time in which the cluster is unavailable does not count."""
+"""How long a worker waits for another worker to end a chord. Outages of the cluster do not count."""
 RECEIPT_S: Final = 3.0
-"""How long a second delivery waits for the receipt of a concurrent first one."""
+"""How long a worker with a redelivered task waits for the receipt which shows that the task was counted."""
 POLL_S: Final = 0.1
 UNREADABLE: Final = "UNREADABLE"
 """The state of an `Outcome` that this worker cannot decode. Its result is the exception."""
@@ -49,13 +49,13 @@ Tree = Any
 
 
 class Retry(Protocol):
-    """Makes a call, and repeats it during an outage."""
+    """A function that calls another function, and repeats the call while the cluster is unavailable."""
 
     def __call__(self, call: Callable[P, T], /, *arguments: P.args, **options: P.kwargs) -> T: ...
 
 
 class Outcome(NamedTuple):
-    """How a task ended. `result` is as `encode_result` gives it."""
+    """The final state of a Celery task. `result` is in the form that the backend's `encode_result` returns."""
 
     task_id: str
     state: str
@@ -70,7 +70,7 @@ class _Record:
 
 
 class Chord:
-    """One process's access to the chord with the given group id. Its methods outlast an outage through `retry`."""
+    """One process's access to the stored state of a Celery chord. Requests are retried during an outage."""
 
     def __init__(self, backend: Any, retry: Retry, kv: sync.Store, group_id: str, expires_s: float) -> None:
         """`backend` provides Celery's key names and serializer. `kv` must be strongly consistent.
@@ -87,7 +87,7 @@ class Chord:
         self._token = runtime.random_bytes(16).hex()
         self._keys_read: list[str] = []
         self._has_header = False
-        """Whether the run that was last gathered has its own header."""
+        """Whether the last `_gather` found the chord's task list in a header key, and not only in the saved group."""
 
     def begin(self, header: Tree) -> None:
         """Start a run of the chord, unless one is in progress."""
@@ -104,7 +104,7 @@ class Chord:
             self._put_if(self._group, copy, None if group is None else group.etag)
 
     def add(self, result: Tree) -> bool:
-        """Make the chord also wait for `result`. Return False if it has ended."""
+        """Make the chord also wait for the tasks of `result`. Return False if the chord has ended."""
         if (item := self._current_record()) is None:
             return False
         record = _Record(**item.value)
@@ -151,7 +151,7 @@ class Chord:
         self._retry(self._kv.delete_many, self._keys_read)
 
     def _delete_own_group(self) -> Item | None:
-        """Delete the saved group if it belongs to the chord. Return the program's, which it may save at any time."""
+        """Delete the saved Celery group if the chord owns it. If the application saved the group, return its item."""
         while (group := self._get(self._group)) is not None and self._owns(group):
             with suppress(EtagMismatch), expecting(EtagMismatch):
                 self._retry(self._kv.delete, self._group, etag=group.etag)
@@ -162,7 +162,7 @@ class Chord:
         return bool(self._backend.decode(group.raw).get("is_copy"))
 
     def _owns(self, group: Item) -> bool:
-        """Return whether the saved group belongs to the chord, and not to the program. Call `_gather` first."""
+        """Return whether the saved Celery group belongs to the chord, not to the application. Call `_gather` first."""
         return not self._has_header or self._is_copy(group)
 
     def _key(self, record: _Record, *names: object) -> str:
@@ -184,7 +184,10 @@ class Chord:
             return error.current or self._get(key)
 
     def _current_record(self) -> Item | None:
-        """Return the record, and create it if release 0.3 began the chord. Return None if the chord has ended."""
+        """Return the item that describes the chord's current run, or None if the chord has ended.
+
+        The item is created if release 0.3, which does not write one, began the chord.
+        """
         if (item := self._get(self._record)) or (group := self._get(self._group)) is None:
             return item
         if self._is_copy(group) or self._get(self._ended):
@@ -210,7 +213,7 @@ class Chord:
         return index, Outcome(task_id, state, result)
 
     def _needs_count(self, record: _Record, outcome: Outcome, index: int | None, receipt: str) -> bool:
-        """Create the task's part, and return whether no earlier delivery is known to have counted it."""
+        """Store a task's outcome, and return whether the chord's counter must still be incremented for the task."""
         value = self._encode([self._token, index, outcome.state, outcome.result])
         if (part := self._put_if(self._key(record, "part", outcome.task_id), value)) is None:
             return False  # the chord has just ended
@@ -221,9 +224,10 @@ class Chord:
         return not _wait_until(lambda: self._get(receipt) is not None, RECEIPT_S if is_delivered_again else 0)
 
     def _count(self) -> Item[int] | None:
-        """Increment the counter and return it, or return None if a worker of release 0.3 has ended the chord.
+        """Increment and return the chord's counter of finished tasks.
 
-        That worker leaves the record. A chord that it has begun has no counter before its first task.
+        Return None if a worker of release 0.3 has ended the chord, which leaves the record but no counter. A chord that
+        release 0.3 began also has no counter before its first task ends.
         """
         try:
             with expecting(OperationRefused):
@@ -232,7 +236,10 @@ class Chord:
             return self._increment(create=True) if self._retry(self._kv.exists, self._group) else None
 
     def _increment(self, *, create: bool) -> Item[int]:
-        """Increment the counter once, or more often if an outage outlasts the nodes' record of the operation."""
+        """Increment the chord's counter, retrying during an outage.
+
+        If the outage lasts until the nodes have discarded the operation id, the increment may be applied twice.
+        """
         operation_id = ""
 
         def attempt() -> Item[int]:
@@ -246,9 +253,9 @@ class Chord:
         return self._retry(attempt)
 
     def _renew(self, item: Item, counter: Item) -> None:
-        """Keep the chord for `result_chord_expires` from now.
+        """Extend the expiry of the chord's keys, so that they last for at least `result_chord_expires` from now.
 
-        Its keys get twice that time, so that all of them need to be touched only once in each such period.
+        The keys get twice that time, so they need to be touched only once in each period.
         """
         record = _Record(**item.value)
         if self._expires_soon(item):
@@ -265,7 +272,7 @@ class Chord:
         return item.expires_at is not None and item.expires_at.timestamp() - runtime.unix_s() < self._expires_s
 
     def _take_over(self, record: _Record) -> list[Any] | None:
-        """Complete the chord if the counter stays at its threshold, which means that its last worker has died."""
+        """Wait for the worker that counted the last task to end the chord, and complete the chord if it does not."""
         claimant = record.claimant
 
         def is_settled() -> bool:
@@ -282,7 +289,11 @@ class Chord:
         return None
 
     def _complete(self, record: _Record) -> list[Any] | None:
-        """Claim the chord and return its outcomes, or lower the counter by the number of tasks that are missing."""
+        """Claim the chord for this worker, and return the outcomes of its tasks.
+
+        Return None if another worker claims it first, or if outcomes are missing. In the latter case, the counter is
+        lowered by their number.
+        """
         while (counter := self._get(self._counter)) is not None and counter.value >= record.threshold:
             if (gathered := self._gather(record)) is None:
                 break
@@ -320,7 +331,7 @@ class Chord:
         return self._read([self._key(record, "added", number + 1) for number in range(count.value if count else 0)])
 
     def _stored_outcomes(self, task_ids: set[str]) -> dict[str, Outcome]:
-        """Return the outcomes of tasks that have a final result but no part, as on a worker of release 0.3."""
+        """Read the outcomes of finished tasks from their Celery results. Workers of release 0.3 store no others."""
         keys = {fit_key(bytes_to_str(self._backend.get_key_for_task(task_id))): task_id for task_id in task_ids}
         outcomes = {}
         for key, item in self._read(keys).items():
@@ -337,7 +348,7 @@ class Chord:
         return {key: item for key, item in self._retry(read_many, self._kv, keys).items() if item}
 
     def _claim(self, record: _Record) -> bool:
-        """Replace the claimant in `record` by this worker, and return whether no other worker did so first."""
+        """Try to become the worker that sends the chord's body, by compare-and-swap. Return whether that succeeded."""
         claimed = asdict(replace(record, claimant=self._token))
         item = self._get(self._record)
         while item is not None and item.value == asdict(record):  # a renewal changes only the ETag

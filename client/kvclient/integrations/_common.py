@@ -23,11 +23,11 @@ from kvclient.wire.lock_keys import is_queue_key
 from kvclient.wire.values import TTL_MS_MAX
 
 CLIENTS_MAX: Final = 64
-"""The number of URLs whose clients are kept. Beyond it, a client closes when its last backend is gone."""
+"""The number of URLs whose clients are cached. An evicted client closes once no backend uses it."""
 THREADS_MAX: Final = 256
 """The number of async calls that a process runs at once. Further ones wait for a thread."""
 TIMEOUT_S: Final = 5.0
-"""The default timeout of a cluster, which stands in for that of this cluster, because it may be unreachable."""
+"""The timeout assumed if a URL sets none. The cluster's own setting is unknown while it is unreachable."""
 PLAIN_KEY_BYTES: Final = 900
 """A key of this size or more is shortened with a hash."""
 PART_BYTES_MAX: Final = 200
@@ -119,7 +119,7 @@ def read_many(kv: sync.Store, keys: Iterable[str], timeout_s: float | None = Non
 
 
 def in_thread(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
-    """Return an async method that runs the method of this name of `self._blocking` in a thread.
+    """Return an async version of `method`, which runs the method of the same name on `self._blocking` in a thread.
 
     An async client would be tied to one event loop, but Django and Flask run each async view of a WSGI application in
     a new loop, which would then have to connect again.
@@ -141,5 +141,8 @@ async def to_thread(function: Callable[P, T], /, *arguments: P.args, **options: 
 
 @cache
 def _threads(process: int) -> ThreadPoolExecutor:
-    """Return a process's pool. In the loop's small default pool, a call would wait for the timeouts of other calls."""
+    """Return the thread pool for async calls in the process with this id.
+
+    The event loop's default pool is so small that a call would wait for other calls to time out.
+    """
     return ThreadPoolExecutor(THREADS_MAX, thread_name_prefix="kvclient-backend")

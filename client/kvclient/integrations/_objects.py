@@ -30,10 +30,13 @@ class Codec:
     allow_pickle: bool
     """Whether old pickles are read, and objects that the serializer rejects are pickled."""
     replaces_pickle: bool
-    """Whether release 0.3 ignores this serializer. Its processes can still read JSON that is stored as a JSON value."""
+    """Whether release 0.3 uses pickle instead of the configured serializer.
+
+    If so, JSON output is stored as a JSON value, which processes of that release can read too.
+    """
 
     def encode(self, value: Any) -> Any:
-        """Return the value to store."""
+        """Serialize an object for the store. A 64-bit integer is returned unchanged."""
         if type(value) is int and INTEGER_MIN <= value <= INTEGER_MAX:
             return value
         if self.serializer is pickle:
@@ -89,7 +92,7 @@ def _is_pickle(data: object) -> bool:
 
 
 def _as_json(data: bytes) -> bytes | RawJson:
-    """Return `data` as a JSON value if it is valid JSON."""
+    """Return `data` as `RawJson` if it is valid JSON, and otherwise unchanged."""
     try:
         msgspec.json.decode(data)
         return RawJson(data.decode())
@@ -98,7 +101,7 @@ def _as_json(data: bytes) -> bytes | RawJson:
 
 
 class ObjectCache:
-    """Writes and reads objects. A timeout of None never expires, and 0 or less does at once."""
+    """Stores and reads Python objects. A timeout of None means no expiry, and 0 or less means immediate expiry."""
 
     def __init__(self, kv: sync.Store, codec: Codec) -> None:
         self._kv = kv
@@ -130,7 +133,7 @@ class ObjectCache:
             self._kv.put_many(encoded, ttl=to_ttl(timeout_s), raise_errors=True)
 
     def add(self, key: str, value: Any, timeout_s: float | None) -> bool:
-        """Store an object if `key` does not exist, and return whether it did not."""
+        """Store an object if `key` does not exist, and return whether the key was missing."""
         if has_passed(timeout_s):
             return not self._kv.exists(key)
         try:

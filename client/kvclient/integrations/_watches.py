@@ -19,11 +19,14 @@ from kvclient.item import Item
 from kvclient.net import threads
 
 WATCHES_MAX: Final = 256
-"""The number of keys that one caller watches at once. The others follow in order, as these are stopped."""
+"""The number of keys that one caller watches at once. Further keys wait in order until a watch is stopped."""
 RETRY_PAUSE_S: Final = 1.0
 
 _loops: Final[dict[int, asyncio.AbstractEventLoop]] = {}
-"""The loop of each process. A forked child keeps its parent's, so that garbage collection never closes its sockets."""
+"""The event loop that runs the watches, by process id.
+
+A forked child keeps its parent's entry, so that garbage collection never closes the parent's sockets.
+"""
 
 
 class Watches:
@@ -106,7 +109,7 @@ def _new_signal() -> threads.Signal:
 
 
 def _start_loop() -> asyncio.AbstractEventLoop:
-    """Start this process's loop on an operating system thread. Of concurrent callers, all get the same loop."""
+    """Start this process's event loop on an operating system thread. Concurrent callers all get the same loop."""
     started, errors = _new_signal(), list[OSError]()
 
     def serve() -> None:

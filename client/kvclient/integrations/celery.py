@@ -187,7 +187,10 @@ class KvnodeBackend(KeyValueStoreBackend):
         self._expire_results(outcomes, self.expires)
 
     def _expire_results(self, outcomes: Outcome | list[Any], expires_s: float) -> None:
-        """Set the expiry of stored results if chords live longer, because a worker of 0.3 ends a chord from these."""
+        """Set the expiry of successful tasks' results to `expires_s`, if chords are kept longer than results.
+
+        A worker of release 0.3 needs those results to complete a chord.
+        """
         if not self.expires or 0 < self._chord_expires_s <= self.expires:
             return
         if not isinstance(outcomes, Outcome):
@@ -197,7 +200,7 @@ class KvnodeBackend(KeyValueStoreBackend):
             self.ensure_call(self.expire, self.get_key_for_task(outcomes.task_id), expires_s)
 
     def _values(self, outcomes: Outcome | list[Any]) -> Any:
-        """Return the results of nested outcomes. Raises ChordError, with the text of Celery's own backends."""
+        """Return the tasks' results, nested like `outcomes`. Raises ChordError, as Celery does, if a task failed."""
         if not isinstance(outcomes, Outcome):
             return [self._values(each) for each in outcomes]
         task_id, state, result = outcomes
@@ -330,7 +333,7 @@ class KvnodeBackend(KeyValueStoreBackend):
 
 @contextmanager
 def _reading_until(deadline_s: float) -> Iterator[None]:
-    """Limit the reads in the context to a waiting caller's deadline, and skip the rest of it during an outage."""
+    """Limit the timeout of reads in the block to `deadline_s`. An outage ends the block without an exception."""
     left_s = deadline_s - runtime.monotonic_s()
     token = _read_timeout_s.set(max(left_s, READ_S_MIN) if left_s < TIMEOUT_S else None)
     try:
@@ -344,7 +347,7 @@ def _reading_until(deadline_s: float) -> Iterator[None]:
 
 @contextmanager
 def _storing() -> Iterator[None]:
-    """Report a value that is too large as Celery expects."""
+    """Convert an InvalidRequest in the block, as for an oversized result, to Celery's BackendStoreError."""
     try:
         yield
     except InvalidRequest as error:

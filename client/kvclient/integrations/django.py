@@ -43,7 +43,10 @@ _logged_at_s = -math.inf
 def _in_outage(
     answer: Callable[..., Any] = lambda *_, **__: None,
 ) -> Callable[[Callable[Concatenate[Any, P], T]], Callable[Concatenate[Any, P], T]]:
-    """Make a method return `answer(its arguments)` if `IGNORE_EXCEPTIONS` hides an outage or a full store."""
+    """Return a decorator for cache methods that implements the option `IGNORE_EXCEPTIONS`.
+
+    With that option, the method returns `answer(*arguments)` instead of raising the error of an outage or a full store.
+    """
 
     def decorate(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
         @wraps(method)
@@ -110,7 +113,7 @@ class KvnodeCache(BaseCache):
 
     @property
     def _blocking(self) -> KvnodeCache:
-        """The object that the async methods call, so they respect the overrides of a subclass."""
+        """The object whose blocking methods the async methods run: this cache, so that a subclass's overrides apply."""
         return self
 
     def _key(self, key: Any, version: int | None) -> str:

@@ -125,7 +125,7 @@ def _ttl(ttl_s: float | None) -> Ttl:
 
 
 def _name(item: Item, field: str) -> str:
-    """Return the name of an entry's key or collection. It is in the value, because the item's key may be a hash."""
+    """Read an entry's key or collection name from `field` of its value, because the item's own key may be a hash."""
     try:
         return str(json.loads(item.raw)[field])
     except (ValueError, LookupError, TypeError) as error:

@@ -209,7 +209,7 @@ class KvnodeSaver(BaseCheckpointSaver):
         return (item.key for item in self._kv.scan(prefix, values=False, complete=True, **options))
 
     def _latest_keys(self, prefix: str) -> Iterator[str]:
-        """Yield the keys of one namespace, latest first. Further ones are listed only if the first was just deleted."""
+        """Yield the checkpoint keys under `prefix`, latest first. The older keys are listed only on demand."""
         for latest in self._keys(prefix, reverse=True, limit=1):
             yield latest
             yield from self._keys(prefix, reverse=True, before=latest)
@@ -233,7 +233,7 @@ class KvnodeSaver(BaseCheckpointSaver):
         )
 
     def _read(self, keys: Iterable[str]) -> Iterator[_Saved]:
-        """Yield the checkpoints that exist, and hold only one in memory."""
+        """Read the checkpoints under `keys` one at a time, and yield those that exist."""
         return (_decode(item, _Saved) for item in map(self._kv.get, keys) if item is not None)
 
     def _write(self, key: str, record: _Saved | _Task) -> None:
@@ -256,7 +256,10 @@ class KvnodeSaver(BaseCheckpointSaver):
         return CheckpointTuple(saved.config(saved.id), checkpoint, self._metadata(saved), parent, writes)
 
     def _keep_latest(self, keys: Sequence[str]) -> None:
-        """Delete what the last of a namespace's checkpoints does not need. A running graph's later keys are left."""
+        """Delete the checkpoints and writes that the last checkpoint in `keys` does not depend on.
+
+        Checkpoints and writes that a running graph has added since are kept.
+        """
         for latest in self._read(keys[-1:]):
             kept = builtins.list(self._with_needed_ancestors(latest))
             kept_keys, kept_writes = {saved.key() for saved in kept}, {saved.writes_prefix() for saved in kept}

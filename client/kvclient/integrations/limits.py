@@ -29,7 +29,7 @@ _HIT: Final = struct.Struct("<dQ")
 
 
 class _WindowFull(Exception):
-    """Ends the update of a moving window without a write."""
+    """Raised inside the update of a moving window if the hit exceeds the limit, so that nothing is written."""
 
 
 class KvnodeStorage(
@@ -54,7 +54,7 @@ class KvnodeStorage(
         return KvError
 
     def _key(self, window: str | int, key: str) -> str:
-        """Each strategy has its own keys, so that an application can change its strategy while it runs."""
+        """Return the store's key for a rate limit. It includes `window`, so that strategies never share a key."""
         return fit_key(f"{self._prefix}{window}:{key}")
 
     def _count(self, window: str | int, key: str) -> int:
@@ -111,7 +111,7 @@ class KvnodeStorage(
         return True
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
-        """Return the count of the previous window and the seconds for which it matters, and those of the current."""
+        """Return the count and the remaining seconds of the previous window, followed by those of the current one."""
         window, _ = _current_window(expiry)
         previous, current = self._count(window - 1, key), self._count(window, key)
         left_s = max(0.0, (window + 1) * expiry - runtime.unix_s())  # after the reads: the caller adds it to its clock

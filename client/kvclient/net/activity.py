@@ -21,7 +21,7 @@ PING_S: Final = 20.0
 
 
 class Activity:
-    """When one client last had a request. `on_active` is called when it stops being idle."""
+    """Tracks when one client last had a request. `on_active` is called when the client stops being idle."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, on_active: Callable[[], None]) -> None:
         self._loop, self._on_active = loop, on_active
@@ -43,12 +43,12 @@ class Activity:
             self._on_active()
 
     def end_rest(self) -> None:
-        """Resume the ticks, if the client is resting."""
+        """End a pending call of `rest`, so that the client resumes its periodic connection checks."""
         if self._rest is not None and not self._rest.done():
             self._rest.set_result(None)
 
     async def rest(self, links: Collection[NodeConnection]) -> None:
-        """If the client has had no recent request and none of `links` needs ticks, wait for that or the next ping."""
+        """Sleep until the next request or ping is due, unless the client was recently active or a link needs ticks."""
         loop = self._loop
         if loop.time() - self._active_s < REST_AFTER_S or any(link.needs_ticks for link in links):
             return

@@ -35,15 +35,16 @@ class ClusterIdentity:
             self._node_ids.update(welcome.get("node_ids", ()), (welcome["node_id"],))
 
     def forget(self) -> None:
-        """Begin a new era, in which the next WELCOME defines the cluster."""
+        """Forget the known node ids and increment `era`, so that the next WELCOME defines the client's cluster."""
         self._node_ids.clear()
         self.era += 1
 
 
 def should_move(foreign: NodeConnection, others: Iterable[NodeConnection]) -> bool:
-    """Return whether the node of another cluster can serve more than any of the client's `others`.
+    """Return whether the client should switch to the other cluster to which the connection `foreign` leads.
 
-    A survivor of a lost cluster has no quorum, so it neither keeps the client nor wins it back.
+    It should if that node is more useful than all `others`: usable where they are not, or with a quorum that they lack.
+    A surviving node of a lost cluster has no quorum, so the client prefers the new cluster.
     """
     return all(_usefulness(link) < _usefulness(foreign) for link in others)
 

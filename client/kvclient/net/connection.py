@@ -94,7 +94,7 @@ class NodeConnection(FramedProtocol):
         self._hello_at = 0.0
         self._create_future: Callable[[], asyncio.Future[Reply]] = self.loop.create_future
         self._is_alone = False
-        """True if the latest request found no other pending, except watches."""
+        """True if no other request, except watches, was pending when the latest one was sent."""
         self.liveness = Liveness()
 
     # -- requests
@@ -211,7 +211,7 @@ class NodeConnection(FramedProtocol):
 
     @property
     def needs_ticks(self) -> bool:
-        """True unless the node is known to be well and nothing is outstanding."""
+        """True while `tick` must be called: the node is unusable or ejected, or a request or a PING is pending."""
         return not self.is_usable or self.health.outlier.is_ejected or self.liveness.is_pinging or self.in_flight > 0
 
     def tick(self) -> None:
@@ -314,7 +314,7 @@ class NodeConnection(FramedProtocol):
         self._send(write, self._is_alone)
 
     def _on_expired(self) -> None:
-        """Handle the expiry of requests. Only a bulk lane has anything to do."""
+        """Do nothing. This hook runs after requests have timed out, and `BulkLane` overrides it."""
 
     # -- the handshake and the end
 

@@ -32,7 +32,7 @@ from kvclient.wire import client_messages as m
 
 CONNECTIONS_MAX: Final = 8
 MISSES_MIN: Final = 4
-"""Requests that must find no idle connection before one is opened, so that a short script opens none."""
+"""How many requests must find no idle direct connection before one is opened, so that a short script opens none."""
 CONTENT_BYTES_MAX: Final = 32 * 1024
 """Larger content might not fit into a socket's buffer, and goes over the main connection."""
 WAIT_S_MAX: Final = 0.05
@@ -47,7 +47,7 @@ class _Node:
     def __init__(self, link: NodeConnection) -> None:
         self.link = link
         self.connections: list[DirectConnection] = []
-        """Those that have completed the handshake, idle or not."""
+        """The direct connections to the node that have completed the handshake, whether idle or in use."""
         self.idle: deque[DirectConnection] = deque()
         self.misses = 0
         self.not_before_s = 0.0
@@ -112,7 +112,11 @@ class DirectPool:
         wait_for_reply: bool,
         write: m.Write | None,
     ) -> Reply:
-        """Do what `link.send_request` does, from a calling thread. This suspends only in order to move to the loop."""
+        """Send a request to the node of `link` from a caller's thread, and return the reply.
+
+        The coroutine suspends only to move to the event loop, as when no direct connection is idle or the reply is
+        late.
+        """
         node = self._nodes.get(link)
         if node is not None and size <= CONTENT_BYTES_MAX and (connection := node.borrow()) is not None:
             message.number = 1

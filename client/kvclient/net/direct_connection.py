@@ -24,7 +24,7 @@ from kvclient.wire import codes, frames
 
 _RECEIVE_BYTES: Final = 64 * 1024
 _RECEIVES_MAX: Final = 256
-"""With `_RECEIVE_BYTES`, this exceeds what a socket's buffer holds."""
+"""Maximum socket reads in one `receive`. At `_RECEIVE_BYTES` each, they are enough to empty a socket's buffer."""
 _REPLIES: Final = frozenset(m.CLIENT_REPLIES)
 
 
@@ -64,7 +64,10 @@ class _Transport:
 
 
 class DirectConnection(asyncio.Protocol):
-    """A direct connection to one node. When the socket has connected, call `greet`, and `receive` until `welcome`."""
+    """A connection to one node that a thread uses without an event loop, for one request at a time.
+
+    Once the socket has connected, call `greet`, and then call `receive` until `welcome` is set.
+    """
 
     def __init__(self, peer: tuple[Any, ...], credentials: Credentials) -> None:
         """Start connecting to the socket address `peer`. Raises OSError or ConfigError."""
@@ -140,7 +143,7 @@ class DirectConnection(asyncio.Protocol):
         return LOST if reply is None and self._raw.is_broken else reply
 
     def connection_made(self, transport: Any) -> None:
-        """Write to `transport`, which is the TLS layer if there is one."""
+        """Keep `transport` for sending. It is the TLS layer if the connection uses TLS."""
         self._transport = transport
 
     def data_received(self, data: bytes) -> None:

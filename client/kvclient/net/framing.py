@@ -48,7 +48,7 @@ class FramedProtocol(asyncio.Protocol):
         raise NotImplementedError
 
     def _on_activity(self) -> None:
-        """Handle the first bytes that arrive after a call of `_has_progressed`."""
+        """A hook that runs when bytes arrive for the first time since the last call of `_has_progressed`."""
         raise NotImplementedError
 
     def _on_end(self, unsent: list[ClientRequest]) -> None:

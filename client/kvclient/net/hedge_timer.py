@@ -26,7 +26,7 @@ class HedgeTimer:
     ) -> None:
         """Create the timer. No request ages while the connection `is_transferring` a large value."""
         self.policy = Hedging()
-        """The pool replaces it with the policy that all its connections share."""
+        """The hedging delays and budget. The pool replaces this object with one that all its connections share."""
         self.needs_sample = True
         """True if the next request should be timed. One latency sample per check is enough."""
         self._loop, self._requests, self._outlier = loop, requests, outlier
@@ -34,12 +34,12 @@ class HedgeTimer:
         self._is_running = False
 
     def count(self) -> None:
-        """Credit an answered request to the hedging budget and to the node's record. Any thread may call this."""
+        """Count a completed request towards the hedging budget and the node's outlier detection. Thread-safe."""
         self.policy.requests += 1
         self._outlier.requests += 1
 
     def watch(self) -> None:
-        """Credit a pending request as `count` does, and start the timer."""
+        """Count a pending request towards the hedging budget and the node's outlier detection, and start the timer."""
         self.policy.requests += 1
         self._outlier.requests += 1
         if not self._is_running:
@@ -47,7 +47,7 @@ class HedgeTimer:
             self._loop.call_later(CHECK_S, self.check)
 
     def check(self) -> None:
-        """Report the overdue requests, as far as the budget allows.
+        """Give each overdue request the interim result `Late`, as far as the hedging budget allows.
 
         The requests on an avoided node need no budget, because routing sends it no further ones.
         """

@@ -23,15 +23,15 @@ CHECK_S: Final = 0.01
 DELAY_S_MIN: Final = 0.02
 DELAY_S_MAX: Final = 1.0
 DELAY_S_INITIAL: Final = 0.5
-"""The delay until a node has `SAMPLES_MIN` latency samples."""
+"""The time after which a request is hedged, until some node has `SAMPLES_MIN` latency samples."""
 SAMPLES_MIN: Final = 8
 TRANSACTION_FACTOR: Final = 8
 """A transaction takes several rounds and may wait for locks, so it gets this many times the delay of a write."""
 READ_TRIPS: Final = 2
 WRITE_TRIPS: Final = 4
-"""With a zone, no read or write is overdue before this many round trips to the farthest node.
+"""For a client with a zone, the minimum hedging delay of reads and writes, in round trips to the farthest node.
 
-Most requests are then answered within the zone, so their latency says nothing about a strong one, which is not.
+Most of its requests are served within the zone, so their latency underestimates that of a strong request.
 """
 BUDGET_SHARE: Final = 0.03
 BUDGET_MAX: Final = 64.0
@@ -39,9 +39,9 @@ BUDGET_MAX: Final = 64.0
 
 STRIKES_MAX: Final = 4
 STRIKE_INTERVAL_S: Final = 0.05
-"""Hedges that win within this time count as one strike, so that one short pause does not eject a node."""
+"""Hedges that overtake a node within this time count as one strike, so that one short pause does not eject it."""
 FORGIVE_REQUESTS: Final = 20
-"""A tick forgives one strike if the node has received this many requests since the last strike or pardon."""
+"""One of a node's strikes towards ejection is removed after this many requests without a new strike."""
 PROBES_MIN: Final = 4
 EJECTION_TICKS_MIN: Final = 8
 EJECTION_TICKS_MAX: Final = 120
@@ -76,7 +76,7 @@ class Hedging:
         self.delays_s = [DELAY_S_INITIAL] * (TRANSACTION + 1)
         """The time after which a request is overdue, by hedging class."""
         self.requests = 0
-        """Number of requests that have not been credited to the budget yet."""
+        """Number of requests that have not been credited to the hedging budget yet."""
         self.has_healthy_node = False
         self.distance_s = 0.0
         """The round trip to the farthest node if the client has a zone, and otherwise 0."""
@@ -99,7 +99,7 @@ class Hedging:
 
 
 def _delay_s(latencies: list[Latency]) -> float:
-    """Return twice the bound of the median node. One slow node cannot raise it, but a general overload does."""
+    """Return the hedging delay: twice the median of the nodes' latency bounds, which one slow node cannot raise."""
     bounds = sorted(latency.bound_s for latency in latencies if latency.samples >= SAMPLES_MIN)
     if not bounds:
         return DELAY_S_INITIAL
@@ -112,7 +112,7 @@ class Outlier:
     def __init__(self) -> None:
         self.is_ejected = False
         self.requests = 0
-        """Number of requests since the last strike or pardon."""
+        """Number of requests to the node since a strike towards its ejection was last added or removed."""
         self._strikes = 0
         self._struck_s = -STRIKE_INTERVAL_S
         self._ejection_ticks = EJECTION_TICKS_MIN
@@ -132,11 +132,14 @@ class Outlier:
             self._strikes = self._ticks = self._probes = 0
 
     def note_probe(self, *, is_timely: bool) -> None:
-        """Record the reply to a probe."""
+        """Record whether the ejected node replied to a probe in time."""
         self._has_timely_probe = is_timely
 
     def tick(self) -> None:
-        """Forgive a strike, or readmit the node. While it is ejected, the caller sends one probe per tick."""
+        """Advance by one tick, which may remove a strike, or readmit an ejected node whose probes were timely.
+
+        While the node is ejected, the caller must send one probe per tick.
+        """
         self._ticks += 1
         if self.is_ejected:
             self._probes = self._probes + 1 if self._has_timely_probe else 0

@@ -16,7 +16,7 @@ DEAD_TICKS: Final = 24
 IDLE_TICKS: Final = 20
 """Silent ticks after which a connection without requests sends a PING."""
 WATCH_TICKS: Final = 8
-"""The same for a connection with only watches, whose replies are not due at any time."""
+"""Silent ticks after which a connection sends a PING if its only pending requests are watches."""
 CLOCK_TICKS: Final = 240
 """Interval at which a busy connection measures the node's clock again."""
 
@@ -46,12 +46,12 @@ class Liveness:
 
     @property
     def silent_s(self) -> float:
-        """The longest that the node may have been silent, as far as ticks have run."""
+        """An upper bound on the seconds for which the node has been silent, counted in ticks."""
         return (self._silent_ticks + 1) * TICK_S
 
     @property
     def unanswered_s(self) -> float:
-        """The longest that the request behind the outstanding PING may have been waiting; 0 without a PING."""
+        """An upper bound on the seconds for which the current PING has been unanswered; 0 if there is none."""
         return (self._ping_ticks + 1) * TICK_S if self._ping_ticks else 0.0
 
     def note_ping(self) -> None:
@@ -59,7 +59,10 @@ class Liveness:
         self._ping_ticks = 1
 
     def tick(self, *, has_progressed: bool, ping_after_ticks: int) -> Action:
-        """Advance by one tick, in which the node showed a sign of life or not."""
+        """Advance by one tick, and return what the connection must do.
+
+        `has_progressed` means that the node is alive.
+        """
         self._ticks += 1
         if has_progressed:
             self._silent_ticks = self._ping_ticks = 0

@@ -54,7 +54,10 @@ class NodeHealth:
         (self.read_latency if hedge == READ else self.write_latency).note(latency_s)
 
     def is_overloaded(self, requests: int) -> bool:
-        """Return whether the period's rejections exceed `BURST` plus half of its requests. `requests` counts all."""
+        """Return whether the node has rejected more than `BURST` plus half of the requests of the current period.
+
+        `requests` is the total number of requests on the connection so far.
+        """
         return self.overloads > BURST + (requests - self._requests_before_period) // 2
 
     def tick(self, requests: int) -> None:

@@ -42,7 +42,7 @@ from kvclient.wire.client_messages import Result, Status
 RECONNECT_MIN_S = 0.05
 RECONNECT_MAX_S = 2.0
 RECONNECT_IDLE_S = 30.0
-"""The longest further pause of an idle client."""
+"""Maximum extra delay before an idle client reconnects to a node, as long as another node is usable."""
 STEADY_S = 1.0
 """A connection that lasted this long resets the reconnect backoff."""
 OPENING_MAX_S = 0.25
@@ -81,7 +81,7 @@ class ConnectionPool:
         """Called when another cluster has taken the place of the known one, before any request goes to it (R154)."""
         self._identity = ClusterIdentity()
         self.router: Router
-        """Available once `open` has returned."""
+        """Chooses the connection for each request. It exists once `open` has returned."""
         self._router: Router | None = None
         self._lanes: list[NodeConnection] = []
         self.is_closed = False
@@ -244,12 +244,15 @@ class ConnectionPool:
             self._waiters -= 1
 
     async def wait_for_node(self, timeout_s: float) -> None:
-        """Like `wait_for_change`, but raise NotConnected once no node has been usable for `fail_fast_after`."""
+        """Wait up to `timeout_s` for a connection to change state.
+
+        Raises NotConnected once no node has been usable for `fail_fast_after`.
+        """
         self.wake()
         await self.wait_for_change(min(timeout_s, self.outage.wait_left_s(self.loop.time())))
 
     def wake(self) -> None:
-        """Make the connection attempts that were put off, because there is a request to send."""
+        """Start the connection attempts that were postponed while the client was idle, because it now has a request."""
         self._activity.note_request()
         if not self._woken.done():
             self._woken.set_result(None)
@@ -258,7 +261,7 @@ class ConnectionPool:
                 self._update_outage()
 
     async def reconnect_idle(self, deadline_s: float) -> None:
-        """Make the connection attempts that were put off, and wait briefly for them, for a call to every node."""
+        """Reopen the connections that an idle client left closed, and wait briefly, before a call to all nodes."""
         now_s = self.loop.time()
         until_s = now_s + min(WARM_UP_S, (deadline_s - now_s) / 2)
         while self._postponed and not self.is_closed and (left_s := until_s - self.loop.time()) > 0:
@@ -404,7 +407,10 @@ class ConnectionPool:
         self._adopt_table(stats)
 
     def _recognize(self, link: NodeConnection, stats: dict[str, Any]) -> None:
-        """Move to the cluster of a WELCOME if that is another one, or else raise NotConnected to stay (R154)."""
+        """Check which cluster the WELCOME fields `stats` come from, and record their node ids (R154).
+
+        If it is another cluster, switch to it if `should_move` allows that, and otherwise raise NotConnected.
+        """
         if self._identity.is_foreign(stats):
             others = [other for other in self.links.values() if other is not link]
             if not should_move(link, others):

@@ -45,7 +45,7 @@ class Late:
     def __init__(self, pending: Pending) -> None:
         self._pending = pending
         self.reply = pending.future
-        """The request's next result."""
+        """A future for the overdue request's next result: its reply, a `NoReply`, or `Late` again."""
 
     @property
     def is_answered(self) -> bool:

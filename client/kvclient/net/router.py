@@ -67,7 +67,7 @@ class Router:
         self._best = [best[order] for order in table.preference]
 
     def concentrate(self, in_flight: int) -> None:
-        """Prefer as few replicas as `in_flight` concurrent requests need, or with 0 the primaries again (R175).
+        """Route requests to as few nodes as `in_flight` concurrent requests need; 0 restores normal routing (R175).
 
         The strong writes that one node coordinates share messages and syncs, which saves CPU time on all replicas.
         """
@@ -77,7 +77,7 @@ class Router:
 
     @property
     def needs_ticks(self) -> bool:
-        """True while a key has a route that ticks will end."""
+        """True while any key is pinned to a connection, because only `tick` ends a pin."""
         return bool(self._pins)
 
     def tick(self) -> None:
@@ -93,7 +93,7 @@ class Router:
     def note_overtaken(self, link: NodeConnection, now_s: float) -> bool:
         """Record that a hedge was answered before the request on `link`. Return True if that ejects the node.
 
-        At most half of the nodes are avoided through ejection, because the cause of more lies elsewhere.
+        No node is ejected once half of the nodes are avoided, because so many slow nodes suggest another cause.
         """
         was_ejected = link.health.outlier.is_ejected
         avoided = sum(other.is_avoided for other in self.links.values() if other is not link)
@@ -118,14 +118,14 @@ class Router:
         return self.route(name, name_hash(name))
 
     def route(self, name: bytes, hashed: int) -> NodeConnection | None:
-        """Do what `pick` does, for a caller that has the name's hash."""
+        """Return the connection for a request on the wire name `name` with hash `hashed`, or None if no node serves."""
         if self._pins and (pin := self._pins.get(name)) is not None and pin[0].is_usable and not pin[0].is_avoided:
             return pin[0]
         best = self._best
         return best[(hashed if self._tagged is None else self._placing_hash(name, hashed)) % len(best)]
 
     def _placing_hash(self, name: bytes, hashed: int) -> int:
-        """Return the hash that places `name`, whose own hash is `hashed` (R162)."""
+        """Return the hash that selects the partition of `name`: that of its hash tag if any, else `hashed` (R162)."""
         tagged = self._tagged
         tag = tag_name(name) if tagged is not None and name.startswith(tagged) else b""
         return name_hash(tag) if tag else hashed

@@ -65,7 +65,7 @@ class Table:
         return self._stores.keys()
 
     def grouped(self, partitions: Sequence[int] = ()) -> Mapping[int, Sequence[int]]:
-        """Return `partitions` (empty: all) in groups with the same preference list, by the first of each group."""
+        """Group `partitions`, or all if it is empty, by preference list. Each group's key is its first partition."""
         if not partitions:
             return self._groups
         groups: dict[tuple[int, ...], list[int]] = {}
@@ -97,6 +97,6 @@ class Table:
         return tag_name(name) if name.startswith(self.tagged) else b""
 
     def prefix_partitions(self, store: str, prefix: str) -> Sequence[int]:
-        """Return the one partition that has all keys with `prefix`, or nothing if they may be in any (R164)."""
+        """Return the single partition of the hash tag in `prefix`, or an empty sequence if it has no tag (R164)."""
         tag = self.tag_name(f"{store}\0{prefix}".encode())
         return (name_hash(tag) % self.partitions,) if tag else ()

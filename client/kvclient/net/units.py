@@ -42,7 +42,7 @@ def parse_milliseconds(text: str) -> float | None:
 
 
 def parse_seconds(text: str) -> float | None:
-    """Like `parse_milliseconds`, in seconds."""
+    """Return a duration with one or more units in seconds, or None if `text` is not one."""
     milliseconds = parse_milliseconds(text)
     return None if milliseconds is None else milliseconds / 1000
 

@@ -31,7 +31,7 @@ class ZoneRouter(Router):
         self._nearest: dict[int, list[NodeConnection | None]] = {}
         """For each number of replicas that a store has, the local replica of each partition."""
         self._contended: dict[bytes, int] = {}
-        """For each of at most `PINS_MAX` contended keys, the tick at which that ends."""
+        """For each of at most `PINS_MAX` contended keys, the tick until which its requests go to its primary."""
         self._has_warned = False
 
     def refresh(self) -> None:
@@ -62,7 +62,7 @@ class ZoneRouter(Router):
         return bool(self._pins or self._contended)
 
     def tick(self) -> None:
-        """Also adapt the hedging delays to the distance of the other zones, and forget old contention."""
+        """Adapt the hedging delays to the farthest node's round trip, and end expired pins and contention reports."""
         self.hedging.distance_s = max([link.clock.rtt_s for link in self.links.values()], default=0.0)
         super().tick()
         if self._contended:
@@ -86,7 +86,7 @@ class ZoneRouter(Router):
         return self.pick(name) if self._local else super().pick_for_add(name)
 
     def owners(self, partition: int, copies: int | None = None) -> list[NodeConnection]:
-        """Return what `Router.owners` returns, with the healthy local replicas first."""
+        """Return the usable connections to a partition's first `copies` nodes, the zone's healthy replicas first."""
         links, table = super().owners(partition, copies), self.table
         default = table.settings("default").replicas
         replicas = [table.names[at] for at in table.preference[partition][: copies or default]]

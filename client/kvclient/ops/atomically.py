@@ -48,9 +48,9 @@ SELF_CONFLICTS_MAX: Final = 4
 A function that keeps doing so would never commit.
 """
 OPTIMISTIC_PASSES: Final = 2
-"""Number of conflicts after which the keys are locked while they are read again."""
+"""Number of conflicts after which a transaction locks its keys while it rereads them."""
 REFERENTS_MAX: Final = 1000
-"""Number of objects that are searched for a transaction, starting at an iterator that its function has returned."""
+"""Maximum number of objects searched to find out whether a returned iterator refers to its transaction."""
 enclosing: Final[ContextVar[tuple[TxnRetryLoop, ...]]] = ContextVar("enclosing transactions", default=())
 """The transactions whose functions the current code was called from."""
 
@@ -237,7 +237,7 @@ class TxnRetryLoop:
         self._reread: dict[bytes, bytes] = {}
         """The encoded values that the last validation read, by key. The retry uses them instead of reading again."""
         self._snapshot: dict[bytes, bytes] = {}
-        """The encoded values that were last read under locks, and so were current together."""
+        """The encoded values that were last read under locks, by wire name. They form a consistent snapshot."""
         self._conflicts = 0
         self._self_conflicts = 0
         self._last_conflict: EtagMismatch | None = None
@@ -422,7 +422,10 @@ class TxnRetryLoop:
 
 
 def _refers_to(root: object, wanted: type) -> bool:
-    """Return whether an instance of `wanted` is among the objects nearest to `root`, not counting global variables."""
+    """Return whether `root` refers, even indirectly, to an instance of `wanted`.
+
+    The search skips global variables, and ends after `REFERENTS_MAX` objects.
+    """
     found = [root]
     for value in found:  # breadth first: the list grows during the loop
         if type(value) is wanted:

@@ -80,7 +80,10 @@ class _Pipeline(Generic[Key, Result]):
         raise failure
 
     def _fill(self) -> None:
-        """Start calls up to the limits, or end the run if none is left."""
+        """Start queued calls until the limit on calls or bytes in flight is reached.
+
+        End the run if all have finished.
+        """
         todo, first = self._todo, self._first
         while todo and len(first) + len(self._retries) < self._window and self._bytes < BYTES_IN_FLIGHT_MAX:
             key = todo.popleft()

@@ -106,7 +106,7 @@ class Call(Generic[T]):
         self.began_s: float = context.now_s()
         self.deadline_s = self.began_s + timeout_s
         self.size = size
-        """The bytes that the call sends. For a read, those that it expects, and then those that it has received."""
+        """The size of the value in bytes. For a read, it is the expected size until the reply has arrived."""
         self.hashed = hashed = name_hash(name)
         self.link = context.router.route(name, hashed)
         """The node of the first attempt; None if no node is usable."""
@@ -128,7 +128,7 @@ class Call(Generic[T]):
 
 
 class Read(Call[Item | None]):
-    """A read. If a cache or a session serves it, only `finish` is used."""
+    """A read of one key. If the cache or a session read provides the reply, only `finish` is called."""
 
     def __init__(
         self,
@@ -182,12 +182,15 @@ class StrongWrite(Call[T]):
         Call.__init__(self, context, change.name, timeout_s, len(change.content))
         self.change = change
         self.operation_id = operation_id
-        """The id that the caller supplied, if any. `write` validates it and sends the call."""
+        """The operation id that the caller supplied, or None.
+
+        With an id, `ops.write` validates it and sends the call.
+        """
         self.named: Callable[[OperationId], None] | None = None
         """Called with the generated id before the request is sent."""
         self.message: Mutate | None = None
         self.series: Series | None = None
-        """The series in which the operation is incomplete."""
+        """The series of operation ids from which this write has its id; None until it has one."""
         self.issued_at_ms = 0
         self._sequence = self._restarts = 0
 
@@ -226,7 +229,7 @@ class StrongWrite(Call[T]):
         return send(self.context, link, message, self.deadline_s, len(content), TRANSACTION if is_atomic else WRITE)
 
     def is_answer(self, reply: Reply) -> bool:
-        """Return whether the write was applied, or was refused and need not be restarted (see `refusal`)."""
+        """Return whether `reply` is final: the write was applied, or its condition failed and no restart is due."""
         kind, is_atomic = type(reply), self.change.action == ATOMIC
         if kind is (Committed if is_atomic else Applied):
             return True
@@ -238,7 +241,7 @@ class StrongWrite(Call[T]):
         return not refusal.is_outdated(self.context.router.table, self.change, cast("Conflict | ConflictAt", reply))
 
     def restart(self) -> None:
-        """Complete the refused operation, so that `send_first` can start another. Raises DeadlineExceeded."""
+        """Mark the refused operation as complete, so that the write can get a new id. Raises DeadlineExceeded."""
         self._complete()
         self.series = self.message = None
         self._restarts += 1
@@ -257,7 +260,7 @@ class StrongWrite(Call[T]):
         return self._result(reply)
 
     def abandon(self, error: BaseException) -> None:
-        """Complete an operation that was not applied, and retire the series of any other."""
+        """End the write after `error`. Unless it was certainly not applied, retire its series of operation ids."""
         if isinstance(error, KvError) and error.outcome == "not applied":
             self._complete()
         elif self.series is not None:

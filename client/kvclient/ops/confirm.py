@@ -19,7 +19,7 @@ from kvclient.ops.subscriptions import Subscriptions
 from kvclient.wire.client_messages import ChangedKeys
 
 WAIT_S: Final = 0.05
-"""How long the replicas have to agree. The keys on which they do not are read strongly."""
+"""How long to wait for a quorum of replicas to report the same version of a key, before it is read strongly."""
 
 Read = Callable[[list[str]], Awaitable[Mapping[str, Item | KvError | None]]]
 

@@ -44,16 +44,16 @@ class ClientContext:
         self.cache.clear()
 
     def allow_threads(self) -> None:
-        """Let other threads run the first attempts of calls. Only then does the shared state pay for locks."""
+        """Let other threads run the first attempts of calls. From now on, the shared state is protected by locks."""
         self.pool.use_direct_connections()
         self.direct = self.pool.direct
         self.series.allow_threads()
         self.seen.allow_threads()
 
     def may_lack_own_write(self, link: NodeConnection, name: bytes) -> bool:
-        """Return whether a round at `link` may miss this client's latest eventual write of `name` (R111).
+        """Return whether a strong operation at `link` may miss this client's latest eventual write of `name` (R111).
 
-        A holder that is not a replica has only forwarded the write, and may forward the next request to another one.
+        It cannot if the node of `link` acknowledged the write and is a replica. Any other node only forwarded it.
         """
         holder = self.seen.holder(name)
         return bool(holder) and (holder != link.name or link not in self.router.replicas(name))

@@ -49,7 +49,7 @@ async def pages(
 async def _to_delete(
     own: OwnWrites, exists: Exists, scanned: list[Row], by_node: list[list[Row]], *, complete: bool
 ) -> Page:
-    """Return the keys to delete in one range, given the rows of the scan and those of each node."""
+    """Return the keys to delete in one key range, given the rows that the scan and each node have listed for it."""
     page = {key: b"" for key, header in scanned if header} if complete else dict(scanned)
     copies: dict[str, set[bytes]] = {key: set() for key, _ in scanned}
     for rows in by_node:
@@ -83,7 +83,7 @@ def _newest(headers: set[bytes]) -> Version:
 
 
 def _holdings(pool: ConnectionPool, store: str, prefix: str) -> dict[str, list[int]]:
-    """Return the partitions with keys under `prefix` that each usable node replicates."""
+    """Return, for each usable node, the partitions that it replicates and that may have keys under `prefix`."""
     replicas = pool.table.settings(store).replicas
     held: dict[str, list[int]] = defaultdict(list)
     for first, group in pool.table.grouped(pool.table.prefix_partitions(store, prefix)).items():
@@ -104,7 +104,7 @@ async def _listed_by(
 
 
 async def _aligned(listings: Sequence[AsyncIterator[list[Row]]]) -> AsyncGenerator[list[list[Row]], None]:
-    """Yield the rows of each of the sorted `listings` for one range of keys after another."""
+    """Advance through sorted `listings` together. Each step yields every listing's rows for the same range of keys."""
     buffers: list[list[Row]] = [[] for _ in listings]
 
     async def fill(at: int) -> None:

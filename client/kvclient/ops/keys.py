@@ -29,9 +29,9 @@ Exists = Callable[[str], Awaitable[bool]]
 Page = dict[str, bytes]
 """Keys, each with a timestamp for an eventual write, or with empty bytes."""
 TIMESTAMP_AGE_MS_MAX: Final = 10_000
-"""A listed timestamp is not used beyond this age, which is well below the least gc_grace that nodes enforce (R37)."""
+"""Maximum age at which a delete uses a timestamp from a scan. It is well below the shortest gc_grace (R37)."""
 BATCH_KEYS: Final = 2048
-"""Least number of keys that are deleted together. The pipeline drains after each batch, and pages can be very short."""
+"""Minimum number of keys that `delete_prefix` deletes in one batch, because each batch waits for the previous one."""
 
 
 async def exists(context: ClientContext, seen: SessionVersions, name: bytes, plan: ReadPlan, timeout_s: float) -> bool:
@@ -42,7 +42,7 @@ async def exists(context: ClientContext, seen: SessionVersions, name: bytes, pla
 async def count_complete(
     context: ClientContext, own: OwnWrites, store: str, prefix: str, timeout_s: float, check: Exists, *, patient: bool
 ) -> int:
-    """Count the keys of a complete scan (R71), except internal ones. `check` must read strongly."""
+    """Count the keys of a complete scan (R71), except internal ones. `check` tests a doubtful key by a strong read."""
     total = 0
     async for listed in scans.headers(context.pool, store, prefix, timeout_s, complete=True, patient=patient):
         rows = own.doubted(listed)
@@ -105,9 +105,9 @@ def check_deletable(prefix: str, *, everything: bool) -> None:
 
 
 def use_timestamp(call: Call[Item], stamp: bytes) -> None:
-    """Give an eventual delete that has not been sent its timestamp from the listing, if that is still suitable.
+    """Give an unsent eventual delete the timestamp `stamp` that a scan returned, which saves a round trip.
 
-    The replica issued it without the client's token, so it must be above all that the client has seen of the key (R50).
+    The timestamp is ignored if it is too old, or not above the version of the key that the client has seen (R50).
     """
     if len(stamp) == STAMP_BYTES and isinstance(call, EventualWrite) and (link := call.link) is not None:
         message, version = call.message, stamp_unpack(stamp)[0]

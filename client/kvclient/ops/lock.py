@@ -193,7 +193,7 @@ class LockRequest(NamedTuple):
     ttl_s: float
     timeout_s: float
     wait_s: float | None
-    """None waits indefinitely. 0 tries once, and bypasses the queue."""
+    """Seconds to wait for the lock. None waits indefinitely. 0 tries once, and bypasses the queue."""
     owner: object = None
     """The thread on whose behalf the lock is requested. None means the task that enters the context."""
     is_fenced: bool = True

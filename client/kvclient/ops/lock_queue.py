@@ -53,7 +53,7 @@ A client that finds the queue full waits for all of them without being listed, s
 """
 _ENTRY_BYTES_MAX: Final = 48
 RACE_PAUSE_S: Final = 0.008
-"""Mean pause after the second lost compare-and-swap in a row. It doubles with each further one."""
+"""Mean pause after a lock's queue key has had two write conflicts in a row. It doubles with each further one."""
 RETRY_PAUSE_S: Final = 0.2
 LEAVE_ATTEMPTS_MAX: Final = 8
 """Maximum attempts of a client to remove itself from a lock's queue. After that, another client removes it."""

@@ -24,7 +24,7 @@ from kvclient.wire.values import NO_VERSION, Version, body_is_absent, body_versi
 Row = tuple[str, bytes]
 """A key and its encoded value. In a complete (quorum) scan, an empty value means that the key needs a strong read."""
 READS_S_MAX: Final = 2.0
-"""Time limit of the reads for one page. Each may wait a second for an intent (R56)."""
+"""Time limit for rereading the outdated keys of one scan page. A read may wait a second for an intent (R56)."""
 _EVENTUAL_READ: Final = ReadPlan(0, 1)
 _log = logging.getLogger("kvclient.ops.scan")
 
@@ -60,11 +60,11 @@ class OwnWrites:
         return self.is_ordered and body_version(body) < self.version(key)
 
     def doubted(self, rows: Sequence[Row]) -> list[Row]:
-        """Return the rows of a complete scan, with an empty value for each that is outdated."""
+        """Return the rows of a complete scan, with the values emptied that are older than the caller has seen."""
         return [(key, b"" if body and self.is_outdated(key, body) else body) for key, body in rows]
 
     async def corrected(self, rows: Sequence[Row], *, values: bool) -> list[Row]:
-        """Return those rows of a listing with SCAN_MARKS whose keys exist, after reading the doubtful ones again.
+        """Return the scanned rows whose keys exist, after rereading those that may be older than the caller has seen.
 
         If a read fails, its key stays as listed, and so do the keys of all later pages.
         """

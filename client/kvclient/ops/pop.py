@@ -22,7 +22,10 @@ from kvclient.wire.client_messages import CHECK_ETAG, DELETE, Applied
 async def take(
     context: ClientContext, seen: SessionVersions, name: bytes, item: Item | None, deadline_s: float, w: int
 ) -> Item | None:
-    """Delete `item`, the result of a strong read, or the value that has replaced it, and return what was deleted."""
+    """Delete the key of `item` if its ETag is unchanged, and retry with the current item after each conflict.
+
+    Return the item that was deleted, or None if the key does not exist.
+    """
     races = 0
     while item is not None:
         left_s = deadline_s - context.loop.time()

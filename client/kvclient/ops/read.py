@@ -16,7 +16,10 @@ from kvclient.wire.values import NO_VERSION, Version, body_version
 async def read_body(
     context: ClientContext, own: SessionVersions, name: bytes, plan: ReadPlan, timeout_s: float, *, value: bool
 ) -> bytes:
-    """Return the body of a key without using the cache. Unless `value` is set, it may end after its tag (R107)."""
+    """Read a key's encoded version and value, bypassing the cache.
+
+    Unless `value` is set, the payload may be left out (R107).
+    """
     flags = GET_HEADER if not value and context.router.version >= MIN_VERSION_NO_VALUES else 0
     message = Get(0, name, plan.strong, plan.r, int(timeout_s * 1000) or 1, flags)
     body = (await cached_or_session(context, own, message, plan, 0.0, context.loop.time() + timeout_s)).body

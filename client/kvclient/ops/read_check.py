@@ -27,9 +27,9 @@ from kvclient.wire.status import NO_QUORUM
 from kvclient.wire.values import Version, body_version, version_stamp_ms
 
 STRONG_READ_S: Final = 2.0
-"""Time limit of the strong read, whose coordinator may have lost its quorum without knowing it yet."""
+"""Time limit of the strong read that follows an outdated reply. Its coordinator may have just lost its quorum."""
 RECENT_MS: Final = 10_000
-"""An eventual write that no replica has is remembered for this long, because it may be on its way as a hint (R28)."""
+"""How long the client remembers an eventual write that no replica has. It may still arrive as a hint (R28)."""
 
 
 class Answer(NamedTuple):
@@ -45,7 +45,7 @@ class Answer(NamedTuple):
 
 
 async def checked(context: ClientContext, message: Get, deadline_s: float, first: Answer, seen: Version) -> ItemReply:
-    """Return the result of a read whose first answer is `first`. `seen` is the client's version before the call."""
+    """Return the reply `first`, or read again if it is older than `seen`, the version that the client has observed."""
     name, result = message.name, first
     if first.version < seen and context.router.table.store_type(name) == "value":  # CRDT versions are not ordered
         await context.pool.enter_loop()
@@ -61,7 +61,10 @@ async def checked(context: ClientContext, message: Get, deadline_s: float, first
 async def _repeat_eventual(
     context: ClientContext, message: Get, deadline_s: float, first: Answer, seen: Version
 ) -> Answer:
-    """Return an answer that includes `seen`, or else the newest."""
+    """Repeat an outdated eventual read at the other replicas, and strongly if none has the version `seen`.
+
+    Return the newest answer.
+    """
     answers = [first, *await _ask(context, message, _others(context, message, first), deadline_s, seen, strong=0)]
     if _newest(answers).version >= seen:
         return _newest(answers)
@@ -74,7 +77,7 @@ async def _repeat_eventual(
 async def _repeat_strong(
     context: ClientContext, message: Get, deadline_s: float, first: Answer, seen: Version
 ) -> Answer:
-    """Repeat a strong read at a replica that has `seen`. Return `first` if there is none, or if that read fails."""
+    """Repeat a strong read at a replica that has the version `seen`. Return `first` if none does, or on failure."""
     links = [link for link in _others(context, message, first) if _has_quorum(link)]
     answers = await _ask(context, message, links, deadline_s, seen, strong=0)
     recent = [answer for answer in answers if answer.version >= seen]
@@ -85,7 +88,7 @@ async def _repeat_strong(
 
 
 def _forget_if_gone(context: ClientContext, name: bytes, seen: Version, answers: list[Answer]) -> None:
-    """Forget `seen`, which a strong read lacks, if `answers` come from all replicas and it can no longer arrive.
+    """Forget the version `seen`, which a strong read did not find, if all replicas have answered and it is old.
 
     The key was then purged or restored, or the write was lost with its disk.
     """
@@ -108,7 +111,7 @@ async def _read_strongly(
 async def _ask(
     context: ClientContext, message: Get, links: list[NodeConnection], deadline_s: float, seen: Version, *, strong: int
 ) -> list[Answer]:
-    """Read the key at each of `links` at once, and return the answers up to the first one that includes `seen`."""
+    """Read the key at all `links` at once. Return the answers as soon as one has at least the version `seen`."""
     timeout_ms = int((deadline_s - context.loop.time()) * 1000)
     size = context.large_values.size(message.name)
     pending: dict[asyncio.Future[Reply], NodeConnection] = {}

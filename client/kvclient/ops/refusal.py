@@ -1,4 +1,4 @@
-"""Recognizes a refusal whose reason no longer holds (R23).
+"""Detects a failed condition that the key's current value would satisfy, so that the write can be restarted (R23).
 
 A deduplication table records that a write was refused, but has no space for the value that was in its way. When a node
 repeats the refusal to a later attempt, it attaches the key's current value, which may satisfy the condition: a create
@@ -27,11 +27,17 @@ from kvclient.wire.integers import operand_most, operand_unpack, parse_integer
 from kvclient.wire.values import body_content, body_is_absent, body_version, format_etag
 
 RESTARTS_MAX: Final = 8
-"""Limit on the new operations of one call. A CRDT that exceeds a size limit looks outdated on every try."""
+"""How often one call restarts a refused write with a new operation id.
+
+A limit is needed, because the refusal of an oversized CRDT looks outdated on every try.
+"""
 
 
 def is_outdated(table: Table, change: Mutation, refusal: Conflict | ConflictAt) -> bool:
-    """Return whether the value in `refusal` would allow `change`. False if the key has several steps."""
+    """Return whether the current value in `refusal` satisfies the condition of the refused write `change`.
+
+    The result is False for a key with several transaction steps.
+    """
     if isinstance(refusal, ConflictAt):
         name, packed = change.parts[refusal.position]
     elif change.action == TRANSACT:

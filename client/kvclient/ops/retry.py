@@ -220,7 +220,10 @@ class Failover:
         return link, late.reply
 
     async def race(self, work: Awaitable[T], on_earlier: Callable[[Reply], bool]) -> T | Won:
-        """Await `work`, and pass the replies to earlier attempts to `on_earlier` until it accepts one."""
+        """Await `work` while earlier, hedged attempts are still pending.
+
+        If `on_earlier` accepts the reply to one of them first, return that attempt as `Won` instead.
+        """
         if not self.overdue:
             return await work
         latest = asyncio.ensure_future(work)
@@ -235,7 +238,7 @@ class Failover:
             _discard(latest)
 
     async def wait_for_earlier(self, on_earlier: Callable[[Reply], bool]) -> Won | None:
-        """Like `race`, but without a later attempt. Return None once all have ended, at the deadline at the latest."""
+        """Wait for the hedged attempts, and return the first whose reply `on_earlier` accepts, or None if all fail."""
         while (won := self._collect(on_earlier)) is None and (awaited := self._awaited()):
             await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
         return won
@@ -303,7 +306,9 @@ async def read(
 
 
 async def fold_own_write(context: ClientContext, name: bytes, action: int, check: int, deadline_s: float) -> None:
-    """Before a strong write that depends on the key's value, bring the client's eventual write to a quorum (R111).
+    """Read `name` strongly, so that a quorum has the client's latest eventual write before a strong write (R111).
+
+    The read is skipped if the strong write does not depend on the value, or if a quorum is known to have it.
 
     Raises the errors of a strong read.
     """
@@ -456,8 +461,8 @@ class WriteRetryLoop:
     def _on_earlier(self, reply: Reply) -> bool:
         """Record the result of an attempt that was hedged, and return whether it is the write's answer (R104).
 
-        It is only if the nodes have recorded it, so that the later attempt can no longer run. They do not record a
-        first attempt that changed nothing, such as a failed condition or the delete of a missing key (R23).
+        The result is final only if the nodes have recorded it, so that the later attempt can no longer run. They do not
+        record a first attempt that changed nothing, such as a failed condition or the delete of a missing key (R23).
         """
         message = self.message
         if isinstance(reply, Applied) and isinstance(message, Mutate):

@@ -33,7 +33,7 @@ RETRY_S: Final = 0.5
 HINTS_MAX: Final = 65_536
 """Maximum number of changed keys that wait to be read. Beyond that they are dropped, and a scan finds the changes."""
 UNKNOWN: Final = b"?"
-"""A hint that equals no version, so that its key is always read."""
+"""A placeholder in `Subscriptions.hints` that equals no real version, so that the key is always read again."""
 
 
 @dataclass(eq=False)
@@ -54,7 +54,7 @@ class Subscriptions:
         """Set when there is a new hint, or when a subscription has begun, overflowed or ended."""
         self.is_closed = False
         self.quorum = 0
-        """The number of each partition's replicas whose subscriptions must count."""
+        """How many replicas of each partition need an unbroken subscription, so that no change is missed."""
         self._pool = pool
         self._store, self._prefix = store, prefix
         self._name = f"{store}\0{prefix}".encode()
@@ -72,7 +72,7 @@ class Subscriptions:
 
     @property
     def are_enough(self) -> bool:
-        """True if a scan that begins now would make the subscriptions complete."""
+        """True if the confirmed subscriptions cover a quorum of every partition's replicas."""
         return self._covers({name for name, each in self._by_node.items() if each.number})
 
     @property
@@ -86,7 +86,7 @@ class Subscriptions:
         return all(len(replicas & nodes) >= min(self.quorum, len(replicas)) for replicas in self._replica_sets)
 
     def on_scan(self) -> None:
-        """Count the confirmed subscriptions, because a scan begins that finds everything that they have missed."""
+        """Mark the confirmed subscriptions as unbroken, because the scan that now begins finds what they missed."""
         for subscription in self._by_node.values():
             subscription.counts = subscription.number != 0
 

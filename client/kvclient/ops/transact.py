@@ -142,7 +142,10 @@ async def run(
 
 
 async def _fold_own_writes(context: ClientContext, parts: Sequence[KeySteps], timeout_s: float) -> float:
-    """Bring the client's eventual writes to a quorum where the steps depend on them (R111). Return the time left."""
+    """Read strongly the keys whose steps depend on an eventual write of this client that a quorum may lack (R111).
+
+    Return what is left of `timeout_s`.
+    """
     deadline_s = context.loop.time() + timeout_s
     dependent = {
         part.name: step

@@ -97,7 +97,8 @@ class Update:
     def change(self, base: Item | None, earlier: Sequence[Update] = ()) -> Mutation:
         """Return the write of the function's result, conditional on the key still being `base`.
 
-        `earlier` are the calls before this one that share the write. A kept expiry is the one that they leave.
+        `earlier` are the calls before this one that share the write. With `ttl="keep"`, the latest TTL among them
+        applies.
         """
         check, etag = (CHECK_ABSENT, "") if base is None else (CHECK_ETAG, base.etag)
         timer = next((call for call in (self, *reversed(earlier)) if not call.keeps_ttl), None)

@@ -32,7 +32,7 @@ Note = Callable[[bytes, Version], None]
 VERSION: Final = 2
 """Minimum node version (`client_messages.VERSION`) that supports `Watch`."""
 WAIT_S: Final = 30.0
-"""Duration of one poll, and therefore the longest that a replica can hide a change without being avoided."""
+"""Duration of one long poll. It bounds how long a lagging replica can hide a change from a watch."""
 WAIT_S_MIN: Final = 0.1
 """Minimum duration of one poll.
 
@@ -46,12 +46,12 @@ _log = logging.getLogger("kvclient.ops.watch")
 
 
 def is_outage(pool: ConnectionPool, error: KvError) -> bool:
-    """Return whether a watch with `wait_for_cluster` continues after `error`."""
+    """Return whether `error` comes from an outage, which a watch with `wait_for_cluster` waits out."""
     return is_transient(error) and not pool.is_closed
 
 
 def report_outage(error: KvError) -> None:
-    """Log that a watch has begun to wait."""
+    """Log a warning that a watch is waiting for the cluster to become available."""
     _log.warning("a watch is waiting for the cluster, so its program may have outdated values: %s", error)
 
 

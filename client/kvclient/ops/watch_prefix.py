@@ -34,9 +34,9 @@ from kvclient.wire.values import NO_VERSION, Version, version_stamp_ms
 BATCH_KEYS: Final = 256
 """Keys that one step scans or reads. This bounds the changes that wait for the program."""
 SUBSCRIBE_S: Final = 1.0
-"""How long a scan waits for enough subscriptions."""
+"""How long a prefix watch delays its scan until a quorum of the replicas has confirmed its subscriptions."""
 STRAGGLERS_S: Final = 0.05
-"""How long a scan waits for the remaining subscriptions once there are enough."""
+"""How long a prefix watch delays its scan for the remaining subscriptions, once a quorum has confirmed."""
 POLL_S: Final = 1.0
 """Additional pause between scans while too few nodes accept a subscription."""
 SCAN_PAUSE_S_MAX: Final = 10.0
@@ -63,7 +63,7 @@ class _Scan:
     """A scan in progress. After an error it continues behind the last key received."""
 
     unseen: set[str]
-    """The keys of the table that the scan has not returned yet."""
+    """The keys that the watch knew before the scan, and that the scan has not returned yet."""
     started_s: float
     after: str = ""
     items: AsyncIterator[Item] | None = None
@@ -98,16 +98,16 @@ class PrefixWatch(Generic[V]):
         self._expiries = _Expiries()
         self._ready: deque[KeyChange] = deque()
         self._unread: dict[str, bool] = {}
-        """The keys to read, oldest first, and whether their hint named an eventual write."""
+        """The keys to read, oldest first, each with whether its change notification was for an eventual write."""
         self._postponed: dict[str, bool] = {}
         """The keys to read again at `_retry_s`."""
         self._scan: _Scan | None = None
         self._scanned_s = self._retry_s = -inf
         self._failing_since_s = inf
         self._step: asyncio.Task[None] | None = None
-        """The step whose end no caller has seen yet."""
+        """The task of the current scan or read step. It is cleared once a caller has seen it finish."""
         self._failure: Exception | None = None
-        """The error of that step."""
+        """The error of the latest scan or read step, until it is raised to the caller."""
         self._is_synced = self._is_running = False
 
     def __aiter__(self) -> Self:
@@ -163,7 +163,7 @@ class PrefixWatch(Generic[V]):
         return partial(self._read_keys, keys) if (keys := self._keys_to_read()) else None
 
     async def _run(self, step: Callable[[], Awaitable[None]]) -> None:
-        """Run one step. Keep its error if that is permanent, or if steps have been failing for the whole timeout."""
+        """Run one scan or read step. Save its error for the caller if it is permanent or has outlasted the timeout."""
         started_s = self._loop.time()
         try:
             await step()
@@ -253,7 +253,7 @@ class PrefixWatch(Generic[V]):
     # -- reads
 
     def _keys_to_read(self) -> list[str]:
-        """Return the next batch of keys that may differ from the table."""
+        """Return the next batch of keys that may have changed or expired since the watch last read them."""
         unread, hints = self._unread, self._subscriptions.hints
         if self._postponed and self._retry_s <= self._loop.time():
             unread.update(self._postponed)
@@ -298,7 +298,7 @@ class PrefixWatch(Generic[V]):
         self._failing_since_s = inf
 
     def _update(self, key: str, item: Item | None) -> None:
-        """Record a key's current state, and queue it for the program if it differs from the table."""
+        """Record a key's current item, and queue a `KeyChange` if its version differs from the last one recorded."""
         if (NO_VERSION if item is None else item.version) != self._versions.get(key, NO_VERSION):
             self._ready.append(KeyChange(key, item))
             self._expiries.set(key, None if item is None else item.expires_at)

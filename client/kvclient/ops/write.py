@@ -1,6 +1,7 @@
-"""Runs the calls of `call` until they have a definite outcome, and the writes that need more than such a call.
+"""Runs a `Call` until it has a definite outcome, and runs the writes that a `Call` cannot express.
 
-Those are writes with a caller-supplied operation id, and eventual CRDT operations. Failures are handled in `retry`.
+The latter are writes with a caller-supplied operation id, and eventual CRDT operations. Failures are handled in
+`retry`.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ Kind = TypeVar("Kind", bound=Message)
 
 
 async def run(call: Call[T], reply: Reply | None = None) -> T:
-    """Run a call and return its result. If the caller has already started it, `reply` is the first attempt's."""
+    """Run a call and return its result. If the caller has already sent it, `reply` is the reply to that attempt."""
     try:
         if reply is None:
             sending = call.start()

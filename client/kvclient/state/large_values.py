@@ -8,7 +8,7 @@ KEYS_MAX: Final = 1024
 
 
 class LargeValues:
-    """Remembers sizes, so that the next read of such a key can stay out of the way of small requests. Thread-safe."""
+    """The last known sizes of large values, so that their next reads can use a separate connection. Thread-safe."""
 
     def __init__(self, bytes_min: int) -> None:
         self._bytes_min = bytes_min
@@ -19,7 +19,7 @@ class LargeValues:
         return self._sizes.get(name, 0) if self._sizes else 0
 
     def note(self, name: bytes, size: int) -> None:
-        """Record the size of a key's value. A full table starts over."""
+        """Record the size of a key's value. If `KEYS_MAX` keys are recorded already, they are all forgotten first."""
         if size > self._bytes_min:
             if len(self._sizes) >= KEYS_MAX:
                 self._sizes.clear()

@@ -42,7 +42,7 @@ class _Entry:
         self.plan = plan
         """The consistency of the read. The entry can serve reads that require the same or less."""
         self.reply = reply
-        """Resolves to None if the caller that sent the request gave up; the other callers then retry."""
+        """A future for the read's reply or error. Its result is None if the sender gave up; others then retry."""
         self.size_bytes = 0
 
     def is_before(self, version: Version) -> bool:
@@ -67,7 +67,7 @@ class ReadCache:
         return name in self._known
 
     def hit(self, name: bytes, plan: ReadPlan, seen: Version, max_age_s: float) -> ItemReply | None:
-        """Return the reply that `read` would return without waiting, or None."""
+        """Return the cached reply for `name` if it is recent and consistent enough for this read, or else None."""
         known = self._find(name, plan, seen, max_age_s)
         reply = known.reply.result() if known is not None and known.reply.done() else None
         return reply if isinstance(reply, ItemReply) and body_version(reply.body) >= seen else None

@@ -26,7 +26,7 @@ class Series:
         self._open: dict[bytes, int | OrderedDict[int, None]] = {}
 
     def allow_threads(self) -> None:
-        """Take a lock for each change from now on."""
+        """Make this series thread-safe: from now on, each change takes a lock."""
         self._lock = RLock()
 
     def begin(self, *names: bytes) -> int:

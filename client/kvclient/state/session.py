@@ -29,7 +29,7 @@ CLIENT_KEYS_MAX: Final = 16_384
 """Number of keys that a client remembers. Names are hashed, so a full table takes about 4 MiB whatever the keys are."""
 TOKEN_KEYS_MAX: Final = 32
 _UNKNOWN_HOLDER: Final = "?"
-"""The holder of a key if it is unclear which node has the client's latest write. No node has this name."""
+"""Replaces a node name if several nodes have acknowledged the client's eventual writes of a key."""
 _HASH_BYTES: Final = 8
 _COMPLETE, _PARTIAL = b"\0", b"\1"
 
@@ -63,11 +63,11 @@ class SessionVersions:
         self._lock: RLock | None = None if client is None or client._lock is None else RLock()
         known, self._is_partial = _parse(token) if token else ({}, False)
         self._keys = OrderedDict({key: _Key(version, "") for key, version in known.items()})
-        """The keys by hash, the least recently used first. A dict would find its first key in O(n)."""
+        """The observed versions by name hash, least recently used first. A plain dict finds its first key in O(n)."""
         self._move_to_end: Callable[[int], None] = self._keys.move_to_end
 
     def allow_threads(self) -> None:
-        """Take a lock for each change from now on, as the sessions that are created later will too."""
+        """Make this table thread-safe, and likewise the tables of the sessions that are created from it later."""
         self._lock = RLock()
 
     def note(self, name: bytes, version: Version) -> None:
@@ -128,7 +128,7 @@ class SessionVersions:
             self._keys.clear()
 
     def holder(self, name: bytes) -> str:
-        """Return the holder of `name`, or "" if the client has no eventual write that a quorum may lack."""
+        """Return the node that acknowledged the client's eventual write of `name` if a quorum may lack it, or ""."""
         known = self._keys.get(name_hash(name))
         return known.holder if known is not None and known.holder and version_stamp_ms(known.version) else ""
 

@@ -104,7 +104,7 @@ class StoreBase(StoreHandle[V]):
         return self.type == "value" and isinstance(key, str) and (key == TOKENS or is_queue_key(key))
 
     def _require_values(self, what: str, key: str = "") -> None:
-        """Raise InvalidRequest if the store holds CRDTs, or if `key` is internal, where `what` is not defined."""
+        """Raise InvalidRequest for the operation `what` if the store holds CRDTs or `key` is reserved for locks."""
         self._defaults.require_values(what)
         if self._is_internal(key):
             raise InvalidRequest(f"{key!r:.80} is reserved for locks and does not support {what}: use another key")
@@ -129,7 +129,7 @@ class StoreBase(StoreHandle[V]):
 
 
 def name_class_after(public: str, *internal: type) -> None:
-    """Make `repr` and Python's own errors show the name of the public class for which `internal` classes stand."""
+    """Rename the `internal` classes to `public`, so that `repr` and Python's own errors show the public name."""
     for cls in internal:
         cls.__name__ = public
 

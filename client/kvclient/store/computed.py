@@ -100,7 +100,7 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
 
     @asynccontextmanager
     async def _item_or_turn(self, call: Computation) -> AsyncIterator[Item[V] | None]:
-        """Provide the item that another caller has stored, or None while this caller holds the key's lock."""
+        """Yield the item that another caller has computed, or None once this caller holds the lock to compute it."""
         request = self._lock_request(computation_key(call.key), call.lock_ttl, call.wait, None)
         until_s = None if request.wait_s is None else self._loop.time() + request.wait_s
         name, turns = self._defaults.row_name(call.key), self._context.locks.computations
@@ -148,7 +148,7 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
         return await self.get(call.key, consistency="strong", max_age=0, timeout=call.timeout)
 
     async def _put_computed(self, call: Computation, value: V) -> Item[V]:
-        """Store `value`, unless a plain `put`, or the successor after a lost lock, has written the key meanwhile."""
+        """Store the computed `value` if the key is still missing. Return the item that the key then has."""
         try:
             return await self.put(call.key, value, create=True, ttl=call.ttl, timeout=call.timeout)
         except EtagMismatch as mismatch:

@@ -125,7 +125,7 @@ class StoreDefaults:
         self.ttl_ms: int = round(settings.ttl_s * 1000) if options.ttl is None else parse_ttl_ms(options.ttl)
 
     def follow_settings(self) -> None:
-        """Take the cluster's current settings. `row_name` does that too."""
+        """Adopt the store's settings from the current routing table, if that has changed. `row_name` also does this."""
         table = self._context.router.table
         if self.table is not table:
             self._adopt(table)
@@ -155,7 +155,7 @@ class StoreDefaults:
         return ttl_ms, is_kept
 
     def require_values(self, what: str) -> None:
-        """Raise InvalidRequest if the store holds CRDTs, where `what` is not defined."""
+        """Raise InvalidRequest for the operation named `what` if the store holds CRDTs."""
         if self._type != "value":
             raise InvalidRequest(
                 f"store {self._name!r} is of type {self._type!r} and does not support {what}: use a 'value' store"

@@ -7,8 +7,8 @@ from kvclient.store.base import StoreBase
 
 
 class StoreReads(StoreBase[V]):
-    """Any store."""
+    """An empty base class of `Store`, which keeps `isinstance` checks written for release 0.3 working."""
 
 
 class StoreWrites(StoreReads[V]):
-    """Any store."""
+    """An empty base class of `Store`, which keeps `isinstance` checks written for release 0.3 working."""

@@ -215,7 +215,7 @@ The visible body is empty if the key is absent. This overrides SCAN_UNDECIDED. N
 SCAN_REVERSE: Final = 2048
 """Scan option: list the keys in descending order, so that the next page has the last key as `before` (R161)."""
 UNDECIDED_MARK: Final = b"\xff" * 16
-"""No body starts with these bytes, because they would be a ballot from the end of time."""
+"""The prefix of an undecided key's body in a scan. No real body starts with it, because no ballot is that high."""
 SCAN_COUNT: Final = 128
 """Scan option: count the keys of one partition after the other, and reply with `Counted` (R107).
 
@@ -320,7 +320,7 @@ class Scan(ShortScan, tag=14):
     before: str = ""
     """Exclusive upper bound of the keys, or "" for none."""
     epoch: int = 0
-    """The ring of which the client reads a quorum, or 0. A node with that ring need not confirm it (R164)."""
+    """The ring epoch in which the client reads a quorum, or 0. A node in that epoch need not confirm it (R164)."""
 
     def for_version(self, version: int) -> ShortScan:
         """Return this request for a node with feature version `version`, which must support its range and order."""
@@ -468,7 +468,7 @@ CHANGE_DRY_RUN only reports the plan. CHANGE_DEAD declares the node permanently 
 if writes may be lost.
 """
 CHANGE_IF_EPOCH_SHIFT: Final = 16
-"""The bits of the options from this one on are 0, or the only epoch in which the change may be made (R155)."""
+"""The bit position in `ChangeMembership.options` of the epoch that the change requires; 0 allows any (R155)."""
 
 
 class Watch(Message, tag=29):
@@ -537,9 +537,9 @@ class Applied(Message, tag=21):
 
     number: int
     payload: bytes
-    """See `version`, `version_and_sum` and `crdt_body`."""
+    """The write's result: the new version, the version with the sum of an ADD, or a CRDT's new body."""
     detail: int
-    """See `superseded` and `kept_expiry_ms`."""
+    """For an eventual write, 1 if it was superseded. For an ADD or a PUT_KEEP_TTL, the key's expiry in ms."""
 
     @property
     def version(self) -> Version:
@@ -671,7 +671,7 @@ class CountedInPart(Counted, tag=131):
     """A `Counted` that leaves undecided keys to the client. Only a `Scan` with SCAN_MARKS gets this reply (R140)."""
 
     undecided: list[tuple[str, bytes]]
-    """The keys that were not counted, with their marked headers."""
+    """The undecided keys, which are not in the count, each with UNDECIDED_MARK and its visible header."""
 
 
 class ChangedKeys(Message, tag=136):

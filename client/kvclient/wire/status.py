@@ -32,10 +32,10 @@ class SlotStatus(TypedDict, total=False):
     """The client connections that count towards a node's `connections_max`."""
 
     clients: int
-    """The main connections, of which each client has one."""
+    """The number of main connections, of which each client has one."""
     extra: int
     user_clients: int
-    """The main connections of the user who has the most."""
+    """The largest number of main connections that any one user has."""
     user_clients_max: int
     files_needed: int
     """If the limit on open files has lowered `connections_max`, the limit that the setting needs; otherwise 0."""
@@ -60,7 +60,7 @@ class BudgetStatus(TypedDict, total=False):
     is_refusing: bool
     """Whether the store has no room at all, or none for a write that it has refused in the last minute."""
     lowered_from_bytes: int
-    """The store's size when the node got a budget well below that, for ten minutes; otherwise 0."""
+    """For ten minutes after the budget was set well below the store's size, that size; otherwise 0."""
 
 
 class CompactionStatus(TypedDict, total=False):
@@ -111,7 +111,7 @@ class LinkStatus(TypedDict, total=False):
     load: LoadStatus | None
     busy: bool
     degraded: str
-    """The cause that the peer last reported, or ""."""
+    """The cause for which the peer last reported itself as degraded, or ""."""
     is_slow: bool
     """Whether the peer responds much more slowly than the other peers do."""
     rejection: str
@@ -179,13 +179,16 @@ class SettingsStatus(TypedDict, total=False):
     """How the node's cluster file compares with the settings in effect (R123)."""
 
     stores_differ: list[str]
-    """The first few store settings in which the file differs from the cluster, as sentences."""
+    """Descriptions of the first few store settings in which the node's cluster file differs from the cluster."""
     has_edits: bool
-    """Whether a reload would propose some of those differences. If not, the file has missed a change."""
+    """Whether the node's cluster file has edited store settings, which a reload would propose to the cluster.
+
+    A file that differs without such edits has missed a change.
+    """
     is_proposing: bool
     """Whether the node is trying to apply edits of its file to the cluster."""
     reason: str
-    """Why those edits have to wait or were refused, or ""."""
+    """Why the edited store settings of the node's cluster file have to wait or were refused, or ""."""
     own_stores: dict[str, Any]
     """The store settings in use, without defaults. Empty once the cluster has decided them."""
     users: str
@@ -193,13 +196,13 @@ class SettingsStatus(TypedDict, total=False):
     limits: dict[str, float]
     """The limits that the node was started with, without defaults."""
     needs_reload: bool
-    """Whether the file has other users than those in effect."""
+    """Whether the users in the node's cluster file differ from those in effect."""
     needs_restart: bool
-    """Whether the file has edits that take effect only at a restart."""
+    """Whether the node's cluster file has edits that take effect only at a restart."""
     restart_keys: list[str]
-    """The keys of those edits, such as "[limits] timeout_s"."""
+    """The edited keys of the cluster file that take effect only at a restart, such as "[limits] timeout_s"."""
     file_error: str
-    """Why the file cannot be loaded now, or ""."""
+    """Why the node's cluster file cannot be loaded now, or ""."""
 
 
 class HotKey(TypedDict):
@@ -236,7 +239,7 @@ class NodeStatus(TypedDict, total=False):
     epoch: int
     change: ChangeStatus
     settings: SettingsStatus
-    """Absent for a user who is not an admin."""
+    """How the node's cluster file compares with the settings in effect. Only an admin gets this field."""
     incarnation: int
     age: int
     """The generation of the data directory."""
@@ -248,7 +251,7 @@ class NodeStatus(TypedDict, total=False):
     keys: int | None
     """The number of live keys on the node, or None until it has counted them after startup."""
     live_bytes: int | None
-    """The size of those keys and their values, without compression."""
+    """The size of the node's live keys and their values, without compression."""
     bytes: int
     """The size of the node's files, including the log."""
     disk: DiskStatus
@@ -281,7 +284,7 @@ class NodeStatus(TypedDict, total=False):
     """Requests that failed with an internal error."""
     hot: list[HotKey]
     hot_tags: list[HotTag]
-    """Present only if a store has hash tags."""
+    """The most frequently requested hash tags. Present only if a store has hash tags."""
     clients_without_tags: list[str]
     """Addresses of clients that are too old to find the replicas of keys with hash tags, if that matters (R165)."""
     writable: list[list[str]]

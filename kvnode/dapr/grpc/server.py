@@ -72,7 +72,7 @@ class Caller(NamedTuple):
     read_reservation: Reservation
     """The reservation for the values that were read from the cluster to build the response."""
     context: grpc.aio.ServicerContext[bytes, bytes]
-    """Sends response headers, and the messages of a stream."""
+    """gRPC's context object, through which a handler sends response headers and the messages of a stream."""
 
 
 Handler = Callable[[Any, Caller], Awaitable[Message]]

@@ -251,7 +251,7 @@ def visible_hot_keys(nodes: Sequence[Stats], visibility: Visibility) -> list[Sta
 
 
 def visible_usage(usage: Stats, visibility: Visibility) -> Stats:
-    """Return the largest stores that the viewer may access, under the page's names, and a `note` on them."""
+    """Return the usage rows of the largest stores that the viewer may access, and a `note` on what is missing."""
     if "error" in usage:
         return {"stores": [], "note": usage["error"]}
     stores, names = usage["stores"], visibility.store_names(usage["stores"])

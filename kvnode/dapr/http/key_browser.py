@@ -38,7 +38,7 @@ PRIVATE: Final = {"cache-control": "no-store", "x-content-type-options": "nosnif
 _READS_MAX: Final = 4
 """Concurrent reads for one page of keys, which bounds the values that the gateway holds for it."""
 _FOLDER_END: Final = re.compile(r"[/:]|\|\|")
-"""The separators that are usual in keys of Consul and etcd, of Redis, and of Dapr."""
+"""Matches a separator that ends a folder name in a key: "/" (Consul, etcd), ":" (Redis) or "||" (Dapr)."""
 _PROXY_HEADERS: Final = (b"forwarded", b"via", b"x-forwarded-", b"x-real-ip")
 """The names of the headers that proxies add, or their prefixes."""
 
@@ -194,7 +194,7 @@ class KeyBrowser:
         return Response(status_code=204)
 
     def locate(self, request: Request) -> tuple[kvclient.Store, str, str]:
-        """Return the cluster's store for the query's `store`, the query's `key`, and that key's name in the cluster."""
+        """Return the store that the request names, its `key` as given, and that key with the store's key prefix."""
         visibility = self._visibility.for_request(request.scope)
         served, key = visibility.store(request.query_params.get("store", "")), request.query_params.get("key", "")
         return self._connected().store(served.store), key, visibility.cluster_key(served, key)
@@ -207,7 +207,7 @@ class KeyBrowser:
         )
 
     def _describe_in_full(self, store: kvclient.Store, key: str, name: str, item: kvclient.Item) -> dict[str, Any]:
-        """Return a key's row with its value as text, its `kind`, and in `read_only` why it cannot be edited, if so."""
+        """Return a key's list row, plus its value as text, its `kind`, and in `read_only` any reason not to edit it."""
         raw, read_only, may_delete = item.raw, "", True
         kind = "json" if item.is_json else "text" if _is_text(raw) else "bytes"
         if not self._may_write(store, name):
@@ -241,7 +241,10 @@ def _is_proxied(scope: Scope) -> bool:
 
 
 def _check_changeable(store: kvclient.Store, name: str) -> None:
-    """Reject a change of the token counter, which the nodes would acknowledge without lowering it (R81)."""
+    """Raise InvalidRequest if `name` is the fencing token counter.
+
+    Nodes would acknowledge a change without lowering the counter (R81).
+    """
     if name == TOKENS and store.type == "value":
         raise kvclient.InvalidRequest(f"{TOKENS} issues the fencing tokens of locks and cannot be changed or deleted")
 
@@ -282,7 +285,7 @@ def _parse_value(body: bytes, kind: str) -> bytes | kvclient.RawJson:
 
 
 def _describe(key: str, item: kvclient.Item) -> dict[str, Any]:
-    """Return a key's row in the list."""
+    """Return a key's row for the browser's list: its name, a preview of its value, its size, ETag and TTL."""
     raw, expires_at = item.raw, item.expires_at
     return {
         "key": key,

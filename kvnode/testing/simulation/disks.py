@@ -120,7 +120,7 @@ class SimDisk(MemoryDisk):
             listener(self.index, key, state)
 
     def _states(self, group: Group) -> list[tuple[bytes, KeyState]]:
-        """Return the states that a group has just stored, as rows or as deltas of rows (R95)."""
+        """Return the key states that the write batch `group` has just stored, as whole rows or as deltas (R95)."""
         states = [(key, self._row(key)) for key in group.rows if not key.startswith(row_codec.META_PREFIX)]
         for name, row in group.rows.items():
             if row is not None and name.startswith(_DELTAS):

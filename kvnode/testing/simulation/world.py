@@ -98,7 +98,7 @@ class SimHost:
         self.since = 0
         """The first incarnation after the most recent unclean shutdown (R85)."""
         self.first: Epoch | None = None
-        """The initial ring that the data directory has saved, or None for that of the cluster file."""
+        """The initial ring that is saved in the data directory, or None if the node takes it from the cluster file."""
         self.is_clean = True
         self.is_restored = False
         """True once the data directory has been replaced by an old copy."""

@@ -22,7 +22,7 @@ _POLL_S = 0.1
 
 @asynccontextmanager
 async def noting_evictions(kv: Kv, written: Container[str]) -> AsyncIterator[None]:
-    """Say afterwards which of the stores in `written` have evicted keys meanwhile. `written` may grow until then."""
+    """After the block, warn about each store in `written` that evicted keys during it. The block may add stores."""
     fields = Partitions(kv).table.store_fields
     names = [name for name in fields if fields[name].get("when_full") == "evict"]
     before = await _usage(kv) if names else {}

@@ -17,7 +17,7 @@ _SWITCHES: Final = {
     ("concurrency", "first-write"): "refuses a write without an ETag to an existing key",
     ("durability", "os"): "acknowledges writes before they are on disk, so a power failure can lose them",
 }
-"""The consequence of each (key, new value) that needs no comparison."""
+"""The warning text for each (setting, new value) whose consequence does not depend on the old value."""
 
 Sizes = Mapping[str, int]
 """The present size of one copy of each store. A store that could not be measured is absent."""
@@ -30,7 +30,7 @@ def with_new_budget(changes: Iterable[Change], tables: Tables) -> list[str]:
 
 
 def of_settings(changes: Sequence[Change], tables: Tables, sizes: Sizes, *, refuses_undeclared: bool) -> list[str]:
-    """Return a sentence for each consequence of `changes`, which lead to `tables`."""
+    """Return a warning for each consequence of `changes` to the store settings. `tables` are the new settings."""
     found = [(store, text) for store in with_new_budget(changes, tables) for text in _budget(store, tables, sizes)]
     for change in changes:
         if change.key == DECLARED and not change.now:
@@ -42,7 +42,7 @@ def of_settings(changes: Sequence[Change], tables: Tables, sizes: Sizes, *, refu
 
 
 def of_ring(before: Mapping[str, Any], planned: Mapping[str, Any], *, has_record: bool) -> list[str]:
-    """Return a sentence for each consequence of a change between two rings, as a node describes them."""
+    """Return a warning for each consequence of going from the ring `before` to `planned`, such as fewer replicas."""
     found = []
     for store in sorted({*before["stores"], *planned["stores"]}):
         was, now = (ring["stores"].get(store, ring["stores"]["default"])[0] for ring in (before, planned))

@@ -93,7 +93,7 @@ def has_quorums(table: Table, nodes: Sequence[NodeStatus]) -> bool:
 def is_settled(table: Table | None, nodes: Sequence[NodeStatus]) -> bool:
     """Return whether it is safe to stop the next node: all nodes are ready and connected, with no hints pending.
 
-    A node that is applying edits of its file may need the others for that, unless it has already found an obstacle.
+    The result is also False while a node is proposing edited store settings and has reported no obstacle.
     """
     if any(
         each.get("is_proposing") and not each.get("reason") for each in (node.get("settings", {}) for node in nodes)
@@ -144,7 +144,10 @@ def _without(node: NodeStatus, lost: str) -> NodeStatus:
 
 
 def _known_to_peers(node: NodeStatus, nodes: Sequence[NodeStatus]) -> list[str]:
-    """Return the problem of a node that has not replied, if the other nodes know better than to start it."""
+    """Explain, from its peers' reports, why a node did not reply: a network problem, or a rejection by its peers.
+
+    Return an empty list if the node replied, or if the reports explain nothing.
+    """
     name, address = node["node"], node["address"]
     if node["state"] not in ("down", "unreachable"):
         return []

@@ -57,7 +57,7 @@ def _files(reports: Reports) -> Iterator[str]:
 
 
 def of_source(source: Config, running: Config) -> Iterator[str]:
-    """Yield the edits of a user's file that the copy lacks, from which `kvnode up` runs the nodes."""
+    """Yield a message for each kind of edit in the user's cluster file `source` that the `running` cluster lacks."""
     if keys := running.restart_keys(source):
         yield f"the cluster file has edits that need a restart ({_some(keys)}): run `kvnode down` and `kvnode up`"
     if source.users != running.users and _RELOAD_OBSTACLES.isdisjoint(keys):
@@ -104,7 +104,10 @@ def _groups(reports: Reports, key: Callable[[SettingsStatus], Any]) -> list[tupl
 
 
 def _minorities(reports: Reports, key: Callable[[SettingsStatus], T]) -> Iterator[tuple[str, str, T, T]]:
-    """For each group but the largest, yield its names, those of the largest, and the `key` of both."""
+    """Group the nodes by `key`, and compare each smaller group with the largest.
+
+    Yield the node names of the smaller group, those of the largest, and the `key` of each.
+    """
     groups = _groups(reports, key)
     for names, report in groups[1:]:
         yield names, groups[0][0], key(report), key(groups[0][1])

@@ -23,7 +23,7 @@ class _Prefix:
     keys: int = 0
     size_bytes: int = 0
     parts: int = 0
-    """Number of keys and longer prefixes directly under it."""
+    """Number of keys and longer prefixes directly under this prefix."""
 
 
 class Largest:

@@ -98,7 +98,7 @@ def echo(text: str = "", *, err: bool = False) -> None:
 
 
 def line(text: str) -> None:
-    """Print a sentence to stdout as one sanitized line, also in a pipe. Use this for text that contains names."""
+    """Print `text` to stdout as one sanitized line, also in a pipe. Use this for text that contains names."""
     echo(sanitize_line(text))
 
 

@@ -22,13 +22,13 @@ class Outcome(NamedTuple):
     changes: list[Change]
     refused: str = ""
     is_unsupported: bool = False
-    """Whether no such request can succeed yet, for example because a node is too old."""
+    """Whether the cluster cannot change its store settings at all yet, for example because a node is too old."""
     is_outdated: bool = False
-    """Whether it was rejected only because the epoch has changed meanwhile (R155)."""
+    """Whether the request was rejected only because the epoch has changed since the plan was made (R155)."""
     epoch: int = 0
     """The epoch for which a dry run has found the changes."""
     has_record: bool = True
-    """False if the cluster is known to have decided no settings before (R120)."""
+    """False if the cluster is known to have no agreed record of its store settings yet (R120)."""
 
     def to_json(self) -> list[dict[str, Any]]:
         """Return the changes for `--json`."""
@@ -52,7 +52,10 @@ def parse_reply(stats: Mapping[str, Any]) -> Outcome:
 async def replace(
     addresses: Iterable[tuple[str, int]], cluster: str, tables: Tables, *, dry_run: bool, if_epoch: int = 0
 ) -> Outcome:
-    """Make `tables` the cluster's store settings, if its epoch is `if_epoch` or that is 0. Raises ProbeError."""
+    """Replace the cluster's store settings with `tables`.
+
+    A nonzero `if_epoch` must be the current epoch. Raises ProbeError.
+    """
     addresses = list(addresses)
     options = m.CHANGE_DRY_RUN * dry_run | if_epoch << m.CHANGE_IF_EPOCH_SHIFT
     request = message(m.SET_STORES, store_tables.without_defaults(tables), options)  # so that many stores fit a frame

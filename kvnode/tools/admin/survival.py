@@ -17,7 +17,7 @@ _LISTED_MAX = 8
 _PLAIN = re.compile(r"[\w.-]+")
 
 Critical = Mapping[str, Sequence[str]]
-"""The result of `critical_domains`."""
+"""The zones, hosts and nodes whose loss would leave a key without a quorum, under "zone", "host" and "node"."""
 
 
 def critical_now(table: Table, nodes: Sequence[NodeStatus]) -> Critical:
@@ -37,7 +37,7 @@ def survives(critical: Critical) -> dict[str, bool]:
 
 
 def describe(critical: Critical, subject: str = "the cluster") -> str:
-    """Return a sentence such as "the cluster survives the loss of any one host or node, but not of zone a or b"."""
+    """Return a text such as "the cluster survives the loss of any one host or node, but not of zone a or b"."""
     safe = [kind for kind, names in critical.items() if not names]
     fatal = [f"{kind} {_any_of(names)}" for kind, names in critical.items() if names]
     if not safe:

@@ -9,7 +9,7 @@ from kvnode.tools.admin import output
 
 
 class TransferMeter:
-    """Sums what the new replicas have received since one ring began. Nodes of release 0.4 do not report that."""
+    """Sums the keys and bytes that new replicas have received in one membership change. Nodes of 0.4 report none."""
 
     def __init__(self, epoch: int, now_s: float) -> None:
         self._epoch = epoch
@@ -21,7 +21,7 @@ class TransferMeter:
         """Whether keys have arrived between the last two updates."""
 
     def update(self, progress: Mapping[str, Mapping[str, Any]], now_s: float) -> None:
-        """Take the latest reports, by node name. A node that restarts counts from zero, so the greater counts stay."""
+        """Add the nodes' latest progress reports. A node's counts are never lowered, because a restart resets them."""
         reports = {name: report for name, report in progress.items() if report.get("epoch", 0) >= self._epoch}
         before = dict(self._received)
         for name, report in reports.items():

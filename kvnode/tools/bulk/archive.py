@@ -30,7 +30,10 @@ from kvnode.tools.bulk import archive_limits, exporter, jsonl
 from kvnode.util import destination
 
 _compressor: Callable[..., Any] = import_module("isal.isal_zlib" if find_spec("isal") else "zlib").compressobj
-"""ISA-L writes the same format as zlib in a fifth to an eighth of the time. It is installed on x86-64 and ARM64."""
+"""Creates a gzip compressor: ISA-L's where it is installed (x86-64, ARM64), and otherwise zlib's.
+
+ISA-L writes the same format in a fifth to an eighth of the time.
+"""
 
 FORMAT = 1
 SUMMARY_BYTES_MAX = 16 << 20
@@ -43,7 +46,10 @@ _FIRST_LINE = msgspec.json.encode({jsonl.BEGIN: FORMAT}) + b"\n"
 _LEVEL = 1
 """A fast gzip level, because compression shares one core with the rest of the backup."""
 _RATIO = 256
-"""The writer pads the file to stay at this compression ratio, because ISA-L can exceed `archive_limits.RATIO_MAX`."""
+"""The highest compression ratio of a written backup.
+
+The writer pads the file to stay within it, because ISA-L can exceed `archive_limits.RATIO_MAX`.
+"""
 _EMPTY_BLOCK = b"\0\0\0\xff\xff"
 """A deflate block without content, which may follow a sync flush."""
 _SLICE_BYTES = 1 << 20

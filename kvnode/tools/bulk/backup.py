@@ -61,7 +61,10 @@ class Backup:
         self._turn = asyncio.Lock()
 
     async def run(self, *, require_snapshot: bool) -> Summary:
-        """Write the backup, and return its summary. Raises like `take`."""
+        """Write the backup, and return its summary.
+
+        Raises ConfigError, any scan error, and with `require_snapshot` QuorumUnreachable if no snapshot is possible.
+        """
         while True:
             reader = None
             try:
@@ -160,7 +163,7 @@ class _SnapshotReader:
 
 @contextmanager
 def _needing_admin(reason: NoSnapshot) -> Iterator[None]:
-    """Explain the denial of a scan that takes the place of a snapshot (S16)."""
+    """Reword an AccessDenied in the block, to say that only an admin may back up without a snapshot (S16)."""
     try:
         yield
     except AccessDenied as denied:

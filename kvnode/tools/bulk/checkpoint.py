@@ -61,7 +61,7 @@ class Checkpoint:
         self._saved = 0
         self._locked_file: IO[bytes] | None = None  # the open file that holds the lock
         self._file_bytes = 0
-        """The size of that file if this object has written it, and otherwise 0."""
+        """The size of the checkpoint file if this object has written it, and otherwise 0."""
 
     def advance(self, done: int) -> None:
         """Record that all lines up to `done` are done, saving every `step` lines. Raises ConfigError."""

@@ -37,14 +37,15 @@ def cluster_tables(kv: Kv) -> Tables:
 
 
 def undeclared(kv: Kv, summary: Summary, names: Iterable[str]) -> Tables:
-    """Return the `missing_tables` of a running cluster."""
+    """Return the settings of those backed-up stores in `names` that the running cluster still has to declare."""
     return missing_tables(cluster_tables(kv), summary, names)
 
 
 def missing_tables(declared: Tables, summary: Summary, names: Iterable[str]) -> Tables:
-    """Return the settings for those of the backup's stores `names` that a cluster with `declared` has to declare.
+    """Return the settings of those backed-up stores in `names` that are not in `declared` and have to be declared.
 
-    An older or salvaged backup has only the types. Its CRDT stores get the other settings of the cluster's "default".
+    An older or salvaged backup records only each store's type. Its CRDT stores get the other settings of the cluster's
+    "default".
     """
     found = {}
     for name in names:
@@ -98,7 +99,10 @@ async def declare(kv: Kv, target: Target, summary: Summary, tables: Tables, *, d
 
 
 async def set_budgets(kv: Kv, target: Target, summary: Summary, names: Iterable[str]) -> None:
-    """Give those of the stores `names` that have no budget the one in the backup. A failure is only a warning."""
+    """Restore the backup's `bytes_max` and `when_full` for each store in `names` that has no budget.
+
+    If that fails, print a warning.
+    """
     known = Partitions(kv).table
     tables = store_tables.from_welcome(known.store_fields)
     saved = {name: summary.settings.get(name, {}) for name in names if name in tables}

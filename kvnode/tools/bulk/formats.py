@@ -60,11 +60,11 @@ class Input(NamedTuple):
     is_plain: bool = True
     """True if entries are numbered by the lines of the file itself, which was not decompressed or converted."""
     pending: Callable[[], Awaitable[object] | None] | None = None
-    """For an input from the network: returns what to await before asking again, or None if `entries` can advance."""
+    """For a network input, a function that returns what to await before the next entry, or None if one is ready."""
     doubts: Sequence[str] = ()
     """The reasons why the source may have entries that the input lacks, although none is known to be missing."""
     gaps: Sequence[str] = ()
-    """The signs that entries are missing. The reader adds to these and to `doubts` until `entries` is exhausted."""
+    """Messages that show that entries are missing. This and `doubts` can grow until `entries` is exhausted."""
 
     @property
     def unit(self) -> str:

@@ -66,16 +66,19 @@ LINE_BYTES_MAX = 512 << 20
 DIGEST_BYTES_MAX = 32 << 20
 """Maximum bytes hashed to identify an input file. For a larger file, its size and modification time count too."""
 RESUMED_LINES_MIN = 1000
-"""An import that stops at an invalid line keeps its progress file, for --keep-going, only after this many lines."""
+"""Minimum number of finished lines for which an import that stops at an invalid line keeps its progress file."""
 PROBLEMS_SHOWN_MAX = 20
 STORES_MAX = 1024
 """Number of store handles to cache, because a file may name any number of stores."""
 KEYS_REMEMBERED_MAX = 250_000
-"""Number of keys of a file whose repetitions are noticed. Their hashes take about 20 MB."""
+"""Maximum number of keys that an import remembers in order to count duplicates. Their hashes take about 20 MB."""
 SAMPLE_LINES = 1024
-"""After each such number of lines, their mean size decides whether the next ones go to few coordinators."""
+"""Number of lines whose mean size decides whether the following writes are concentrated on few coordinators."""
 SMALL_VALUE_BYTES = 2048
-"""The largest mean size for which they do. Larger values gain little, and would all pass through one node's network."""
+"""The largest mean value size at which an import concentrates its writes on few coordinators.
+
+Larger values gain little, and would all pass through one node's network.
+"""
 EXPIRED = 0.0
 DONE, USAGE, REFUSED, UNKNOWN = 0, 2, 4, 5
 STDIN = "-"
@@ -121,7 +124,7 @@ class Report:
     doubts: list[str] = field(default_factory=list)
     """The reasons why the input itself may lack keys. They leave `complete` true, as scripts of release 0.4 expect."""
     gaps: list[str] = field(default_factory=list)
-    """The signs that the input does lack keys."""
+    """Messages that show that keys are missing from the input itself."""
     is_cut_off: bool = False
     """True if the rest of the input could not be read."""
     remedy: str = ""

@@ -42,12 +42,15 @@ class JsonReader:
         self._note = note
         self._consul_scope: tuple[object, object] | None = None
         self.gaps: list[str] = []
-        """The signs that the file lacks entries. They are known once it has been read."""
+        """Messages that show that entries are missing from the file.
+
+        The list is complete once the file has been read.
+        """
         self.advice = "; to import records with other fields, pass --key-column NAME"
         """Appended to the error for an object that is not an entry."""
 
     def lines(self, parse: Callable[[bytes], Line] | None = None) -> Iterator[Entry]:
-        """Read JSON Lines. `parse` replaces the usual meaning of the fields."""
+        """Yield an entry for each line of JSON Lines. `parse`, if given, replaces the default parser of a line."""
         is_backup, raw = False, b""
         for number, raw in streams.lines(self._stream, json_stream.entry_bytes_max(self._value_bytes_max)):
             is_backup = is_backup or (number == 1 and parse is None and raw.startswith(_BACKUP_BEGIN))
@@ -56,7 +59,7 @@ class JsonReader:
             self.gaps.append("the file starts like a backup, but lacks a backup's last line; copy it again")
 
     def array(self, parse: Callable[[bytes], Line] | None = None) -> Iterator[Entry]:
-        """Read the objects of JSON Lines from an array, or from a sequence of indented objects, as jq prints them."""
+        """Yield an entry for each object of a JSON array, or of a sequence of indented objects as jq prints them."""
         return self._entries(self._elements_or_sequence(), parse or self._parse_line)
 
     def mapping(self) -> Iterator[Entry]:

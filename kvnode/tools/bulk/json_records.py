@@ -17,7 +17,7 @@ class RecordParser:
     """Converts each record to a key and a value. The fields keep their JSON text, so numbers keep their digits."""
 
     def __init__(self, columns: Columns, value_bytes_max: int) -> None:
-        """Raises InvalidRequest for options that only a table has."""
+        """Create the parser. Raises InvalidRequest if `columns` has options that apply only to CSV and TSV."""
         if columns.quoting or not columns.has_header:
             raise InvalidRequest("the file is JSON, but --quoting and --no-header apply only to CSV and TSV")
         self._key = columns.key or "key"

@@ -92,7 +92,7 @@ class _Outline:
         self._escape = ""
 
     def unescape(self, chunk: str) -> str:
-        """Return the next chunk without its escaped quotes."""
+        """Return `chunk` without escaped quotes and backslashes, also if an escape began in the previous chunk."""
         chunk = (self._escape + chunk).replace("\\\\", "")
         self._escape = "\\" if chunk.endswith("\\") else ""
         return chunk.replace('\\"', "")

@@ -58,7 +58,7 @@ class Line(NamedTuple):
     key: str
     value: bytes | RawJson
     store: str = ""
-    """Empty means the import's default store."""
+    """The store that the line names. Empty means the import's default store."""
     expires_ms: int | None = None
     """Expiry time in milliseconds since 1970, or NEVER. None means the store's default TTL."""
     older: tuple[bytes | RawJson, ...] = ()
@@ -299,9 +299,9 @@ def dump(item: Item, text: RawJson | None, *, store: str = "", explicit_expiry: 
 
 
 def dump_all(store: str, items: list[Item]) -> list[bytes]:
-    """Return the encoded result of `dump` for each item, with the store and an explicit expiry.
+    """Format each item as an export line in UTF-8, with its store and an explicit expiry.
 
-    The usual JSON value is copied without being converted to text. A property test keeps the two ways equal.
+    Most JSON values are copied without being converted to text. A property test keeps the result equal to `dump`'s.
     """
     head, lines = f'{{"store":{as_json(store)},"key":'.encode(), []
     for item in items:
@@ -317,7 +317,7 @@ def dump_all(store: str, items: list[Item]) -> list[bytes]:
 
 
 def _is_inline_json(raw: bytes) -> bool:
-    """Return True only for text that passes `checked_json` and fits on a line. msgspec is stricter, except on depth."""
+    """Return whether `raw` is certainly valid JSON that can be copied into one line. Some valid JSON gives False."""
     try:
         value = _decode_json(raw)
     except (ValueError, RecursionError, msgspec.DecodeError):

@@ -19,18 +19,21 @@ from kvclient.internal import Partitions
 
 PAGE_KEYS = 1000
 PACED_PAGE_KEYS = 64
-"""A node is blocked while it builds a page, and this many keys take about as long as one strong write."""
+"""Keys per page below full pace. A node is blocked while it builds a page, here about as long as for one write."""
 WINDOW_MAX = 64
 PAUSE_S_MAX = 1.0
-"""Limit of a pause, because a wave that only waited for a dead node put no load on the other nodes."""
+"""The longest pause between page requests. Time spent waiting for a dead node is no reason to pause for longer."""
 BUSY_PACE = 0.5
 """The pace of an adaptive backup while the cluster has clients. It is the default of `kvnode backup --pace`."""
 BUSY_OPERATIONS_PER_S = 20
 """The rate of operations in the whole cluster from which it counts as having clients."""
 _FULL_WINDOW_MIN = 3
-"""At full pace, the nodes build the next pages while the command processes one."""
+"""Minimum number of pages in flight at full pace, so that the nodes build pages while the command processes one."""
 _DELAY_S, _PACED_DELAY_S = 0.1, 0.01
-"""The time beyond the round trip within which a page lets the window grow."""
+"""More pages are requested at once if a page takes at most this much longer than 1.5 round trips.
+
+The first value applies at full pace, and the second below it.
+"""
 _OBSERVE_S, _FIRST_OBSERVE_S = 1.0, 0.1
 
 

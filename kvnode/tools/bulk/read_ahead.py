@@ -16,7 +16,7 @@ from typing import NoReturn
 from kvnode.tools.bulk.streams import Entry
 
 BYTES_MAX = 256 << 10
-"""Prefetching stops with the entry whose value reaches this total."""
+"""Prefetching pauses once the values of the prefetched entries total this many bytes."""
 
 
 class ReadAhead(Iterator[Entry]):
@@ -29,7 +29,7 @@ class ReadAhead(Iterator[Entry]):
         """The parsed entries, each with the size of its value."""
         self._bytes = 0
         self._error: Exception | None = None
-        """The error of `entries` that follows the parsed ones."""
+        """The exception that `entries` raised. It is raised again once the prefetched entries have been consumed."""
         self._is_scheduled = False
         self._is_reading = True
 

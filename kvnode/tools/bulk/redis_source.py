@@ -69,7 +69,7 @@ class _Buffer:
         self._error: InvalidRequest | None = None
 
     def pending(self) -> asyncio.Future[None] | None:
-        """Return the read to wait for, or None if `entries` can advance."""
+        """Return a future for the next batch from Redis, or None if `entries` can continue without waiting."""
         if self._reading is None and not self._entries and not self._has_ended:
             self._reading = asyncio.ensure_future(self._read())
         return self._reading
@@ -163,7 +163,7 @@ class RedisSource:
         self._doubts += self._server.doubts()
 
     def _compare_sizes(self, listed: int) -> None:
-        """Record a gap if SCAN has listed fewer keys than Redis counts. Equal numbers would prove nothing."""
+        """Report missing keys if SCAN has listed fewer keys than DBSIZE counts, allowing for expired ones."""
         first, info = self._server.size, self._server.info
         last, *stats = self._run([("DBSIZE",), ("INFO", "stats")] if info else [("DBSIZE",)])
         if not isinstance(last, int):

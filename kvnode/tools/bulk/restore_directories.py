@@ -37,7 +37,7 @@ from kvnode.tools.bulk.restored_state import RestoredState
 from kvnode.util import files
 
 _STALL_S = 0.005
-"""Pause before a write is repeated that RocksDB has rejected because its flushes or compactions are behind."""
+"""Pause before retrying a write that RocksDB has rejected because its flushes or compactions are behind."""
 _BUILD_S_MAX = 86_400
 """How long systemd is asked to wait for the build, in place of its usual start timeout."""
 

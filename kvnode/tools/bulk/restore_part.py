@@ -33,7 +33,7 @@ from kvnode.tools.bulk.streams import Entry
 
 _BESIDE = {"beside": True, "consistency": "quorum", "concurrency": "last-write"}
 _SKIPPED_AT_ONCE = 16
-"""Lines of other keys that a worker skips before it lets the event loop run."""
+"""Number of backup lines outside the restored part that a worker skips before it lets the event loop run."""
 
 
 class Part(NamedTuple):
@@ -50,7 +50,7 @@ class Part(NamedTuple):
 
 
 class PartReport(NamedTuple):
-    """The result of a run, or what it would be after a dry run."""
+    """The result of restoring part of a backup. After a dry run, it is the result that a real run would have."""
 
     part: Part
     counts: Counter[str]
@@ -233,7 +233,7 @@ class _PartRestorer(Importer):
 
 
 def _without_earlier_others(entries: Iterator[Entry], done: int, part: Part) -> Iterator[Entry]:
-    """Leave out the lines of other keys up to line `done`, so that they do not count as done by an earlier run."""
+    """Drop the entries up to line `done` that are outside `part`, so that they are not reported as restored earlier."""
     return (entry for entry in entries if entry.number > done or part.includes(entry.parse()))
 
 

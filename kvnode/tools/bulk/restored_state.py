@@ -44,7 +44,7 @@ _JSON, _BYTES = content_pack(TAG_JSON, b""), content_pack(TAG_BYTES, b"")
 Row = tuple[bytes, bytes]
 """A storage key and its encoded row."""
 Batch = dict[int, list[Row]]
-"""Rows by their replicas, which are a bitmask of positions in `Config.nodes`."""
+"""Rows grouped by the nodes that replicate them. Each key is a bitmask of positions in `Config.nodes`."""
 
 
 class Entry(msgspec.Struct, gc=False):
@@ -71,7 +71,7 @@ _decode_usual = msgspec.json.Decoder(_UsualLine).decode
 
 
 def parse_usual(line: bytes) -> Entry | None:
-    """Parse a line with one value in the field "value" or "base64", several times as fast as `parse`; else None."""
+    """Parse a backup line that has a "value" or "base64" field, faster than `parse`. Return None for other lines."""
     try:
         found = _decode_usual(line)
         expires_ms = max(1, (found.expires_at - _UNIX_EPOCH) // _MS) if found.expires_at else 0
@@ -126,21 +126,24 @@ class RestoredState:
     """The first epoch and the rows of a cluster that is restored from one backup."""
 
     def __init__(self, config: Config, summary: Summary) -> None:
-        """Merge the settings and place the partitions. Raises like `merged_tables`."""
+        """Merge the settings and place the partitions. Raises InvalidRequest or ConfigError."""
         self._config = config
         self._summary = summary
         taken_at = summary.snapshot_at or summary.until
         self.time_ms = max(1, (taken_at.replace(tzinfo=taken_at.tzinfo or UTC) - _UNIX_EPOCH) // _MS)
         """The backup's time. All ballots and versions lie just before it."""
         self._timestamp = timestamp_from_ms(self.time_ms) - (1 << 15)
-        """The middle of the previous millisecond, which a node's counter does not reach in practice."""
+        """The HLC timestamp of all restored rows.
+
+        It lies in the millisecond before the backup's time, at a counter value that no node reaches in practice.
+        """
         self._issuer = int.from_bytes(hashlib.sha256(summary.sha256.encode()).digest()[:8], "big")
-        """Stands for a node id in the ballots, so that they differ from those of every node."""
+        """A number from the backup's checksum that replaces the node id in ballots, so that they equal no node's."""
         self.epoch = self._first_epoch(merged_tables(config, summary))
         self._view = View(config, 0, self.epoch)
         compared = [summary, pack_ring(self.epoch.ring), self.epoch.stores.tables]
         self.digest = hashlib.sha256(msgspec.msgpack.encode(compared, order="sorted")).hexdigest()[:16]
-        """Equal on two hosts only if they have the same backup, placement and store settings (R147)."""
+        """A hash of the backup, the placement and the store settings, which nodes compare with each other (R147)."""
 
     def _first_epoch(self, tables: Tables) -> Epoch:
         added = {name: {store_record.DECLARED: EPOCH} for name in tables if name not in self._config.stores}

@@ -35,7 +35,7 @@ from kvnode.tools.bulk.salvage_merge import Doubt, Survivors, Transactions, spli
 TRANSACTIONS_SHOWN_MAX = 20
 KEYS_SHOWN_MAX = 5
 _DESCRIPTORS = 65_536
-"""A directory without its manifest is read with all of its table files open at once."""
+"""The limit on open files that a salvage asks for. Without a manifest, all table files are opened at once."""
 _TYPE_NAMES = {tag: name for name, tag in TYPES.items()}
 
 

@@ -24,12 +24,12 @@ from kvclient.wire import codes
 PAUSES_MS = (70, 70, 70, 70, 200, m.SNAPSHOT_PAUSE_MS_MAX)
 """The time limit of the pause in each attempt. The longer ones are for distant or overloaded nodes."""
 ATTEMPTS_FOR_ALL = 2
-"""This many attempts are repeated if a healthy node is late, even though enough others count."""
+"""Number of snapshot attempts that require every healthy node to pause in time. Later ones need only a quorum."""
 RETRY_S = 0.2
 LATE_S = 1.0
-"""How long to wait for further replicas of a page, and for the replies that end a pause."""
+"""How long to wait for a page from the remaining replicas once enough have replied, and for nodes to resume."""
 LATE_DEGRADED_S = 0.02
-"""The same for a page from a degraded node (R101). Such a node may only have a slow disk, or lack its peers."""
+"""How long to wait for a page from a degraded node once enough other replicas have replied (R101)."""
 CLOCK_AHEAD_MS = 1000
 """A snapshot time that is further than this above the median of the nodes comes from a wrong clock."""
 _REPORT_S = 3.0
@@ -64,7 +64,7 @@ async def taken(kv: Kv) -> AsyncIterator[ClusterSnapshot]:
 
 
 async def report_complete(kv: Kv) -> bool:
-    """Tell the nodes that a backup is complete (R153). Return False if some could record that, but none has."""
+    """Tell the nodes that a backup is complete (R153). Return False if nodes support this but none confirmed it."""
     links = [link for link in Partitions(kv).connections.values() if link.version >= m.MIN_VERSION_LAST_BACKUP]
     deadline_s, replies = asyncio.get_running_loop().time() + _REPORT_S, []
     for link in links:
@@ -81,12 +81,12 @@ class ClusterSnapshot:
         self.time_ms = 0
         """The instant of the snapshot in cluster time."""
         self.left_out: dict[str, str] = {}
-        """For each node that is not read, or only if it is needed, the reason."""
+        """Why each node is excluded from the snapshot, or is read only if the others are too few, by node name."""
         self._links = {name: link for name, link in partitions.connections.items() if name in table.names}
         self._timeout_s = partitions.timeout_s
         self._loop = asyncio.get_running_loop()
         self._numbers: dict[str, int] = {}
-        """The number of the snapshot on each node that may hold one. After `take`, these are the nodes that count."""
+        """The snapshot's id on each node that may hold one. After `take`, only the nodes that paused in time remain."""
         self._times_ms: dict[str, int] = {}
         """When each node took its snapshot, in that node's cluster time."""
         stores = [table.settings(name) for name in table.stores]
@@ -109,9 +109,9 @@ class ClusterSnapshot:
     # -- the pause
 
     async def take(self, pause_ms: int, *, needs_all: bool) -> bool:
-        """Pause and resume the nodes, and return whether enough of them count. Raises AccessDenied.
+        """Pause and resume the nodes, and return whether enough of them were paused together.
 
-        With `needs_all`, every healthy node that has not refused must count.
+        Raises AccessDenied. With `needs_all`, the result is also False if a healthy node was late.
         """
         for name in self.table.names:
             link = self._links.get(name)
@@ -130,7 +130,10 @@ class ClusterSnapshot:
         return True
 
     async def _pause(self, nodes: list[str], pause_ms: int) -> Replies:
-        """Ask `nodes` to pause. Return when all have replied, or enough of them and half of the time has passed."""
+        """Ask `nodes` to pause and take a snapshot, and return the futures of their replies.
+
+        Wait for at most `pause_ms`, or for half of that if enough nodes have paused.
+        """
         replies, began_s = Replies(), self._loop.time()
         for name in nodes:
             request = m.TakeSnapshot(0, self.table.epoch, pause_ms)
@@ -145,7 +148,10 @@ class ClusterSnapshot:
         return replies
 
     async def _resume(self, pausing: Replies) -> list[str]:
-        """Resume all nodes, and leave out those that do not count. Return the ones among them that were only late."""
+        """Resume all nodes, and exclude those that were not paused throughout.
+
+        Return the ones excluded for lateness.
+        """
         late = self._keep_paused(pausing)
         resuming = {name: self._send(name, m.KeepSnapshot(0, number, 1)) for name, number in self._numbers.items()}
         if resuming:
@@ -153,7 +159,7 @@ class ClusterSnapshot:
         return late + self._keep_paused(resuming)
 
     def _keep_paused(self, replies: Replies) -> list[str]:
-        """Leave out the nodes whose replies do not show a pause by now. Return those that have not failed."""
+        """Exclude each node whose reply is missing or shows no pause. Return those that were late and did not fail."""
         late = []
         for name, future in replies.items():
             reply = future.result() if future.done() else EXPIRED
@@ -183,7 +189,7 @@ class ClusterSnapshot:
     # -- reading
 
     async def read(self, partition: int, start: bytes, limit: int) -> dict[str, m.SnapshotPage]:
-        """Return the page from the row key `start` on, from enough replicas of a partition, by node.
+        """Read a page of a partition, starting at the row key `start`, from enough replicas. Return it by node name.
 
         Raises NoSnapshot or AccessDenied.
         """

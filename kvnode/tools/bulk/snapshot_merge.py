@@ -53,13 +53,13 @@ class Merge:
         return self._items(bodies), None if last is None else last + b"\0"
 
     def finish(self) -> Items:
-        """Return the items of the `locked` keys."""
+        """Resolve the transactions, and return the items of the keys that were held back because of an intent."""
         return self._items((key, self._transactions.resolve(*held)[0]) for key, held in self.locked.items())
 
     def _by_key(
         self, replicas: Sequence[str], pages: Mapping[str, SnapshotPage], last: bytes | None
     ) -> dict[bytes, list[SnapshotRow]]:
-        """Return the distinct rows of each key up to `last`, except those that a former replica has not removed yet."""
+        """Return the distinct rows of each key up to `last`, ignoring those from the key's former replicas."""
         found: defaultdict[bytes, list[SnapshotRow]] = defaultdict(list)
         for name, page in pages.items():
             place = replicas.index(name)
@@ -72,7 +72,7 @@ class Merge:
         return found
 
     def _body(self, row: SnapshotRow) -> bytes:
-        """Return the value of a key whose replicas agree. The shortcuts cover keys with one kind of write."""
+        """Return the encoded value of a key for which all replicas sent the same `row`."""
         key, ballot, body, dedup_table, overlay, _ = row
         if not (overlay or dedup_table):
             return body
@@ -81,7 +81,10 @@ class Merge:
         return self._merged(key, [row])
 
     def _merged(self, key: bytes, rows: Iterable[SnapshotRow]) -> bytes:
-        """Return a key's value, or nothing if the key is held back."""
+        """Merge a key's rows into its encoded value.
+
+        A key with an intent is saved in `locked`, and gives empty bytes.
+        """
         survivors = Survivors([_state(row) for row in rows])
         self._transactions.discover(key, survivors)
         if survivors.intent is None:

@@ -41,7 +41,7 @@ _LOAD = (
 _RDB = f"a Redis RDB snapshot; {_LOAD.format('--dbfilename NAME')}"
 AOF = f"a Redis append-only file (AOF) or a part of one; {_LOAD.format('--appendonly yes')}"
 _IS_AOF = re.compile(rb"aof-(?:preamble|base)\xc0\x01")
-"""The header field of a snapshot that is the first part of an AOF."""
+"""Matches the header field that marks a Redis RDB snapshot as the first part of an append-only file (AOF)."""
 _RDB_START = re.compile(rb"(?:REDIS00\d\d|VALKEY\d{3})[\xfa\xfe\xff]")
 _AOF_START = re.compile(rb"(?:#TS:\d+\r\n)?\*\d+\r\n\$\d+\r\n|file \S+ seq \d+ type [bhi]\b")  # or its manifest
 
@@ -98,7 +98,7 @@ def open_text(file: IO[bytes], encoding: str | None = None) -> Text:
 
 
 def with_longer_head(text: Text, size: int) -> Text:
-    """Return an input that has not been read yet, with a head of `size` bytes or all that it has."""
+    """Return a replacement for the unread input `text`, whose `head` has `size` bytes unless the input is shorter."""
     chunks = (chunk.encode(VIEW) for chunk in iter(partial(text.stream.read, CHUNK_BYTES), ""))
     return _as_text(*_peek(chunks, size), text.layers)
 

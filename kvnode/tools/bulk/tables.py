@@ -105,7 +105,7 @@ def find_header(head: str, delimiters: str, columns: Columns) -> Header:
 
 
 def _first_rows(head: str, delimiter: str, columns: Columns, *, skips_hint: bool) -> Iterator[Header]:
-    """Yield each of the first rows that are not empty as a possible header. Bytes that are not UTF-8 are surrogates."""
+    """Yield a candidate header for each of the first non-empty rows. Invalid UTF-8 in names becomes surrogates."""
     csv.field_size_limit(max(csv.field_size_limit(), HEADER_BYTES_MAX))
     text = io.StringIO(head[:HEADER_BYTES_MAX], newline="")
     reader = csv.reader(text, delimiter=delimiter, quoting=columns.csv_quoting)
@@ -264,7 +264,7 @@ class TableReader:
             self._note("the quotes around some cells are removed; if they belong to the cells, pass --quoting none")
 
     def _check_unnamed(self, row: list[str]) -> None:
-        """Raise InvalidRequest if a column without a name has data. Row numbers before the named columns are none."""
+        """Raise InvalidRequest if the row has data in a column without a name. Leading row numbers are allowed."""
         names = self._header.names
         if labels := [cell for cell in map(str.strip, row[: self._first_named]) if cell]:
             if not self._columns.values and not all(map(str.isdecimal, labels)):

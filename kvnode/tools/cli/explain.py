@@ -26,7 +26,7 @@ class Parts(NamedTuple):
 
     title: str
     rows: list[list[object]]
-    """The columns are `HEADERS`."""
+    """The rows of the explanation's table, whose columns are `HEADERS`."""
     notes: list[str]
 
 

@@ -136,7 +136,10 @@ def _target_ring(stats: Stats) -> tuple[Any, ...]:
 
 
 def _layout(stats: Stats) -> tuple[Any, ...]:
-    """Return what a change is planned from. Ids are left out, because the first change of any kind adds them."""
+    """Return the parts of a ring on which a planned change depends, so that two rings can be compared.
+
+    Node ids are left out, because the first change of any kind adds them.
+    """
     fields = ("name", "zone", "host", "weight", "stays")
     return stats["is_joint"], [tuple(map(node.get, fields)) for node in stats["nodes"]], stats["stores"]
 
@@ -275,7 +278,7 @@ class ChangeRunner:
         return self._send(self._check_ring(before) << m.CHANGE_IF_EPOCH_SHIFT)
 
     def _check_ring(self, before: Stats) -> int:
-        """Return the present epoch, or exit if its ring is not `before`. The store settings may differ."""
+        """Return the current epoch. Exit if the ring's nodes or replica counts have changed since `before`."""
         now = self._ask(QUERY)
         if _layout(now) != _layout(before):
             self._reject_outdated(f"it now has ring {now['epoch']}")

@@ -357,7 +357,7 @@ async def fetch_status(found: target.Target) -> ClusterStatus:
 
 
 def _with_source(found: target.Target) -> tuple[target.Target, list[str]]:
-    """Return `found` with the user's file in place of the supervisor's copy, and the edits that the copy lacks."""
+    """Return `found` with the user's cluster file as its configuration, and messages on edits not yet in effect."""
     from kvnode import config as configuration
     from kvnode.tools.admin import file_differences
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from kvclient.internal import Operation
 
 INPUT_BYTES_MAX = 48 << 20
-"""Room for the largest transaction that any cluster allows (32 MiB), in base64."""
+"""Maximum size of the input: enough for the largest transaction that any cluster allows (32 MiB) in base64."""
 
 
 @command(short_help="Change several keys atomically.")
