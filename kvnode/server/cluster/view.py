@@ -192,7 +192,7 @@ class View:
         self.adopt(self.membership)
 
     def digest_with(self, tables: Tables) -> int:
-        """Return the `digest` that this view would have with the store types of `tables`."""
+        """Return the placement digest that this view would have with the store types of `tables`."""
         return self._placement_digest ^ types_digest(tables)
 
     @property

@@ -58,7 +58,7 @@ class NoRecordYet(ChangeRejected):
 
 
 class Report(NamedTuple):
-    """A node's reply to `StoreQuery`."""
+    """A node's reply to `StoreQuery`: its store settings, and the queried stores of which it has data."""
 
     epoch: int
     ids: dict[str, int]

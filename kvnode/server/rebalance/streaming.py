@@ -393,7 +393,7 @@ class Streaming:
         self._responder.reply(link, m.Digest(number, digest), len(digest), 0)
 
     def _may_fill(self, partition: int, index: int, now_s: float) -> bool:
-        """Return whether node `index` may send records of a partition. Two senders would send the same ones."""
+        """Return whether node `index` may send a partition's records now. Only one node may, to avoid duplicates."""
         sender, until_s = self._filling.get(partition, (index, now_s))
         if sender != index and now_s < until_s:
             return False

@@ -240,7 +240,7 @@ class PurgeSteps:
     # -- requests
 
     def _advance(self, attempt: Attempt) -> None:
-        """Continue after all replicas have completed the attempt's stage."""
+        """Go on to the next step of a purge attempt, after all replicas have completed the current one."""
         stage, placement = attempt.stage, attempt.placement
         if stage == _PREPARE:
             self._propose(attempt)

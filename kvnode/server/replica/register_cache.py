@@ -143,8 +143,8 @@ class Registers:
         self.awaited = 0
         """Bitmask of the nodes that may hold writes that this node missed while it was cut off or frozen (R113).
 
-        The two are separate because they end differently: losing the quorum clears this one, but must not end the
-        recovery after a restart, and scans wait only for `behind`.
+        It is separate from `behind` because they end differently: losing the quorum clears this one, but must not end
+        the recovery after a restart, and scans wait only for `behind`.
         """
         self.has_missed = False
         """True if this node has rejected or dropped an update that the other nodes will not resend on their own."""
@@ -321,7 +321,10 @@ class Registers:
         return register.digest
 
     def digest_for_peer(self, key: bytes) -> bytes:
-        """Return the digest of a key's durable state, for a read that another node coordinates. Raises like `get`."""
+        """Return the digest of a key's durable state, for a read that another node coordinates.
+
+        Raises DamagedRow, or MessageError for an invalid key.
+        """
         if len(self._cache) >= self._registers_max and key not in self._cache and self.is_row_key(key):
             self._passed_over = (self._passed_over + 1) % _ADMIT_EVERY
             if self._passed_over and key not in self._arriving:

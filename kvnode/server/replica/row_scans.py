@@ -126,7 +126,10 @@ class RowScans:
         return _with(scan, sorted(keys, reverse=reverse), reverse) if keys else scan
 
     def few_rows(self, start: bytes, end: bytes) -> list[tuple[bytes, KeyState]] | None:
-        """Return what `rows` yields, or None unless the range is short and its stored rows need no correction."""
+        """Return the rows with start <= key < end as a list, or None if the caller must scan them with `rows`.
+
+        The result is None unless the range is short and its stored rows need no correction.
+        """
         if self._arriving or self._deltas.held or start[:2] in self.rowless:
             return None
         return self._engine.few_rows(start, end)

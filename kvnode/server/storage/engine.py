@@ -113,9 +113,9 @@ class Engine(Protocol):
         """
 
     def few_rows(self, start: bytes, end: bytes) -> list[tuple[bytes, KeyState]] | None:
-        """Return what `scan` yields, without the cost of its generators, or None unless the range is short.
+        """Return the rows with start <= key < end as a list, which is cheaper than `scan`, or None if there are many.
 
-        A range is not short if it has more than `FEW_ROWS_MAX` rows, and may not be if they are large or were removed.
+        The result is None for more than `FEW_ROWS_MAX` rows, and may be None if they are large or were removed.
         """
 
     def may_have_rows(self, start: bytes, end: bytes) -> bool:

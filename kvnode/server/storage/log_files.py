@@ -48,7 +48,10 @@ class LogFile:
         self.size = max(self.size, at + size)
 
     def write_synced(self, header: bytes, payload: bytes, at: int, size: int) -> None:
-        """Write a record like `write`, and make it durable. Earlier unsynced writes may remain unsynced."""
+        """Write a record at offset `at`, padded to `size` bytes, and make it durable.
+
+        Earlier unsynced writes may remain unsynced.
+        """
         if self._direct is not None and size <= _DIRECT_BYTES_MAX:
             buffer, start = self._buffer, len(header)
             end = start + len(payload)

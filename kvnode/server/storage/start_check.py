@@ -80,7 +80,10 @@ def check_rows(path: Path, limits: Limits, last: LastRun) -> Recovery:
 
 
 def check_view(views: Views, manifest: Manifest, limits: Limits, last: LastRun) -> Recovery:
-    """Check the state that `manifest` describes. Raises like `check_rows`, and OSError."""
+    """Check that the database is complete in the state that `manifest` describes.
+
+    Raises DamagedRow if rows may be missing, and StorageError or OSError for other failures.
+    """
     try:
         with views.open(manifest, database_options(limits, views.rows)) as database:
             return _check(views, manifest, database, last)

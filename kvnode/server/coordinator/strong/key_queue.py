@@ -125,7 +125,7 @@ class KeyQueue(KeyRpc):
         self.setbacks: tuple[Setback, ...] = ()
         """The causes of the consecutive failed rounds, which change how the next round runs."""
         self.seen: Ballot = NO_BALLOT
-        """The highest ballot encountered by the failed rounds."""
+        """The highest ballot that the key's consecutive failed rounds have encountered."""
         self.rejection_code = ""
         """The code with which a replica rejected the round, or ""."""
         self.refusers = 0

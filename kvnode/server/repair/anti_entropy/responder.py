@@ -416,8 +416,8 @@ class Responder:
     def _known_as_unsettled(self, link: Link, message: m.Records, records: list[list[bytes]]) -> list[list[bytes]]:
         """Return the streamed records that are not settled tombstones, and so are exempt from the purge floor.
 
-        Nothing is removed in that ring, so the current mark is as good as an earlier one (R145). Release 0.4 does not
-        say which tombstones are settled.
+        Nothing is purged during a membership change, so the current mark is as good as an earlier one (R145). Release
+        0.4 does not say which tombstones are settled.
         """
         if message.settled or link.index < 0:
             return []

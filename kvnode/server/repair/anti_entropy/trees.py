@@ -251,7 +251,7 @@ class Trees:
     def _defer(self, partition: int, key: bytes, before: KeyState, after: KeyState) -> bool:
         """Defer the tree update for a change that only replaces a value, and return whether it was deferred.
 
-        Otherwise the caller must first apply any earlier note for the key.
+        Otherwise the caller must first apply any deferred update of the key.
         """
         before_bytes, after_bytes = value_bytes(before), value_bytes(after)
         if not before_bytes or not after_bytes:
