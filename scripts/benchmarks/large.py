@@ -282,11 +282,14 @@ class Run:
     # -- measures on an empty cluster
 
     async def measure_put(self, cluster: Cluster) -> None:
-        """Measure the unit."""
+        """Measure the unit. It is the median of three rounds, because all ratios depend on it."""
         numbers = itertools.count()
-        self._unit = await self._closed_loop(
-            cluster, lambda rng, key: cluster.kv.put(f"new{next(numbers)}", self._value, consistency="strong")
-        )
+
+        def put(*_: object) -> Awaitable[object]:
+            return cluster.kv.put(f"new{next(numbers)}", self._value, consistency="strong")
+
+        rounds = [await self._closed_loop(cluster, put) for _ in range(3)]
+        self._unit = sorted(rounds, key=lambda result: result.ops_per_s)[1]
         text = f"{self._unit.ops_per_s:,.0f}/s, nodes' CPU {_nodes_us(self._unit):,.0f} µs each"
         self.figures.note("Strong puts of new keys (1 x put)", text)
 
