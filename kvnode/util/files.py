@@ -117,6 +117,19 @@ def sync_folder(path: Path) -> None:
         os.close(descriptor)
 
 
+def sync_ancestors(path: Path) -> None:
+    """Make the entries that lead to the directory `path` durable, because any of them may be new. Raises OSError.
+
+    This omits the directories on other file systems, and those that the user may not read and write.
+    """
+    device = path.stat().st_dev
+    for ancestor in path.resolve().parents:
+        if ancestor.stat().st_dev != device:
+            return
+        if os.access(ancestor, os.R_OK | os.W_OK):
+            sync_folder(ancestor)
+
+
 def make_private(path: Path) -> None:
     """Create a directory that only its owner can access, or restrict an existing one. Raises OSError."""
     path.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -344,7 +344,7 @@ def _make(path: Path) -> None:
     try:
         files.make_private(path)
         (path / "rows").mkdir(exist_ok=True)
-        files.sync_folder(path.parent)
+        files.sync_ancestors(path)
         files.sync_folder(path)
     except OSError as error:
         raise StorageError(

@@ -105,15 +105,14 @@ def _build(config: Config, paths: dict[str, Path], state: RestoredState, file: I
         built = list(directories)[:1] if state.is_equal_everywhere else list(directories)
         _write_rows(config, {name: directories[name].rows_path for name in built}, state, file, summary)
         for name, directory in directories.items():
-            if name not in built:
-                _copy_rows(directories[built[0]].rows_path, directory.rows_path)
+            _complete_rows(directories[name if name in built else built[0]].rows_path, directory.rows_path)
             directory.finish_restore(state.digest)
 
 
 def _write_rows(
     config: Config, paths: dict[str, Path], state: RestoredState, file: IO[bytes], summary: Summary
 ) -> None:
-    """Create a database in each of `paths`, with the rows of the node of that name, and make it durable."""
+    """Create a database in each of `paths`, with the rows of the node of that name, and close it."""
     with ExitStack() as stack, output.progress("restore", summary.keys) as advance:
         databases = {
             config.node_index(name): stack.enter_context(closing(Database(path, fit_to_disk(config.limits, path))))
@@ -131,12 +130,16 @@ def _write_rows(
             database.flush()
 
 
-def _copy_rows(source: Path, target: Path) -> None:
-    """Copy a closed database durably. Hard links would be faster, but one bad sector would then damage all replicas."""
+def _complete_rows(source: Path, target: Path) -> None:
+    """Make the closed database `source` durable in `target`, and copy it there if that is another directory.
+
+    The original is synced too, because rocksdict does not sync its own file, nor RocksDB the removal of obsolete files.
+    Hard links would be faster than copies, but one bad sector would then damage all replicas.
+    """
     try:
         for path in source.iterdir():
-            with open(shutil.copyfile(path, target / path.name), "rb") as copy:
-                files.sync(copy.fileno())
+            with open(path if source == target else shutil.copyfile(path, target / path.name), "rb") as file:
+                files.sync(file.fileno())
         files.sync_folder(target)
     except OSError as error:
         raise StorageError(f"the database in {target} cannot be written: {error.strerror}") from error

@@ -80,6 +80,15 @@ def test_import_checkpoint_is_not_written_through_a_symlink(tmp_path: Path) -> N
     assert (tmp_path / "precious").read_text() == "precious"
 
 
+def test_sync_ancestors_omits_a_directory_that_the_user_may_not_use(tmp_path: Path, monkeypatch) -> None:
+    path, synced = tmp_path.resolve() / "a" / "b" / "c", []
+    path.mkdir(parents=True)
+    monkeypatch.setattr(files, "sync_folder", synced.append)
+    monkeypatch.setattr(os, "access", lambda ancestor, mode: ancestor.name != "a")
+    files.sync_ancestors(path)
+    assert synced[:2] == [path.parent, tmp_path.resolve()]
+
+
 def test_make_private_restricts_new_and_existing_directories(tmp_path: Path) -> None:
     wide = tmp_path / "wide"
     wide.mkdir(mode=0o755)

@@ -93,7 +93,12 @@ def restore_keeps_only_the_newest_sibling(patch: Patcher) -> None:
 
 
 def copies_are_not_synced(patch: Patcher) -> None:
-    patch.setattr(restore_directories, "_copy_rows", partial(shutil.copytree, dirs_exist_ok=True))
+    complete, copy = restore_directories._complete_rows, partial(shutil.copytree, dirs_exist_ok=True)
+
+    def mutated(source: Path, target: Path) -> None:
+        (complete if source == target else copy)(source, target)
+
+    patch.setattr(restore_directories, "_complete_rows", mutated)
 
 
 def a_vote_does_not_make_a_directory_used(patch: Patcher) -> None:

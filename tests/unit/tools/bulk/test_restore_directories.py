@@ -15,6 +15,7 @@ import pytest
 from restoring import KEYS, backup
 from schedule import Broken, claim
 from simulation.small import CONFIG
+from unsynced import Disk, below, write_image
 
 from kvclient import InvalidRequest
 from kvnode.config import StoreConfig, local
@@ -25,6 +26,7 @@ from kvnode.server.storage.data_dir import DataDirectory
 from kvnode.server.storage.database import Database
 from kvnode.server.storage.errors import StorageError
 from kvnode.server.storage.start_check import check_rows
+from kvnode.server.storage.views import AFTER_ALL_KEYS
 from kvnode.tools.bulk import restore_directories, restored_state
 from kvnode.util import files
 from scripts.harness.simulator.mutants import restores as mutants
@@ -112,65 +114,70 @@ def test_the_fast_parser_agrees_with_the_general_one():
     assert [restored_state.parse_usual(line) for line in usual] == [restored_state.parse(line) for line in usual]
 
 
-class PowerCut(BaseException):
-    pass
+def started(config, name):
+    """Return the digest and all rows with which a node starts, or None if it refuses an unfinished directory."""
+    try:
+        with opened(config, name) as directory, closing(Database(directory.rows_path, config.limits)) as database:
+            return data_dir.restored_digest(directory.path), list(database.scan(b"", AFTER_ALL_KEYS))
+    except StorageError as error:
+        claim("was interrupted; start with --restore again" in str(error), f"a start fails: {error}")
+        return None
 
 
-def cut_at_every_sync(config, monkeypatch):
-    """Stop a rebuild at each of its syncs. Each directory then holds one whole backup, or no node starts on it."""
-    names, whole = NAMES[:2], []
-    for value in ("saved", "other"):
-        restore(config, backup(value), names)
-        whole.append(rows(config, "n1"))
-    for allowed in count():
-        restore(config, backup(), names)
-        assert rows(config, "n2") == whole[0]
-        syncs = count()
+def check_power_cuts(config, monkeypatch, earlier):
+    """Cut the power at each sync of a build of n1 and of its copy n2, and after the build.
 
-        def sync(descriptor):
-            if next(syncs) >= allowed:  # noqa: B023
-                raise PowerCut
+    The directories are new, or they hold the backup `earlier`.
+    """
+    root, names, numbers = config.data_dir.parent, NAMES[:2], count()
 
-        with monkeypatch.context() as patch:
-            patch.setattr(files, "sync", sync)
-            try:
-                restore(config, backup("other"), names)
-            except PowerCut:
-                pass
-            else:
-                return
-        for name in names:
-            if data_dir.read_identity(config.data_dir / name).has_rows:
-                is_empty = not any((config.data_dir / name / "rows").iterdir())
-                claim(not is_empty and rows(config, name) in whole, "a directory with a part of a backup is finished")
-            else:
-                with pytest.raises(StorageError, match="was interrupted; start with --restore again"):
-                    opened(config, name)
+    def from_image(name, image):
+        copy = replace(config, data_dir=root / f"cut{next(numbers)}")
+        write_image(image, copy.data_dir / name)
+        return copy
+
+    def whole(content):
+        built = from_image("n1", ())
+        restore(built, content, ["n1"])
+        return started(built, "n1")
+
+    if earlier:
+        restore(config, earlier, names)
+    with closing(Disk(root)) as disk, monkeypatch.context() as patch:
+        patch.setattr(files, "sync", disk.sync)
+        restore(config, names=names)
+        finished = list(disk.images())
+    before, after = whole(earlier) if earlier else ("", []), whole(backup())
+    for name in names:
+        for image in dict.fromkeys(below(each, "data", name) for each in finished):
+            claim(started(from_image(name, image), name) == after, "a finished build is lost")
+        images = dict.fromkeys(below(each, "data", name) for each in disk.cuts)
+        for image in images:
+            claim(started(from_image(name, image), name) in (before, None, after), "a part of a backup is served")
+        for image in {seen_by_restore(each): each for each in images}.values():
+            again = from_image(name, image)
+            restore(again, names=[name])
+            claim(started(again, name) == after, "a repeated restore leaves other rows")
+
+
+def seen_by_restore(image):
+    """Return what decides the course of a restore. Repeating it for every image would take several times as long."""
+    entries = dict(image)
+    return entries.get(data_dir.IDENTITY_FILE), entries.get(data_dir.RESTORED_FILE), bool(entries.get("rows"))
 
 
 @pytest.mark.slow
-def test_an_interrupted_build_is_never_served_and_is_repeated(config, monkeypatch):
-    cut_at_every_sync(config, monkeypatch)
+@pytest.mark.parametrize("is_rebuild", [False, True], ids=["new", "over another backup"])
+def test_a_power_cut_leaves_a_whole_backup_or_a_build_that_is_repeated(config, monkeypatch, is_rebuild):
+    check_power_cuts(config, monkeypatch, backup("other") if is_rebuild else None)
 
 
 @pytest.mark.patches
-def test_a_directory_that_is_finished_too_early_is_noticed(config, monkeypatch):
-    mutants.directory_is_finished_before_its_rows(monkeypatch)
+@pytest.mark.parametrize("mutant", [mutants.directory_is_finished_before_its_rows, mutants.copies_are_not_synced])
+def test_a_directory_that_is_finished_too_early_is_noticed(config, monkeypatch, mutant):
+    mutant(monkeypatch)
     with pytest.raises(Broken):
-        cut_at_every_sync(config, monkeypatch)
-
-
-def test_every_copied_file_is_synced_before_its_directory_is_finished(config, monkeypatch):
-    synced, finish = set(), DataDirectory.finish_restore
-    monkeypatch.setattr(files, "sync", lambda descriptor: synced.add(files.os.fstat(descriptor).st_ino))
-
-    def checked(directory, digest):
-        copied = [] if directory.identity.node == "n1" else directory.rows_path.iterdir()  # RocksDB syncs its own
-        assert {path.stat().st_ino for path in (directory.rows_path, *copied)} <= synced
-        finish(directory, digest)
-
-    monkeypatch.setattr(DataDirectory, "finish_restore", checked)
-    restore(config)
+        check_power_cuts(config, monkeypatch, None)
 
 
 def test_an_unused_directory_is_rebuilt_only_if_the_backup_or_the_placement_differs(config):
@@ -233,13 +240,6 @@ def test_a_build_over_a_vote_is_noticed(config, monkeypatch):
     mutants.a_vote_does_not_make_a_directory_used(monkeypatch)
     with pytest.raises(pytest.fail.Exception, match="DID NOT RAISE"):
         test_a_directory_with_other_data_is_refused(config, vote)
-
-
-@pytest.mark.patches
-def test_a_copy_without_syncs_is_noticed(config, monkeypatch):
-    mutants.copies_are_not_synced(monkeypatch)
-    with pytest.raises(AssertionError):
-        test_every_copied_file_is_synced_before_its_directory_is_finished(config, monkeypatch)
 
 
 def test_a_running_node_keeps_its_directory(config):
