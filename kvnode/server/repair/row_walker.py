@@ -11,6 +11,7 @@ The requests for one partition are merged into one range, so any number of keys 
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from typing import Final, Protocol
 
 from kvclient.wire.values import body_is_absent
@@ -30,6 +31,8 @@ _ROWS_PER_TICK: Final = 4 * ROWS
 _YIELD_MIN: Final = 1 / 16
 _ROWS_PER_DELETE: Final = 4
 """Number of rows that may be read per deleted key, so that scattered deletes in a large store cause little reading."""
+_ROWS_MIN: Final = RUN_MIN * _ROWS_PER_DELETE
+"""A range with fewer rows has too few deletes for a gap, and waits for more."""
 _GATHER_S: Final = 2.0
 _FIRST_S: Final = 2.0
 _ALL: Final = 1 << 40
@@ -63,30 +66,36 @@ class _Walk:
         self.rests_until_s = 0.0
         self._interval_s = interval_s
         self._waiting: dict[bytes, _Range] = {}
+        self._order: list[tuple[float, bytes]] = []
+        """The due times and prefixes of the waiting ranges that are worth reading, in ascending order."""
         self._earliest_s: dict[bytes, float] = {}
 
     def add(self, start: bytes, end: bytes, due_s: float, rows: int) -> None:
         prefix = start[:2]
         due_s, known = max(due_s, self._earliest_s.get(prefix, due_s)), self._waiting.get(prefix)
         if known is None:
-            self._waiting[prefix] = _Range(start, end, due_s, rows)
-        else:
-            known.start, known.end = min(known.start, start), max(known.end, end)
-            known.due_s, known.rows = min(known.due_s, due_s), min(known.rows + rows, _ALL)
+            known = self._waiting[prefix] = _Range(start, end, due_s, 0)
+        is_listed = known.rows >= _ROWS_MIN
+        if is_listed and due_s < known.due_s:
+            del self._order[bisect_left(self._order, (known.due_s, prefix))]
+            is_listed = False
+        known.start, known.end = min(known.start, start), max(known.end, end)
+        known.due_s, known.rows = min(known.due_s, due_s), min(known.rows + rows, _ALL)
+        if not is_listed and known.rows >= _ROWS_MIN:
+            insort(self._order, (known.due_s, prefix))
 
     def due(self, now_s: float) -> _Range | None:
-        """Return the range of rows to read now, or None. A range with too few deletes to form a gap waits for more."""
+        """Return the range of rows to read now, or None."""
         if now_s < self.rests_until_s or (self.current is None and not self._waiting):
             return None
         if self.listeners and not any(each.has_room for each in self.listeners):
             return None
         if self.current is None:
-            ready = [(each.due_s, at) for at, each in self._waiting.items() if each.rows >= RUN_MIN * _ROWS_PER_DELETE]
-            due_s, prefix = min(ready, default=(now_s + REST_S, b""))
-            if due_s > now_s:
-                self.rests_until_s = now_s + REST_S
-            else:
+            if self._order and self._order[0][0] <= now_s:
+                prefix = self._order.pop(0)[1]
                 self.current, self._earliest_s[prefix] = self._waiting.pop(prefix), now_s + self._interval_s
+            else:
+                self.rests_until_s = now_s + REST_S
         return self.current
 
 

@@ -146,6 +146,25 @@ def test_the_requests_for_a_partition_are_read_together_when_the_first_is_due() 
     assert bench.listener.keys == [*bench.keys[2:6], bench.keys[15]]
 
 
+@pytest.mark.patches
+def test_the_next_range_is_found_without_a_search_of_all_partitions(monkeypatch: pytest.MonkeyPatch) -> None:
+    looks = []
+
+    class Counted(row_walker._Range):
+        def __getattribute__(self, name):
+            looks.append(name)
+            return super().__getattribute__(name)
+
+    bench = Bench(256, partitions=256).after_first_walk()
+    monkeypatch.setattr(row_walker, "_Range", Counted)
+    for at, key in enumerate(bench.keys):
+        bench.request(key, 5.0)
+        bench.request(key, 1.0 - at / 256)
+    bench.run(10.0, is_idle=True)
+    assert bench.listener.keys == bench.keys[::-1]
+    assert 0 < len(looks) < 64 * 256
+
+
 def test_a_partition_is_not_read_again_at_once() -> None:
     bench = Bench(3).after_first_walk()
     for _ in range(round(1.5 * INTERVAL_S)):
