@@ -67,7 +67,6 @@ def test_the_commands_use_the_cluster_and_store_of_the_url(url: str, monkeypatch
 
 @pytest.mark.slow
 @pytest.mark.patches
-@pytest.mark.patches
 @pytest.mark.parametrize(("command", "printed"), [("scan", "only"), ("count", "1")])
 def test_listing_a_strong_store_without_a_quorum_warns(
     url: str, monkeypatch: pytest.MonkeyPatch, command: str, printed: str

@@ -15,7 +15,7 @@ import pytest
 import kvclient
 from kvclient import runtime
 from kvclient.net.connection import NodeConnection
-from kvclient.ops import lock_queue, scan
+from kvclient.ops import lock_queue, scan_reader
 from kvclient.wire.lock_keys import is_queue_key
 from kvnode.server import messages as m
 from kvnode.testing.simulation.world import SimWorld
@@ -94,7 +94,7 @@ def test_waiters_are_served_in_order_of_arrival_and_leave_no_keys(world: SimWorl
         await take(clients[0], served, 24, key)  # the previous holder goes to the back
         assert served == [number for number in range(25) if number not in (0, 7, 8, 23)]
         await asyncio.sleep(0.1)
-        monkeypatch.setattr(scan, "is_queue_key", lambda key: False)
+        monkeypatch.setattr(scan_reader, "is_queue_key", lambda key: False)
         assert [item.key async for item in clients[0].scan(complete=True, internal=True)] == ["lock-tokens"]
 
     run(world, main, 4)
@@ -204,7 +204,7 @@ def test_a_scan_lists_keys_that_only_resemble_those_of_a_queue(world: SimWorld) 
 def test_waiters_are_served_one_at_a_time_without_a_usable_queue(
     world: SimWorld, monkeypatch: Any, damage: str
 ) -> None:
-    monkeypatch.setattr(scan, "is_queue_key", lambda key: False)
+    monkeypatch.setattr(scan_reader, "is_queue_key", lambda key: False)
     monkeypatch.setattr(lock_queue, "ENTRIES_MAX", 2 if damage == "full" else 1024)
     inside: list[int] = []
 
