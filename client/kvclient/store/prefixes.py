@@ -92,7 +92,7 @@ class PrefixCalls(BatchCalls[V]):
             own=self._own_writes(timeout_s),
             read=read,
             may_fall_back=complete is None,
-            with_tokens=internal or self.type != "value",  # a CRDT store has no locks, so the key is the user's
+            with_tokens=bool(internal) or self.type != "value",  # a CRDT store has no locks, so the key is the user's
         )
 
     async def count(self, prefix: str = "", *, complete: bool | None = None, timeout: Seconds | None = None) -> int:  # noqa: ASYNC109

@@ -101,6 +101,12 @@ async def test_a_range_is_refused_rather_than_sent_to_an_older_node(cluster: Any
     assert msgpack.unpackb(frames.pack(short)) == [14, 1, "s", "p", [0], "a", 5, 0]
 
 
+async def test_internal_may_be_any_true_value_in_a_compiled_build_too(kv: kvclient.Kv) -> None:
+    await kv.put("lock-tokens", 1)
+    assert [item.key async for item in kv.scan(internal=1)] == ["lock-tokens"]
+    assert [item.key async for item in kv.scan(internal=0)] == []
+
+
 async def test_a_scan_without_values_fills_only_keys(cluster: Any, kv: kvclient.Kv) -> None:
     await fill(kv, 3)
     items = [item async for item in kv.scan(values=False)]
