@@ -301,9 +301,8 @@ class Register:
         if not state.anchored_ms or now_ms < due_ms:
             # mark: settle-too-early
             return Verdict.TOO_EARLY
-        self.latest = _at_purge_step(
-            state, NO_ENTRY, True, state.anchored_ms
-        )  # Any remaining overlay entry is superseded.
+        # Any remaining overlay entry is superseded.
+        self.latest = _at_purge_step(state, NO_ENTRY, True, state.anchored_ms)
         return Verdict.DONE
 
     def remove(self, ballot: Ballot, horizon: Ballot) -> Verdict:
