@@ -639,9 +639,11 @@ class Strong(QueueOwner):
         code = self._why_hopeless(queue, round_)
         if not code:
             queue.rejection_code, queue.refusers = "", 0
+            now_ms = self._batcher.now_ms()
+            deadline_ms = min([op.deadline_ms for op in queue.batch if op.deadline_ms > now_ms], default=now_ms)
             queue.requeue(queue.batch)
             queue.batch = []
-            return self._pause(queue, self._backoff_s(queue, round_), partial(self._end_failed, queue, round_, ""))
+            return self._back_off(queue, round_, self._backoff_s(queue, round_), (deadline_ms - now_ms) / 1000)
         if code == codes.OVERLOADED and any(op.may_be_chosen and not op.is_read for op in queue.batch):
             # mark: round-awaits-last-refusal
             return self._pause(queue, _LAST_REFUSAL_S, partial(self._end_failed, queue, round_, code))
@@ -660,6 +662,23 @@ class Strong(QueueOwner):
             took_s = min(self._batcher.now_s() - queue.since_s, self._round_timeout_s, _SLACK * self.round_s)
             longest_s = max(longest_s, _SLACK * took_s)
         return longest_s * self._rng.random()
+
+    def _back_off(self, queue: KeyQueue, round_: Round, backoff_s: float, left_s: float) -> bool:
+        """Pause for `backoff_s` after a failed round, whose earliest deadline is in `left_s` (R18).
+
+        A long pause is interrupted whenever half of the remaining time has passed, to see if it is still needed.
+        """
+        half_s = left_s / 2
+        if self._limits.backoff_min_s < half_s < backoff_s:
+            return self._pause(queue, half_s, partial(self._review_backoff, queue, round_, backoff_s - half_s, half_s))
+        return self._pause(queue, backoff_s, partial(self._end_failed, queue, round_, ""))
+
+    def _review_backoff(self, queue: KeyQueue, round_: Round, backoff_s: float, left_s: float) -> bool:
+        """End the pause if a competitor's round has been committed. An earlier retry could preempt that round."""
+        if self._registers.get(queue.key).latest.committed_ballot > round_.ballot:
+            # mark: backoff-ends-before-deadline
+            return self._end_failed(queue, round_, "")
+        return self._back_off(queue, round_, backoff_s, left_s)
 
     def _end_failed(self, queue: KeyQueue, round_: Round, code: str) -> bool:
         """Stop collecting the late replies of a failed round, and fail its batch if there is a `code`."""

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import random
+from types import SimpleNamespace
 
 import pytest
-from schedule import catch, isolated, put, read_local, settle, trio, watch, write
+from schedule import Caught, catch, isolated, put, read_local, settle, trio, watch, write
 from world import Call, World
 
 from kvclient.wire.values import parse_etag
@@ -399,6 +400,43 @@ def test_stalled_disks_do_not_let_key_queues_pile_up() -> None:
         world.release_disk(index)
     world.run(5.0)
     assert not world.hosts[a].node.strong._queues
+
+
+def preempt_slow_round() -> tuple[World, Call, Caught]:
+    """Preempt a put after 0.3 s, at a coordinator whose rounds take that long and which draws a backoff of 1.19 s.
+
+    The competitor's commit notification is withheld.
+    """
+    world, a, b, _ = trio(old=b"old")
+    accepts, commits = catch(world, m.Accept, source=a), catch(world, m.Commits, source=b, target=a)
+    call = world.put("k", b"v", a, timeout_ms=1000)
+    world.run(0.2)
+    put(world, b"competitor", b)
+    world.run(0.1)
+    strong = world.hosts[a].node.strong
+    strong.round_s, strong._rng = 0.3, SimpleNamespace(random=lambda: 0.99)
+    accepts.release()
+    return world, call, commits
+
+
+@pytest.mark.reaches("backoff-ends-before-deadline")
+@pytest.mark.parametrize("commit_s", [0.0, 0.4])
+def test_the_backoff_ends_before_the_deadline_once_the_competitor_has_committed(commit_s: float) -> None:
+    """R18: the whole backoff would end after the deadline, and leave the outcome unknown."""
+    world, call, commits = preempt_slow_round()
+    world.run(commit_s)
+    commits.release()
+    world.run(0.6 - commit_s)
+    assert call.kind is m.Applied
+
+
+def test_a_deadline_alone_does_not_end_the_backoff() -> None:
+    """R18: on slow disks, coordinators would preempt each other as their deadlines approach."""
+    world, call, _ = preempt_slow_round()
+    prepares = watch(world, m.Prepare)
+    world.run(0.8)
+    assert not prepares
+    assert call.outcome == "unknown"
 
 
 def test_a_first_attempt_after_its_deadline_is_finally_not_applied() -> None:
