@@ -341,7 +341,7 @@ class BudgetReport(Struct, array_like=True, forbid_unknown_fields=True, gc=False
     growing_bytes: int
     """The bytes that the sender's writes in flight add to the store."""
     shrinking_bytes: int
-    """The bytes that the sender's writes in flight free. Reported only for a store that refuses writes when full."""
+    """The bytes that will be freed by the sender's pending writes, in a store that refuses writes when full."""
     leaving_bytes: int
     """The total size of the keys that are being evicted or have expired, in the partitions that the sender leads."""
     unlisted_bytes: int

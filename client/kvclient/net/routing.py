@@ -93,7 +93,7 @@ class Table:
         return name_hash(self.tag_name(name) or name) % self.partitions
 
     def tag_name(self, name: bytes) -> bytes:
-        """Return the `values.tag_name` of a wire name or prefix, or empty bytes if its store has no hash tags."""
+        """Return the store and `{tag}` by which `store + 0x00 + key` is placed, or empty bytes if no tag applies."""
         return tag_name(name) if name.startswith(self.tagged) else b""
 
     def prefix_partitions(self, store: str, prefix: str) -> Sequence[int]:

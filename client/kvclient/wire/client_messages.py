@@ -188,8 +188,9 @@ CHECK_ETAG: Final = 1
 CHECK_ABSENT: Final = 2
 CHECK_PRESENT: Final = 3
 GET_EXPLAIN: Final = 1
+"""A flag in a read's `explain` field that asks for an explanation of the result."""
 GET_HEADER: Final = 2
-"""Flags in the `explain` field of a read. GET_HEADER cuts the reply's body off after the content tag (R107)."""
+"""A flag in a read's `explain` field that asks for the value's version, times and type, but no data (R107)."""
 SCAN_VALUES, SCAN_COMPLETE, SCAN_STEPS = 1, 2, 4
 """Scan options.
 
@@ -671,7 +672,7 @@ class CountedInPart(Counted, tag=131):
     """A `Counted` that leaves undecided keys to the client. Only a `Scan` with SCAN_MARKS gets this reply (R140)."""
 
     undecided: list[tuple[str, bytes]]
-    """The undecided keys, which are not in the count, each with UNDECIDED_MARK and its visible header."""
+    """The keys left out of the count because a write is in progress, each with UNDECIDED_MARK and its last version."""
 
 
 class ChangedKeys(Message, tag=136):

@@ -85,7 +85,7 @@ class Verdict(IntEnum):
     TOO_EARLY = 9
     """A purge step arrived too early."""
     GONE = 10
-    """The key was already purged: it is absent, and the purge floor is at or above the purge step's ballot."""
+    """The tombstone that the request names has already been removed from this replica (see `PurgeFloors`)."""
     STALE = 11
     """The eventual write is older than gc_grace, and may predate a purged delete (R37)."""
 

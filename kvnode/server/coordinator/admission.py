@@ -106,7 +106,7 @@ class Admission:
         prefix_watches: PrefixWatches,
         budgets: Budgets,
     ) -> None:
-        """Connect the request paths. `stats` returns the fields of a STATUS reply."""
+        """Store the components that handle each kind of request. `stats` returns the fields of a STATUS reply."""
         self._rpcs = rpcs
         self._peers = rpcs.peers
         self._fence = rpcs.peers.view.fence

@@ -156,7 +156,7 @@ class Acceptor:
         self._prepare(link, prepare.number, prepare.epoch, prepare.key, prepare.ballot, self._clock.wall_ms())
 
     def on_prepare_in_reserve(self, link: Link, prepare: m.PrepareInReserve) -> None:
-        """Handle Prepare for a round of reads and deletes, which a full disk does not reject (R68)."""
+        """Handle Prepare for a round that only reads and deletes, and so may use a full disk's reserve (R68)."""
         check_ballot(prepare.key, prepare.ballot)
         self.disk.admit_round(prepare.ballot)
         self._prepare(link, prepare.number, prepare.epoch, prepare.key, prepare.ballot, self._clock.wall_ms())

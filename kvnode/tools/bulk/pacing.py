@@ -1,11 +1,11 @@
-"""Read the pages of many partitions at once, as fast as the cluster's clients allow.
+"""Read the pages of many partitions at once, without slowing down the cluster's other clients.
 
 A *window* limits the pages in flight, as in TCP Vegas: it grows while a page takes little more than the round trip, and
 shrinks otherwise. Small partitions therefore share their round trips, while large values, a busy node or a slow file
 leave only a few pages in memory.
 
-Below full pace the pages are small, and are read in waves with a pause after each. The pause grows with the time that
-its wave took beyond the round trip, so a busy cluster is read more slowly.
+With `--pace` below 100 the pages are small, and are read in waves with a pause after each. The pause grows with the
+time that its wave took beyond the round trip, so a busy cluster is read more slowly.
 """
 
 from __future__ import annotations
