@@ -85,7 +85,7 @@ class Verdict(IntEnum):
     TOO_EARLY = 9
     """A purge step arrived too early."""
     GONE = 10
-    """The tombstone that the request names has already been removed from this replica (see `PurgeFloors`)."""
+    """The tombstone that the request names has already been removed from this replica (R35)."""
     STALE = 11
     """The eventual write is older than gc_grace, and may predate a purged delete (R37)."""
 
