@@ -15,7 +15,8 @@ from kvnode.server import messages as m
 from kvnode.testing.simulation.world import SimWorld
 from scripts.harness.simulator.mutants import readiness
 
-KEYS = [f"k{number}" for number in range(16)]
+KEYS = [f"k{number}" for number in range(32)]
+"""Enough keys that each of five nodes holds some, and so has something to rebuild."""
 SLOW_STREAMS = Limits(repair_bytes_per_s=65536)
 
 
