@@ -76,7 +76,7 @@ class TransferCheck:
         self._cuts_left = scenario.cluster.transfer_cuts
         self.cuts: Counter[str] = Counter()
         """The power cuts by the role of the node, and those of them during which a client was writing."""
-        self._owed: dict[tuple[str, int], dict[bytes, KeyState]] = {}
+        self._expected: dict[tuple[str, int], dict[bytes, KeyState]] = {}
         """The durable rows with which each node began each joint epoch."""
         self._writers: list[asyncio.Future[None]] = []
         self._target: asyncio.Future[tuple[str, int] | None] | None = None
@@ -100,7 +100,7 @@ class TransferCheck:
 
     def _note_rows(self, host: SimHost, epoch: Epoch) -> None:
         if epoch.is_joint:
-            self._owed.setdefault((host.name, epoch.number), self._oracle.rows_of(host.replica))
+            self._expected.setdefault((host.name, epoch.number), self._oracle.rows_of(host.replica))
 
     def _on_message(self, host: SimHost, handle: Callable[[Any, Any], None], link: Any, message: Any) -> None:
         view = host.node.view
@@ -108,27 +108,29 @@ class TransferCheck:
             sender = self._world.host(view.names[link.index])
             self._on_step(sender, host, _CUT_CHANCES[type(message)])
             if isinstance(message, m.PartitionStreamed):
-                owed = self._owed_to(host, link.index, message.partition)
-                link = WitnessedLink(link, m.RecordsReply, lambda reply: self._check(sender, host, message.epoch, owed))
+                expected = self._expected_at(host, link.index, message.partition)
+                link = WitnessedLink(
+                    link, m.RecordsReply, lambda reply: self._check(sender, host, message.epoch, expected)
+                )
         handle(link, message)
 
     # -- the check
 
-    def _owed_to(self, receiver: SimHost, sender: int, partition: int) -> dict[bytes, KeyState]:
+    def _expected_at(self, receiver: SimHost, sender: int, partition: int) -> dict[bytes, KeyState]:
         view = receiver.node.view
         return {
             key: row
-            for key, row in self._owed[view.names[sender], view.epoch].items()
+            for key, row in self._expected[view.names[sender], view.epoch].items()
             if key[:2] == partition.to_bytes(2, "big")
             and (voters := view.of_key(key).voters).members >> sender & 1
             and voters.joining & view.local_bit
         }
 
-    def _check(self, sender: SimHost, receiver: SimHost, epoch: int, owed: dict[bytes, KeyState]) -> None:
+    def _check(self, sender: SimHost, receiver: SimHost, epoch: int, expected: dict[bytes, KeyState]) -> None:
         if receiver.node.view.membership.number != epoch:
             return  # the acknowledgement no longer counts, and the node may be dropping the rows
         rows = self._oracle.rows_of(receiver.replica)
-        for key, row in owed.items():
+        for key, row in expected.items():
             if lacking := _lacking(row, rows.get(key, EMPTY_KEY_STATE)):
                 name = key[2:].replace(b"\0", b"/").decode()
                 fail_check("transfer omits a write", f"{name!r}: {receiver.name} lacks {lacking} of {sender.name}")
