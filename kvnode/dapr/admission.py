@@ -40,8 +40,9 @@ class Reservation:
         self._size = 0
 
     def admit(self, size: int, call: Call | None) -> None:
-        """Count the request as in flight and reserve `size` bytes. Raises StateError for `call` if a
-        limit is reached.
+        """Count the request as in flight, and reserve `size` bytes of the process's memory limit for it.
+
+        Raises StateError, as a failure of the API operation `call`, if there are too many requests or bytes.
         """
         calls = self._admission.calls
         if calls >= self._admission.bounds.requests_in_flight_max:

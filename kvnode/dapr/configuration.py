@@ -1,10 +1,11 @@
-"""Dapr's configuration API: a read-only view of a store's state as text, with subscriptions on watches (R80, R108).
+"""Dapr's configuration API: read a store's values as text, and subscribe to their changes.
 
-As in Dapr, a subscription reports only changes. It is announced once its watches have read the current state, and a get
-is strong by default, so a caller that subscribes and then gets misses no change. Dapr's SDKs do not subscribe again
-when a stream ends, so an announced subscription waits through an outage of the cluster.
+A subscription is built on the client's key and prefix watches (R80, R108). As in Dapr, it reports only changes. The
+caller receives the subscription's id only after the watches have read the current state, and a get is strong by
+default, so a caller that subscribes and then gets misses no change.
 
-Nothing is queued for a slow subscriber: its watches pause, and then skip to the latest state.
+Dapr's SDKs do not subscribe again when a stream ends, so an established subscription waits through an outage of the
+cluster. Nothing is queued for a slow subscriber: its watches pause, and then skip to the latest state.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from kvnode.dapr.state import PAGE_LIMIT_MAX, Reserve, StateStore
 
 SUBSCRIPTIONS_MAX = 256
 WATCHES_MAX = 4096
-"""Maximum keys that the subscriptions of one gateway name in total. A subscription to all keys counts as one."""
+"""Maximum number of keys that a gateway watches for all its subscriptions. Watching a whole store counts as one."""
 RETRY_S = 0.5
 _TOO_MANY_KEYS = f"the store has more than {ITEMS_MAX} keys: name the keys, or give the configuration its own store"
 
@@ -41,9 +42,12 @@ class Setting(NamedTuple):
 
 
 Send = Callable[[str, Mapping[str, Setting]], Awaitable[None]]
-"""Sends one message with a subscription's id and changed items."""
+"""A callback that sends one message to a subscriber, given the subscription's id and the changed items by key."""
 Feed = AsyncGenerator[dict[str, Setting], None]
-"""A generator of configuration changes. It first yields an empty dictionary, once it has read the current state."""
+"""A generator that yields the changed items of one watched key or store, by key.
+
+Its first result is an empty dictionary, which signals that it has read the current state.
+"""
 
 
 async def get(
@@ -79,7 +83,10 @@ async def _all_keys(store: StateStore) -> list[str]:
 
 
 def _setting(data: bytes, etag: str, *, is_json: bool) -> Setting:
-    """Return a value as text: a JSON string without its quotes, and in base64 whatever is not Unicode text."""
+    """Convert a stored value to a configuration item, whose value must be text.
+
+    A JSON string loses its quotes, and data that is not Unicode text is encoded in base64.
+    """
     try:
         text = data.decode()
         if is_json and text.lstrip().startswith('"'):
@@ -91,11 +98,11 @@ def _setting(data: bytes, etag: str, *, is_json: bool) -> Setting:
 
 
 class Subscriptions:
-    """The subscriptions of one gateway. They end with its process."""
+    """The open subscriptions to configuration changes on one gateway. They are held only in memory."""
 
     def __init__(self) -> None:
         self._ends: dict[tuple[str, str], asyncio.Event] = {}
-        """The event that ends each subscription, by store name and id."""
+        """For each (store name, subscription id), the event that is set to end that subscription."""
         self._watches = 0
         self._is_closed = False
 
@@ -153,7 +160,7 @@ class Subscriptions:
 
 
 class _Stream:
-    """Merges the change feeds of one subscription into one stream of messages. The first message has only the id."""
+    """Sends a subscriber the changes of all its keys as one stream. The first message has only the subscription id."""
 
     def __init__(self, identifier: str, send: Send, feeds: int) -> None:
         self._identifier, self._send, self._starting = identifier, send, feeds

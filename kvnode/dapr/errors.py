@@ -29,7 +29,7 @@ Result = TypeVar("Result")
 
 
 class Call(Enum):
-    """An API operation. The value is the `errorCode` used for failures whose kind has no code of its own."""
+    """An operation of Dapr's API. Its value is the default `errorCode` for a failure of that operation."""
 
     GET = "ERR_STATE_GET"
     SAVE = "ERR_STATE_SAVE"
@@ -65,10 +65,10 @@ class Kind(Enum):
 
 
 class Row(NamedTuple):
-    """The HTTP status, gRPC status, `errorCode` and ErrorInfo reason for one kind of error.
+    """How one kind of error is reported: its HTTP status, gRPC status, Dapr `errorCode` and machine-readable reason.
 
-    An empty `code` or `reason` means that the value of the failed `Call` is used. An HTTP response includes `details`
-    only if `reason` is set.
+    If `code` or `reason` is empty, the default error code of the failed operation (`Call`) is used. An HTTP response
+    includes `details` only if `reason` is set.
     """
 
     status: int
@@ -99,8 +99,9 @@ TABLE: Mapping[Kind, Row] = {
 }
 
 _BULK_PRECEDENCE = (Kind.ETAG_MISMATCH, Kind.UNKNOWN, Kind.FAILED, Kind.UNAVAILABLE, Kind.MALFORMED)
-"""The error kinds in the order in which they determine a bulk call's status: ETag mismatches first, as in Dapr, then
-the failures that a plain retry would not fix.
+"""When items of a bulk call fail in different ways, the first of these kinds that occurs is reported for the call.
+
+ETag mismatches come first, as in Dapr, and then the failures that a plain retry would not fix.
 """
 
 
@@ -117,7 +118,7 @@ class StateError(Exception):
     outcome: Outcome = "not applied"
     """Whether the operation was applied. "partial" means that some items of a bulk call were applied (see `items`)."""
     metadata: Mapping[str, str] = field(default_factory=dict)
-    """The metadata of the ErrorInfo detail."""
+    """Key-value pairs that describe the error to programs. They are sent in its `google.rpc.ErrorInfo` detail."""
     fields: Mapping[str, str] = field(default_factory=dict)
     """The field violations of the BadRequest detail, as field name -> description."""
     retry_after_s: int = 0

@@ -26,7 +26,7 @@ SIBLINGS_NAME = "siblings"
 
 @dataclass(frozen=True, eq=False, slots=True)
 class Location:
-    """A part of a request, with its name for error messages and the field names whose misspellings it rejects."""
+    """A part of a request, such as the query string, with its title for error messages and its valid field names."""
 
     title: str
     names: frozenset[str]
@@ -55,9 +55,9 @@ _CORRECT_LOCATIONS = {
     "consistency": "options.consistency of an item, or ?consistency=",
     TTL_NAME: f"metadata.{TTL_NAME} of an item, or ?metadata.{TTL_NAME}=",
 }
-"""The options that change what a write does, each with a description of where it belongs."""
+"""Maps each option that changes what a write does to a text that tells the user where in a request it belongs."""
 _NAME_CHARS_MAX = 40
-"""A longer name cannot resemble a known one, so it is not compared."""
+"""Maximum length of a field name that is checked for misspellings. A longer one cannot resemble a known name."""
 _PREFIXES = ("metadata", "options")
 _ttl_with_unit = re.compile(r"ttl(in)?(s|secs?|seconds?|ms|millis|milliseconds|mins?|minutes|hours|days)?")
 _no_letters = re.compile(r"[^a-z0-9]+")
@@ -110,7 +110,10 @@ def _resembles(given: str, known: str) -> bool:
 
 
 def _closely_resembles(given: str, known: str) -> bool:
-    """A stricter `_resembles` that matches only misspellings, not words such as "eta", "concurrent" or "ttlPolicy"."""
+    """Return whether `given` is almost certainly a misspelling of the option name `known`.
+
+    This is stricter than `_resembles`: it does not match other words, such as "eta", "concurrent" or "ttlPolicy".
+    """
     if known == TTL_NAME:
         return _ttl_with_unit.fullmatch(given) is not None or _edit_distance(given, _normalize(known)) <= 2
     return _edit_distance(given, known) <= (1 if len(known) > 5 else 0)

@@ -72,7 +72,7 @@ async def serve(
 ) -> None:
     """Serve until `stopped` is set, then drain.
 
-    Calls `announce` with the HTTP and gRPC addresses once the cluster is connected. The live page is disabled if
+    Calls `announce` with the HTTP and gRPC addresses once the cluster is connected. The web dashboard is disabled if
     `console` is None.
     """
 

@@ -1,10 +1,11 @@
-"""Dapr's lock API, on the leases that `Store.lock` uses (R81). It is shared by HTTP and gRPC.
+"""Dapr's distributed lock API, shared by HTTP and gRPC.
 
-A lock lives only in the cluster, and nothing renews it. Any gateway can therefore release it, and it outlives the
-gateway that acquired it. As in Dapr, its key is `lock||`, the store's key prefix and the resource id.
+A lock is a key with a TTL, in the same format as the locks of the Python client's `Store.lock` (R81). As in Dapr, the
+key consists of `lock||`, the store's key prefix and the resource id. The gateway keeps no state and never renews a
+lock, so any gateway can release it, and it outlives the gateway that acquired it.
 
-The holder is recorded as `{"lockOwner": owner}`, so that an unlock cannot release the lease of a Python program whose
-`value` happens to equal the owner. That program would not learn of the loss in time.
+The holder is recorded as `{"lockOwner": owner}` and not as the bare string. Otherwise an unlock could release the lock
+of a Python program that recorded the same string as its holder, and that program would not learn of the loss in time.
 """
 
 from __future__ import annotations
@@ -24,13 +25,16 @@ from kvnode.dapr.state import StateStore
 PREFIX = "lock" + SEPARATOR
 TOKEN_HEADER = "fencing-token"
 CLAIM_S_MAX = 15
-"""Maximum TTL of a lock's key until it has a fencing token, so that a gateway's crash blocks the lock only briefly."""
+"""Maximum TTL in seconds of a lock's key during acquisition, before its fencing token is written.
+
+It is short, so that a gateway that crashes between the two steps blocks the lock only briefly.
+"""
 WITHDRAW_S = 1.0
-"""Time allowed for deleting the key of an attempt that has failed. Otherwise the key expires."""
+"""Timeout for deleting a lock's key after a failed acquisition. If the delete fails too, the key expires by its TTL."""
 
 
 class Unlocked(IntEnum):
-    """The result of an unlock, with Dapr's numbers."""
+    """The result of an unlock request. The values are the status codes of Dapr's API."""
 
     SUCCESS = 0
     LOCK_DOES_NOT_EXIST = 1

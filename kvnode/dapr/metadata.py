@@ -13,7 +13,10 @@ from kvnode.dapr.settings import TYPE, GatewaySettings
 DAPR_VERSION = "1.18.0"
 """The version of the Dapr runtime whose API the gateway implements."""
 CAPABILITIES = ("ETAG", "TRANSACTIONAL", "TTL")
-"""The Dapr capabilities of every store. A sidecar adds ACTOR to a store that has the first two."""
+"""The features that Dapr's metadata API lists for every store.
+
+A sidecar also lists ACTOR for a store that has ETAG and TRANSACTIONAL.
+"""
 ATTRIBUTES_MAX = 64
 ATTRIBUTE_BYTES_MAX = 4096
 

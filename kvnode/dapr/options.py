@@ -34,7 +34,7 @@ _CONSISTENCIES: dict[str, Consistency] = {
 _CONCURRENCIES: dict[str, Concurrency] = {"first-write": "first-write", "last-write": "last-write"}
 _INTEGER = re.compile(r"[+-]?[0-9]{1,20}", re.ASCII)
 BOUNDS = ("least", "min", "max")
-"""The metadata that bounds the sum of an add. `least` is another name for `min`."""
+"""The request metadata names that set limits on the result of an increment. `least` is another name for `min`."""
 _LIKE_ADD = frozenset({"add", "inc", "incr", "incrby", "increment", "dec", "decr", "decrby", "decrement", "subtract"})
 
 _log = logging.getLogger("kvnode.dapr")
@@ -134,10 +134,10 @@ def wants_siblings(metadata: Mapping[str, str]) -> bool:
 
 
 def with_operation(save: Save, metadata: Mapping[str, str]) -> Save:
-    """Turn `save` into an add or a remove if `metadata.operation` requests one. Raises StateError if it is invalid.
+    """Turn the write `save` into an add (to an integer or a set) or a remove, if `metadata["operation"]` asks for one.
 
-    Programs also use `operation` for their own purposes. It is ignored if it is another word, or if the value is a JSON
-    object, which cannot be added or removed.
+    Programs also use the name `operation` for their own purposes. It is therefore ignored unless it is "add" or
+    "remove", and also if the value is a JSON object. Raises StateError if the add or remove is invalid.
     """
     value, least = metadata.get("operation", ""), metadata.get("least", "")
     if value and value != "add" and _INTEGER.fullmatch(least):
@@ -250,13 +250,17 @@ class RequestOptions(NamedTuple):
         return {**metadata, **self.metadata} if self.metadata else metadata
 
     def get_consistency(self, metadata: Mapping[str, str], option: str = "") -> Consistency | None:
-        """Return the effective consistency of an item with this metadata and `option`. Raises StateError if it is
-        invalid.
+        """Return the consistency level for one item of the request, or None if none is specified.
+
+        The first that is set wins: the query string, the item's own `option`, the header, the item's `metadata`. Raises
+        StateError if any of them is invalid.
         """
         return parse_consistency(self.consistency, option, self.header_consistency, metadata_consistency(metadata))
 
     def get_concurrency(self, metadata: Mapping[str, str], option: str = "") -> Concurrency | None:
-        """Return the effective concurrency of an item with this metadata and `option`. Raises StateError if it is
-        invalid.
+        """Return the concurrency mode ("first-write" or "last-write") for one item, or None if none is specified.
+
+        The first that is set wins: the query string, the item's own `option`, the header, the item's `metadata`. Raises
+        StateError if any of them is invalid.
         """
         return parse_concurrency(self.concurrency, option, self.header_concurrency, metadata.get("concurrency"))

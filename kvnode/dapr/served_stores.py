@@ -1,4 +1,4 @@
-"""The stores that a gateway serves: those of its own files, and those that were added to the running cluster (R120)."""
+"""The stores that a gateway serves: those in its configuration, and those added to the running cluster later (R120)."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ def current_type(kv: kvclient.Kv, store: str) -> str:
 
 
 class ServedStores(Mapping[str, DaprStore]):
-    """The served stores by Dapr name. The mapping changes when the cluster's store settings do.
+    """The stores that a gateway serves, by Dapr name. Stores that are added to the running cluster appear here too.
 
-    Operators hide a store from a gateway by omitting it from the gateway's cluster file. If that file omits any of the
-    cluster's original stores, the gateway therefore serves no added store either.
+    Operators can hide a store by omitting it from the gateway's configuration file. If that file omits any store that
+    the cluster started with, the gateway is taken to be restricted on purpose, and serves no added stores either.
     """
 
     def __init__(self, own: Mapping[str, DaprStore], app_id: str) -> None:
@@ -29,7 +29,7 @@ class ServedStores(Mapping[str, DaprStore]):
         self._table: Table | None = None
 
     def follow(self, kv: kvclient.Kv) -> None:
-        """From now on, also serve the added stores that the client `kv` learns of."""
+        """From now on, also serve stores that are added to the running cluster, as the client `kv` learns of them."""
         self._kv = kv
 
     def _current(self) -> Mapping[str, DaprStore]:

@@ -50,7 +50,7 @@ class Bounds:
     keep_alive_s: float = 75.0
     """Seconds that an idle connection stays open."""
     live_pages_max: int = 16
-    """Maximum live pages open at once. 0 disables the live page."""
+    """Maximum number of browser pages that may show the gateway's dashboard at once. 0 disables the dashboard."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +90,7 @@ class ComponentSettings:
     cluster: str
     """The expected cluster name. The process does not connect to a cluster with another name."""
     directory: Path
-    """The directory in which the instances' properties are saved. The process locks it exclusively."""
+    """The directory that holds the store settings received from sidecars. The process locks it exclusively."""
     socket: Path | None = None
     """The path of the Unix socket. Its file name without `.sock` is the component's name. None selects Dapr's default
     folder (see `unix_socket`).

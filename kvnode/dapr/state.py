@@ -76,7 +76,10 @@ class States:
         self._stores = {name: StateStore(kv, store) for name, store in settings.stores.items()}
 
     def store(self, name: str, call: Call | None = None) -> StateStore:
-        """Return the store with the Dapr name `name`. Raises the StateError of `call`'s API if there is none."""
+        """Return the store with the Dapr name `name`.
+
+        Raises StateError if there is none. Its error code depends on the API (state, lock, configuration) of `call`.
+        """
         settings = self._served.get(name)
         if settings is None:
             self._stores.pop(name, None)
@@ -112,7 +115,7 @@ class StateStore:
         return session.store(settings.store, consistency=settings.consistency, ttl=ttl)
 
     def with_current_type(self) -> StateStore:
-        """Return this store, after opening it again if the cluster has changed its type (R121)."""
+        """Return `self`, with a new client handle if the store's type (such as counter or set) has changed (R121)."""
         if current_type(self._kv, self.settings.store) != self._store.type:
             self._store = self._open_store(self._kv)
         return self
@@ -143,12 +146,12 @@ class StateStore:
 
     @property
     def cluster_store(self) -> kvclient.Store:
-        """The client's handle for the store. It adds no key prefix, and raises KvError."""
+        """The underlying `kvclient.Store`. Its methods add no key prefix, and raise KvError instead of StateError."""
         return self._store
 
     @property
     def max_offset_s(self) -> float:
-        """The difference between clocks that the cluster tolerates (R5)."""
+        """The largest offset between the nodes' clocks that the cluster tolerates, in seconds (R5)."""
         return Partitions(self._kv).table.max_offset_s
 
     @property
@@ -243,13 +246,14 @@ class StateStore:
         before: str = "",
         reverse: bool = False,
     ) -> tuple[list[str], str]:
-        """Return one sorted page of the keys that start with `prefix`, and the next page's token ("" after the last
-        page).
+        """Return one sorted page of the keys that start with `prefix`, and the token for the next page.
 
-        The listing is eventually consistent unless the store is strong (R140). `token` comes from the previous page.
-        Keys under another app's key prefix are omitted, because the caller could not read them. If `folder_of` returns
-        a prefix of a key, the page has that prefix once, instead of all keys that start with it. `after`, `before` and
-        `reverse` are those of `Store.scan`, and must be the same for every page.
+        Pass the token back as `token` to continue; it is "" after the last page. `after`, `before` and `reverse` bound
+        and order the keys as in `Store.scan`, and must be the same for every page.
+
+        The listing is eventually consistent unless the store is strong (R140). Keys under another app's key prefix are
+        omitted, because the caller could not read them. `folder_of` may map a key to one of its prefixes (a folder);
+        the page then lists that folder once in place of all its keys.
         """
         if limit < 1:
             raise errors.malformed(f"page_limit must be a positive integer, not {limit}")
@@ -298,7 +302,7 @@ class StateStore:
             raise errors.failed(Call.SAVE, self.name, save.key, error) from error
 
     async def increment(self, save: Save, amount: int) -> Entry:
-        """Add `amount` within the bounds of `save`, and return the sum."""
+        """Add `amount` to the integer under `save.key`, and return the sum. `save` may set a minimum and a maximum."""
         name = self._name(save.key)
         try:
             return self._entry(await self._change(name, save, amount))
@@ -425,8 +429,9 @@ class StateStore:
             raise error
 
     def _limited(self) -> StateStore:
-        """Return a view of this store that starts no item after `BULK_S_MAX`, so a bulk call ends even if every item
-        times out.
+        """Return a view of this store that starts no further item of a bulk call once `BULK_S_MAX` seconds have passed.
+
+        The call therefore ends even if every item times out.
         """
         limited = copy.copy(self)
         limited._begins_until_s = asyncio.get_running_loop().time() + BULK_S_MAX
@@ -446,13 +451,13 @@ class StateStore:
 
 
 class _ResponseSize:
-    """Tracks the size of a bulk get response against `BULK_BYTES_MAX` and the admission byte limit."""
+    """Counts the bytes of a bulk get response against `BULK_BYTES_MAX` and the process's limit on buffered bytes."""
 
     def __init__(self, reserve: Reserve | None = None) -> None:
         self._count = 0
         self._reserve = reserve
         self.rejection: StateError | None = None
-        """The admission error that aborts the whole call, if the byte limit was reached."""
+        """The error that fails the whole bulk get once the process's limit on buffered bytes is reached, or None."""
 
     def add(self, size: int) -> None:
         """Count `size` more bytes. Raises kvclient.InvalidRequest if the response is too large."""
@@ -463,14 +468,14 @@ class _ResponseSize:
         self._try_reserve(size)
 
     def add_duplicates(self, found: Mapping[str, Entry | KvError | None], keys: Sequence[str]) -> None:
-        """Reserve the extra bytes for keys that were requested more than once."""
+        """Reserve memory for repeated `keys`: each was read only once, but appears in the response several times."""
         if len(found) < len(keys):
             sizes = {key: len(entry.data) for key, entry in found.items() if isinstance(entry, Entry)}
             every, once = sum(sizes.get(key, 0) for key in keys), sum(sizes.values())
             self._try_reserve(min(every, BULK_BYTES_MAX) - once)
 
     def fit(self, found: Entry | KvError | None) -> Entry | KvError | None:
-        """Count `found` and return it, or return an error instead if it makes the response too large."""
+        """Count the size of the read result `found` and return it, or return an error if the response is too large."""
         if isinstance(found, Entry):
             try:
                 self.add(len(found.data))
@@ -487,7 +492,10 @@ class _ResponseSize:
 
 
 def _split_into_batches(names: Iterable[str]) -> list[list[int]]:
-    """Split the indexes of `names` into the fewest batches in which no name occurs twice, keeping each name's order."""
+    """Group the indexes of `names` into batches in which no name occurs twice.
+
+    The first occurrence of each name goes into the first batch, its second occurrence into the second, and so on.
+    """
     batches: defaultdict[int, list[int]] = defaultdict(list)
     times = Counter[str]()
     for number, name in enumerate(names):
@@ -528,9 +536,10 @@ def _element(item: Item) -> bytes:
 
 
 def _end_of_prefix(key: str, prefix: str) -> str | None:
-    """Return a scan cursor that skips practically all keys that start with `prefix`, as `key` does.
+    """Return a scan position that sorts after practically all keys with `prefix`, so that a scan can skip them.
 
-    Return None if the cursor is not after `key` or is too long to be a key.
+    `key` is the current position, which has that prefix. Return None if the new position would not be after `key`, or
+    would be too long to be a key.
     """
     end = prefix + _LAST
     return end if key < end and len(end.encode()) <= KEY_BYTES_MAX else None

@@ -1,4 +1,4 @@
-"""The persistent settings of the component's instances.
+"""The saved settings of each state store (instance) that Dapr sidecars use through the pluggable component.
 
 Each Dapr component file that uses this component creates one instance, configured by the properties in the sidecar's
 Init call. A sidecar does not repeat Init when it reconnects, so the properties must survive a restart of the component.
@@ -27,14 +27,17 @@ from kvnode.util import files
 
 INSTANCES_MAX = 256
 TEXT_CHARS_MAX = 1024
-"""Maximum characters in an instance name or a property value, so that 256 instances fit into a file of 1 MB."""
+"""Maximum characters in the name of a Dapr state store (an instance) or in one of its property values.
+
+The limit keeps the saved settings of 256 instances within 1 MB.
+"""
 FILE_NAME = "instances.json"
 LOCK_NAME = "instances.lock"
 FORMAT = 1
 DEFAULT_STORE = "default"
 
 USED_PROPERTIES = ("store", "consistency", TTL_NAME)
-"""The properties that kvnode uses."""
+"""The entries of a Dapr component file's `spec.metadata` that kvnode applies."""
 SIDECAR_PROPERTIES = (
     "keyPrefix",
     "actorStateStore",
@@ -45,13 +48,13 @@ SIDECAR_PROPERTIES = (
     "primaryEncryptionKey",
     "secondaryEncryptionKey",
 )
-"""The properties that the sidecar applies itself. kvnode accepts and ignores them."""
+"""The entries of a Dapr component file's `spec.metadata` that the sidecar applies itself. kvnode ignores them."""
 
 
 def select_properties(properties: Mapping[str, str]) -> dict[str, str]:
-    """Return the properties that kvnode uses, under their canonical names. Raises ConfigError for an unknown property.
+    """Return those `properties` of a Dapr component file that kvnode applies, with their names spelled canonically.
 
-    Names are case-insensitive, as everywhere in Dapr.
+    Names are case-insensitive, as everywhere in Dapr. Raises ConfigError for an unknown name or too long a value.
     """
     known = {name.lower(): name for name in (*USED_PROPERTIES, *SIDECAR_PROPERTIES)}
     used = {}
@@ -71,9 +74,10 @@ def select_properties(properties: Mapping[str, str]) -> dict[str, str]:
 
 
 def make_store(instance: str, used: Mapping[str, str]) -> DaprStore:
-    """Build the store settings from an instance's properties. Raises ConfigError if a value is invalid.
+    """Build the settings of the Dapr state store named `instance` from `used`, the properties in its component file.
 
-    The store name defaults to the instance name. There is no key prefix, because the sidecar has already added it.
+    The cluster's store defaults to the same name. There is no key prefix, because the sidecar has already added it.
+    Raises ConfigError if a value is invalid.
     """
     try:
         consistency = options.parse_consistency(used.get("consistency"))
@@ -86,7 +90,10 @@ def make_store(instance: str, used: Mapping[str, str]) -> DaprStore:
 
 
 class Instances:
-    """The properties of all instances, held in memory and saved in a directory that one process locks exclusively."""
+    """The properties of each state store (instance) that Dapr sidecars have configured on this component.
+
+    They are held in memory, and saved in a directory that one process locks exclusively.
+    """
 
     def __init__(self, directory: Path) -> None:
         """Create the directory if necessary, lock it and load the saved instances. Raises ConfigError."""
@@ -116,12 +123,13 @@ class Instances:
         os.close(self._lock)
 
     def all(self) -> dict[str, DaprStore]:
-        """Return the store settings of every instance, by instance name."""
+        """Return the settings of every state store that a sidecar has configured, by its Dapr name."""
         return {name: make_store(name, used) for name, used in self._used.items()}
 
     def save(self, instance: str, used: Mapping[str, str]) -> None:
-        """Durably replace the properties of `instance`. Raises ConfigError at a limit, and OSError if
-        the write fails.
+        """Durably save `used` as the properties of the Dapr state store named `instance`.
+
+        Raises ConfigError if the name is too long or there are too many stores, and OSError if the write fails.
         """
         if self._used.get(instance) == used:
             return

@@ -1,7 +1,8 @@
-"""kvnode as a Dapr pluggable component: the gRPC services that a sidecar calls over a Unix socket, and their process.
+"""The process that lets Dapr sidecars use kvnode as a pluggable state store, through gRPC on a Unix socket.
 
-A sidecar classifies a failure by the single detail in its gRPC status. A BadRequest with the field `etag` means an ETag
-mismatch. An ErrorInfo with `kit_error` carries the HTTP status that the sidecar returns to its own caller.
+Each gRPC error carries one detail message, from which the sidecar learns the kind of failure. A `BadRequest` detail
+that names the field `etag` means an ETag mismatch. An `ErrorInfo` detail with the metadata `kit_error` carries the HTTP
+status that the sidecar returns to its own caller.
 """
 
 from __future__ import annotations
@@ -53,10 +54,11 @@ INIT_TIMEOUT_S = 5.0
 """Seconds that an Init call without a deadline waits for the cluster connection. This is Dapr's default."""
 
 _LENGTH_BYTES = 3
-"""Maximum growth, in bytes, of an item's protobuf length prefix when the item replaces its error placeholder."""
+"""Bytes to allow for the longer protobuf length prefix when an item of a bulk response holds a value, not an error."""
 _ENCRYPTED = re.compile(rb"[A-Za-z0-9+/]{38,}+={0,2}\|\|")
-"""The start of a value that a sidecar encrypted: nonce, ciphertext and tag (28 bytes or more) in base64, then `||` and
-the key's name. No JSON text starts like this.
+"""Matches the start of a value that a Dapr sidecar has encrypted. No JSON text starts in this way.
+
+The format is the nonce, ciphertext and tag (28 bytes or more) in base64, then `||` and the encryption key's name.
 """
 _OUTBOX_MARKER = re.compile(r"outbox-[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 """The key that a sidecar's outbox adds to a transaction, and reads to learn whether the transaction committed."""
@@ -77,7 +79,7 @@ def make_fault(error: StateError) -> Fault:
 
 
 class Component:
-    """The gRPC handlers of the component, shared by all its instances. State calls fail until `begin` is called."""
+    """The gRPC handlers that serve all state stores of Dapr sidecars. Reads and writes fail until `begin` is called."""
 
     def __init__(self, instances: Instances) -> None:
         self._instances = instances
@@ -86,9 +88,7 @@ class Component:
         self._stores: dict[str, StateStore] = {}
 
     def begin(self, kv: kvclient.Kv) -> None:
-        """Start serving state calls through `kv`. Raises InvalidRequest if a saved instance has invalid
-        store settings.
-        """
+        """Start serving reads and writes through `kv`. Raises InvalidRequest if saved store settings are invalid."""
         for name, store in self._instances.all().items():
             self._stores[name] = StateStore(kv, store, has_prefixed_keys=True)
         self._kv.set_result(kv)
@@ -115,7 +115,7 @@ class Component:
         ]
 
     async def init(self, request: components_pb2.InitRequest, caller: Caller) -> components_pb2.InitResponse:
-        """Create or reconfigure an instance, and save its properties for the next start.
+        """Create or reconfigure the state store that a sidecar names, and save its settings for the next start.
 
         If the cluster is not connected yet, this call waits for it, because a failed Init makes the sidecar exit.
         """
@@ -256,8 +256,9 @@ def _constant_route(response: Message) -> Route:
 
 
 def _fit_to_limit(items: list[components_pb2.BulkStateItem]) -> list[components_pb2.BulkStateItem]:
-    """Replace the items that do not fit into `RESPONSE_BYTES_MAX` with errors. Raises StateError if even the errors do
-    not fit.
+    """Return the items of a bulk get, with an error in place of each that does not fit into `RESPONSE_BYTES_MAX`.
+
+    Raises StateError if even the errors do not fit.
     """
     result = [components_pb2.BulkStateItem(key=item.key, error=TOO_LARGE) for item in items]
     remaining = RESPONSE_BYTES_MAX - components_pb2.BulkGetResponse(items=result).ByteSize()
@@ -280,8 +281,9 @@ def _default_consistency(
 ) -> str:
     """Return the consistency for a request that specifies none, or "" for the store's default.
 
-    Actors and workflows, which send a `partitionKey`, get "strong" because they must read their own writes. So does an
-    outbox marker, because a sidecar that misses it may discard the message of a committed transaction.
+    Dapr's actors and workflows, recognized by their `partitionKey`, get "strong" because they must read their own
+    writes. So does the marker key that Dapr's transactional outbox reads to learn whether a transaction committed:
+    after a stale read, the sidecar could discard the message of a committed transaction.
     """
     is_marker = _OUTBOX_MARKER.fullmatch(request.key.rpartition(SEPARATOR)[2])
     return "strong" if is_marker or request.metadata.get("partitionKey") else ""
@@ -353,7 +355,7 @@ async def _serving(component: Component, path: Path, settings: ComponentSettings
 
 
 async def _listen(server: grpc.aio.Server, path: Path, mode: int) -> unix_socket.Identity:
-    """Start `server` on a private socket and then publish that socket at `path`. Raises ConfigError."""
+    """Start `server` on a temporary socket path, and then link that socket to `path`. Raises ConfigError."""
     private = unix_socket.make_private_path(path)
     try:
         server.add_insecure_port(f"unix:{private}")

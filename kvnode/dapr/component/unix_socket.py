@@ -23,7 +23,10 @@ FOLDER_NAME = "DAPR_COMPONENTS_SOCKETS_FOLDER"
 DEFAULT_FOLDER = Path("/tmp/dapr-components-sockets")
 FILE_NAME = "kvnode.sock"
 PATH_BYTES_MAX = 104
-"""Linux limits a socket path to 107 bytes, and the private path can be up to 3 bytes longer than the public one."""
+"""Maximum length of the socket's path.
+
+Linux allows 107 bytes, and the temporary path at which the socket is first bound can be 3 bytes longer.
+"""
 PROBE_S = 5.0
 
 Identity = tuple[int, int]
@@ -72,8 +75,9 @@ def make_private_path(path: Path) -> Path:
 
 
 def publish(private: Path, path: Path, mode: int) -> Identity:
-    """Link the bound socket `private` to `path` with permissions `mode`, and return its identity. Raises
-    ConfigError.
+    """Make the socket bound at the temporary path `private` available at `path`, with permissions `mode`.
+
+    Return its device and inode numbers. Raises ConfigError if `path` exists.
     """
     private.chmod(mode)
     identity = _identity(private)

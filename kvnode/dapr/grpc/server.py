@@ -28,8 +28,10 @@ from kvnode.dapr.settings import Bounds
 log = logging.getLogger("kvnode.dapr.grpc.server")
 
 TEXT_BYTES_MAX = 1024
-"""Maximum bytes of an error message, and of the list of failed items. The message is sent twice (percent-encoded and in
-base64) and the list once, and the total must stay below the 8 KiB of trailers that clients accept.
+"""Maximum bytes of a gRPC error's message. The error's list of failed items has the same limit.
+
+The trailers carry the message twice (percent-encoded and in base64) and the list once, and clients accept only 8 KiB of
+trailers.
 """
 TOKEN_NAME = "dapr-api-token"
 MARGIN_S_MAX = 0.05
@@ -37,8 +39,9 @@ MARGIN_S_MAX = 0.05
 less. A detailed error is more useful than a bare timeout.
 """
 RPCS_PER_REQUEST = 2
-"""gRPC accepts this multiple of `requests_in_flight_max`, so that excess calls reach admission control and get a
-descriptive error.
+"""gRPC's own limit on concurrent calls, as a multiple of the setting `requests_in_flight_max`.
+
+It is above 1 so that excess calls are rejected by our admission control, which gives a descriptive error.
 """
 
 Trailers = tuple[tuple[str, str | bytes], ...]
@@ -53,7 +56,7 @@ class Fault(NamedTuple):
     retry_after_s: int = 0
 
     def trailers(self) -> Trailers:
-        """Return the trailing metadata that carries the detail and the retry delay."""
+        """Return the gRPC trailing metadata for this error: its encoded status and detail, and any retry delay."""
         status = status_pb2.Status(code=self.code.value[0], message=self.message)
         status.details.add().Pack(self.detail)
         details: Trailers = (("grpc-status-details-bin", status.SerializeToString()),)
@@ -70,7 +73,7 @@ class Caller(NamedTuple):
     metadata: Mapping[str, str]
     """The call's gRPC metadata. If a name is repeated, the first value wins."""
     read_reservation: Reservation
-    """The reservation for the values that were read from the cluster to build the response."""
+    """Counts the values that this call has read from the cluster against the process's limit on buffered bytes."""
     context: grpc.aio.ServicerContext[bytes, bytes]
     """gRPC's context object, through which a handler sends response headers and the messages of a stream."""
 
@@ -79,9 +82,9 @@ Handler = Callable[[Any, Caller], Awaitable[Message]]
 
 
 class Route(NamedTuple):
-    """The handler of one gRPC method, and the `Call` to report for errors that do not name one.
+    """The handler of one gRPC method, and the API operation (`call`) that supplies its default error code.
 
-    The handler of a stream writes its messages to `Caller.context`, and its result is ignored.
+    The handler of a streaming method writes its messages to `Caller.context`, and its result is ignored.
     """
 
     handler: Handler
@@ -104,8 +107,9 @@ class Service(grpc.GenericRpcHandler):
         token: str = "",
         unimplemented_message: str = "",
     ) -> None:
-        """Create the service. `routes` is keyed by method name; other methods fail with `unimplemented_message` if it
-        is set.
+        """Create the gRPC service `name`, given the handler of each method by name in `routes`.
+
+        Calls of other methods fail with `unimplemented_message`, if that is set.
         """
         self._prefix = f"/{name}/"
         methods = pool.get_methods(name)
@@ -198,7 +202,11 @@ def error_info(reason: str, metadata: Mapping[str, str]) -> error_details_pb2.Er
 
 
 def error_metadata(error: StateError) -> dict[str, str]:
-    """Return the ErrorInfo metadata for `error`: always `outcome`, plus `failures` and `failed` for a bulk call."""
+    """Return the key-value pairs that describe `error` to programs, for its gRPC `ErrorInfo` detail.
+
+    `outcome` says whether the call was applied. For a bulk call, `failures` counts the failed items and `failed` lists
+    them.
+    """
     metadata = {name: truncate(text) for name, text in error.metadata.items()} | {
         "outcome": errors.format_outcome(error.outcome)
     }

@@ -58,7 +58,7 @@ class Runtime:
         self._states = states
 
     def end(self) -> None:
-        """End the subscriptions, which would otherwise delay the shutdown. Other calls are still served."""
+        """End all configuration subscriptions, so that they do not delay the shutdown. Other calls are still served."""
         self._subscriptions.close()
 
     def routes(self) -> dict[str, Route]:

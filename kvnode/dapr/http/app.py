@@ -55,7 +55,7 @@ _log = logging.getLogger("kvnode.dapr")
 
 
 class _Route(NamedTuple):
-    """The handler of a request for a store, and the `Call` under which its failures are reported."""
+    """The handler of one HTTP endpoint, and the API operation (`call`) that supplies its default error code."""
 
     handler: Callable[[Request, StateStore, str], Awaitable[HttpResponse]]
     call: Call | None
@@ -198,7 +198,7 @@ class Api:
         return not self._token or hmac.compare_digest(token, self._token)
 
     def _route(self, method: str, parts: list[str], headers: Mapping[bytes, bytes]) -> _Route | None:
-        """Return the route of a request for a store, or None if the method and path are not one."""
+        """Return the handler for `method` and the path segments `parts`, or None if they name no store operation."""
         match parts:
             case ["v1.0", "state", _]:
                 return self._store_routes.get(method)
@@ -321,9 +321,10 @@ class Api:
         return NO_CONTENT
 
     def _outbound(self) -> HttpResponse:
-        """Handle `healthz/outbound`, which reports ready even without a quorum.
+        """Handle Dapr's health check `healthz/outbound`, which succeeds even if the cluster has no quorum.
 
-        Every new SDK client waits for this check, including clients that make only eventual requests.
+        Every new SDK client waits for this check, including clients whose eventually consistent requests need no
+        quorum.
         """
         if self._quorums is None:
             text = f"dapr outbound is not ready: {_NOT_SERVING}"
@@ -337,7 +338,7 @@ class Api:
 
 
 def _why_not_served(parts: list[str]) -> str:
-    """Return the message for a path of one of Dapr's APIs that the gateway does not serve, or else ""."""
+    """Return an error message if the path `parts` belongs to a Dapr API that the gateway does not serve, or else ""."""
     match parts:
         case [_, "configuration", _, *_, "subscribe" | "unsubscribe"]:
             return "configuration subscriptions are not served over HTTP: subscribe over gRPC, or repeat the get"

@@ -145,7 +145,7 @@ def _read(body: bytes, read: Reader, expected: str) -> Any:
 
 
 def _unwrap_string(text: str, at: int) -> tuple[str, int]:
-    """Unwrap the JSON string at `at`. Return its content and the offset of the first non-space character in it."""
+    """Decode the JSON string at offset `at`. Return its text, and the offset of that text's first non-space."""
     inner, _ = _string(text, at)
     try:
         inner.encode()

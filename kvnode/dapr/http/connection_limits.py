@@ -109,10 +109,11 @@ class LimitedProtocol(HttpToolsProtocol):
         self._header_bytes = 0
         self._is_in_head = True
         self._unread_bytes = 0
-        """Response bytes that count against the admission limit because the client is not reading them."""
+        """Response bytes that the client has not read. They count against the process's limit on buffered bytes."""
         self._since_s: float | None = None
-        """Loop time at which the client connected, began a request or stopped reading a response. None if the gateway
-        is not waiting for the client.
+        """Event-loop time since which the gateway has been waiting for the client, or None if it is not waiting.
+
+        A wait begins when the client connects, begins a request or stops reading a response.
         """
         self.idle_since_s = inf
         """Loop time at which the connection became idle; infinity while a request is in progress."""

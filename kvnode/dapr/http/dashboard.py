@@ -1,6 +1,7 @@
-"""The back end of the live page: a stream of cluster state, the replicas of a key, and fault injection.
+"""The back end of the gateway's web dashboard (the live page).
 
-`key_browser` decides which keys the page shows, and under which names (S15).
+It streams the cluster's state, shows the replicas of a key, and injects faults. `key_browser` decides which keys the
+page may show, and under which names (S15).
 
 One task polls the nodes over the gateway's existing connections, however many pages are open. A stream has no queue: a
 slow reader skips to the latest state.
@@ -33,8 +34,10 @@ STATUS_TIMEOUT_S = 1.0
 PAUSE_PER_NODE_S = 0.25
 """Seconds to pause after each poll, per node, because polling a larger cluster costs more."""
 WATCHED_S, UNWATCHED_S = 1.25, 5.0
-"""Additional seconds between polls with and without an open page. Opening a page or injecting a fault ends the wait
-early. Polling continues without a page so that a new page can show the last few minutes.
+"""Extra seconds between polls of the nodes while a dashboard page is open (`WATCHED_S`) or none is (`UNWATCHED_S`).
+
+Opening a page or injecting a fault ends the wait early. Polling continues without a page so that a new page can show
+the last few minutes.
 """
 POINTS_MAX = 300
 """Number of chart points kept, which covers more than the five minutes that the page draws."""
@@ -46,7 +49,7 @@ HOT_MAX = 8
 USAGE_ROWS_MAX = 20
 EVENTS_MAX = 50
 EVENT_S = 300
-"""Seconds for which the page shows a node event."""
+"""Seconds for which the dashboard shows an event, such as a node going down."""
 _PRIVATE = {**PRIVATE, "x-accel-buffering": "no"}
 
 Stats = Mapping[str, Any]
@@ -56,7 +59,10 @@ _log = logging.getLogger("kvnode.dapr")
 
 
 class Console(Protocol):
-    """The CLI features that the live page needs. They are injected because the gateway may not import the tools."""
+    """The features of the command-line tools that the dashboard needs: status, explain and fault injection.
+
+    They are passed in through this interface, because the gateway may not import `kvnode.tools`.
+    """
 
     @property
     def is_open(self) -> bool:
@@ -73,7 +79,7 @@ class Console(Protocol):
 
 
 class _Stream:
-    """The event stream of one open page."""
+    """The server-sent event stream to one open dashboard page. It keeps only the latest event."""
 
     def __init__(self, visibility: Visibility) -> None:
         self.visibility = visibility
@@ -86,7 +92,7 @@ class _Stream:
 
 
 class Dashboard:
-    """The request handlers of the live page. The object itself is the ASGI application of the event stream."""
+    """The request handlers of the gateway's web dashboard. The object is also the ASGI app of its event stream."""
 
     def __init__(self, settings: GatewaySettings, console: Console, admission: Admission) -> None:
         self._settings, self._console = settings, console
@@ -163,7 +169,11 @@ class Dashboard:
             stream.publish(event)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Stream server-sent events: `history` once, then `state` or `trouble` after each poll."""
+        """Stream server-sent events to one dashboard page.
+
+        The first event, `history`, has the recent chart points. Each poll of the nodes then produces a `state` event,
+        or a `trouble` event if it fails.
+        """
         self._connected()
         if len(self._streams) >= (limit := self._settings.bounds.live_pages_max):
             text = f"{limit} live pages are open, which is the limit: close one, or raise [gateway] live_pages_max"
@@ -251,7 +261,7 @@ def visible_hot_keys(nodes: Sequence[Stats], visibility: Visibility) -> list[Sta
 
 
 def visible_usage(usage: Stats, visibility: Visibility) -> Stats:
-    """Return the usage rows of the largest stores that the viewer may access, and a `note` on what is missing."""
+    """Return the dashboard's usage table: the largest stores that the viewer may access, and a note on omissions."""
     if "error" in usage:
         return {"stores": [], "note": usage["error"]}
     stores, names = usage["stores"], visibility.store_names(usage["stores"])

@@ -22,7 +22,7 @@ _INCREMENT_QUERY = ("min", "max", "consistency", "metadata.ttlInSeconds", "metad
 
 
 async def increment(request: Request, store: StateStore, key: str) -> HttpResponse:
-    """Add the integer in the body, or 1 if it is empty, and return the sum as a get would."""
+    """Add the integer in the request body (1 if it is empty) to the value of `key`, and respond with the new value."""
     options = request.options()
     request.check_conditions()
     for name, text in request.query.items():

@@ -1,6 +1,6 @@
-"""The key browser of the live page: list, read, create, edit and delete keys, within what its viewer may access (S15).
+"""The dashboard's key browser: list, read, create, edit and delete the keys that the viewer may access (S15).
 
-The nodes check the permissions of the gateway's user on every request; the page knows them only to hide its buttons. An
+The nodes check the permissions of the gateway's user on every request; the page uses them only to hide its buttons. An
 edit or a delete always carries the ETag that the viewer saw, and a create requires that the key does not exist, so
 neither overwrites a concurrent change.
 """
@@ -32,11 +32,11 @@ from kvnode.dapr.state import StateStore
 PAGE_KEYS: Final = 20
 PREVIEW_BYTES: Final = 120
 SHOWN_BYTES_MAX: Final = 256 * 1024
-"""A longer value is shown truncated and cannot be edited."""
+"""Maximum bytes of a value that the key browser shows. A longer value is truncated and cannot be edited."""
 STORES_MAX: Final = 1000
 PRIVATE: Final = {"cache-control": "no-store", "x-content-type-options": "nosniff"}
 _READS_MAX: Final = 4
-"""Concurrent reads for one page of keys, which bounds the values that the gateway holds for it."""
+"""Maximum concurrent reads while listing one page of keys. It bounds the memory that their values take."""
 _FOLDER_END: Final = re.compile(r"[/:]|\|\|")
 """Matches a separator that ends a folder name in a key: "/" (Consul, etcd), ":" (Redis) or "||" (Dapr)."""
 _PROXY_HEADERS: Final = (b"forwarded", b"via", b"x-forwarded-", b"x-real-ip")
@@ -44,11 +44,12 @@ _PROXY_HEADERS: Final = (b"forwarded", b"via", b"x-forwarded-", b"x-real-ip")
 
 
 class Visibility:
-    """Decides which stores and keys the live page shows, and under which names.
+    """Decides which stores and keys the gateway's dashboard shows, and under which names.
 
-    Normally those are the ones that the gateway's callers can access. The page shows the whole cluster only if its
-    viewer could connect to the nodes directly: `kvnode up` has started the gateway for a cluster without users
-    (`is_open`), the gateway is local and restricts nothing, and the request has not passed through a proxy.
+    Normally it shows only what callers of the gateway's API can access. It shows the whole cluster if the viewer could
+    connect to the nodes directly anyway, which requires all of the following. `kvnode up` has started the gateway for a
+    cluster without authentication (`is_open`). The gateway is reachable only from this machine, and has no token, key
+    prefixes or renamed stores. The request has not passed through a proxy.
     """
 
     def __init__(self, settings: GatewaySettings, *, is_open: bool) -> None:
@@ -58,7 +59,10 @@ class Visibility:
         self.is_whole_cluster = is_open and is_local and not is_mapped
 
     def for_request(self, scope: Scope) -> Visibility:
-        """Return the visibility for the sender of a request. All other methods assume that no proxy is involved."""
+        """Return what the sender of this request may see: a request through a proxy never sees the whole cluster.
+
+        Call this first, because the other methods do not check for a proxy.
+        """
         return Visibility(self._settings, is_open=False) if self.is_whole_cluster and _is_proxied(scope) else self
 
     @property
@@ -67,7 +71,10 @@ class Visibility:
         return list(self._settings.stores)
 
     def store_names(self, existing: Iterable[str]) -> dict[str, str]:
-        """Map the page's names of the visible stores to the cluster's. `existing` are the stores of the cluster."""
+        """Return the visible stores, as name on the dashboard -> name in the cluster.
+
+        `existing` lists the cluster's stores, which are included if the viewer may see the whole cluster.
+        """
         served = {name: store.store for name, store in self._settings.stores.items()}
         return served | {name: name for name in existing if self.is_whole_cluster}
 
@@ -81,11 +88,14 @@ class Visibility:
         return DaprStore(name, name)
 
     def cluster_key(self, store: DaprStore, key: str) -> str:
-        """Return the cluster's name for a key. Raises StateError if it is invalid or belongs to another application."""
+        """Return `key` as the cluster stores it, with the key prefix of `store`.
+
+        Raises StateError if the key is invalid or belongs to another application.
+        """
         return check_key(store.name, store.key_prefix, key, has_prefix=self.is_whole_cluster)
 
     def shown_as(self, store: str, key: str) -> tuple[str, str] | None:
-        """Return the store and key under which the page shows a key of the cluster, or None if it is hidden."""
+        """Convert a store and key of the cluster to their names on the dashboard, or to None if the key is hidden."""
         if self.is_whole_cluster:
             return store, key
         for name, served in self._settings.stores.items():
@@ -101,10 +111,10 @@ class KeyBrowser:
     def __init__(self, visibility: Visibility, admission: Admission, connected: Callable[[], kvclient.Kv]) -> None:
         self._visibility, self._admission, self._connected = visibility, admission, connected
         self._writable: list[tuple[str, str]] | None = None
-        """The stores and key prefixes that the gateway's user may write, or None if no restriction is known."""
+        """The (store, key prefix) pairs that the gateway's user may write, or None if no restriction is known."""
 
     def on_statuses(self, nodes: Iterable[Mapping[str, Any]]) -> None:
-        """Take the permissions of the gateway's user from the nodes' status reports. Nodes of 0.3 report none."""
+        """Record which keys the gateway's user may write, from the nodes' status reports. Release 0.3 omits this."""
         if replied := [node for node in nodes if "epoch" in node]:
             reports = [node["writable"] for node in replied if "writable" in node]
             self._writable = [(store, prefix) for pairs in reports for store, prefix in pairs] if reports else None
@@ -118,9 +128,10 @@ class KeyBrowser:
         return JSONResponse(names[:STORES_MAX], headers=PRIVATE)
 
     async def keys(self, request: Request) -> Response:
-        """Return one page of the keys in the query's `store` that start with `prefix`, and the next page's `token`.
+        """Respond with one page of the keys that match the query parameters `store` and `prefix`.
 
-        With `folders=true`, keys that have a separator after `prefix` are listed as one folder for each part before it.
+        The response's `token` requests the next page. With `folders=true`, keys are grouped as in a directory listing:
+        those with the same text up to the next separator after `prefix` appear as one folder.
         """
         query, kv = request.query_params, self._connected()
         visibility = self._visibility.for_request(request.scope)
@@ -156,9 +167,11 @@ class KeyBrowser:
         return JSONResponse(item and self._describe_in_full(store, key, name, item), headers=PRIVATE)
 
     async def write(self, request: Request) -> Response:
-        """Replace the key's value with the body if it still has the query's `etag`, or create it if `create=true`.
+        """Write the request body as the value of the key that the query parameters name.
 
-        `kind` is "json" or "text". `ttl` is a number of seconds, "never", or "keep", which gives a new key the default.
+        The key must still have the ETag in the parameter `etag`, or with `create=true` must not exist. `kind` is "json"
+        or "text". `ttl` is a number of seconds, "never", or "keep"; with "keep", a new key gets the store's default
+        TTL.
         """
         store, key, name = self.locate(request)
         create, ttl = request.query_params.get("create") == "true", _parse_ttl(request.query_params.get("ttl", "keep"))
@@ -194,7 +207,7 @@ class KeyBrowser:
         return Response(status_code=204)
 
     def locate(self, request: Request) -> tuple[kvclient.Store, str, str]:
-        """Return the store that the request names, its `key` as given, and that key with the store's key prefix."""
+        """Resolve the query parameters `store` and `key` to (store handle, key as given, key with its prefix)."""
         visibility = self._visibility.for_request(request.scope)
         served, key = visibility.store(request.query_params.get("store", "")), request.query_params.get("key", "")
         return self._connected().store(served.store), key, visibility.cluster_key(served, key)
@@ -207,7 +220,11 @@ class KeyBrowser:
         )
 
     def _describe_in_full(self, store: kvclient.Store, key: str, name: str, item: kvclient.Item) -> dict[str, Any]:
-        """Return a key's list row, plus its value as text, its `kind`, and in `read_only` any reason not to edit it."""
+        """Return what the key browser shows for one opened key.
+
+        That is the key's entry in the list, plus `value` (as text), `kind` ("json", "text" or "bytes"), `may_delete`,
+        and `read_only` (why the value cannot be edited, or "").
+        """
         raw, read_only, may_delete = item.raw, "", True
         kind = "json" if item.is_json else "text" if _is_text(raw) else "bytes"
         if not self._may_write(store, name):
@@ -226,7 +243,7 @@ class KeyBrowser:
 
     @contextlib.contextmanager
     def admitted(self) -> Iterator[None]:
-        """Count the block as one of the gateway's requests in flight. Raises StateError at their limit."""
+        """Count the `with` block as one request in flight. Raises StateError if the gateway already has too many."""
         reservation = Reservation(self._admission)
         reservation.admit(0, None)
         try:
@@ -236,14 +253,17 @@ class KeyBrowser:
 
 
 def _is_proxied(scope: Scope) -> bool:
-    """Return whether a request shows signs of a proxy. By default nginx adds no header, but may use HTTP/1.0."""
+    """Return whether a request seems to have passed through a proxy: it has a proxy's header, or uses HTTP/1.0.
+
+    By default nginx adds no header, but may use HTTP/1.0.
+    """
     return scope["http_version"] == "1.0" or any(name.startswith(_PROXY_HEADERS) for name, _ in scope["headers"])
 
 
 def _check_changeable(store: kvclient.Store, name: str) -> None:
-    """Raise InvalidRequest if `name` is the fencing token counter.
+    """Raise InvalidRequest if `name` is the key of the counter that issues the fencing tokens of locks.
 
-    Nodes would acknowledge a change without lowering the counter (R81).
+    Nodes never lower that counter (R81), so an edit or delete would appear to succeed without taking effect.
     """
     if name == TOKENS and store.type == "value":
         raise kvclient.InvalidRequest(f"{TOKENS} issues the fencing tokens of locks and cannot be changed or deleted")

@@ -1,4 +1,4 @@
-"""Derives the events that the live page marks in its charts, by comparing two consecutive status reports."""
+"""Derive the events that the dashboard marks in its charts, such as a node going down, from two status reports."""
 
 from __future__ import annotations
 

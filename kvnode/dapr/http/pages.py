@@ -1,4 +1,4 @@
-"""The gateway's browser pages: the live page, Swagger UI at `/docs`, and `/openapi.json`.
+"""The gateway's browser pages: the dashboard (the live page), Swagger UI at `/docs`, and `/openapi.json`.
 
 The gateway serves all assets itself, so the pages load nothing from other hosts.
 """

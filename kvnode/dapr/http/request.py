@@ -29,7 +29,7 @@ class TooLarge(Exception):
 
 
 class Request:
-    """One HTTP request, with its reservations against the admission limits."""
+    """One HTTP request, with its share of the process's limits on requests in flight and on buffered bytes."""
 
     __slots__ = ("_body_bytes_max", "_receive", "call", "headers", "query", "read_reservation", "reservation", "scope")
 
@@ -38,12 +38,12 @@ class Request:
         self.headers: dict[bytes, bytes] = {}
         self.query: Mapping[str, str] = {}
         self.call: Call | None = None
-        """The operation under which failures of this request are reported."""
+        """The API operation of this request, once it is known. It supplies the default error code."""
         self._receive = receive
         self._body_bytes_max = admission.bounds.body_bytes_max
         self.reservation = Reservation(admission)
         self.read_reservation = Reservation(admission)
-        """The reservation for the values that were read from the cluster to build the response."""
+        """Counts the values that this request has read from the cluster against the limit on buffered bytes."""
 
     def header(self, name: bytes) -> str:
         """Return a header's value as text, or "" if it is missing."""
@@ -59,7 +59,10 @@ class Request:
         return etag[1:-1] if len(etag) > 2 and etag[0] == etag[-1] == '"' else etag
 
     def check_conditions(self, *, may_match: bool = False) -> None:
-        """Raise StateError if a header sets a condition or an option that this write would otherwise ignore."""
+        """Raise StateError if a write has a header that would be silently ignored, such as `If-None-Match`.
+
+        `If-Match` is allowed only with `may_match`.
+        """
         if b"if-none-match" in self.headers:
             raise errors.malformed("If-None-Match is not supported: use concurrency=first-write to create a key")
         if not may_match and self.header(b"if-match"):
