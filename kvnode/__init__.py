@@ -31,7 +31,10 @@ else:
 
 
 def _import_client() -> str:
-    """Import the `kvclient` that this package was built with, and return their common version (decision 0009)."""
+    """Import the `kvclient` package that was built with this `kvnode`, and return their common version.
+
+    A wheel bundles its own copy of the client, because the two are compiled together (decision 0009).
+    """
     own = Path(__file__).with_name("_client")  # exists only in a wheel
     if own.is_dir():
         sys.path.insert(0, str(own))

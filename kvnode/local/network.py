@@ -66,7 +66,7 @@ class Network:
         await self._complete()
 
     async def _complete(self) -> None:
-        """Start any missing proxies and rewrite the peers file."""
+        """Start a proxy for each pair of nodes that lacks one, and rewrite the file that lists the proxy addresses."""
         for (source, target), link in self.links.items():
             if (source, target) not in self._proxies:
                 proxy = Proxy(link, self.links[target, source], self._targets[target], self._tasks)
@@ -90,7 +90,7 @@ class Network:
         await self._stack.aclose()
 
     def variables(self) -> dict[str, str]:
-        """Return the environment variable that points nodes to the peers file."""
+        """Return the environment variable that tells nodes where to find the file of proxy addresses."""
         from kvnode.server.process.process import (
             PEERS_VARIABLE,  # Imported lazily because it loads the storage engine.
         )

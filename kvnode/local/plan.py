@@ -154,7 +154,10 @@ def find_source(file: Path | None, data_dir: Path | None) -> Path | None:
 
 
 def _is_superseded(saved: Path) -> bool:
-    """Return whether a saved configuration is no longer valid, and ./cluster.toml describes the same cluster."""
+    """Return whether ./cluster.toml should be used instead of `saved`, the configuration from an earlier start.
+
+    That is the case if `saved` no longer passes validation and both files name the same cluster.
+    """
     with suppress(ConfigError):
         configuration.load(saved)
         return False

@@ -152,9 +152,9 @@ class End(asyncio.Protocol):
 
     def __init__(self, connection: Connection) -> None:
         self.out: Stream
-        """The stream that carries data from this socket's node."""
+        """The stream that forwards the data received on this socket to the other socket."""
         self.into: Stream
-        """The stream that carries data to this socket's node."""
+        """The stream whose data is written to this socket."""
         self.is_connected = False
         self.is_full = False
         self._connection = connection
@@ -173,12 +173,15 @@ class End(asyncio.Protocol):
         self.out.throttle()
 
     def eof_received(self) -> bool:
-        """Forward the end of stream. Keep the socket open for the other direction if the target is connected."""
+        """Forward the EOF to the other socket, and return whether to keep this one open for the opposite direction.
+
+        It stays open if the proxy is connected to the target node.
+        """
         self.out.send(_END)
         return self._connection.far.is_connected
 
     def pause_writing(self) -> None:
-        """Stop reading from the other end, because this node is not reading fast enough."""
+        """Stop reading from the other socket, because the node on this socket is not reading fast enough."""
         self.is_full = True
         self.into.throttle()
 
@@ -188,7 +191,7 @@ class End(asyncio.Protocol):
         self.into.throttle()
 
     def connection_lost(self, error: Exception | None) -> None:
-        """Discard data bound for this node. Data from it is still delivered, followed by the end of stream."""
+        """Discard the data waiting for this closed socket. Data received from it is still forwarded, then EOF."""
         self.is_connected = False
         self.into.close()
         if self.out.is_open:
@@ -196,12 +199,12 @@ class End(asyncio.Protocol):
         self._connection.on_lost()
 
     def write(self, data: bytes) -> None:
-        """Send data to the node, if it is connected."""
+        """Write data to this socket, if it is connected."""
         if self.is_connected:
             self._transport.write(data)
 
     def end(self) -> None:
-        """Send the end of stream to the node. Close the connection once both directions have ended."""
+        """Send EOF on this socket, or close the whole connection if the opposite direction has already ended."""
         if not self.out.is_open:
             self._connection.close()
         elif self.is_connected:
@@ -252,7 +255,10 @@ class Connection:
             self.near.out.pump()
 
     async def _connect_target(self) -> None:
-        """Connect to the target once neither link is cut. The task is cancelled if the initiator disconnects first."""
+        """Connect to the target node once traffic can pass in both directions.
+
+        The task is cancelled if the node that opened the connection disconnects first.
+        """
         proxy = self._proxy
         try:
             await proxy.outbound.uncut.wait()
@@ -263,7 +269,10 @@ class Connection:
             self.near.reset()
 
     def on_lost(self) -> None:
-        """Handle a closed socket: stop connecting if the initiator has gone, and clean up once both have gone."""
+        """Handle the loss of either socket of the connection.
+
+        If the node that opened the connection is gone, stop connecting to the target. If both are gone, clean up.
+        """
         if self._task is not None and not self.near.is_connected:
             self._task.cancel()
         if not (self.near.is_connected or self.far.is_connected):
@@ -285,7 +294,7 @@ class Connection:
 
 
 class Proxy:
-    """A listener that forwards one node's connections to the `target` node, over a link in each direction."""
+    """A TCP proxy for one node's connections to the `target` node. Each direction has its own injected faults."""
 
     def __init__(
         self, outbound: NetworkPath, inbound: NetworkPath, target: tuple[str, int], tasks: asyncio.TaskGroup

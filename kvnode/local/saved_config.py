@@ -1,7 +1,8 @@
 """Read the copy of the configuration that `kvnode up` saves in a data directory.
 
-Release 0.1 saved copies that later releases reject, such as one with public node addresses and no [security] table. The
-user did not write that file, and corrects their own instead. The copy still records where the data was placed.
+A copy saved by release 0.1 may be invalid today, for example if it has public node addresses and no [security] table.
+Users correct their own cluster file, not this copy. The copy must still be readable, because it records how the data
+was placed on the nodes.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ _QUORUM_KEYS = ("replicas", "q1", "q2")
 
 
 def is_saved_copy(path: Path) -> bool:
-    """Return whether `path` is the copy that a supervisor saved, and not a user's own file."""
+    """Return whether `path` is the configuration that `kvnode up` saved in a data directory, not a user's own file."""
     return path.name == CONFIG_FILE and path.with_name(LOCK_FILE).exists()
 
 

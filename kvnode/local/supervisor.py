@@ -68,9 +68,10 @@ class Supervisor:
         network: Network | None = None,
         with_gateway: bool = False,
     ) -> None:
-        """`start_options` are added to each node's command on its first start, but not on restarts.
+        """Prepare to supervise the nodes of `config`, without starting them.
 
-        If `network` is given, all connections between nodes go through its proxies.
+        `start_options` are added to each node's command on its first start, but not on restarts. If `network` is given,
+        all connections between nodes go through its proxies.
         """
         self.config = config
         self.network = network
@@ -95,8 +96,8 @@ class Supervisor:
 
         If `owner` is the parent's process id, the cluster stops when that process exits.
 
-        Returns the exit code: 0 after a requested stop, or 1 if no node could be started. LocalError is raised only
-        before any process is started, and for a port in use before anything is written.
+        Returns the exit code: 0 after a requested stop, or 1 if no node could be started. Raises LocalError only before
+        any process is started. A port that is in use is detected before anything is written to disk.
         """
         plan.prepare(self.config, with_gateway=self.gateway is not None)
         with statefile.lock(self.directory), self._claims:
@@ -199,7 +200,7 @@ class Supervisor:
         return child
 
     def _follow_ring(self) -> None:
-        """Update the effective configuration from the ring, and drop nodes that have left it and exited."""
+        """Update `config` from the latest ring that the nodes have saved, and forget nodes that left and exited."""
         # Imported lazily because it loads the storage engine, which the supervisor rarely needs.
         from kvnode.server.process import bootstrap
 
@@ -397,7 +398,7 @@ class Supervisor:
             self._group.create_task(self._send_sighup(node))
 
     def _take_file(self, file: str, *, with_users: bool) -> None:
-        """Copy the store settings of the cluster file `file`, and optionally its users, to the nodes' file."""
+        """Copy the store settings, and optionally the users, from `file` to the nodes' configuration file."""
         loaded = configuration.load(file or self.config_path)
         if with_users:
             self.config.check_reload(loaded)
