@@ -20,13 +20,19 @@ from kvnode.testing.faults import Action, Faults
 from kvnode.testing.simulation.world import MAIN, SimHost, SimWorld
 
 PARTITIONS_A_NODE = 4
-"""Partitions per simulated node: enough for each node to be a primary, and few enough to start in milliseconds."""
+"""Partitions per simulated node: enough that every node is some partition's first replica, yet few for a fast start."""
 EVENTS_MAX = 40
 """Number of recent events that a failure report includes."""
 CALM_S = (0.001, 1.0)
-"""Range of the pause between faults in `chaos`: from less than one call to hundreds of calls."""
+"""Shortest and longest pause between the random faults of `Simulation.chaos`, in seconds.
+
+A pause lasts from less than one client call to hundreds of calls.
+"""
 FAULT_S = (0.1, 30.0)
-"""Range of a fault's duration: from short enough for the client to mask it, to several client timeouts."""
+"""Shortest and longest duration of a random fault, in seconds.
+
+Short faults go unnoticed by the client's caller, and long ones outlast several timeouts.
+"""
 RECOVERY_S = 5.0
 """Time allowed after `chaos` for reconnecting and delivering hints."""
 

@@ -46,8 +46,9 @@ class SimDisk(MemoryDisk):
         super().__init__()
         self.index, self.rng = index, rng
         self.write_s = 0.00005
+        """Mean time in seconds to write a batch of rows without syncing it."""
         self.sync_s = 0.0005
-        """Mean time in seconds to write a batch of rows without a sync (`write_s`) and with one (`sync_s`)."""
+        """Mean time in seconds to write a batch of rows and sync it."""
         self.fails = False
         """If true, the next write batch fails with EIO."""
         self.is_unreadable = False
@@ -120,7 +121,10 @@ class SimDisk(MemoryDisk):
             listener(self.index, key, state)
 
     def _states(self, group: Group) -> list[tuple[bytes, KeyState]]:
-        """Return the key states that the write batch `group` has just stored, as whole rows or as deltas (R95)."""
+        """Return the new state of each key that the write batch `group` has just stored.
+
+        A key that was stored as a delta, a change relative to its existing row (R95), is returned with it applied.
+        """
         states = [(key, self._row(key)) for key in group.rows if not key.startswith(row_codec.META_PREFIX)]
         for name, row in group.rows.items():
             if row is not None and name.startswith(_DELTAS):

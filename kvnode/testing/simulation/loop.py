@@ -79,8 +79,9 @@ class SimLoop(asyncio.AbstractEventLoop):
         self.step_s = STEP_S
         self.steps = 0
         self.step_max = 20_000_000
+        """The number of callbacks after which the run fails with SimStuck. It is checked periodically."""
         self.end_s = EPOCH_S + 86_400.0
-        """Limits on the number of callbacks (`step_max`) and on virtual time (`end_s`), checked periodically."""
+        """The virtual time after which the run fails with SimStuck. It is checked periodically."""
         self.trace = 0
         self.network: Network
         self.processes: list[SimProcess] = []
@@ -226,8 +227,9 @@ class SimLoop(asyncio.AbstractEventLoop):
         return task.result()
 
     def before_kill(self, process: SimProcess) -> None:
-        """Report unretrieved task exceptions that killing `process` would hide, unless a ready callback may retrieve
-        them.
+        """Before `process` is killed, report the exceptions of its tasks that nothing has retrieved.
+
+        Nothing is reported if the process has a callback ready to run, because that callback might retrieve them.
         """
         if not process.ready:
             self._report_unretrieved_exceptions(process)
@@ -344,7 +346,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         )
 
     def note(self, number: int) -> None:
-        """Mix `number`, a hash of some event, into the run's digest."""
+        """Mix `number`, the hash of an event, into the running hash that shows whether two runs were identical."""
         self.trace = hash((self.trace, number))
 
     @property

@@ -53,8 +53,9 @@ class SimNetwork:
 
     def __init__(self, loop: SimLoop, rng: Random, names: dict[Address, str]) -> None:
         self.latency_s = 0.0002
+        """Initial latency of each new link between two hosts, in seconds."""
         self.jitter_s = 0.0002
-        """Initial latency and jitter of each new wire, in seconds."""
+        """Initial mean of the random extra delay on each new link between two hosts, in seconds."""
         self.socket_bytes = SOCKET_BYTES
         """Size of the kernel socket buffer: how many bytes a writer can be ahead of the reader."""
         self.cluster = ""

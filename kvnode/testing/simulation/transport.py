@@ -26,7 +26,7 @@ from kvnode.testing.simulation.processes import SimProcess
 
 RETRANSMIT_S, RETRANSMIT_S_MAX = 0.2, 5.0
 PIECES_MAX = 64
-"""Approximate limit on the pieces that one write is split into, so that a large value cannot make a run very slow."""
+"""Approximate limit on the packets that one write is split into, so that a large value cannot make a run very slow."""
 
 OnBytes = Callable[[str, str, int, bytes], None]
 
@@ -54,11 +54,12 @@ class Wire:
         self.jitter_s = jitter_s
         """Mean of the exponentially distributed delay that is added to the latency, in seconds."""
         self.loss = 0.0
-        """Probability that a piece is lost and retransmitted. The delay starts at `RETRANSMIT_S` and doubles with each
-        loss.
+        """Probability that a packet is lost and retransmitted.
+
+        The first loss delays the packet by `RETRANSMIT_S`, and each further loss by twice as much as the one before.
         """
         self.piece_bytes_max = 0
-        """Split each write into separately delivered pieces of 1 to this many bytes; 0 disables splitting."""
+        """Split each write into separately delivered packets of 1 to this many bytes; 0 disables splitting."""
         self._bytes_per_s = inf
         self._is_blocked = False
         self.is_refused = False
@@ -90,7 +91,7 @@ class Wire:
             flow.on_reset()
 
     def delay_s(self, rng: Random) -> float:
-        """Draw the delivery time of one piece, in seconds, including retransmissions."""
+        """Return a random delivery time for one packet, in seconds, including retransmissions."""
         delay_s = self.latency_s - self.jitter_s * log(1.0 - rng.random())
         if self.loss:
             retransmit_s = RETRANSMIT_S
@@ -124,14 +125,13 @@ class Flow:
         self.sender: SimTransport
         self.receiver: SimTransport
         self.queue: deque[tuple[float, float, bytes]] = deque()
-        """Pieces in flight, as (arrival time, arrival time at unlimited bandwidth, data). Empty data marks the end of
-        the stream.
-        """
+        """The packets in flight, as (arrival time, arrival time at unlimited bandwidth, data). Empty data is EOF."""
         self.queued_bytes = 0
         self.due_s = 0.0
         self.reset_s = self.armed_s = inf
-        """When a reset arrives (`reset_s`) and when the next delivery is scheduled (`armed_s`); infinity if there is
-        none.
+        """Two virtual times, each infinity while nothing is pending.
+
+        `reset_s` is when a TCP reset reaches the receiver, and `armed_s` is when the next delivery of data runs.
         """
         self.is_cut = self.is_lost = False
 
@@ -147,7 +147,7 @@ class Flow:
         self.arm()
 
     def end(self) -> None:
-        """Send the end of the stream, even if the flow was cut."""
+        """Send EOF to the receiver, even if `cut` has made this flow drop further data."""
         self._push(b"")
         self.arm()
 
@@ -167,7 +167,7 @@ class Flow:
         self.queued_bytes += size
 
     def reschedule(self) -> None:
-        """Recompute arrival times after a bandwidth change. The piece in transit starts over."""
+        """Recompute the arrival times of queued packets after a bandwidth change. A partly sent packet starts over."""
         due_s, bytes_per_s = self.sender.loop.now_s, self.wire._bytes_per_s
         pieces, self.queue = self.queue, deque()
         for _, reach_s, data in pieces:
@@ -177,7 +177,7 @@ class Flow:
         self.arm()
 
     def arm(self) -> None:
-        """Schedule delivery of the first queued piece, unless the wire or the receiver cannot take it."""
+        """Schedule the delivery of the first queued packet, unless the link is blocked or the receiver cannot read."""
         if not self.queue or self.queue[0][0] >= self.armed_s or self.wire._is_blocked or self.is_lost:
             return
         receiver = self.receiver
@@ -188,7 +188,10 @@ class Flow:
         loop.post(loop.kernel if receiver.process.is_dead else receiver.process, due_s, self._arrive, due_s)
 
     def _arrive(self, armed_s: float) -> None:
-        """Deliver the pieces that are due, unless this callback was superseded by one scheduled for an earlier time."""
+        """Deliver the queued packets whose arrival time has come.
+
+        `armed_s` is the time for which this call was scheduled. The call does nothing if it was rescheduled since.
+        """
         if armed_s != self.armed_s:
             return
         self.armed_s = inf
@@ -217,7 +220,7 @@ class Flow:
 
     @property
     def is_over(self) -> bool:
-        """Whether both ends of the connection are finished."""
+        """Whether both ends of the connection are closed or belong to processes that have exited."""
         return self.sender.is_over and self.receiver.is_over
 
     def cut(self) -> None:
@@ -243,7 +246,7 @@ class Flow:
             loop.post(loop.kernel, self.reset_s, self.on_reset)
 
     def on_reset(self) -> None:
-        """Deliver the reset if it is due and the wire can carry it."""
+        """Deliver a pending TCP reset to the receiver, if its arrival time has come and the link is not blocked."""
         receiver = self.receiver
         if self.reset_s > receiver.loop.now_s or self.wire._is_blocked or self.is_lost:
             return
@@ -264,7 +267,7 @@ class SimTransport(asyncio.Transport):
         self._is_reading = True
         self._is_paused = False
         self.is_powered_off = False
-        """True while the machine of the exited process is powered off and sends no responses."""
+        """True if this end's process died because its machine lost power. The end then responds to nothing."""
         self._high, self._low = 64 * 1024, 16 * 1024
 
     # -- the `asyncio.Transport` interface
@@ -340,7 +343,7 @@ class SimTransport(asyncio.Transport):
 
     @property
     def takes_bytes(self) -> bool:
-        """Whether bytes that arrive now would be read, or answered with a reset."""
+        """Whether data can be delivered to this end now: it is reading, or is closed and would reply with a reset."""
         if self.process.is_dead:
             return not self.is_powered_off
         return self._is_closing or (self._is_connected and self._is_reading)
@@ -365,7 +368,7 @@ class SimTransport(asyncio.Transport):
             self.close()
 
     def on_drained(self) -> None:
-        """Resume writing or finish closing, now that some of the sent bytes have been delivered."""
+        """Handle the delivery of some sent bytes: let a paused protocol write again, or complete a pending close."""
         waiting_bytes = self._out.queued_bytes - self._socket_bytes
         if self._is_paused and waiting_bytes <= self._low:
             self.loop.post(self.process, 0.0, self._resume_writing)
@@ -407,6 +410,6 @@ class SimTransport(asyncio.Transport):
         self._into.arm()
 
     def power_on(self) -> None:
-        """Answer incoming bytes with a reset, now that the machine of the exited process is powered on again."""
+        """Note that this end's machine is on again after a power failure. Incoming bytes now get a TCP reset."""
         self.is_powered_off = False
         self._into.arm()

@@ -68,7 +68,7 @@ A longer time models a slower machine, on which crashes more often interrupt an 
 """
 
 SOCKETS_BYTES = (1024, 16 * 1024, SOCKET_BYTES)
-"""Choices for the socket buffer size, drawn per world. A smaller buffer pauses writers sooner."""
+"""The socket buffer sizes from which each simulation picks one at random. A smaller buffer pauses writers sooner."""
 
 
 class Backup(NamedTuple):
@@ -88,29 +88,32 @@ class SimHost:
         self.name = config.nodes[index].id
         self.rng = world.stream(f"host {self.name}")
         self.replica = index
-        """The replica number, which identifies the disk. A replacement disk gets a new number."""
+        """A number that identifies this host's disk within the simulation. A replacement disk gets a new number."""
         self.disk = SimDisk(index, world.stream(f"disk {self.name}"))
         self.has_run = self.has_left = False
-        """Whether the node has ever started (`has_run`), and whether it has left the ring and exited (`has_left`)."""
+        """`has_run` is true once the node has started, and `has_left` once it has left the cluster and exited."""
         self.node_id = self.rng.getrandbits(64) or 1
         self.incarnation = 0
         self.is_bound = False
         self.since = 0
-        """The first incarnation after the most recent unclean shutdown (R85)."""
+        """The number (incarnation) of the node's first start after its most recent unclean shutdown.
+
+        The node may have lost CRDT operations from earlier starts, so it must not continue their numbering (R85).
+        """
         self.first: Epoch | None = None
         """The initial ring that is saved in the data directory, or None if the node takes it from the cluster file."""
         self.is_clean = True
         self.is_restored = False
         """True once the data directory has been replaced by an old copy."""
         self.has_lost = False
-        """True if acknowledged rows may have been lost, because some store has `durability = "os"` (R48)."""
+        """True if a crash may have lost acknowledged writes, because `durability = "os"` skips syncs (R48)."""
         self._is_volatile = False
         self.has_missed = False
         """True if the node could not store a write that it coordinated. Recorded only in runs without anti-entropy."""
         self.hints: list[Hints] = []
-        """The hinted handoff component of each past and current process, kept to check whether any dropped hints.
+        """The hinted handoff queues (`Hints`) of this host's past and current processes, to check for dropped hints.
 
-        It is recorded only in simulations without anti-entropy.
+        They are recorded only in simulations without anti-entropy.
         """
         self.ends_s: list[float] = []
         """The virtual times at which processes on this host ended, for any reason."""
@@ -119,8 +122,9 @@ class SimHost:
         self.clock = SimClock(world.loop)
         self.process: SimProcess | None = None
         self.node: Node
+        """The `Node` of the current process, or of the last one if none is running."""
         self.engine: SimEngine
-        """The node and engine of the current process, or of the last one if none is running."""
+        """The storage engine of the current process, or of the last one if none is running."""
         self.served: asyncio.Future[None] = world.loop.create_future()
         """Completes when the current process starts serving, or ends before it does."""
         self.ended: asyncio.Future[None] = world.loop.create_future()
@@ -240,7 +244,7 @@ class SimHost:
             self.served.set_result(None)
 
     def _on_end(self, process: SimProcess, task: asyncio.Task[None]) -> None:
-        """Handle a node task that finished without being killed."""
+        """End the process when the node's main task returns or raises. Do nothing if the process was killed."""
         if process.is_dead:
             return
         error = task.exception()
@@ -251,15 +255,16 @@ class SimHost:
             self._end(process, silently=False)
 
     def on_error(self, process: SimProcess, error: BaseException) -> None:
-        """End a process that raised an unhandled exception (R45-R47). Unless an injected disk fault explains it, fail
-        the run.
+        """End a process that raised an unhandled exception, as a real node would exit (R45-R47).
+
+        The simulation fails too, unless an injected disk fault explains the exception.
         """
         if not (isinstance(error, StorageError) and self.disk.is_damaged):
             self.world.loop.fail(process, error)
         self._die(process, error)
 
     def _on_refusal(self, process: SimProcess, text: str) -> None:
-        """End a process whose identity the other nodes rejected (R1).
+        """End a process that the other nodes have rejected, for example because its data directory is outdated (R1).
 
         This is expected only after the host was restored from a backup. In any other case the simulation fails.
         """
@@ -276,7 +281,11 @@ class SimHost:
             self.kill(None, silently=False)
 
     def kill(self, keep_unsynced: int | None, *, silently: bool) -> None:
-        """Kill the process, if one is running. See `SimWorld.crash` for the arguments."""
+        """Kill the node's process, if one is running.
+
+        Only the first `keep_unsynced` write batches since the last sync survive, or all with None. With `silently` the
+        machine is powered off, so peers receive no close or reset.
+        """
         if self.process is not None:
             self.world.loop.before_kill(self.process)
         if self.process is not None:  # `before_kill` may have found an exception that ended the process
@@ -315,10 +324,10 @@ class SimWorld:
     """One simulation run: the event loop, the network, the node hosts and the clients."""
 
     def __init__(self, seed: int, config: Config, *, spares: int = 0, fifo: bool = False) -> None:
-        """Create the world with all nodes stopped.
+        """Create the simulated cluster with all nodes stopped.
 
-        `spares` is the number of extra hosts that can join later. They are not in the cluster file, but know the nodes
-        that are.
+        `spares` is the number of extra hosts that can join later. Only their own configuration lists them. With `fifo`,
+        each process runs its callbacks in asyncio's order instead of in random order.
         """
         self.seed, self.config = seed, config
         self.rng = self.stream("world")
@@ -343,7 +352,7 @@ class SimWorld:
         """Number of disks created so far, including replaced ones."""
         self.clients: dict[str, SimProcess] = {}
         self.on_disk_lost: Callable[[int], None] | None = None
-        """Called with the replica number of a disk that is permanently lost."""
+        """Called when a disk is permanently lost, with the number that identifies it (`SimHost.replica`)."""
         self.on_event: Callable[..., None] | None = None
         """Called for each event, for display, with its kind, its time and its details, all as strings."""
         self._process = self.loop.new_process(MAIN, self.rng)
@@ -361,19 +370,20 @@ class SimWorld:
 
     @property
     def members(self) -> list[SimHost]:
-        """The hosts that are expected to serve. Excludes nodes that have left and spares that never ran."""
+        """The hosts that are expected to serve. Excludes those that have left, and extra hosts that never started."""
         return [
             host for host in self.hosts if not host.has_left and (host.has_run or host.index < self._initial_node_count)
         ]
 
     def owners(self, name: bytes) -> list[SimHost]:
-        """Return the hosts that replicate the key with wire name `name`, according to the newest ring."""
+        """Return the hosts that replicate a key in the newest ring. `name` is the store, a zero byte and the key."""
         view = max((host.node.view for host in self.members if host.has_run), key=lambda view: view.membership.number)
         return [self.host(view.names[index]) for index in view.of(name).owners]
 
     def live_replica_count(self, key: bytes) -> int:
-        """Return how many replicas of a row key are not declared dead, taking the minimum over all serving nodes'
-        rings.
+        """Return how many replicas of the storage key `key` have not been declared dead.
+
+        Nodes may disagree during a membership change, so this is the lowest count of any serving node.
         """
         views = [host.node.view for host in self.members if host.is_serving]
         return min([view.of_key(key).voters.members.bit_count() for view in views], default=0)
@@ -388,7 +398,10 @@ class SimWorld:
         return (self.loop.now_s - 1000.0) * 1000
 
     def watch(self, *, on_durable: OnRow | None = None, on_written: OnRow | None = None) -> None:
-        """Set the callbacks that receive (replica, row key, key state) for every row that any disk syncs or writes."""
+        """Set the callbacks for each row that any disk syncs (`on_durable`) or writes (`on_written`).
+
+        They receive the disk's number, the row's storage key and the key's new state.
+        """
         for host in self.hosts:
             host.disk.on_durable, host.disk.on_written = on_durable, on_written
 
@@ -480,7 +493,7 @@ class SimWorld:
 
         Args:
             index: The node to kill.
-            keep_unsynced: Simulate a power failure that keeps only this many of the groups written since the last sync.
+            keep_unsynced: Simulate a power failure that keeps only this many of the write batches since the last sync.
                 None simulates a process kill, which loses no written data.
             silently: Power the machine off, so that peers receive nothing. Otherwise the kernel closes or resets the
                 connections.
@@ -525,7 +538,7 @@ class SimWorld:
     async def run_client_at(
         self, host: SimHost, name: str, work: Callable[[kvclient.Kv], Coroutine[Any, Any, None]]
     ) -> None:
-        """Like `run_client`, but the client can connect only to `host`."""
+        """Run `work` with a client on a separate host called `name`, which can connect only to the node on `host`."""
         for other in self.hosts:
             self.network.wire(name, other.name).is_refused = other is not host
         await self.run_client(name, work)
@@ -539,5 +552,5 @@ class SimWorld:
 
 
 def _reraise(error: Exception) -> None:
-    """Re-raise an internal error that a real node would survive, so that it fails the run."""
+    """Raise `error`. As a node's hook for internal errors, this fails the simulation where a real node would go on."""
     raise error
