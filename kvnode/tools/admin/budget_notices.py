@@ -1,4 +1,4 @@
-"""Notices about budgets that several commands print: evictions during a bulk write, and budgets that are too small.
+"""Warnings about the size limits (budgets) of stores: keys evicted during a bulk write, and limits that are too low.
 
 They are advisory, so a node that does not reply never fails the command.
 """
@@ -56,7 +56,7 @@ async def _usage(kv: Kv) -> dict[str, Any]:
 
 
 def warn_about_budgets(directory: Path) -> None:
-    """Name the stores of a local cluster that are too large for their budgets, once its nodes have measured them."""
+    """Warn about each store of a local cluster that exceeds its size limit, once the nodes have measured it."""
     found = target.find(data_dir=directory)
     stores = found.config.stores if found.config else {}
     if budgets := {name: store.bytes_max for name, store in stores.items() if store.bytes_max}:

@@ -20,11 +20,11 @@ _SWITCHES: Final = {
 """The warning text for each (setting, new value) whose consequence does not depend on the old value."""
 
 Sizes = Mapping[str, int]
-"""The present size of one copy of each store. A store that could not be measured is absent."""
+"""The size in bytes of each store, by name, not counting replication. A store that could not be measured is absent."""
 
 
 def with_new_budget(changes: Iterable[Change], tables: Tables) -> list[str]:
-    """Return the stores that have a budget in `tables`, and whose budget or policy is among `changes`."""
+    """Return the stores whose `bytes_max` or `when_full` is in `changes`, and that have a size limit in `tables`."""
     stores = dict.fromkeys(change.store for change in changes if change.key in ("bytes_max", "when_full"))
     return [store for store in stores if store in tables and tables[store]["bytes_max"]]
 
@@ -56,7 +56,7 @@ def of_ring(before: Mapping[str, Any], planned: Mapping[str, Any], *, has_record
 
 
 def has_hosts(ring: Mapping[str, Any]) -> bool:
-    """Return whether a described ring has host labels, which release 0.3 cannot read (R124)."""
+    """Return whether a ring description records the host of any node. Release 0.3 cannot read such a ring (R124)."""
     return any(node.get("host") for node in ring["nodes"])
 
 

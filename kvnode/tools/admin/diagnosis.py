@@ -91,9 +91,10 @@ def has_quorums(table: Table, nodes: Sequence[NodeStatus]) -> bool:
 
 
 def is_settled(table: Table | None, nodes: Sequence[NodeStatus]) -> bool:
-    """Return whether it is safe to stop the next node: all nodes are ready and connected, with no hints pending.
+    """Return whether a rolling restart may stop the next node: all are ready and connected, with no hints pending.
 
-    The result is also False while a node is proposing edited store settings and has reported no obstacle.
+    The result is also False while a node is still trying to get its edited store settings adopted by the cluster,
+    unless it has reported why it cannot.
     """
     if any(
         each.get("is_proposing") and not each.get("reason") for each in (node.get("settings", {}) for node in nodes)
@@ -211,7 +212,7 @@ def _disk(node: NodeStatus) -> Iterator[str]:
 
 
 def budget_problems(nodes: Sequence[NodeStatus]) -> Iterator[str]:
-    """Yield a message for each store that refuses writes, or that has just got a budget well below its size."""
+    """Yield a message for each store that is full and refuses writes, or evicts keys to meet a much lower limit."""
     views: dict[str, list[BudgetStatus]] = {}
     for node in nodes:
         for name, budget in node.get("budgets", {}).items():
@@ -233,7 +234,10 @@ def budget_problems(nodes: Sequence[NodeStatus]) -> Iterator[str]:
 
 
 def _rejected_pairs(nodes: Sequence[NodeStatus]) -> dict[str, list[tuple[str, ...]]]:
-    """Return the pairs of nodes whose handshake is rejected, by reason. Candidates are reported by their state."""
+    """Return the pairs of nodes that reject each other's handshake, grouped by reason.
+
+    Nodes that are waiting to join are left out, because their state already explains the rejection.
+    """
     waiting = {node["node"] for node in nodes if node["state"] == "waiting"}
     reasons: dict[tuple[str, ...], str] = {}
     for node in nodes:

@@ -1,4 +1,4 @@
-"""Name the nodes whose cluster files differ from the cluster or from each other (R123)."""
+"""Report nodes whose configuration files differ from the cluster's agreed settings or from each other (R123)."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ T = TypeVar("T")
 Reports = Mapping[str, SettingsStatus]
 
 _LISTED_MAX = 3
-"""Maximum number of settings in one message."""
+"""Maximum number of differing settings that one message lists."""
 _RELOAD_OBSTACLES = frozenset(("[cluster] name", "[security] clients"))
-"""A reload is refused while one of these keys is edited."""
+"""The settings that need a restart and also make nodes refuse to reload an edited configuration file."""
 
 
 def problems(nodes: Sequence[NodeStatus]) -> Iterator[str]:
-    """Yield one message for each group of nodes with the same difference, with the remedy."""
+    """Yield a message, with its remedy, for each group of nodes whose configuration differs in the same way."""
     reports = {node["node"]: node["settings"] for node in nodes if "settings" in node}
     yield from _files(reports)
     yield from _own_stores(reports)
@@ -57,7 +57,7 @@ def _files(reports: Reports) -> Iterator[str]:
 
 
 def of_source(source: Config, running: Config) -> Iterator[str]:
-    """Yield a message for each kind of edit in the user's cluster file `source` that the `running` cluster lacks."""
+    """Yield a message for each kind of edit in the user's configuration `source` that is not in effect in `running`."""
     if keys := running.restart_keys(source):
         yield f"the cluster file has edits that need a restart ({_some(keys)}): run `kvnode down` and `kvnode up`"
     if source.users != running.users and _RELOAD_OBSTACLES.isdisjoint(keys):
@@ -92,7 +92,10 @@ def _own_stores(reports: Reports) -> Iterator[str]:
 
 
 def _groups(reports: Reports, key: Callable[[SettingsStatus], Any]) -> list[tuple[str, SettingsStatus]]:
-    """Return the names and one report of each group of nodes with an equal `key`, the largest group first."""
+    """Group the nodes for whose reports `key` returns the same value.
+
+    Return, largest group first, each group's comma-separated node names and one of its reports.
+    """
     groups: list[tuple[list[str], SettingsStatus]] = []
     for name, report in reports.items():
         group = next((names for names, first in groups if key(first) == key(report)), None)
@@ -104,9 +107,9 @@ def _groups(reports: Reports, key: Callable[[SettingsStatus], Any]) -> list[tupl
 
 
 def _minorities(reports: Reports, key: Callable[[SettingsStatus], T]) -> Iterator[tuple[str, str, T, T]]:
-    """Group the nodes by `key`, and compare each smaller group with the largest.
+    """Group the nodes by `key(report)`, and yield one tuple for each group other than the largest.
 
-    Yield the node names of the smaller group, those of the largest, and the `key` of each.
+    The tuple is (the group's node names, the largest group's names, the group's value, the largest group's value).
     """
     groups = _groups(reports, key)
     for names, report in groups[1:]:

@@ -1,8 +1,10 @@
-"""Finds the largest keys and prefixes of a store in one pass over its sorted keys, with bounded memory.
+"""Find the largest keys and key prefixes of a store in one pass over its sorted keys, with bounded memory.
 
 A prefix ends with one of the separators ":", "/" and "|". The keys under a prefix are adjacent in sorted order, so
-only the prefixes of the latest key are open, and the results are exact. Hash tags take a second pass, which holds the
-tags of one partition at a time.
+running totals are needed only for the prefixes of the latest key, and the results are exact.
+
+The largest hash tags (the `{...}` part that places keys in the same partition) are found in a second pass, which holds
+the tags of one partition at a time.
 """
 
 from __future__ import annotations
@@ -23,11 +25,11 @@ class _Prefix:
     keys: int = 0
     size_bytes: int = 0
     parts: int = 0
-    """Number of keys and longer prefixes directly under this prefix."""
+    """Number of direct children of this prefix, like the files and subdirectories of a directory."""
 
 
 class Largest:
-    """The `limit` largest keys and prefixes among those added."""
+    """Finds the `limit` largest keys, and the `limit` largest key prefixes, among the keys passed to `add`."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
@@ -45,7 +47,7 @@ class Largest:
         self._count(1, size_bytes)
 
     def finish(self) -> dict[str, list[dict[str, Any]]]:
-        """Return `largest_keys` and `largest_prefixes`, largest first."""
+        """Return the lists `largest_keys` and `largest_prefixes` in a dictionary, each sorted by decreasing size."""
         while len(self._open) > 1:
             self._close()
         keys, prefixes = (sorted(heap, key=lambda row: (-row[0], row[1])) for heap in (self._keys, self._prefixes))
@@ -74,7 +76,10 @@ class Largest:
 
 
 class LargestTags:
-    """The `limit` largest hash tags. The keys of a tag need not be adjacent, but they are in one partition (R162)."""
+    """Finds the `limit` hash tags (the `{...}` part of a key) whose keys have the largest total size.
+
+    The keys of a tag need not be adjacent, but they share a partition (R162), so add one partition at a time.
+    """
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
@@ -82,17 +87,17 @@ class LargestTags:
         self._open: dict[bytes, tuple[int, int]] = {}
 
     def add(self, key: str, size_bytes: int) -> None:
-        """Add a key of the current partition."""
+        """Add a key's size to the total of its hash tag (its `{...}` part), if it has one."""
         if tag := tag_name(b"\0" + key.encode()):
             size, keys = self._open.get(tag, (0, 0))
             self._open[tag] = size + size_bytes, keys + 1
 
     def end_partition(self) -> None:
-        """Forget all tags of the current partition but the largest."""
+        """Finish the current partition: merge its tag totals into the `limit` largest so far, and discard the rest."""
         ended = [(size, tag[1:].decode(), keys) for tag, (size, keys) in self._open.items()]
         self._largest = heapq.nsmallest(self._limit, self._largest + ended, key=lambda row: (-row[0], row[1]))
         self._open = {}
 
     def finish(self) -> dict[str, list[dict[str, Any]]]:
-        """Return `largest_tags`, largest first."""
+        """Return `{"largest_tags": [...]}`: each hash tag with its key count and bytes, largest first."""
         return {"largest_tags": [{"tag": tag, "keys": keys, "bytes": size} for size, tag, keys in self._largest]}

@@ -46,14 +46,17 @@ class ProbeError(Exception):
 
 
 class Reply(NamedTuple):
-    """A node's WELCOME fields and its reply. If no request was sent, `message` is the WELCOME itself."""
+    """A node's handshake fields (`welcome`) and its reply to a request (`message`).
+
+    If no request was sent, `message` is the handshake's WELCOME message.
+    """
 
     welcome: Stats
     message: Any
 
 
 async def welcome(host: str, port: int, cluster: str = "", timeout_s: float = TIMEOUT_S) -> Stats:
-    """Connect to a node and return its WELCOME fields, which describe the node and its cluster. Raises ProbeError."""
+    """Connect to a node and return its handshake fields, which describe the node and its cluster. Raises ProbeError."""
     return (await request(host, port, cluster, None, timeout_s)).welcome
 
 

@@ -17,18 +17,18 @@ UPGRADE_FIRST = "the cluster can decide store settings only when every node runs
 
 
 class Outcome(NamedTuple):
-    """The changes that a request makes or would make, and why they were rejected, if they were."""
+    """The result of a request to change store settings: the actual or planned changes, and any reason for refusal."""
 
     changes: list[Change]
     refused: str = ""
     is_unsupported: bool = False
     """Whether the cluster cannot change its store settings at all yet, for example because a node is too old."""
     is_outdated: bool = False
-    """Whether the request was rejected only because the epoch has changed since the plan was made (R155)."""
+    """Whether the request was rejected only because the cluster's configuration changed after the dry run (R155)."""
     epoch: int = 0
-    """The epoch for which a dry run has found the changes."""
+    """The version number (epoch) of the cluster's configuration against which a dry run computed the changes."""
     has_record: bool = True
-    """False if the cluster is known to have no agreed record of its store settings yet (R120)."""
+    """False if the nodes have never agreed on store settings by consensus, so that each still uses its own (R120)."""
 
     def to_json(self) -> list[dict[str, Any]]:
         """Return the changes for `--json`."""
@@ -36,12 +36,15 @@ class Outcome(NamedTuple):
 
 
 def message(what: str, tables: Mapping[str, Mapping[str, Any]], options: int = 0) -> m.ChangeMembership:
-    """Return the request for SET_STORES or DECLARE_STORES."""
+    """Return the message that asks a cluster to use the store settings in `tables`.
+
+    `what` is SET_STORES to replace all settings, or DECLARE_STORES to add stores.
+    """
     return m.ChangeMembership(1, what, "", "", options, msgpack.packb(store_tables.portable(tables)))
 
 
 def parse_reply(stats: Mapping[str, Any]) -> Outcome:
-    """Return the outcome in a node's reply to `message`."""
+    """Parse a node's reply to a request to change the store settings."""
     changes = [Change(*(each[field] for field in Change._fields)) for each in stats["store_changes"]]
     return Outcome(
         changes, stats.get("refused", ""), stats.get("has_no_record", False), stats.get("is_outdated", False),
@@ -52,9 +55,9 @@ def parse_reply(stats: Mapping[str, Any]) -> Outcome:
 async def replace(
     addresses: Iterable[tuple[str, int]], cluster: str, tables: Tables, *, dry_run: bool, if_epoch: int = 0
 ) -> Outcome:
-    """Replace the cluster's store settings with `tables`.
+    """Replace the cluster's store settings with `tables`. Raises ProbeError.
 
-    A nonzero `if_epoch` must be the current epoch. Raises ProbeError.
+    With a nonzero `if_epoch`, the request is rejected unless the cluster's configuration still has that version number.
     """
     addresses = list(addresses)
     options = m.CHANGE_DRY_RUN * dry_run | if_epoch << m.CHANGE_IF_EPOCH_SHIFT
@@ -67,7 +70,10 @@ async def replace(
 
 
 def compare(table: Table, file: Tables) -> list[Change]:
-    """Return how `file` differs from the settings in a node's routing table, as far as the node has sent them."""
+    """Return how the store settings in `file` differ from those in a node's routing table.
+
+    Only the settings that the node includes in that table are compared.
+    """
     sent = {name: {"hash_tags": False} | each for name, each in store_tables.from_welcome(table.store_fields).items()}
     known = {store: {key: each[key] for key in sent["default"]} for store, each in file.items()}
     return differences(sent, known)

@@ -1,4 +1,4 @@
-"""Describes which failures a cluster survives, for `kvnode status`, `kvnode plan` and the live page (R125)."""
+"""Describes which failures a cluster survives, for `kvnode status`, `kvnode plan` and the web dashboard (R125)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _LISTED_MAX = 8
 _PLAIN = re.compile(r"[\w.-]+")
 
 Critical = Mapping[str, Sequence[str]]
-"""The zones, hosts and nodes whose loss would leave a key without a quorum, under "zone", "host" and "node"."""
+"""Maps "zone", "host" and "node" to the names of those whose loss would leave some key without a quorum."""
 
 
 def critical_now(table: Table, nodes: Sequence[NodeStatus]) -> Critical:

@@ -22,7 +22,10 @@ from kvnode.local import plan, saved_config, statefile
 from kvnode.local.statefile import LocalError
 
 ADMIN = "admin"
-"""The user that commands authenticate as. `kvnode certs` creates a certificate for every user in the cluster file."""
+"""The user as which commands authenticate, unless the environment already holds other credentials.
+
+`kvnode certs` creates a certificate for every user in the cluster file.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +41,7 @@ class Target:
     options: Mapping[str, Any] = field(default_factory=dict, compare=False)
     """Further arguments of `kvclient.connect` from a URL. They do not include credentials."""
     source: Path | None = None
-    """The user's cluster file, if `config` is the copy that a running `kvnode up` has derived from it."""
+    """The path of the user's own configuration file, if `config` came from the copy that `kvnode up` made of it."""
 
     @property
     def address_texts(self) -> tuple[str, ...]:
@@ -66,9 +69,9 @@ def find(addresses: tuple[str, ...] = (), config: Path | None = None, data_dir: 
 
 
 def selected_url(addresses: tuple[str, ...], config: Path | None, data_dir: Path | None) -> Url | None:
-    """Return the URL that is given as the only --address, or KVNODE_URL if no option selects a cluster.
+    """Return the cluster URL that the user gave, or None if there is none. Raises InvalidRequest if it is malformed.
 
-    Raises InvalidRequest.
+    The URL is the only --address value, or the variable KVNODE_URL if none of the three options is given.
     """
     if len(addresses) == 1 and is_url(addresses[0]):
         return parse_url(addresses[0])

@@ -9,7 +9,7 @@ from kvnode.tools.admin import output
 
 
 class TransferMeter:
-    """Sums the keys and bytes that new replicas have received in one membership change. Nodes of 0.4 report none."""
+    """Sums the keys and bytes that nodes have received in one membership change. Release 0.4 reports no counts."""
 
     def __init__(self, epoch: int, now_s: float) -> None:
         self._epoch = epoch
@@ -21,7 +21,10 @@ class TransferMeter:
         """Whether keys have arrived between the last two updates."""
 
     def update(self, progress: Mapping[str, Mapping[str, Any]], now_s: float) -> None:
-        """Add the nodes' latest progress reports. A node's counts are never lowered, because a restart resets them."""
+        """Update the totals from the nodes' latest progress reports.
+
+        A node that restarts counts from zero again, so the highest counts that it has reported are kept.
+        """
         reports = {name: report for name, report in progress.items() if report.get("epoch", 0) >= self._epoch}
         before = dict(self._received)
         for name, report in reports.items():

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from kvnode.tools.admin.store_settings import Outcome
 
 _ATTEMPTS = 3
-"""How often the store settings are compared with the plan again, if the epoch changes just before they are applied."""
+"""Maximum attempts to apply store settings, if the cluster's configuration keeps changing after the dry run."""
 
 unchanged_option = click.option(
     "--unchanged-ok", is_flag=True, help="Exit with code 0 instead of 4 if the cluster already matches the file."
@@ -78,12 +78,15 @@ COMMANDS = (plan, apply)
 
 
 class ApplyRunner(ChangeRunner):
-    """Runs `plan` or `apply`. It checks the store settings and the ring before it changes either, in that order."""
+    """Runs `kvnode plan` or `kvnode apply`.
+
+    It checks the new store settings and the new ring before it changes anything, and changes the store settings first.
+    """
 
     def __init__(
         self, cluster: ClusterOptions, file: Path, config: Config, *, unchanged_ok: bool, **flags: bool
     ) -> None:
-        """`config` is the content of `file`."""
+        """Prepare to plan or apply the cluster file `file`, whose parsed content is `config`."""
         from kvnode.config import store_tables
         from kvnode.core.membership import pack_ring
         from kvnode.server.cluster.view import ring_record
@@ -94,7 +97,7 @@ class ApplyRunner(ChangeRunner):
         self._cluster, self._config, self._unchanged_ok = cluster, config, unchanged_ok
         self._tables = store_tables.to_tables(config.stores)
         self._shown: Outcome | None = None
-        """The changes of store settings that were shown, or None if the settings stay as they are."""
+        """The changes of store settings that were previewed to the user, or None if the settings stay as they are."""
         self._has_record = True
         self._extra = {"store_changes": [], "consequences": []}
 
@@ -143,7 +146,7 @@ class ApplyRunner(ChangeRunner):
         sys.exit(REFUSED)
 
     def _print_result(self, text: str, **fields: bool) -> None:
-        """Print the result of a run that has left the ring as it is."""
+        """Print `text`, or JSON that includes `fields`, as the result of a command that did not change the ring."""
         if self._as_json:
             done = {} if self._dry_run else {"done": True}
             output.echo(output.as_json({**done, **self._ask(QUERY), **self._extra, **fields}))
@@ -173,7 +176,7 @@ class ApplyRunner(ChangeRunner):
             output.line(f"warning: {sentence}")
 
     def _sizes(self, stores: list[str]) -> dict[str, int]:
-        """Return the present sizes of those `stores` that the nodes can count completely."""
+        """Return the size in bytes of each of `stores`, omitting those that the nodes could not measure completely."""
         if not stores:
             return {}
         try:
@@ -200,7 +203,7 @@ class ApplyRunner(ChangeRunner):
         return super()._begin(before)
 
     def _apply_stores(self) -> None:
-        """Apply the file's store settings, unless that would now take a change that was not shown (R155)."""
+        """Apply the file's store settings. Exit instead if they now imply a change that was not previewed (R155)."""
         assert self._shown is not None
         outcome = self._shown
         for _ in range(_ATTEMPTS):
@@ -216,7 +219,7 @@ class ApplyRunner(ChangeRunner):
         self._update_supervisor()
 
     def _update_supervisor(self) -> None:
-        """Have a local cluster's supervisor copy the file's store settings to the file that its nodes read."""
+        """If `kvnode up` runs the cluster, have it copy the new store settings to its nodes' configuration file."""
         if self._supervised:
             with suppress(LocalError):  # a supervisor of release 0.3 lacks the request; `status` shows a stale copy
                 statefile.send_request(

@@ -12,8 +12,9 @@ import click
 from kvnode.util import logs
 
 _PROCESSES = {"node": "node", "up": "supervisor", "gateway": "gateway", "component": "component"}
-"""Long-running commands and their process names in the log ("node" is replaced by the node's name). Other commands log
-only warnings and errors by default.
+"""Maps each long-running command to the process name in its log lines; `kvnode node` uses the node's name instead.
+
+These commands log at the level "info" by default, and all others at "warning".
 """
 
 

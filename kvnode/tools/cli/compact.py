@@ -65,7 +65,7 @@ async def _compact(found: target.Target) -> list[Stats]:
 
 
 async def _compact_node(found: target.Target, at: int, done: list[float]) -> Stats:
-    """Compact one node, keep its finished fraction in `done`, and return its result."""
+    """Compact the node at index `at` of `found`, and return its result. `done[at]` tracks its progress from 0 to 1."""
     from kvnode.tools.admin import probe
 
     name, (host, port), failures = found.names[at], found.addresses[at], 0

@@ -1,4 +1,4 @@
-"""Backend of the gateway's live page: cluster status, `explain` output and fault injection.
+"""The back end of the gateway's web dashboard: cluster status, `explain` output and fault injection.
 
 It implements the `Console` protocol of `kvnode.dapr.http.dashboard`, selects the node statistics that are sent to the
 browser, and controls who may inject faults.
@@ -25,7 +25,7 @@ from kvnode.tools.cli.status import Stats
 
 FAULTS = ("kill", "restart", "pause", "resume", "cut", "heal")
 FAULT_TIMEOUT_S = 8.0
-"""How long the live page waits for the supervisor to inject a fault; less than the gateway's drain timeout.
+"""How long the dashboard waits for the supervisor to inject a fault; less than the gateway's shutdown timeout.
 
 The supervisor still completes a request that takes longer.
 """
@@ -33,7 +33,7 @@ _NODE_FIELDS = ("node", "state", "address", "keys", "bytes", "ops_per_s", "p99_m
 
 
 class DashboardBackend:
-    """Provides the live page with the status, explain and fault commands of one cluster."""
+    """Provides the gateway's web dashboard with the status, explain and fault commands of one cluster."""
 
     def __init__(self, config: Config) -> None:
         self._config = config
@@ -49,7 +49,7 @@ class DashboardBackend:
         return state is not None and state.pid == os.getppid() and self._config.security.clients != "users"
 
     async def describe(self, kv: kvclient.Kv, nodes: Sequence[Stats]) -> Stats:
-        """Return the data for the live page, given the STATUS reply of each node."""
+        """Return the cluster summary that the gateway's dashboard displays, given each node's status report."""
         statuses = cast("Sequence[NodeStatus]", nodes)
         await self._follow_ring(statuses)
         state, table = self._supervised(), self._table
@@ -116,7 +116,7 @@ class DashboardBackend:
             raise kvclient.InvalidRequest(str(error)) from error
 
     async def _follow_ring(self, nodes: Sequence[NodeStatus]) -> None:
-        """Fetch the ring if its epoch has changed. Each fetch costs a handshake and an audit log entry."""
+        """Fetch the ring only if a node reports a newer one, because a fetch costs a handshake and an audit entry."""
         latest = max(nodes, key=lambda node: node.get("epoch", -1))
         if latest.get("epoch", -1) > self._ring.get("epoch", -1):
             host, _, port = latest["address"].rpartition(":")

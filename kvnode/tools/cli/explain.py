@@ -128,7 +128,7 @@ def _value(state: Stats) -> str:
 
 
 def _operations(stats: Stats) -> Iterator[str]:
-    """For a CRDT value, yield the operations that each replica has, and the result of merging all of them."""
+    """For a CRDT value, yield a line per replica that counts its operations, and then a line with the merged value."""
     if not (together := stats.get("together")):
         return
     names = {number[:10]: name for name, number in stats["node_ids"].items()}
@@ -168,7 +168,10 @@ def _agreement(stats: Stats) -> str:
 
 
 def _read(stats: Stats, consistency: str) -> str:
-    """Return the label for a read at this consistency level, noting whether it is the store's default."""
+    """Return the `get` command for a read at this consistency level, such as "get --consistency strong".
+
+    For the store's default level, the text is like "get (strong by default)".
+    """
     is_plain = stats.get("consistency") == consistency
     return f"get ({consistency} by default)" if is_plain else f"get --consistency {consistency}"
 

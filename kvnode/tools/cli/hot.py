@@ -50,7 +50,10 @@ def _table(entries: list[dict[str, Any]], kind: str) -> str:
 
 
 def hottest(nodes: Sequence[NodeStatus], kind: Literal["key", "tag"] = "key") -> list[dict[str, Any]]:
-    """Merge the nodes' hot keys or tags into entries with `store`, `kind`, `per_s` and `nodes`, highest rate first."""
+    """Sum the request rates that the nodes report for their busiest keys or hash tags, and sort by decreasing rate.
+
+    Each entry has the fields `store`, `key` or `tag`, `per_s`, and `nodes` (the nodes that reported it).
+    """
     found: dict[tuple[str, str], dict[str, Any]] = {}
     for node in nodes:
         entries: Sequence[Mapping[str, Any]] = node.get("hot", ()) if kind == "key" else node.get("hot_tags", ())

@@ -56,7 +56,10 @@ def item_line(item: Item, values: bool, as_json: bool) -> str:
 
 
 def print_change(key: str, item: Item | None, as_json: bool) -> None:
-    """Print one event of a prefix watch. An empty key marks the end of the existing keys."""
+    """Print one event of `kvnode watch --prefix`: a key's new value, or its deletion if `item` is None.
+
+    An empty `key` means that all existing keys have been listed, and only changes follow.
+    """
     if item is not None:
         output.echo(item_line(item, True, as_json))
     elif as_json:

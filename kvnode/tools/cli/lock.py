@@ -28,17 +28,20 @@ if TYPE_CHECKING:
 
 TTL_S: Final = 10.0
 WARNING_S_MAX: Final = 5.0
-"""If the lease is not renewed, SIGTERM precedes SIGKILL by a fifth of the TTL, or by this if it is less."""
+"""Maximum seconds between SIGTERM and SIGKILL for a command whose lock is about to expire.
+
+The interval is a fifth of the lock's TTL, up to this limit.
+"""
 MARGIN_S_MAX: Final = 1.0
 """The command gets SIGKILL shortly before its lease expires: by a tenth of the TTL, or by this if it is less."""
 GRACE_S: Final = 0.5
-"""Time that the command gets to exit if the lock is lost without warning, because its key was changed."""
+"""Seconds that the command gets to exit if the lock is lost suddenly, because another client changed its key."""
 POLL_S_MAX: Final = 0.1
 TOKEN_VARIABLE: Final = "KVNODE_LOCK_TOKEN"
 HELD_VARIABLE: Final = "KVNODE_LOCKS_HELD"
 """Environment variable that lists the locks held by enclosing `kvnode lock` commands, separated by spaces.
 
-Each lock is identified by its `_describe` text.
+Each entry is a short hash that identifies one acquisition (see `_describe`).
 """
 
 
@@ -95,7 +98,7 @@ def lock(
 
 
 def _describe(store: Store, name: str, token: object, holder: object) -> str:
-    """Return a word that identifies one acquisition of a lock."""
+    """Return a short hash that identifies one acquisition of a lock."""
     return sha256(json.dumps([store.name, name, token, holder]).encode()).hexdigest()[:16]
 
 
@@ -114,7 +117,11 @@ async def _check_not_nested(store: Store, name: str, enclosing: list[str]) -> No
 
 
 class _Signals:
-    """Handles signals: until the command starts they cancel the current task, and then they go to the watchdog."""
+    """The signal handlers of `kvnode lock`.
+
+    Before the user's command starts, a signal cancels the current task. Afterwards it is forwarded to the watchdog, the
+    helper process that runs the command.
+    """
 
     def __init__(self) -> None:
         from kvnode.tools.cli.lock_watchdog import FORWARDED

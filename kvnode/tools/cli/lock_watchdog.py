@@ -26,27 +26,36 @@ FORWARDED: Final = (
     signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM,
 )  # fmt: skip
 BLOCKED: Final = (*FORWARDED, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
-"""The watchdog starts with these signals blocked, and never unblocks them."""
+"""The signals that the watchdog process keeps blocked from its start, so that they cannot stop or end it."""
 LOST: Final = 1
 NOT_EXECUTABLE: Final = 126
 NOT_FOUND: Final = 127
 LINGER_S: Final = 0.5
 """Time for processes that outlive the command to end by themselves, such as a `tee` that is flushing its output."""
 GRACE_S: Final = 5.0
-"""Time between SIGTERM and SIGKILL, if the lease lasts that long."""
+"""Seconds between SIGTERM and SIGKILL for the command's processes. It is cut short if the lock expires sooner."""
 KILL_S: Final = 5.0
 """How long to keep sending SIGKILL. A process of another user, or one that is stuck in the kernel, survives it."""
 POLL_S: Final = 0.01
 WAKE_S: Final = 0.1
-"""Longest wait between two looks at the clock. A timeout does not count the time that the machine is suspended."""
+"""Longest sleep before the lock's deadline is checked again.
+
+It is short because a sleep's timeout does not count the time during which the machine is suspended.
+"""
 TRACK_S: Final = 1.0
-"""Interval at which the process tree is listed on systems without a subreaper."""
+"""Seconds between listings of the command's processes, on systems other than Linux.
+
+There the watchdog cannot adopt orphans as a subreaper, so it must see them before their parents exit.
+"""
 _IS_LINUX: Final = sys.platform == "linux"
 _PR_SET_CHILD_SUBREAPER: Final = 36
 
 
 def now_s() -> float:
-    """Read the clock of `Lease.lost.at_s`, which keeps running while the machine is suspended."""
+    """Return the seconds on a monotonic clock that keeps running while the machine is suspended.
+
+    The client uses the same clock for a lock's deadline (`Lease.lost.at_s`).
+    """
     if sys.platform == "darwin":
         return time.clock_gettime(time.CLOCK_MONOTONIC_RAW)
     return time.clock_gettime(time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic()
@@ -62,10 +71,13 @@ def restore_locale() -> None:
 
 
 class Job(NamedTuple):
-    """The watchdog's first argument, as JSON. The command follows it."""
+    """The parameters that `kvnode lock` passes to the watchdog process, as JSON in its first command-line argument."""
 
     deadlines_fd: int
-    """A pipe with one line per deadline by which the command's processes must end. End of file means "stop now"."""
+    """A pipe on which `kvnode lock` writes a new deadline for the command as it renews the lock, one per line.
+
+    End of file means that the command must stop now.
+    """
     signals_fd: int
     """A pipe with one byte for each signal that `kvnode lock` has received."""
     deadline_s: float
@@ -87,7 +99,10 @@ class ProcessTree:
         """Exit codes by process id. The caller adds a child with None, and `reap` fills in the code when it ends."""
 
     def members(self) -> set[int]:
-        """Return the process ids. Without a subreaper, an orphan is found only if an earlier call has seen it."""
+        """Return the ids of all processes in the tree.
+
+        Except on Linux, a process whose parent has exited is found only if an earlier call saw it.
+        """
         parents = _parents()
         children = defaultdict(list)
         for process, parent in parents.items():
@@ -111,7 +126,7 @@ class ProcessTree:
                     self.exit_codes[ended[0]] = code if code >= 0 else 128 - code  # as a shell reports a signal
 
     def send(self, number: int) -> int:
-        """Send a signal to all members, and return how many there were."""
+        """Send signal `number` to every process in the tree, and return how many there were."""
         self.reap()
         members = self.members()
         for process in members:
@@ -120,7 +135,7 @@ class ProcessTree:
         return len(members)
 
     def kill(self) -> int:
-        """Send SIGKILL until no member is left, because members may fork meanwhile. Return how many survived."""
+        """Kill every process in the tree, repeatedly because they may fork meanwhile. Return how many survived."""
         until_s = now_s() + KILL_S
         while (count := self.send(signal.SIGKILL)) and now_s() < until_s:
             time.sleep(POLL_S)
@@ -148,7 +163,7 @@ class _Watchdog:
         self._tree = ProcessTree()
         self._deadline_s = job.deadline_s
         self._is_renewed = True
-        """False once `kvnode lock` has closed the pipe or died."""
+        """True while `kvnode lock` can still extend the deadline; False once it has closed its pipe or died."""
         self._child_ended, wakeup = os.pipe()
         os.set_blocking(wakeup, False)
         signal.set_wakeup_fd(wakeup, warn_on_full_buffer=False)
@@ -156,7 +171,7 @@ class _Watchdog:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGCHLD,))
 
     def run(self, command: list[str]) -> int:
-        """Run the command, end whatever is left of its tree, and return the exit code for `kvnode lock`."""
+        """Run the command, end any processes that it leaves behind, and return the exit code for `kvnode lock`."""
         self._wait(0)
         if self._lease_left_s() <= 0:
             _notice(f"lost the lock before {command[0]} could start; increase --ttl")
@@ -203,7 +218,7 @@ class _Watchdog:
             self._wait(POLL_S)
 
     def _wait(self, timeout_s: float) -> None:
-        """Wait until a child ends or a deadline arrives, or for at most `timeout_s`."""
+        """Wait until a child process exits or `kvnode lock` sends a new deadline, for at most `timeout_s`."""
         deadlines = self._job.deadlines_fd
         ready, _, _ = select.select([self._child_ended, *([deadlines] if self._is_renewed else [])], [], [], timeout_s)
         if self._child_ended in ready:
@@ -236,9 +251,10 @@ def _execute(command: list[str], signal_mask: list[int]) -> NoReturn:
 
 
 def _relay(signals_fd: int, process: int) -> NoReturn:
-    """Send the command each signal that `kvnode lock` has received, unless the whole process group received it.
+    """Forward to `process` each signal that `kvnode lock` reports on `signals_fd`, unless it has already received it.
 
-    Ctrl-C, for example, reaches the command directly, and is then also pending in this process.
+    A signal to the whole process group, such as Ctrl-C, reaches `process` directly. The relay recognizes such a signal
+    because it is in the same group, so the signal is pending here too.
     """
     try:
         while received := os.read(signals_fd, 1):
@@ -256,7 +272,7 @@ def _notice(text: str) -> None:
 
 
 def main() -> NoReturn:
-    """Run the job in `sys.argv`."""
+    """Run the watchdog. `sys.argv` holds its parameters (a `Job` as JSON), followed by the command to run."""
     job = Job(*json.loads(sys.argv[1]))
     restore_locale()
     os.set_inheritable(job.deadlines_fd, False)

@@ -47,7 +47,7 @@ json_option = click.option("--json", "as_json", is_flag=True, help="Print the re
 
 
 class Duration(click.ParamType):  # type: ignore[type-arg]
-    """A number of seconds, a duration with a unit such as "12h", or one of some words."""
+    """A click parameter type for a number of seconds, a duration such as "12h", or a keyword such as "never"."""
 
     name = "duration"
 
@@ -107,8 +107,8 @@ class ClusterOptions:
     def run(self, work: Callable[[Kv], Awaitable[T]], *, wait_s: float | None = 0, is_bulk: bool = False) -> T:
         """Connect, run `work` on the client, disconnect, and return the result.
 
-        While no node answers, keep trying for `wait_s` seconds: not at all if it is 0, and for the timeout if None.
-        Bulk work runs on uvloop, which is slower to import and faster per request.
+        If no node answers, connecting is retried for `wait_s` seconds: 0 means no retry, and None the command's
+        timeout. With `is_bulk` the work runs on uvloop, which is slower to import but faster per request.
         """
         import kvclient
 

@@ -205,8 +205,9 @@ def scan(
 ) -> None:
     """List the keys that start with PREFIX, in order.
 
-    Unless it is complete, the list is eventually consistent: it may miss a write that is in progress or has reached
-    only another replica. With --json, each line is one object.
+    The list is eventually consistent: it may miss a write that is in progress or has not reached every replica. With
+    --complete, the default in a strong store, it reflects every write that a quorum has acknowledged. With --json, each
+    line is one object.
     """
 
     async def work(kv: Kv) -> None:
@@ -239,8 +240,8 @@ def scan(
 def count(prefix: str, cluster: ClusterOptions, complete: bool | None, as_json: bool) -> None:
     """Print the number of keys that start with PREFIX.
 
-    Unless it is complete, the count is eventually consistent. A key that is created or deleted meanwhile is counted
-    once or not at all.
+    The count is eventually consistent. With --complete, the default in a strong store, it reflects every write that a
+    quorum has acknowledged. A key that is created or deleted meanwhile is counted once or not at all.
     """
     with _showing_warnings():
         keys = cluster.use(lambda store: store.count(prefix, complete=complete))

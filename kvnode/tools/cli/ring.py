@@ -127,8 +127,9 @@ def format_ring(stats: Stats) -> str:
 
 
 def _target_ring(stats: Stats) -> tuple[Any, ...]:
-    """Return a value that identifies a ring by its nodes and stores. For a joint ring, it identifies the
-    target ring.
+    """Return a comparable value that identifies a ring by its nodes and stores.
+
+    During a membership change, it identifies the ring that will result from the change.
     """
     fields = ("id", "name", "zone", "host", "weight")
     nodes = {tuple(map(node.get, fields)) for node in stats["nodes"] if node["stays"]}
@@ -136,9 +137,9 @@ def _target_ring(stats: Stats) -> tuple[Any, ...]:
 
 
 def _layout(stats: Stats) -> tuple[Any, ...]:
-    """Return the parts of a ring on which a planned change depends, so that two rings can be compared.
+    """Return the parts of a ring description that must not change between planning a membership change and starting it.
 
-    Node ids are left out, because the first change of any kind adds them.
+    The nodes' random ids are left out, because the ring only records them from its first change of any kind.
     """
     fields = ("name", "zone", "host", "weight", "stays")
     return stats["is_joint"], [tuple(map(node.get, fields)) for node in stats["nodes"]], stats["stores"]
@@ -231,7 +232,7 @@ class ChangeRunner:
         self._dry_run, self._yes, self._as_json = dry_run, yes, as_json
         self._supervised = found.data_dir if found.data_dir and statefile.is_supervised(found.data_dir) else None
         self._extra: dict[str, Any] = {}
-        """Further fields of the JSON output."""
+        """Additional fields to include in the command's `--json` output."""
 
     def run(self, *starts: str) -> None:
         """Preview the change, ask for confirmation, start it and wait for it.
@@ -274,11 +275,11 @@ class ChangeRunner:
             sys.exit(ABORTED)
 
     def _begin(self, before: Stats) -> Stats:
-        """Start the change, on condition that the ring is still `before`, from which it was planned (R155)."""
+        """Start the membership change, unless the ring has changed since it was planned from `before` (R155)."""
         return self._send(self._check_ring(before) << m.CHANGE_IF_EPOCH_SHIFT)
 
     def _check_ring(self, before: Stats) -> int:
-        """Return the current epoch. Exit if the ring's nodes or replica counts have changed since `before`."""
+        """Return the ring's current version (epoch). Exit if its nodes or replica counts differ from `before`."""
         now = self._ask(QUERY)
         if _layout(now) != _layout(before):
             self._reject_outdated(f"it now has ring {now['epoch']}")
@@ -292,7 +293,10 @@ class ChangeRunner:
         return send_change(self._found, request, extra)
 
     def _send(self, extra: int = 0) -> Stats:
-        """Send the change request and return the reply. If it is rejected, print the reason and exit."""
+        """Send the change request, with the option flags in `extra`, and return the reply.
+
+        If the cluster rejects it, print the reason and exit.
+        """
         stats = self._ask(self._request, extra)
         if "refused" in stats:
             self._reject(stats)
@@ -305,7 +309,7 @@ class ChangeRunner:
         sys.exit(REFUSED)
 
     def _start(self, name: str) -> bool:
-        """Have the supervisor start a node if necessary, and wait until the node requests admission.
+        """In a local cluster, start the node `name` if necessary, and wait until it asks to join.
 
         Returns False if the node is not running and this is a dry run, which starts nothing.
         """
@@ -390,13 +394,13 @@ def percent_done(stats: Stats) -> int:
 
 
 def reasons(stats: Stats) -> str:
-    """Return a short description of what a change is waiting for."""
+    """Return a short description of what the membership change in progress is waiting for."""
     first, *extra = stats["waits_for"] or ["the next ring is being decided"]
     return f"{first}, and {len(extra)} more" if extra else str(first)
 
 
 def loss_warning(request: ChangeRequest, planned: Stats) -> str:
-    """Return a warning if a planned change gives up a node's disk, or "" if it does not."""
+    """Return a data-loss warning if the planned change removes or replaces a node without copying its data, else ""."""
     is_lost = any(node["name"] == request.node and node["state"] in ("dead", "down") for node in planned["nodes"])
     if request.what not in ("replace", "leave") or not (is_lost or (request.what == "replace" and not request.by)):
         return ""

@@ -32,8 +32,9 @@ _WAIT_INTERVAL_S = 0.25
 _STUCK_TXN_S = 10.0
 """Age at which an open transaction is reported as stuck. Its coordinator, or recovery, normally needs less time."""
 _UNDECIDED_MAX = 1000
-"""Number of undecided proposals above which a note is shown. Fewer are normal under load, because commit notifications
-take a moment to arrive.
+"""Number of Paxos proposals with an unknown outcome on one node above which `kvnode status` shows a note.
+
+Fewer are normal under load, because commit notifications take a moment to arrive.
 """
 
 Stats = Mapping[str, Any]
@@ -109,7 +110,8 @@ class ClusterStatus:
         """Diagnose the cluster from the nodes' STATUS replies.
 
         `state` is the supervisor's state file if the cluster is running under `kvnode up` on this machine. `ring` is
-        any node's reply to a membership query. `edits` describes what the user's file has that the nodes' copy lacks.
+        any node's reply to a membership query. `edits` has a message for each edit of the user's cluster file that is
+        not in effect yet.
         """
         from kvclient.internal import degraded_nodes
         from kvnode.tools.admin import diagnosis, survival
@@ -265,8 +267,8 @@ WIDE: tuple[Column, ...] = (
 def status_notes(nodes: Sequence[NodeStatus]) -> list[str]:
     """Return notes on blocked work and unusual peers.
 
-    They cover tombstones waiting for a replica (R35), undecided proposals, stuck transactions, peers at a different
-    ring epoch, and peers that are much busier than the rest.
+    They cover tombstones that cannot be purged until a replica returns (R35), Paxos proposals with an unknown outcome,
+    stuck transactions, peers with another version of the ring, and peers that are much busier than the rest.
     """
     notes = []
     for node in nodes:
@@ -357,7 +359,10 @@ async def fetch_status(found: target.Target) -> ClusterStatus:
 
 
 def _with_source(found: target.Target) -> tuple[target.Target, list[str]]:
-    """Return `found` with the user's cluster file as its configuration, and messages on edits not yet in effect."""
+    """Return `found` with the user's own cluster file in place of the copy that `kvnode up` runs with.
+
+    The second result has a message for each edit of that file that is not in effect yet.
+    """
     from kvnode import config as configuration
     from kvnode.tools.admin import file_differences
 
@@ -406,7 +411,7 @@ async def _table(found: target.Target, nodes: Sequence[NodeStatus]) -> Table | N
 
 
 async def _ring(found: target.Target, nodes: Sequence[NodeStatus]) -> Stats | None:
-    """Return the ring and how the cluster file differs from it, or None if no node provides it."""
+    """Fetch the ring's description, or None if no node provides it. `differs` says how the cluster file differs."""
     from kvclient.wire.client_messages import ChangeMembership
     from kvnode.tools.admin import probe
 
@@ -431,7 +436,10 @@ def _difference(config: Config, ring: Stats) -> str:
 
 
 def _store_difference(config: Config, table: Table, nodes: Sequence[NodeStatus]) -> str:
-    """Describe how this command's file differs from the cluster's store settings, unless nodes report a difference."""
+    """Return a message if the store settings in `config` differ from the cluster's, or else "".
+
+    The result is also "" if a node reports such a difference in its own file, because that gets its own message.
+    """
     from kvnode.config import store_tables
     from kvnode.tools.admin import store_settings
 

@@ -60,7 +60,10 @@ def transact(file: IO[bytes], cluster: ClusterOptions, as_json: bool) -> None:
 
 
 def read_lines(file: IO[bytes]) -> list[tuple[int, bytes]]:
-    """Return the numbered lines of the input, within the limits of any cluster. Raises InvalidRequest."""
+    """Return the non-blank input lines with their numbers.
+
+    Raises InvalidRequest if the input is empty, is a JSON array, or is larger than any transaction can be.
+    """
     from kvclient.internal import OPERATIONS_MAX
     from kvnode.tools.bulk import streams
 

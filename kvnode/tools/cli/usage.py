@@ -52,7 +52,10 @@ def usage(cluster: ClusterOptions, name: str | None, limit: int, as_json: bool) 
 
 
 async def _report(kv: Kv, cluster: ClusterOptions, name: str | None, limit: int, as_json: bool) -> Stats:
-    """Fetch the report. Its counts are printed before the scan, which may take long."""
+    """Fetch and return the usage report of the store `name`, or of all stores.
+
+    Unless `as_json` is set, the table of counts is printed before the slow scan for the largest keys begins.
+    """
     report = await (kv.usage(name) if cluster.timeout is None else kv.usage(name, timeout=cluster.timeout))
     for warning in _warnings(report):
         output.notice(warning)

@@ -11,7 +11,9 @@ PUBLISHED: Final = (
     ("Riak 2.2.3, strong", "8 s", "1 s"),
     ("Consul 1.0.2", "14 s", "8 s"),
 )
-"""Rows of (store, outage when a node is isolated, outage when it rejoins), from the README of `SOURCE`.
+"""Published outages of other databases, as (database, when a node is isolated, when it rejoins).
+
+The figures are from the README of the repository `SOURCE`.
 
 The outages are those of the whole cluster. The isolated node is the leader, if there is one.
 """

@@ -15,9 +15,7 @@ Account = dict[str, int]
 
 
 def with_entry(account: Account, name: str, amount: int) -> Account:
-    """Return the account with the entry added, unless it already has one with that name. This makes every step
-    idempotent.
-    """
+    """Return `account` with the entry `name: amount` added, unless it already has `name`, so that retries are safe."""
     return account if name in account else {**account, name: amount}
 
 

@@ -188,7 +188,10 @@ class Lab(Narrator):
         await self.until(agree, f"all replicas of {key} have converged")
 
     async def caught_up(self, node: str) -> None:
-        """Wait until a node is no longer degraded. While it catches up, it checks its reads with the others (R113)."""
+        """Wait until a node has received the writes that it missed, and reports no other problem.
+
+        Until then it checks its reads with the other replicas (R113).
+        """
 
         async def is_healthy() -> bool:
             status = (await self._observer.status()).get(node)
@@ -274,9 +277,7 @@ class Lab(Narrator):
         self.draw(title, self._lanes(visible), visible)
 
     def _lanes(self, arrows: list[Arrow]) -> list[str]:
-        """Return the lanes of a diagram in order: the clients connected to the first node, the nodes, the other
-        clients.
-        """
+        """Return a diagram's participants from left to right: the first node's clients, the nodes, other clients."""
         nodes = self.cluster.names
         clients = sorted({end for arrow in arrows for end in (arrow.source, arrow.target)} - {"", *nodes})
         left = [name for name in clients if nodes[0] in self._client_nodes.get(name, nodes)]

@@ -30,7 +30,7 @@ class Replica:
         self.leaf_sizes = [array("H", bytes(2 << BITS_MAX)) for _ in range(RANGES)]
 
     def change(self, key: int, old: int, new: int) -> None:
-        """Update the trees for a key whose state changes from `old` to `new`. State 0 means that the key is absent."""
+        """Update the Merkle trees for a key that changes from version `old` to `new`. Version 0 means absent."""
         position = _position(key)
         self.trees[key % RANGES].replace(position, _item(key, old), _item(key, new))
         self.leaf_sizes[key % RANGES][position >> (64 - BITS_MAX)] += not old
@@ -45,8 +45,9 @@ def _item(key: int, state: int) -> int:
 
 
 def measure(keys: int, rng: random.Random) -> dict[int, dict[str, int]]:
-    """Return, for each count in `DIFFERING`, the traffic of an anti-entropy session and the number of differences
-    found.
+    """Measure an anti-entropy session between two replicas of `keys` keys, for several numbers of differing keys.
+
+    Return the traffic and the number of differences found, for each number in `DIFFERING`.
     """
     one, other = Replica(), Replica()
     for key in range(keys):

@@ -43,7 +43,7 @@ class Narrator:
         self._reader = reader
         self._solution, self._legend = "", diagrams.LEGEND
         self._answer_start = 0
-        """Index in `html` of the first fragment after the latest guess."""
+        """Index in `html` at which the output that gives away the answer to the latest quiz question begins."""
 
     def _emit(self, text: str, style: str = "", tag: str = "p") -> None:
         width = min(100, _width())
@@ -62,10 +62,11 @@ class Narrator:
             self._emit(" ".join(paragraph.split()))
 
     async def guess(self, question: str, *options: str, answer: str) -> None:
-        """Prompt the user to predict a result, which may take minutes.
+        """Ask the user to predict a result by choosing one of `options`, and wait for the choice, perhaps for minutes.
 
-        `answer` must be one of the options. It is revealed after the next claim. In the HTML report, everything from
-        the question to the answer is collapsed until the reader opens it, because diagrams and results give it away.
+        `answer` must be one of the options. It is revealed after the next call of `claim`, which reports an
+        observation. In the HTML report, everything from the question to the answer is collapsed until the reader opens
+        it, because diagrams and results give it away.
         """
         right = options.index(answer)
         listed = "".join(f"\n  {number}. {option}" for number, option in enumerate(options, 1))

@@ -9,7 +9,7 @@ from kvnode.tools.lab.lww_store import Replica
 
 HOUR_S, SLIGHTLY_S = 3600, 25
 SETUP = Setup(limits={"max_offset_ms": 60_000, "timeout_s": 90.0})
-"""Limits that tolerate a large clock error.
+"""Cluster settings for this experiment, which tolerate a large clock error.
 
 A node trusts its own clock if the error is within half of `max_offset_ms`, and the request timeout must be longer than
 that error.

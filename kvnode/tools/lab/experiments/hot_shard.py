@@ -10,7 +10,7 @@ CALLS, PARTS, BAR = 300, 30, 40
 
 
 async def run(lab: Lab) -> None:
-    """Send the same number of calls in several ways, and count the requests that each node receives."""
+    """Show a hot key and its remedies, by counting each node's requests under several access patterns."""
     lab.narrate(f"""
         Sharding spreads keys over nodes: the hash of a key determines its primary, the node that clients try first.
         Here there are three nodes, and each is a replica of every key. An app reads {CALLS} different profiles.

@@ -63,9 +63,10 @@ async def repair(lab: Lab) -> None:
     n1, n2 = await lab.client("Ada", "n1"), await lab.client("Bob", "n2")
 
     async def is_idle(*, is_full: bool) -> bool:
-        """Return whether anti-entropy is idle and n2's disk is in the expected state.
+        """Return whether anti-entropy has run and is now idle, and whether n2's disk is full exactly if `is_full`.
 
-        Nodes run one anti-entropy session when they connect. It must have finished, or it would do the repair.
+        Nodes run one anti-entropy session when they connect. If it were still running, it would repair the differences
+        that the experiment is about to create.
         """
         anti_entropy, disk = (await n1.status())["n1"]["anti_entropy"], (await n2.status())["n2"]["disk"]
         return bool(anti_entropy["comparisons"] and not anti_entropy["comparing"] and disk["is_full"] == is_full)

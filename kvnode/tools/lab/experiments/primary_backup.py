@@ -90,7 +90,10 @@ async def run(lab: Lab) -> None:
 
 
 async def _kill(lab: Lab, ada: Kv, node: str) -> None:
-    """Kill a node and wait until n1 detects it. A write sent earlier would be left undecided instead of rejected."""
+    """Kill a node and wait until n1 detects it.
+
+    A write sent before then would end with an unknown outcome, instead of the clear rejection that the lesson shows.
+    """
 
     async def is_missed() -> bool:
         return bool((await ada.status())["n1"]["peers"][node] == "down")
