@@ -1,7 +1,7 @@
 """Decides when a client is idle, so that thousands of idle clients cost their hosts and the nodes little (R129).
 
-A client without requests *rests*: instead of ticking four times a second, it wakes only to ping its nodes. Its next
-request ends the rest through the timer that the request starts anyway, so requests pay nothing for this.
+A client normally checks its connections four times a second. Without requests it *rests*, and wakes only to ping its
+nodes. The next request ends the rest when it starts its deadline timer, so the feature adds no work to other requests.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from kvclient.net.connection import NodeConnection
 
 REST_AFTER_S: Final = 1.0
 IDLE_AFTER_S: Final = 5.0
-"""The time without a request after which a client is idle. It has pinged its nodes once by then."""
+"""Seconds without a request after which a client counts as idle. The client also pings its nodes at that point."""
 PING_S: Final = 20.0
-"""The longest interval between pings. A node may evict a client that is silent for three times as long (R128)."""
+"""The longest interval between pings. A node may disconnect a client that is silent three times as long (R128)."""
 
 
 class Activity:
@@ -48,7 +48,10 @@ class Activity:
             self._rest.set_result(None)
 
     async def rest(self, links: Collection[NodeConnection]) -> None:
-        """Sleep until the next request or ping is due, unless the client was recently active or a link needs ticks."""
+        """Suspend the client's periodic connection checks until it sends a request or has to ping its nodes.
+
+        Return at once if the client was recently active, or if one of `links` still needs the checks.
+        """
         loop = self._loop
         if loop.time() - self._active_s < REST_AFTER_S or any(link.needs_ticks for link in links):
             return

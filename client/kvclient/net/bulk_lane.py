@@ -21,7 +21,7 @@ RETRY_S: Final = 10.0
 
 
 class BulkLane(NodeConnection):
-    """The bulk lane of the connection `main`."""
+    """A second connection to the node of `main` for large values, so that small requests do not wait behind them."""
 
     def __init__(self, main: NodeConnection, cluster: str, hello_fields: Mapping[str, str]) -> None:
         super().__init__(main.address, cluster, lambda: None, {**hello_fields, "purpose": PURPOSE_EXTRA})
@@ -32,9 +32,10 @@ class BulkLane(NodeConnection):
         self._has_expired = False
 
     def tick(self) -> None:
-        """Close the lane if it is idle or its node is unresponsive.
+        """Close this extra connection for large values if it is idle or its node is unresponsive.
 
-        A PING would wait behind the values, so the main connection decides whether the node is alive.
+        It sends no PING, which would wait behind the values. The main connection to the node decides whether the node
+        is alive.
         """
         is_waiting = bool(self.requests.pending)
         is_alive = is_waiting and self._main.is_open and not self._main.health.is_suspect

@@ -1,7 +1,8 @@
 """Tells the client's cluster from another one with the same name, such as one that a backup was restored into (R154).
 
-Epochs and versions of two clusters cannot be compared. A cluster has no id of its own, but each data directory has a
-random one, and two nodes of one cluster always know an id in common.
+This matters because the membership epochs and key versions of two clusters cannot be compared. A cluster has no id of
+its own. Instead, each node's data directory has a random id, and each node lists the ids of present and former members.
+The lists of two nodes of one cluster always overlap.
 """
 
 from __future__ import annotations
@@ -22,9 +23,10 @@ class ClusterIdentity:
         """How often the client has moved to another cluster."""
 
     def is_foreign(self, welcome: Mapping[str, Any]) -> bool:
-        """Return whether a WELCOME comes from another cluster.
+        """Return whether a node's handshake reply (WELCOME) shows that it belongs to another cluster than the client's.
 
-        A node that is not serving proves nothing, because it may have lost its disk and be waiting to be rebuilt.
+        The result is False for a node that is not serving, because it may only have lost its disk and be waiting to be
+        rebuilt.
         """
         listed = welcome.get("node_ids") if welcome["serving"] else None
         return bool(listed and self._node_ids and self._node_ids.isdisjoint(listed))
@@ -41,10 +43,11 @@ class ClusterIdentity:
 
 
 def should_move(foreign: NodeConnection, others: Iterable[NodeConnection]) -> bool:
-    """Return whether the client should switch to the other cluster to which the connection `foreign` leads.
+    """Return whether the client should switch clusters, now that the connection `foreign` has reached a different one.
 
-    It should if that node is more useful than all `others`: usable where they are not, or with a quorum that they lack.
-    A surviving node of a lost cluster has no quorum, so the client prefers the new cluster.
+    It should if that node is in a better state than all nodes of the current cluster (`others`): it is usable and they
+    are not, or it has a quorum and they do not. A surviving node of a lost cluster has no quorum, so the client prefers
+    the replacement cluster.
     """
     return all(_usefulness(link) < _usefulness(foreign) for link in others)
 

@@ -2,13 +2,14 @@
 
 - Every request gets exactly one result: the node's reply or a `NoReply` (`UNSENT`, `LOST`, `EXPIRED`). Callers never
   see socket exceptions, and an abandoned request needs no cleanup.
-- A request that may be hedged first gets the interim result `Late` if its reply is overdue.
+- If a reply is overdue and the request may be hedged (also sent to another replica), the request first gets the interim
+  result `Late`.
 - At most `in_flight_max` requests, and `LARGE_BYTES_MAX` bytes of large values, are in flight. Beyond that, and while
   the transport is full, requests fail with Overloaded and are not sent.
-- The requests of one event-loop iteration share a write. A caller that sends one request after another has nothing to
-  share, so from its second request on each is written at once, which saves an iteration and its system call.
-- When the node becomes suspected, pending requests that can be retried elsewhere complete with LOST, and routing skips
-  the node until it sends something.
+- The requests of one event-loop iteration are sent in one socket write. If requests come strictly one at a time, each
+  is written at once instead, which saves an iteration and its system call.
+- When the node is suspected of having failed, pending requests that can be retried elsewhere complete with LOST, and
+  routing skips the node until it sends something.
 """
 
 from __future__ import annotations
@@ -38,9 +39,9 @@ The node forwards each value to its peers over connections with their own limits
 later and at a higher cost.
 """
 BULK_BYTES: Final = 256 * 1024
-"""Larger content travels over the node's `BulkLane`."""
+"""Values larger than this many bytes use a second connection to the node, so that they do not delay other requests."""
 BYTES_PER_S_MIN: Final = 1024 * 1024
-"""The slowest transfer of a large value that default timeouts and hedging allow for."""
+"""The lowest transfer rate assumed for a large value, when computing its default timeout and when it is overdue."""
 _NOTHING: Final = frozenset[type[m.Message]]()
 _FINAL_REPLIES: Final = frozenset(m.CLIENT_REPLIES) - {m.TimestampReply}
 """Reply types that complete a request. A `TimestampReply` does not: the write follows it (see `send_request`)."""
@@ -68,7 +69,7 @@ class NodeConnection(FramedProtocol):
         self.zone = ""
         """The zone in the node's cluster file."""
         self.on_contended: Callable[[bytes], None] | None = None
-        """Called with the wire name of a key that the node reports as contended (R127)."""
+        """Called with a store-qualified key when the node reports that several coordinators compete for it (R127)."""
         self.in_flight_max = 1
         self.clock = NodeClock()
         self.health = NodeHealth()
@@ -79,12 +80,12 @@ class NodeConnection(FramedProtocol):
         self.watchers = 0
         """Number of pending requests that are watches."""
         self.borrowed = 0
-        """Number of requests that the threads of a sync client have in flight to this node (see `direct`)."""
+        """Number of requests to this node that a sync client's threads have in flight on their own sockets."""
         self.lane: NodeConnection | None = None
         self.open_lane: Callable[[NodeConnection], NodeConnection] | None = None
-        """Returns a new bulk lane for this connection."""
+        """A function that opens a second connection to this node, for large values."""
         self.no_lane_until_s = 0.0
-        """The loop time until which large values use this connection, because the node had no room for a lane."""
+        """The loop time until which large values use this connection, because the node had no room for a second."""
         self.welcomed: asyncio.Future[dict[str, Any]] = self.loop.create_future()
         self.on_welcome: Callable[[dict[str, Any]], None] | None = None
         """Called with each later WELCOME, which announces a membership change. Raises NotConnected if it is invalid."""
@@ -149,9 +150,10 @@ class NodeConnection(FramedProtocol):
         return future
 
     def send_watch(self, message: ClientRequest, deadline_s: float) -> asyncio.Future[Reply]:
-        """Send a long poll like `send_request`, but never at once, so that watches that start together share a write.
+        """Send a watch's long poll, and return a future for its reply.
 
-        The caller counts the poll in `watchers`.
+        It is queued until the next event-loop iteration, so that watches that start together share one socket write.
+        The caller must count the poll in `watchers`.
         """
         self._is_alone = False
         return self.send_request(message, deadline_s)
@@ -197,7 +199,7 @@ class NodeConnection(FramedProtocol):
 
     @property
     def is_avoided(self) -> bool:
-        """True if requests should go to another node if there is one: this one is degraded, ejected or suspected."""
+        """True if requests should prefer other nodes, because this one reports a problem, is slow, or is silent."""
         return self.health.is_avoided
 
     def _is_node_avoided(self) -> bool:
@@ -211,7 +213,10 @@ class NodeConnection(FramedProtocol):
 
     @property
     def needs_ticks(self) -> bool:
-        """True while `tick` must be called: the node is unusable or ejected, or a request or a PING is pending."""
+        """True while this connection needs its periodic check, `tick`.
+
+        That is while a request or a PING is pending, or the node is unusable or avoided for being slow.
+        """
         return not self.is_usable or self.health.outlier.is_ejected or self.liveness.is_pinging or self.in_flight > 0
 
     def tick(self) -> None:
@@ -314,7 +319,7 @@ class NodeConnection(FramedProtocol):
         self._send(write, self._is_alone)
 
     def _on_expired(self) -> None:
-        """Do nothing. This hook runs after requests have timed out, and `BulkLane` overrides it."""
+        """A hook for subclasses that runs after requests have timed out. By default it does nothing."""
 
     # -- the handshake and the end
 

@@ -62,7 +62,7 @@ class CredentialsInZone(Credentials):
 
     @property
     def hello_fields(self) -> dict[str, str]:
-        """The credential fields and the zone."""
+        """The fields that the client adds to its handshake message (HELLO): its zone, and its token if it has one."""
         return {**super().hello_fields, "zone": self.zone}
 
 

@@ -1,10 +1,11 @@
-"""Lets the threads of a sync client send requests and wait for replies themselves (decision 0012).
+"""Lets the threads of a sync client do their own socket I/O, without the event loop (decision 0012).
 
-A thread borrows an idle `DirectConnection` for one request. In every other case, its call moves to the event loop:
+Besides its *main* connection, which the event loop runs, each node has a pool of *direct* connections. A thread borrows
+an idle direct connection for one request. Its call moves to the event loop in two cases:
 
 - If no connection is idle, the request goes over the node's main connection, and the loop may open another.
-- If the reply takes longer than the hedging delay or `WAIT_S_MAX`, the loop takes over the socket, and the main
-  connection adopts the request. Deadlines, hedging and failure detection therefore exist only once.
+- If the reply is overdue or takes longer than `WAIT_S_MAX`, the loop takes over the socket, and the main connection
+  tracks the request. Deadlines, hedged requests and failure detection are therefore implemented only once.
 
 There are at most `CONNECTIONS_MAX` direct connections to a node. They end with its main connection, or after `IDLE_S`
 without a request. Calling threads only take and return connections, with single atomic operations on a deque.
@@ -34,7 +35,10 @@ CONNECTIONS_MAX: Final = 8
 MISSES_MIN: Final = 4
 """How many requests must find no idle direct connection before one is opened, so that a short script opens none."""
 CONTENT_BYTES_MAX: Final = 32 * 1024
-"""Larger content might not fit into a socket's buffer, and goes over the main connection."""
+"""The largest value that a calling thread sends on its own socket.
+
+A larger one might not fit into the socket's buffer, so the event loop sends it.
+"""
 WAIT_S_MAX: Final = 0.05
 IDLE_S: Final = 10.0
 RETRY_S: Final = 2.0
@@ -91,7 +95,10 @@ class DirectPool:
         self._loop_thread: int = self._thread_id()
         self._nodes: dict[NodeConnection, _Node] = {}
         self._watched: dict[DirectConnection, tuple[NodeConnection, float]] = {}
-        """The connections on which the loop is waiting, each with its main connection and a deadline."""
+        """The direct connections for which the event loop awaits a handshake or a late reply.
+
+        Each maps to the main connection to its node, and a deadline.
+        """
 
     @property
     def has_connections(self) -> bool:
@@ -114,8 +121,8 @@ class DirectPool:
     ) -> Reply:
         """Send a request to the node of `link` from a caller's thread, and return the reply.
 
-        The coroutine suspends only to move to the event loop, as when no direct connection is idle or the reply is
-        late.
+        Normally the thread blocks on a socket of its own, and the coroutine never suspends. It suspends, and then
+        continues on the event loop, if for example no such socket is free or the reply is late.
         """
         node = self._nodes.get(link)
         if node is not None and size <= CONTENT_BYTES_MAX and (connection := node.borrow()) is not None:
@@ -167,7 +174,11 @@ class DirectPool:
                 del self._nodes[link]
 
     def close(self) -> None:
-        """Close all connections, after the main ones. A borrowed connection is closed when it is returned."""
+        """Close the direct connections.
+
+        The pool's main connections to the nodes must be closed first. A connection that a thread is using is closed
+        when the thread returns it.
+        """
         self.tick()
 
     def _take_over(
@@ -200,7 +211,7 @@ class DirectPool:
         self._loop.remove_writer(connection.descriptor)
 
     def _note_miss(self, link: NodeConnection) -> None:
-        """Count a request that found no idle connection, and open one more if that is due."""
+        """Count a request that found no idle direct connection, and open another one after enough such requests."""
         if not link.is_open or not hasattr(select, "poll"):
             return
         node = self._nodes.get(link) or self._nodes.setdefault(link, _Node(link))
@@ -242,9 +253,10 @@ class DirectPool:
 
 
 def _adopt(link: NodeConnection, entry: Pending) -> int:
-    """Apply the deadlines, hedging and failure detection of `link` to a request that was sent over another connection.
+    """Register with `link` a request that a thread has sent to the same node on its own socket.
 
-    Return the number under which `link` takes the reply. If the request is lost already, that is the unused number 0.
+    The deadline handling, hedging and failure detection of `link` then apply to it. Return the request's number on
+    `link`. If the node has already failed, the request gets the result LOST, and the number is 0.
     """
     entry.is_adopted = True
     if not link.is_open or (link.health.is_suspect and not entry.wait_for_reply):

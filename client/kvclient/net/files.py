@@ -19,10 +19,13 @@ from kvclient.errors import ConfigError
 
 FILE_BYTES_MAX = 1 << 20
 JSON_BYTES_MAX = 4 << 20
-"""Limit for state files. The largest lists an address for each pair of 256 nodes, about 2 MiB."""
+"""Size limit of a JSON state file. The largest such file lists an address for each pair of 256 nodes, about 2 MiB."""
 TOML_NESTING_MAX = 32
 TOML_WORD_CHARS_MAX = 1000
-"""Maximum length of a number or an unquoted key. Python cannot print an integer of more than 4,300 digits."""
+"""Maximum length of a number or an unquoted key in a TOML file.
+
+The limit is needed because Python cannot print an integer of more than 4,300 digits.
+"""
 
 _MARKS = (  # UTF-32 comes first, because its little-endian mark starts with that of UTF-16
     (codecs.BOM_UTF32_LE, "utf-32"),

@@ -15,7 +15,10 @@ from kvclient.wire import codes, frames
 WELCOME_BYTES_MAX: Final = 4 * 1024 * 1024
 """Frame size limit before the handshake completes. A WELCOME for 65,536 partitions with 7 replicas takes 0.5 MiB."""
 FLUSH_BYTES: Final = 64 * 1024
-"""Larger content is sent at once, so that the transport's back-pressure takes effect within the iteration."""
+"""A request with a value larger than this is written at once, instead of being batched with others.
+
+The transport's back-pressure then takes effect within the same event-loop iteration.
+"""
 OUTBOX_BYTES_MAX: Final = 16 * 1024 * 1024
 read_replies: Final = m.reader(m.HANDSHAKES, m.HEARTBEATS, m.CLIENT_REPLIES, (m.Contended,))
 
@@ -111,7 +114,7 @@ class FramedProtocol(asyncio.Protocol):
     # -- sending
 
     def _open(self, value_bytes_max: int) -> None:
-        """End the handshake: adopt the frame sizes that the node's limit allows, and send what is queued."""
+        """Complete the handshake: derive the frame size limits from `value_bytes_max`, and send queued requests."""
         self._frame_bytes_max = frames.client_frame_bytes_max(value_bytes_max)
         self._decoder.frame_bytes_max = 4 * value_bytes_max + (1 << 20)
         self.is_open = True

@@ -26,7 +26,10 @@ class HedgeTimer:
     ) -> None:
         """Create the timer. No request ages while the connection `is_transferring` a large value."""
         self.policy = Hedging()
-        """The hedging delays and budget. The pool replaces this object with one that all its connections share."""
+        """The client's rules for hedged requests: after what delay a request is hedged, and how many may be.
+
+        The pool replaces this object with one that all its connections share.
+        """
         self.needs_sample = True
         """True if the next request should be timed. One latency sample per check is enough."""
         self._loop, self._requests, self._outlier = loop, requests, outlier
@@ -34,12 +37,18 @@ class HedgeTimer:
         self._is_running = False
 
     def count(self) -> None:
-        """Count a completed request towards the hedging budget and the node's outlier detection. Thread-safe."""
+        """Count one completed request, which earns hedging budget and helps to clear the node's record of slowness.
+
+        This method is thread-safe.
+        """
         self.policy.requests += 1
         self._outlier.requests += 1
 
     def watch(self) -> None:
-        """Count a pending request towards the hedging budget and the node's outlier detection, and start the timer."""
+        """Start the timer that looks for overdue requests, and count one newly sent request.
+
+        The count earns hedging budget, and helps to clear the node's record of slowness.
+        """
         self.policy.requests += 1
         self._outlier.requests += 1
         if not self._is_running:
@@ -47,9 +56,10 @@ class HedgeTimer:
             self._loop.call_later(CHECK_S, self.check)
 
     def check(self) -> None:
-        """Give each overdue request the interim result `Late`, as far as the hedging budget allows.
+        """Give each overdue request the interim result `Late`, so that its caller can also send it to another replica.
 
-        The requests on an avoided node need no budget, because routing sends it no further ones.
+        Each such hedge is paid from the client's hedging budget. Hedges away from an unhealthy node are free, because
+        routing sends that node no further requests.
         """
         self._is_running, self.needs_sample = False, True
         policy, requests = self.policy, self._requests

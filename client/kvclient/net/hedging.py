@@ -1,11 +1,11 @@
 """The policies that hide a slow node: hedged requests (R104) and outlier ejection (R105). They do no I/O.
 
 A request is *hedged* when it is repeated on another replica because its reply is overdue (Dean and Barroso, "The Tail
-at Scale"). A hedge that is answered first shows that the other node is faster for the same request, which a latency
-figure cannot: a node with a hot key is slow without being sick. Repeated evidence of this kind *ejects* the node from
-routing until it has answered several probes in time.
+at Scale"). If the hedge is answered first, the first node was slower at the very same request. Average latency could
+not show that, because a healthy node with a hot key is slow too. A node that loses several such races is *ejected*:
+routing avoids it until it has answered several probes in time.
 
-Waits are counted in checks and ticks instead of seconds, so that a stall of the client is not blamed on a node.
+Waits are counted in timer callbacks instead of seconds, so that a stall of the client is not blamed on a node.
 """
 
 from __future__ import annotations
@@ -13,7 +13,10 @@ from __future__ import annotations
 from typing import Final
 
 NEVER: Final = 0
-"""The hedging class of a request that must not be repeated, or that is expected to wait."""
+"""The `hedge` argument for a request that is never hedged, that is, also sent to another replica when overdue.
+
+It is used for requests that must not be repeated, or that are expected to wait.
+"""
 READ: Final = 1
 WRITE: Final = 2
 TRANSACTION: Final = 3
@@ -28,20 +31,27 @@ SAMPLES_MIN: Final = 8
 TRANSACTION_FACTOR: Final = 8
 """A transaction takes several rounds and may wait for locks, so it gets this many times the delay of a write."""
 READ_TRIPS: Final = 2
+"""For a client with a zone, the minimum delay before a read is hedged, in round trips to the farthest node."""
 WRITE_TRIPS: Final = 4
-"""For a client with a zone, the minimum hedging delay of reads and writes, in round trips to the farthest node.
+"""For a client with a zone, the minimum delay before a write is hedged, in round trips to the farthest node.
 
-Most of its requests are served within the zone, so their latency underestimates that of a strong request.
+Most of that client's requests are served within its zone, so their latency underestimates that of a strong request.
 """
 BUDGET_SHARE: Final = 0.03
 BUDGET_MAX: Final = 64.0
-"""Each request earns `BUDGET_SHARE` hedges, of which at most this many can be saved."""
+"""Maximum number of hedged requests that a client can save up. Each ordinary request earns `BUDGET_SHARE` of one."""
 
 STRIKES_MAX: Final = 4
 STRIKE_INTERVAL_S: Final = 0.05
-"""Hedges that overtake a node within this time count as one strike, so that one short pause does not eject it."""
+"""Minimum time between two strikes against a node, so that one short pause does not get it ejected from routing.
+
+A node gets a strike when a hedged copy of its request is answered first by another node.
+"""
 FORGIVE_REQUESTS: Final = 20
-"""One of a node's strikes towards ejection is removed after this many requests without a new strike."""
+"""Number of requests without a new strike after which one of a node's strikes is removed.
+
+A node gets a strike when another node answers a hedged request first, and routing avoids a node with too many.
+"""
 PROBES_MIN: Final = 4
 EJECTION_TICKS_MIN: Final = 8
 EJECTION_TICKS_MAX: Final = 120
@@ -74,7 +84,7 @@ class Hedging:
 
     def __init__(self) -> None:
         self.delays_s = [DELAY_S_INITIAL] * (TRANSACTION + 1)
-        """The time after which a request is overdue, by hedging class."""
+        """The seconds after which a request is overdue and may be hedged, indexed by READ, WRITE or TRANSACTION."""
         self.requests = 0
         """Number of requests that have not been credited to the hedging budget yet."""
         self.has_healthy_node = False
@@ -107,17 +117,20 @@ def _delay_s(latencies: list[Latency]) -> float:
 
 
 class Outlier:
-    """Decides whether one node is ejected. Each ejection that follows soon after another lasts twice as long."""
+    """Decides whether one node is ejected: avoided by routing because it is slower than the others.
+
+    Each ejection that follows soon after another lasts twice as long.
+    """
 
     def __init__(self) -> None:
         self.is_ejected = False
         self.requests = 0
-        """Number of requests to the node since a strike towards its ejection was last added or removed."""
+        """Number of requests to the node since its count of strikes (races lost to a hedged request) last changed."""
         self._strikes = 0
         self._struck_s = -STRIKE_INTERVAL_S
         self._ejection_ticks = EJECTION_TICKS_MIN
         self._ticks = 0
-        """Ticks since the node was ejected or readmitted."""
+        """Number of `tick` calls since the node was ejected from routing as slow, or was readmitted."""
         self._probes = 0
         self._has_timely_probe = False
 
@@ -136,9 +149,10 @@ class Outlier:
         self._has_timely_probe = is_timely
 
     def tick(self) -> None:
-        """Advance by one tick, which may remove a strike, or readmit an ejected node whose probes were timely.
+        """Periodically update whether the node is ejected, that is, avoided for being slow.
 
-        While the node is ejected, the caller must send one probe per tick.
+        An ejected node is readmitted after enough timely replies to probes, of which the caller must send one per tick.
+        For any other node, one strike (a race lost to a hedged request) may be removed.
         """
         self._ticks += 1
         if self.is_ejected:

@@ -14,11 +14,11 @@ TICK_S: Final = 0.25
 SUSPECT_TICKS: Final = 5
 DEAD_TICKS: Final = 24
 IDLE_TICKS: Final = 20
-"""Silent ticks after which a connection without requests sends a PING."""
+"""Ticks (of `TICK_S`) without data from a node after which it is pinged, if no request is pending on it."""
 WATCH_TICKS: Final = 8
-"""Silent ticks after which a connection sends a PING if its only pending requests are watches."""
+"""Ticks (of `TICK_S`) without data from a node after which it is pinged, if only watches are pending on it."""
 CLOCK_TICKS: Final = 240
-"""Interval at which a busy connection measures the node's clock again."""
+"""Ticks (of `TICK_S`) between measurements of the node's clock on a busy connection."""
 
 
 class Action(Enum):
@@ -59,9 +59,10 @@ class Liveness:
         self._ping_ticks = 1
 
     def tick(self, *, has_progressed: bool, ping_after_ticks: int) -> Action:
-        """Advance by one tick, and return what the connection must do.
+        """Advance the failure detector by one tick, and return what the connection must do.
 
-        `has_progressed` means that the node is alive.
+        `has_progressed` says whether data has moved on the connection since the last tick. A PING is due after
+        `ping_after_ticks` ticks without progress.
         """
         self._ticks += 1
         if has_progressed:

@@ -6,9 +6,9 @@ from math import inf
 
 
 class NodeClock:
-    """An estimate of one node's time that is up to one round trip ahead, and never behind.
+    """An estimate of one node's clock that may be up to one round trip ahead of it, but is never behind.
 
-    A key that this client writes with a TTL must not expire early, because it may be a lock (R81).
+    Expiry times are computed from this estimate, and a key must not expire early, because it may be a lock (R81).
     """
 
     def __init__(self) -> None:
@@ -22,7 +22,11 @@ class NodeClock:
         return int(now_s * 1000 + self._offset_ms)
 
     def learn(self, sent_s: float, now_s: float, node_ms: int) -> None:
-        """Update the estimate from a sample, unless its round trip was much longer than the best one."""
+        """Update the estimate of the node's clock from a reply that carried the node's time, `node_ms`.
+
+        The request was sent at `sent_s` and answered at `now_s`. A sample is ignored if its round trip was much longer
+        than the shortest one.
+        """
         rtt_s = max(0.0, now_s - sent_s)
         if rtt_s <= 2 * self._rtt_s + 0.001:
             self._rtt_s = self.rtt_s = min(rtt_s, self._rtt_s)

@@ -2,9 +2,9 @@
 
 evidence        source                                      routing
 not serving     the node's WELCOME, or a rejection          skips the node
-suspected       silence after a PING (`liveness`)           skips the node
+suspected       no reply to a PING (`liveness`)             skips the node
 degraded        the node's own report (R101)                tries it last
-ejected         hedges keep overtaking it (`hedging`)       tries it last
+ejected         others keep answering first (`hedging`)     tries it last
 overloaded      the node rejects most requests              unchanged, but rejections are no longer retried
 """
 
@@ -50,18 +50,22 @@ class NodeHealth:
         return bool(self.degraded) or self.outlier.is_ejected or self.is_suspect
 
     def note_latency(self, hedge: int, latency_s: float) -> None:
-        """Record how long a request of the hedging class READ or WRITE took."""
+        """Record the latency of a request. `hedge` is the kind of the request: READ or WRITE."""
         (self.read_latency if hedge == READ else self.write_latency).note(latency_s)
 
     def is_overloaded(self, requests: int) -> bool:
-        """Return whether the node has rejected more than `BURST` plus half of the requests of the current period.
+        """Return whether the node has recently rejected so many requests as overloaded that retries should stop.
 
-        `requests` is the total number of requests on the connection so far.
+        The threshold is `BURST` plus half of the requests in the current period of `OVERLOAD_PERIOD_TICKS`. `requests`
+        is the total number of requests on the connection so far.
         """
         return self.overloads > BURST + (requests - self._requests_before_period) // 2
 
     def tick(self, requests: int) -> None:
-        """Advance by one tick. `requests` is the number of all requests so far."""
+        """Do the periodic update: restart the count of overload rejections when due, and update the slow-node detector.
+
+        `requests` is the total number of requests on the connection so far.
+        """
         self._ticks += 1
         if self._ticks % OVERLOAD_PERIOD_TICKS == 0:
             self.overloads, self._requests_before_period = 0, requests

@@ -54,7 +54,7 @@ LATE_S = 0.1
 WARM_UP_S = 0.5
 """How long `open` waits for the remaining nodes after the first has connected."""
 PROBE_TICKS = 2
-"""Ticks between status requests to a node that is not serving."""
+"""Ticks (of `TICK_S`) between the status requests that check whether a node has started serving."""
 
 
 _log = logging.getLogger(__name__)
@@ -89,7 +89,7 @@ class ConnectionPool:
         """Connections that a node closed as idle, by node name. They are reopened when there is a request to send."""
         self._activity = Activity(self.loop, self._notify_waiters)
         self._postponed: set[Address] = set()
-        """The addresses whose next connection attempt was put off for lack of requests, and has not ended yet."""
+        """The addresses whose reconnection was delayed because the client was idle, until the attempt has a result."""
         self._has_usable_node = False
         self._woken: asyncio.Future[None] = self.loop.create_future()
         self._waiters = 0
@@ -117,9 +117,11 @@ class ConnectionPool:
     ) -> ConnectionPool:
         """Connect to the first seed that responds, then to all nodes that it lists, with the given credentials.
 
-        Raises NotConnected, with the last error of each seed, if no seed is usable in time. It is raised as soon as all
-        seeds have failed if no error is retryable or `keep_trying` is False. If a call can wait only `wait_s` for the
-        pool, at most half of that is spent on the nodes after the first.
+        `wait_s` is how long the caller can wait. Once the first node has connected, at most half of `wait_s` is spent
+        waiting for the others.
+
+        Raises NotConnected, with the last error of each seed, if no seed is usable in time. If `keep_trying` is False
+        or no error is retryable, it is raised as soon as every seed has failed once.
         """
         pool = cls(seeds, connect_timeout_s, credentials, outage or Outage())
         try:
@@ -181,12 +183,18 @@ class ConnectionPool:
             )
 
     async def enter_loop(self) -> None:
-        """Continue on the event loop. A call that runs on a thread of a sync client moves there when it suspends."""
+        """Make sure that the calling coroutine continues on the client's event loop.
+
+        A sync client starts a call on the caller's thread, and moves it to the loop the first time that it suspends.
+        """
         if self.direct is not None and not self.direct.is_on_loop():
             await asyncio.sleep(0)
 
     def use_direct_connections(self) -> None:
-        """Let other threads run the first attempts of requests. The loop's clock must be `time.monotonic`."""
+        """Let the threads of a sync client send requests on sockets of their own, bypassing the event loop.
+
+        Retries still run on the loop, whose clock must be `time.monotonic`.
+        """
         self.direct = DirectPool(self.table.cluster, self._credentials, self._dial_s)
 
     def start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -261,7 +269,10 @@ class ConnectionPool:
                 self._update_outage()
 
     async def reconnect_idle(self, deadline_s: float) -> None:
-        """Reopen the connections that an idle client left closed, and wait briefly, before a call to all nodes."""
+        """Reopen the connections that stayed closed while the client was idle, and wait briefly for them.
+
+        Call this before an operation that queries every node.
+        """
         now_s = self.loop.time()
         until_s = now_s + min(WARM_UP_S, (deadline_s - now_s) / 2)
         while self._postponed and not self.is_closed and (left_s := until_s - self.loop.time()) > 0:
@@ -407,9 +418,10 @@ class ConnectionPool:
         self._adopt_table(stats)
 
     def _recognize(self, link: NodeConnection, stats: dict[str, Any]) -> None:
-        """Check which cluster the WELCOME fields `stats` come from, and record their node ids (R154).
+        """Check that a node's handshake reply (`stats`) comes from the client's cluster, and record its node ids.
 
-        If it is another cluster, switch to it if `should_move` allows that, and otherwise raise NotConnected.
+        If it comes from another cluster with the same name, switch to that cluster if `should_move` allows it, and
+        otherwise raise NotConnected (R154).
         """
         if self._identity.is_foreign(stats):
             others = [other for other in self.links.values() if other is not link]

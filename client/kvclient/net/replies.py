@@ -29,18 +29,22 @@ class Pending:
         self.wait_for_reply = wait_for_reply
         self.write = write
         self.waited_s = 0.0
-        """The time for which the request has been pending, counted in steps of `hedging.CHECK_S`."""
+        """Seconds for which the request has been pending, as counted by the timer that looks for overdue requests."""
         self.sent_s = 0.0
         """The time of sending, if this request is a latency sample."""
         self.is_reported = False
-        """True once the caller has received `Late`."""
+        """True once the caller has been told, by the interim result `Late`, that the request is overdue."""
         self.is_answered = False
         self.is_adopted = False
-        """True if the request was sent over another connection (see `direct`)."""
+        """True if a sync client's thread sent the request on its own socket, and this connection only tracks it."""
 
 
 class Late:
-    """The interim result of an overdue request. The caller may hedge it, and must await or cancel `reply`."""
+    """The interim result of a request whose reply is overdue.
+
+    The caller may now also send the request to another replica, and must await or cancel `reply`, the future for the
+    next result.
+    """
 
     def __init__(self, pending: Pending) -> None:
         self._pending = pending
@@ -53,7 +57,10 @@ class Late:
         return self._pending.is_answered
 
     def renew(self) -> None:
-        """Have `reply` resolve to `Late` again after another delay, because the request could not be hedged."""
+        """Restart the wait for this overdue request, because it could not be sent to another replica.
+
+        If it becomes overdue again, `reply` resolves to another `Late`.
+        """
         self._pending.is_reported, self._pending.waited_s = False, 0.0
 
 

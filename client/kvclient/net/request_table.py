@@ -18,14 +18,17 @@ _EXPIRY_INTERVAL_MIN_S: Final = 0.005
 
 
 class RequestTable:
-    """Gives each request exactly one final result. `on_expired` is called after requests have expired."""
+    """The pending requests of one connection, each of which gets exactly one final result.
+
+    `on_expired` is called after requests have timed out.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, health: NodeHealth, on_expired: Callable[[], None]) -> None:
         self.pending: dict[int, Pending] = {}
         self.large: dict[int, int] = {}
         """The content size of each pending request that is large, by number."""
         self.count = 0
-        """Number of all requests so far, which is also the number of the latest."""
+        """How many requests have been added. Requests are numbered from 1, so it is also the latest one's number."""
         self._loop, self._health, self._on_expired = loop, health, on_expired
         self._expiry_at = inf
         self._expiry_timer: asyncio.TimerHandle | None = None
@@ -67,7 +70,7 @@ class RequestTable:
         self._expiry_at, self._expiry_timer, self._on_next_request = inf, None, callback
 
     def large_write_bytes(self) -> int:
-        """Return the total size of the large contents that are in flight to the node."""
+        """Return the total size of the large values that pending requests are sending to the node."""
         return sum(size for number, size in self.large.items() if self.pending[number].hedge != READ)
 
     def fail_over(self) -> None:
@@ -77,10 +80,11 @@ class RequestTable:
                 entry.future.set_result(LOST)
 
     def close(self, unsent: set[int], *, has_all_replies: bool) -> None:
-        """End all requests with LOST, or with UNSENT if the node cannot have acted on them.
+        """End all pending requests because the connection has closed.
 
-        That holds for the numbers in `unsent`. If the node has replied to every request that it accepted
-        (`has_all_replies`), it holds for all that were sent over this connection.
+        A request gets the result UNSENT if the node cannot have executed it, and otherwise LOST. UNSENT applies to the
+        request numbers in `unsent`. With `has_all_replies`, the node has replied to every request that it accepted, so
+        UNSENT also applies to all others that were sent over this connection.
         """
         if self._expiry_timer is not None:
             self._expiry_timer.cancel()

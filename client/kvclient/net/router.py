@@ -1,8 +1,8 @@
 """Request routing, based on the routing table and the state of each connection (R66, R105).
 
-A request goes to the partition's primary, then to its other replicas in order, and then to any serving node, which
-forwards it. Nodes that are degraded or ejected come last, but are never left out: a client that can reach only such a
-node still gets what that node can serve. The choice affects only latency, never correctness.
+A request goes to the first replica of its key's partition, then to its other replicas in order, and then to any serving
+node, which forwards it. Nodes that report a problem or are found to be slow come last, but are never left out: a client
+that can reach only such a node still gets what that node can serve. The choice affects only latency, never correctness.
 
 The threads of a sync client call `route`, `owners` and `least_loaded` while the event loop updates the router.
 """
@@ -23,9 +23,12 @@ from kvclient.wire.values import name_hash, tag_name
 PINS_MAX: Final = 1024
 PIN_TICKS: Final = 4
 HOT_ADDS: Final = 16
-"""Number of adds within about a second from which a counter is hot."""
+"""A counter is hot once this client has added to it this many times within about a second."""
 REQUESTS_PER_COORDINATOR: Final = 64
-"""The requests in flight that `Router.concentrate` gives to each node. Larger batches save little more."""
+"""How many concurrent requests one node gets when a client concentrates its requests on few coordinators.
+
+Giving a node more would save little additional CPU time.
+"""
 
 
 class Router:
@@ -41,14 +44,17 @@ class Router:
         self._best: list[NodeConnection | None] = [None] * table.partitions
         self._tagged: tuple[bytes, ...] | None = table.tagged or None
         self._pins: dict[bytes, tuple[NodeConnection, int]] = {}
-        """For each pinned key, its connection and the tick at which the pin ends."""
+        """The keys that are temporarily routed to a fixed connection, each with it and the tick at which that ends."""
         self._adds: dict[bytes, int] = {}
-        """The number of recent adds to each of at most `PINS_MAX` counters."""
+        """How often this client has recently added to each counter, to detect hot ones. At most `PINS_MAX` entries."""
         self._ticks = 0
         self._concentrated = 0
 
     def refresh(self) -> None:
-        """Recompute the best connections. Call it whenever a connection or the table changes."""
+        """Recompute the best connection for each partition.
+
+        Call it whenever a connection or the routing table changes.
+        """
         table = self.table
         self._tagged = table.tagged or None
         self.version = min((link.version for link in self.links.values()), default=VERSION)
@@ -77,11 +83,14 @@ class Router:
 
     @property
     def needs_ticks(self) -> bool:
-        """True while any key is pinned to a connection, because only `tick` ends a pin."""
+        """True while `tick` must be called, because it has to end the temporary route (see `pin`) of some key."""
         return bool(self._pins)
 
     def tick(self) -> None:
-        """Adapt the hedging delays, and end old pins. Called every `TICK_S`."""
+        """Recompute the delays after which requests are hedged, and end expired per-key routes.
+
+        Called every `TICK_S`.
+        """
         self._ticks += 1
         links = self.links.values()
         self.hedging.adapt([link.health.read_latency for link in links], [link.health.write_latency for link in links])
@@ -91,9 +100,10 @@ class Router:
             self._pins = {name: pin for name, pin in self._pins.copy().items() if pin[1] > self._ticks}
 
     def note_overtaken(self, link: NodeConnection, now_s: float) -> bool:
-        """Record that a hedge was answered before the request on `link`. Return True if that ejects the node.
+        """Record that another node answered a hedged request before the node of `link` did.
 
-        No node is ejected once half of the nodes are avoided, because so many slow nodes suggest another cause.
+        Return True if routing now starts to avoid that node as slow. That never happens once half of the nodes are
+        avoided, because so many slow nodes suggest another cause.
         """
         was_ejected = link.health.outlier.is_ejected
         avoided = sum(other.is_avoided for other in self.links.values() if other is not link)
@@ -101,7 +111,10 @@ class Router:
         return link.health.outlier.is_ejected and not was_ejected
 
     def pin(self, name: bytes, link: NodeConnection) -> None:
-        """Route a key to `link` for a second, because that node has a write which the key's primary may still lack."""
+        """Route the requests for the key `name` to `link` for one second.
+
+        This is used when that node has a write which the key's first replica may still lack.
+        """
         if name in self._pins or len(self._pins) < PINS_MAX:
             self._pins[name] = link, self._ticks + PIN_TICKS
 
@@ -114,27 +127,31 @@ class Router:
             )
 
     def pick(self, name: bytes) -> NodeConnection | None:
-        """Return the connection for a request on the wire name `name`, or None if no node is serving."""
+        """Return the best connection for a request on the store-qualified key `name`, or None if no node is serving."""
         return self.route(name, name_hash(name))
 
     def route(self, name: bytes, hashed: int) -> NodeConnection | None:
-        """Return the connection for a request on the wire name `name` with hash `hashed`, or None if no node serves."""
+        """Return the best connection for the key `name`, whose hash is `hashed`, or None if no node is serving."""
         if self._pins and (pin := self._pins.get(name)) is not None and pin[0].is_usable and not pin[0].is_avoided:
             return pin[0]
         best = self._best
         return best[(hashed if self._tagged is None else self._placing_hash(name, hashed)) % len(best)]
 
     def _placing_hash(self, name: bytes, hashed: int) -> int:
-        """Return the hash that selects the partition of `name`: that of its hash tag if any, else `hashed` (R162)."""
+        """Return the hash that selects the partition of the key `name` (R162).
+
+        It is the hash of the key's hash tag (its part in braces) if the store uses tags, and otherwise `hashed`, the
+        hash of the whole key.
+        """
         tagged = self._tagged
         tag = tag_name(name) if tagged is not None and name.startswith(tagged) else b""
         return name_hash(tag) if tag else hashed
 
     def pick_for_add(self, name: bytes) -> NodeConnection | None:
-        """Return the connection for an eventual add to the counter `name`.
+        """Return the connection for an eventually consistent add to the counter `name`.
 
-        A client that finds a counter hot pins it to a random healthy replica. The adds of many clients thus spread over
-        the replicas, and each client's reads still show its own adds.
+        If this client adds to the counter often, it picks a random healthy replica and keeps using it for that key. The
+        adds of many clients thus spread over the replicas, and each client's reads still show its own adds.
         """
         adds, pin = self._adds, self._pins.get(name)
         count = adds.get(name, 0) + 1
@@ -149,14 +166,14 @@ class Router:
     def owners(self, partition: int, copies: int | None = None) -> list[NodeConnection]:
         """Return the usable connections to the first `copies` nodes of a partition's preference list, in order.
 
-        Avoided nodes come last. If `copies` is None, the fallback nodes are included.
+        Unhealthy nodes come last. If `copies` is None, the whole list is used, including the nodes after the replicas.
         """
         table = self.table
         order = table.preference[partition][:copies]
         return by_health([self.links.get(table.names[index]) for index in order])
 
     def replicas(self, name: bytes) -> list[NodeConnection]:
-        """Return the usable connections to the replicas of `name`, ordered as by `owners`."""
+        """Return the usable connections to the replicas of the key `name` in preference order, unhealthy ones last."""
         return self.owners(self.table.partition(name), self.table.copies(name))
 
     def has_owner(self, name: bytes) -> bool:
@@ -168,17 +185,17 @@ class Router:
         return min(self.replicas(name), key=_load, default=None)
 
     def others(self) -> list[NodeConnection]:
-        """Return all usable connections, with avoided nodes last."""
+        """Return the usable connections to all nodes, with unhealthy nodes last."""
         return by_health(list(self.links.values()))
 
 
 def by_health(links: Sequence[NodeConnection | None]) -> list[NodeConnection]:
-    """Return the usable connections: the healthy ones and then the avoided ones, each group in its given order."""
+    """Return the usable connections among `links`, the healthy ones first, and otherwise in the given order."""
     return sorted([link for link in links if link is not None and link.is_usable], key=_is_avoided)
 
 
 def _nearest(links: list[NodeConnection], in_flight: int) -> list[NodeConnection]:
-    """Return the connections with the shortest round trips that together have room for `in_flight` requests."""
+    """Return the nearest of `links` by round-trip time, as many as are needed for `in_flight` concurrent requests."""
     chosen: list[NodeConnection] = []
     for link in sorted(links, key=lambda link: link.clock.rtt_s):
         if in_flight > 0:

@@ -25,7 +25,7 @@ class Table:
         self.era = era
         """How often the client had moved to another cluster when it received this table (R154)."""
         self.ring = (era, self.epoch)
-        """Identifies the ring. Of a client's tables, a newer one has a greater value."""
+        """The pair (cluster switches of this client, membership epoch), which is greater for a newer table."""
         self.partitions: int = welcome["partitions"]
         self.value_bytes_max: int = limits["value_bytes_max"]
         self.timeout_s: float = limits["timeout_s"]
@@ -53,7 +53,7 @@ class Table:
             raise NotConnected(f"node {welcome['name']} sent a partition table that does not match its node list")
         self._default = replace(self._stores.get("default", StoreSettings()), hash_tags=False)
         self.tagged = tuple(f"{name}\0".encode() for name, settings in self._stores.items() if settings.hash_tags)
-        """The start of the wire names of each store with hash tags (R162)."""
+        """The key prefix (store name and a zero byte) of each store that places keys by their `{hash tag}` (R162)."""
 
     def settings(self, store: str) -> StoreSettings:
         """Return the settings of a store. A store that is not configured has those of "default", but no hash tags."""
@@ -78,11 +78,11 @@ class Table:
         return self.grouped(range(self.partitions))
 
     def copies(self, name: bytes) -> int:
-        """Return the number of replicas of the key with this wire name."""
+        """Return the number of replicas of the store-qualified key `name`."""
         return self._settings_for(name).replicas
 
     def store_type(self, name: bytes) -> str:
-        """Return the type of the store that a wire name belongs to: "value", "counter", "set" or "siblings"."""
+        """Return the type of the store that holds the key `name`: "value", "counter", "set" or "siblings"."""
         return self._settings_for(name).type
 
     def _settings_for(self, name: bytes) -> StoreSettings:
@@ -93,10 +93,16 @@ class Table:
         return name_hash(self.tag_name(name) or name) % self.partitions
 
     def tag_name(self, name: bytes) -> bytes:
-        """Return the store and `{tag}` by which `store + 0x00 + key` is placed, or empty bytes if no tag applies."""
+        """Return the store, a zero byte and the hash tag (the text in braces) by which the key `name` is placed.
+
+        Return empty bytes if the key has no tag, or its store does not use tags.
+        """
         return tag_name(name) if name.startswith(self.tagged) else b""
 
     def prefix_partitions(self, store: str, prefix: str) -> Sequence[int]:
-        """Return the single partition of the hash tag in `prefix`, or an empty sequence if it has no tag (R164)."""
+        """Return the one partition that holds all keys with `prefix`, if the prefix contains a whole `{hash tag}`.
+
+        Otherwise, or if the store does not use tags, return an empty sequence (R164).
+        """
         tag = self.tag_name(f"{store}\0{prefix}".encode())
         return (name_hash(tag) % self.partitions,) if tag else ()

@@ -36,7 +36,7 @@ def wait_readable_cooperatively(descriptor: int, timeout_s: float) -> None:
 
 
 class _WaitTimeoutError(Exception):
-    """Distinguishes the end of a wait from a timeout that the application has set."""
+    """Raised inside this module when its own gevent wait times out, to tell that from the application's timeouts."""
 
 
 class Signal:

@@ -98,7 +98,7 @@ def _parse_query(query: str) -> dict[str, Any]:
 
 
 _Option = tuple[Callable[[str], Any], str]
-"""A function that returns the option's value, or None for invalid text, and a description of the valid text."""
+"""How to parse one URL option: a parser that returns None for invalid text, and a description of valid text."""
 
 
 def _words(*words: str) -> _Option:

@@ -1,6 +1,7 @@
 """Routing for a client that knows its zone: a request goes to the key's replica in that zone (R126, R127).
 
-`Router` decides if the zone has no healthy replica of the key, and while the key is pinned or contended.
+The ordinary `Router` logic applies instead if the zone has no healthy replica of the key, while the key is temporarily
+routed to one node (`Router.pin`), and while several coordinators compete for the key.
 """
 
 from __future__ import annotations
@@ -25,17 +26,20 @@ class ZoneRouter(Router):
         super().__init__(table)
         self._zone = zone
         self._zones: dict[str, str] = {}
-        """The zone of each node. Nodes of release 0.3 send only their own."""
+        """The zone of each node, by name. It may be incomplete, because a node of release 0.3 reports only its own."""
         self._local: list[NodeConnection] = []
         """The connections to the healthy nodes in the zone."""
         self._nearest: dict[int, list[NodeConnection | None]] = {}
-        """For each number of replicas that a store has, the local replica of each partition."""
+        """For each replication factor in use, a list with each partition's healthy replica in the zone, or None."""
         self._contended: dict[bytes, int] = {}
-        """For each of at most `PINS_MAX` contended keys, the tick until which its requests go to its primary."""
+        """The keys for which several coordinators compete, at most `PINS_MAX`.
+
+        Each maps to the tick until which its requests go to its first replica, whatever that replica's zone is.
+        """
         self._has_warned = False
 
     def refresh(self) -> None:
-        """Recompute the best connections, and the local ones."""
+        """Recompute the best connection for each partition, both overall and within the client's zone."""
         super().refresh()
         table = self.table
         zones = self._zones = {name: link.zone for name, link in self.links.items()} | dict(table.zones)
@@ -58,23 +62,29 @@ class ZoneRouter(Router):
 
     @property
     def needs_ticks(self) -> bool:
-        """True while a key is pinned or contended."""
+        """True while `tick` must be called, because it has to end the temporary route of some key."""
         return bool(self._pins or self._contended)
 
     def tick(self) -> None:
-        """Adapt the hedging delays to the farthest node's round trip, and end expired pins and contention reports."""
+        """Recompute the delays after which requests are hedged, and end the temporary per-key routes that have expired.
+
+        The delays allow for the round trip to the farthest node.
+        """
         self.hedging.distance_s = max([link.clock.rtt_s for link in self.links.values()], default=0.0)
         super().tick()
         if self._contended:
             self._contended = {name: end for name, end in self._contended.copy().items() if end > self._ticks}
 
     def note_contended(self, name: bytes) -> None:
-        """Route a key to its primary for a while. Any thread may call this."""
+        """Route the key `name` to its first replica for a while, because several coordinators compete for it.
+
+        Any thread may call this.
+        """
         if name in self._contended or len(self._contended) < PINS_MAX:
             self._contended[name] = self._ticks + CONTENDED_TICKS
 
     def route(self, name: bytes, hashed: int) -> NodeConnection | None:
-        """Return the connection for a request on the wire name `name`, or None if no node is serving."""
+        """Return the connection for the key `name`, preferably in the client's zone, or None if no node is serving."""
         nearest = self._nearest.get(self.table.copies(name))
         if nearest is None or name in self._pins or name in self._contended:
             return super().route(name, hashed)
@@ -82,7 +92,11 @@ class ZoneRouter(Router):
         return nearest[placing % len(nearest)] or super().route(name, hashed)
 
     def pick_for_add(self, name: bytes) -> NodeConnection | None:
-        """Return the connection for an eventual add. The zones already spread a hot counter over its replicas."""
+        """Return the connection for an eventually consistent add to the counter `name`.
+
+        If the zone has a healthy node, normal routing applies, because clients in different zones already spread a hot
+        counter over its replicas.
+        """
         return self.pick(name) if self._local else super().pick_for_add(name)
 
     def owners(self, partition: int, copies: int | None = None) -> list[NodeConnection]:
