@@ -26,7 +26,7 @@ def make_operand(amount: object, least: int | None, most: int | None = None, *, 
 
 
 def has_maximum(operand: bytes) -> bool:
-    """Return whether `operand` has the longer form with a maximum, which only newer nodes accept (R106)."""
+    """Return whether the encoded `operand` of an add includes a maximum sum, which only newer nodes accept (R106)."""
     return len(operand) > len(operand_pack(0, INTEGER_MIN, INTEGER_MAX))
 
 

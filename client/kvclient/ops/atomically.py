@@ -1,10 +1,10 @@
 """Interactive transactions with optimistic concurrency control, for `Store.atomically` and `Store.snapshot`.
 
 - Each key is read once, strongly. The commit validates every key that was read, including those that are not written.
-- If there is nothing to commit, because the function only reads or has raised, all keys are read a second time.
-  Versions are never reused (R58), so if none has changed, the values formed a consistent snapshot between the two
-  reads. Otherwise the function runs again on the results of the second read. If the keys keep changing, they are read
-  in a transaction that locks them, and a run that uses only those values needs no second read.
+- If the user's function only reads or has raised, there is nothing to commit, and all keys are read a second time.
+  Versions are never reused (R58), so if no version has changed, the values were a consistent snapshot. Otherwise the
+  function runs again with the new values. If the keys keep changing, they are read under locks on the nodes, which
+  gives a snapshot that needs no second read.
 - After a conflict on a key, this client's transactions on that key take a local lock and run one at a time, in arrival
   order. They reread all keys, because values become stale during the wait. A transaction that holds the lock and still
   conflicts, with another client, backs off for a random time that shrinks with each conflict.
@@ -39,7 +39,7 @@ from kvclient.wire.values import NO_VERSION, body_version
 Key = TypeVar("Key")
 Found = TypeVar("Found")
 MakeSteps = Callable[[Any, Sequence[Operation]], KeySteps]
-"""Builds the `KeySteps` for a key, named as the caller names it, and a list of operations."""
+"""A function that converts a key (a string or `(store, key)`) and its transaction operations into `KeySteps`."""
 Read = Callable[[bytes], Awaitable[bytes]]
 _NO_STEP: Final[Step] = KEEP, CHECK_NONE, "", b"", 0
 SELF_CONFLICTS_MAX: Final = 4
@@ -52,7 +52,7 @@ OPTIMISTIC_PASSES: Final = 2
 REFERENTS_MAX: Final = 1000
 """Maximum number of objects searched to find out whether a returned iterator refers to its transaction."""
 enclosing: Final[ContextVar[tuple[TxnRetryLoop, ...]]] = ContextVar("enclosing transactions", default=())
-"""The transactions whose functions the current code was called from."""
+"""The `atomically` calls whose transaction functions are running in the current context, outermost first."""
 
 
 def note_write(context: ClientContext, name: bytes) -> None:
@@ -62,7 +62,10 @@ def note_write(context: ClientContext, name: bytes) -> None:
 
 
 def note_writes(context: ClientContext, parts: Iterable[KeySteps]) -> None:
-    """Call `note_write` for each key that a committed transaction has changed."""
+    """Tell any enclosing `atomically` calls which keys a separate transaction, made of `parts`, has just changed.
+
+    They use this to detect a transaction function that invalidates its own reads.
+    """
     if enclosing.get():
         for part in parts:
             if any(step[0] != KEEP for step in part.steps):
@@ -76,7 +79,7 @@ class _Touched:
 
     def __init__(self, part: KeySteps, body: bytes | None = None) -> None:
         self.part = part
-        """The last buffered write to the key, if any."""
+        """The key's identity, with the transaction's last buffered write to it, if there is one."""
         self.body = body
         """The encoded version and value that were read, or None if the key was not read."""
         self.is_checked = False
@@ -92,7 +95,10 @@ class _Touched:
 
     @property
     def sent(self) -> KeySteps:
-        """The operation to commit for this key. If the read is validated, it requires the key to be unchanged."""
+        """The operation that the commit sends for this key: its buffered write, or only a check if it has none.
+
+        If the key was read with `check=True`, the operation requires that the key is unchanged.
+        """
         action, check, etag, content, ttl_ms = self.part.steps[0] if self.part.steps else _NO_STEP
         if self.is_checked:
             read = item_from_body(self.part.key, self.body or b"")
@@ -101,7 +107,7 @@ class _Touched:
 
 
 class _Run(dict[bytes, _Touched]):
-    """The keys that one run of the transaction function has accessed, by wire name."""
+    """The keys that one run of a transaction function has read or written, indexed by store-qualified key."""
 
     is_over = False
     overwritten: str | None = None
@@ -237,7 +243,10 @@ class TxnRetryLoop:
         self._reread: dict[bytes, bytes] = {}
         """The encoded values that the last validation read, by key. The retry uses them instead of reading again."""
         self._snapshot: dict[bytes, bytes] = {}
-        """The encoded values that were last read under locks, by wire name. They form a consistent snapshot."""
+        """The encoded values that were last read under locks, by store-qualified key.
+
+        They are a consistent snapshot.
+        """
         self._conflicts = 0
         self._self_conflicts = 0
         self._last_conflict: EtagMismatch | None = None
@@ -282,11 +291,11 @@ class TxnRetryLoop:
             self._run.overwritten = touched.part.key
 
     def check_result(self, result: object, handle_type: type = Transaction) -> None:
-        """Raise InvalidRequest if the transaction function returned its work instead of doing it.
+        """Raise InvalidRequest if the transaction function returned a coroutine or generator instead of running it.
 
-        A coroutine or a generator counts as such work if the transaction is one of its variables. If the function has
-        accessed no key, so does any coroutine, and an iterator that refers to the transaction indirectly. Other
-        iterators are ordinary results.
+        `result` is rejected if it is a coroutine or a generator that has the transaction among its variables. If the
+        function has accessed no key, any coroutine is rejected too, as is any iterator that refers to the transaction
+        indirectly. Other iterators are ordinary results.
         """
         if not isinstance(result, Coroutine | Iterator | AsyncIterator):
             return
@@ -374,10 +383,10 @@ class TxnRetryLoop:
         return await self._fetch(name)
 
     async def _acquire_key_lock(self, lock: asyncio.Lock) -> bool:
-        """Wait for a key's local lock, at most until the deadline, and return True.
+        """Wait for the in-process lock of a contended key, at most until the deadline, and return True.
 
-        Return False at once if this transaction has already requested the lock. A nested transaction does the same,
-        because it could otherwise wait for the transaction that encloses it.
+        Return False without waiting if this transaction has already requested that lock, or if it is nested in another
+        transaction, which may hold the lock.
         """
         if self._key_lock is lock or self._is_nested:
             return False

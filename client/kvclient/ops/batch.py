@@ -1,8 +1,8 @@
 """Bounded concurrent execution of per-key calls, for `get_many`, `put_many` and `delete_many`.
 
-`pipeline` runs the calls of `call` without tasks or coroutines, except for those that need a retry. `each` runs any
-coroutine function, on a fixed number of worker tasks. In both, a call that fails with Overloaded is repeated after
-another call of the same batch finishes, so a batch of any size slows down to what the cluster can handle.
+`pipeline` runs `Call` objects (single-key reads and writes) from callbacks, and creates a task only for a retry. `each`
+runs any coroutine function, on a fixed number of worker tasks. In both, a call that fails with Overloaded is repeated
+after another call of the same batch finishes, so a batch of any size slows down to what the cluster can handle.
 """
 
 from __future__ import annotations
@@ -20,8 +20,9 @@ from kvclient.ops.call import Call
 
 IN_FLIGHT_MAX = 128
 BYTES_IN_FLIGHT_MAX: Final = 4 * 1024 * 1024
-"""A pipeline starts no further call while this many bytes are in flight, so that a slow link does not make calls time
-out in a queue. A read counts with the size of the last value received.
+"""A batch starts no further call while this many bytes of values are in flight.
+
+On a slow link, calls would otherwise time out in a queue. A read is assumed to be as large as the last value received.
 """
 
 Key = TypeVar("Key", bound=Hashable)
@@ -52,7 +53,7 @@ class _Pipeline(Generic[Key, Result]):
         self._todo = deque(keys)
         self._results: dict[Key, Result | KvError] = {}
         self._first: dict[asyncio.Future[Reply], tuple[Key, Call[Result], int]] = {}
-        """The first attempts in flight, each with the bytes that it counts for."""
+        """The futures of the calls whose first attempt is in flight, each with its key, call and estimated size."""
         self._retries: dict[asyncio.Future[Result], tuple[Key, Call[Result], int]] = {}
         self._bytes = self._read_bytes = 0
         self._window = IN_FLIGHT_MAX

@@ -1,8 +1,8 @@
 """The reads and writes of single keys, as objects that send the first attempt and turn its reply into the result.
 
-Nearly every request succeeds at its first attempt, which therefore needs no coroutine: `Store` or `write.run` drives
-one call, and `batch.pipeline` drives many. Any other reply goes to `retry`. For each call the driver runs `start`, and
-then exactly one of `finish` and `abandon`.
+Nearly every request succeeds at its first attempt, so that case is handled by plain methods, without a coroutine. The
+user of a `Call` (`Store`, `write.run` or `batch.pipeline`) runs `start`, and then exactly one of `finish` and
+`abandon`. If the first attempt does not succeed, the module `retry` continues the call.
 
 This code may run on a calling thread of a sync client, so it touches only thread-safe state.
 """
@@ -64,7 +64,11 @@ def send(
     wait_for_reply: bool = False,
     write: Write | None = None,
 ) -> Awaitable[Reply]:
-    """Call `link.send_request`, or its equivalent for a calling thread. On the event loop, the result is a future."""
+    """Send a request to the node of `link`, and return an awaitable for its reply.
+
+    On the event loop, the awaitable is a future. On a sync client's calling thread, it is a coroutine that does its own
+    socket I/O.
+    """
     direct = context.direct
     if direct is None or direct.is_on_loop():
         return link.send_request(message, deadline_s, size, hedge, wait_for_reply, write)
@@ -74,10 +78,12 @@ def send(
 def send_write(
     context: ClientContext, link: NodeConnection, message: Mutate | Write | Merge, deadline_s: float, may_repeat: bool
 ) -> Awaitable[Reply]:
-    """Send one attempt of a write. Only a write that may be repeated is hedged (R104).
+    """Send one attempt of a write.
 
-    A retryable `Write` without a timestamp requests one first. Until the timestamp is filled in, the write cannot have
-    had any effect, even if the connection fails (R25).
+    Only with `may_repeat` can it be hedged, that is, also sent to another replica (R104).
+
+    A repeatable eventual `Write` that has no timestamp first requests one from the node. Until the timestamp is filled
+    in, the write cannot have had any effect, even if the connection fails (R25).
     """
     size = len(message.content)
     if not may_repeat:
@@ -90,9 +96,10 @@ def send_write(
 
 
 def can_get_timestamp(context: ClientContext, name: bytes, w: int) -> bool:
-    """Return whether an eventual write can obtain its timestamp first; only replicas of the key assign one.
+    """Return whether an eventual write can get its timestamp from a node in advance, which makes it safe to retry.
 
-    With w="any" (0) and no reachable replica, the write is sent once without a timestamp.
+    Only the key's replicas assign timestamps. With w="any" (0) and no reachable replica, the write is therefore sent
+    once, without a timestamp.
     """
     return w > 0 or context.router.has_owner(name)
 
@@ -109,7 +116,7 @@ class Call(Generic[T]):
         """The size of the value in bytes. For a read, it is the expected size until the reply has arrived."""
         self.hashed = hashed = name_hash(name)
         self.link = context.router.route(name, hashed)
-        """The node of the first attempt; None if no node is usable."""
+        """The connection on which the first attempt is sent; None if no node is usable."""
 
     def start(self) -> Awaitable[Reply] | None:
         """Send the first attempt, or return None if that has to wait for something. Raises KvError."""
@@ -120,7 +127,7 @@ class Call(Generic[T]):
         raise NotImplementedError
 
     def finish(self, reply: Reply) -> T:
-        """Record the answer `reply`, and return the call's result. Raises KvError for a conflict."""
+        """Return the call's result, given its final `reply`. Raises KvError if a write's condition failed."""
         raise NotImplementedError
 
     def abandon(self, error: BaseException) -> None:
@@ -128,7 +135,11 @@ class Call(Generic[T]):
 
 
 class Read(Call[Item | None]):
-    """A read of one key. If the cache or a session read provides the reply, only `finish` is called."""
+    """A read of one key.
+
+    If the reply is obtained another way (from the cache or by a session read), `start` is skipped, and only `finish` is
+    called.
+    """
 
     def __init__(
         self,
@@ -147,7 +158,10 @@ class Read(Call[Item | None]):
         self.plan, self.max_age_s, self._is_strong = plan, max_age_s, strong != 0
         self.is_cached_or_session = max_age_s > 0 or r < 0  # only `SESSION_READ` has a negative r
         self.version = context.seen.version_by_hash(self.hashed)
-        """The client's version of the key when the call began. An older reply is not the answer yet (R112)."""
+        """The highest version of the key that the client had seen before this call.
+
+        If a reply is older, other replicas are asked (R112).
+        """
         self.message = Get(0, name, strong, r, int(timeout_s * 1000) or 1, flags)
 
     def start(self) -> Awaitable[Reply] | None:
@@ -156,7 +170,7 @@ class Read(Call[Item | None]):
         return None if link is None else send(self.context, link, self.message, self.deadline_s, self.size)
 
     def is_answer(self, reply: Reply) -> bool:
-        """Return whether the node has sent an item that is not outdated."""
+        """Return whether `reply` is a successful read, and not older than the version that the client has seen."""
         return type(reply) is ItemReply and reply.body >= self.version  # a body begins with its version
 
     def finish(self, reply: Reply) -> Item | None:
@@ -176,7 +190,10 @@ class Read(Call[Item | None]):
 
 
 class StrongWrite(Call[T]):
-    """A strong write. It stays incomplete in its series unless it gets a definite outcome (see `operation_ids`)."""
+    """A linearizable write, which nodes apply once per operation id.
+
+    Until the write has a definite outcome, the client does not allow the nodes to forget its id (see `operation_ids`).
+    """
 
     def __init__(self, context: ClientContext, change: Mutation, timeout_s: float, operation_id: object) -> None:
         Call.__init__(self, context, change.name, timeout_s, len(change.content))
@@ -184,13 +201,13 @@ class StrongWrite(Call[T]):
         self.operation_id = operation_id
         """The operation id that the caller supplied, or None.
 
-        With an id, `ops.write` validates it and sends the call.
+        If there is one, `start` sends nothing; `ops.write` validates the id and sends the write instead.
         """
         self.named: Callable[[OperationId], None] | None = None
-        """Called with the generated id before the request is sent."""
+        """An optional callback that receives the write's generated operation id just before the request is sent."""
         self.message: Mutate | None = None
         self.series: Series | None = None
-        """The series of operation ids from which this write has its id; None until it has one."""
+        """The `Series` (generator of operation ids) that issued this write's id; None while it has no id."""
         self.issued_at_ms = 0
         self._sequence = self._restarts = 0
 
@@ -208,7 +225,7 @@ class StrongWrite(Call[T]):
         return self.send_first(link, self.began_s)
 
     def send_first(self, link: NodeConnection, now_s: float) -> Awaitable[Reply]:
-        """Send the first attempt to `link`, whose clock gives the issue time."""
+        """Assign an operation id and send the first attempt to `link`. The id's times come from that node's clock."""
         change, name = self.change, self.name
         content, is_atomic = change.content, change.action == ATOMIC
         series = self.context.series
@@ -229,7 +246,11 @@ class StrongWrite(Call[T]):
         return send(self.context, link, message, self.deadline_s, len(content), TRANSACTION if is_atomic else WRITE)
 
     def is_answer(self, reply: Reply) -> bool:
-        """Return whether `reply` is final: the write was applied, or its condition failed and no restart is due."""
+        """Return whether `reply` is final: the write was applied, or its condition failed.
+
+        A failed condition is not final if the key's current value satisfies it and the write can be restarted under a
+        new operation id.
+        """
         kind, is_atomic = type(reply), self.change.action == ATOMIC
         if kind is (Committed if is_atomic else Applied):
             return True
@@ -241,7 +262,10 @@ class StrongWrite(Call[T]):
         return not refusal.is_outdated(self.context.router.table, self.change, cast("Conflict | ConflictAt", reply))
 
     def restart(self) -> None:
-        """Mark the refused operation as complete, so that the write can get a new id. Raises DeadlineExceeded."""
+        """Prepare to send a refused write again under a new operation id.
+
+        Raises DeadlineExceeded if no time is left.
+        """
         self._complete()
         self.series = self.message = None
         self._restarts += 1
@@ -260,7 +284,11 @@ class StrongWrite(Call[T]):
         return self._result(reply)
 
     def abandon(self, error: BaseException) -> None:
-        """End the write after `error`. Unless it was certainly not applied, retire its series of operation ids."""
+        """End the write after `error`, and drop its keys from the read cache.
+
+        If the write may have been applied, later writes use a new series of operation ids, so that the nodes keep this
+        one's outcome.
+        """
         if isinstance(error, KvError) and error.outcome == "not applied":
             self._complete()
         elif self.series is not None:

@@ -1,8 +1,8 @@
-"""Reads eventual writes for a prefix watch without the Paxos round that a strong read of them needs (R108).
+"""Lets a prefix watch read eventually consistent writes safely, without the Paxos round of a strong read (R108).
 
-If a quorum of a key's replicas expose the same version and hold nothing undecided, that version includes every chosen
-write, and every later quorum read sees it. This is the evidence that a complete scan accepts (R71). The value comes
-from an eventual read, which counts only if it has that version.
+The watch asks the replicas for their versions of a key. If a quorum report the same version and have no pending Paxos
+proposal, that version includes every chosen write, and every later quorum read sees it. A quorum scan relies on the
+same evidence (R71). The value itself is read from one replica, and is used only if it has that version.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ Read = Callable[[list[str]], Awaitable[Mapping[str, Item | KvError | None]]]
 
 
 async def read_confirmed(subscriptions: Subscriptions, read: Read, keys: list[str]) -> dict[str, Item]:
-    """Return the items of those keys on whose version a quorum agrees. `read` makes eventual reads."""
+    """Read `keys` with the eventually consistent `read`, and return the items whose version a quorum also reports."""
     until_s = asyncio.get_running_loop().time() + WAIT_S
     replies = subscriptions.request_versions(keys, until_s)
     found = await read(keys)
@@ -37,7 +37,10 @@ async def read_confirmed(subscriptions: Subscriptions, read: Read, keys: list[st
 
 
 async def _agreed_versions(replies: list[asyncio.Future[Reply]], quorum: int, count: int) -> dict[str, bytes]:
-    """Collect replies until all `count` keys have a version that `quorum` nodes report, or none is outstanding."""
+    """Return the keys for which `quorum` nodes report the same version in `replies`, each with that version.
+
+    Stop waiting once `count` keys have one, or all replies have arrived.
+    """
     votes: Counter[tuple[str, bytes]] = Counter()
     while True:
         for reply in [future.result() for future in replies if future.done()]:

@@ -26,7 +26,7 @@ class ClientContext:
         self.now_s: Callable[[], float] = pool.loop.time
         self.router = pool.router
         self.direct: DirectPool | None = None
-        """The same as `pool.direct`, where compiled code finds it faster."""
+        """A sync client's pool of per-thread connections, or None. It duplicates `pool.direct` for a faster lookup."""
         self.options = options
         """The client's default options, for stores that do not override them."""
         self.series = Series()
@@ -39,7 +39,7 @@ class ClientContext:
         pool.on_new_cluster = self._forget_cluster
 
     def _forget_cluster(self) -> None:
-        """Drop the versions and values of a cluster that another has replaced (R154)."""
+        """Drop the remembered key versions and cached values, after a switch to another cluster (R154)."""
         self.seen.clear()
         self.cache.clear()
 
@@ -51,9 +51,10 @@ class ClientContext:
         self.seen.allow_threads()
 
     def may_lack_own_write(self, link: NodeConnection, name: bytes) -> bool:
-        """Return whether a strong operation at `link` may miss this client's latest eventual write of `name` (R111).
+        """Return whether a strong operation sent to `link` may miss this client's last eventual write of `name` (R111).
 
-        It cannot if the node of `link` acknowledged the write and is a replica. Any other node only forwarded it.
+        The result is False if a quorum is known to have that write, or if the node of `link` is a replica of the key
+        and acknowledged the write itself. A node that is not a replica only forwarded it.
         """
         holder = self.seen.holder(name)
         return bool(holder) and (holder != link.name or link not in self.router.replicas(name))

@@ -1,8 +1,8 @@
 """Finds the keys that `delete_prefix` must delete, on every replica that the client can reach (R141).
 
-An acknowledged eventual write may be on a single replica, which neither an eventual nor a complete scan need read. The
-scan is therefore joined with one listing from each connected node, which is given up if that node fails. The join is a
-k-way merge that holds one page of each listing, so no key is deleted twice.
+An acknowledged eventual write may exist on only one replica, which even a quorum scan can miss. Besides the ordinary
+scan, the client therefore lists the keys of each connected node, and drops a node's listing if the node fails. A k-way
+merge combines all listings with one page of each in memory, so no key is deleted twice.
 """
 
 from __future__ import annotations
@@ -33,9 +33,11 @@ async def pages(
     pool: ConnectionPool, own: OwnWrites, store: str, prefix: str, timeout_s: float, exists: Exists,
     *, complete: bool, timestamps: bool,
 ) -> AsyncIterator[Page]:  # fmt: skip
-    """Yield pages of the keys to delete. `exists` reads a key at the level of the scan.
+    """Yield pages of the keys under `prefix` that must be deleted.
 
-    `timestamps` asks an eventual scan for the timestamp of each key's delete, which saves the delete one round trip.
+    `complete` scans a read quorum instead of one replica, and `exists` tests a key with the same consistency. With
+    `timestamps`, a single-replica scan also fetches a write timestamp for each key, which saves its delete a round
+    trip.
     """
     scan = scans.headers(pool, store, prefix, timeout_s, complete=complete, timestamps=timestamps)
     holdings = _holdings(pool, store, prefix)
@@ -65,7 +67,11 @@ async def _to_delete(
 
 
 async def _needs_delete(own: OwnWrites, exists: Exists, listed: dict[str, Version], complete: bool, key: str) -> bool:
-    """Return whether `key` exists, or a replica has a value of it that no known tombstone supersedes."""
+    """Return whether `key` must be deleted.
+
+    It must if a read finds it, or if a replica has listed a value of it that is not older than any version, such as a
+    tombstone, that this client has seen.
+    """
     is_visible = listed[key] != NO_VERSION
     try:
         if await exists(key):

@@ -18,7 +18,10 @@ from kvclient.wire.client_messages import Explain, Result
 REPLY_TIMEOUT_S = 2.0
 """Time limit for an EXPLAIN reply. A node itself waits up to one second for the other replicas."""
 _REFUSED = "is refused"
-"""The start of a node's `strong_read` report if that read would fail. It is the same in every node version."""
+"""The words with which a node's explanation of a strong read begins if that read would fail.
+
+All releases use the same words.
+"""
 
 Stats = dict[str, Any]
 

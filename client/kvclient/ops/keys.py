@@ -27,22 +27,28 @@ from kvclient.wire.values import STAMP_BYTES, body_is_absent, stamp_unpack, vers
 Exists = Callable[[str], Awaitable[bool]]
 """A test of whether a key exists."""
 Page = dict[str, bytes]
-"""Keys, each with a timestamp for an eventual write, or with empty bytes."""
+"""A batch of keys to delete, each with a timestamp that a node has assigned for its delete, or with empty bytes."""
 TIMESTAMP_AGE_MS_MAX: Final = 10_000
-"""Maximum age at which a delete uses a timestamp from a scan. It is well below the shortest gc_grace (R37)."""
+"""Maximum age of a timestamp that a scan has fetched in advance for a delete.
+
+It is well below the smallest allowed `gc_grace`, the age at which nodes reject an eventual write as stale (R37).
+"""
 BATCH_KEYS: Final = 2048
 """Minimum number of keys that `delete_prefix` deletes in one batch, because each batch waits for the previous one."""
 
 
 async def exists(context: ClientContext, seen: SessionVersions, name: bytes, plan: ReadPlan, timeout_s: float) -> bool:
-    """Return whether the key with the wire name `name` exists. The read cache is not used."""
+    """Return whether the store-qualified key `name` exists. The read cache is not used."""
     return not body_is_absent(await read_body(context, seen, name, plan, timeout_s, value=False))
 
 
 async def count_complete(
     context: ClientContext, own: OwnWrites, store: str, prefix: str, timeout_s: float, check: Exists, *, patient: bool
 ) -> int:
-    """Count the keys of a complete scan (R71), except internal ones. `check` tests a doubtful key by a strong read."""
+    """Count the keys under `prefix` by scanning a read quorum, without those that locks use internally (R71).
+
+    `check` is a strong read that decides whether a key exists if its replicas disagree.
+    """
     total = 0
     async for listed in scans.headers(context.pool, store, prefix, timeout_s, complete=True, patient=patient):
         rows = own.doubted(listed)
@@ -52,10 +58,10 @@ async def count_complete(
 
 
 async def count(context: ClientContext, own: OwnWrites, store: str, prefix: str, timeout_s: float) -> int:
-    """Count the keys of an eventual scan, except internal ones.
+    """Count the keys under `prefix` from one replica of each partition, without those that locks use internally.
 
-    Each node counts its own partitions if it can. After any failure the keys are listed instead, which brings the
-    failover and the errors of a scan.
+    The nodes do the counting if they can. If that fails, the client lists the keys instead, because a scan can fail
+    over to other replicas and reports the errors.
     """
     if (counted := await _count_on_nodes(context, own, store, prefix, timeout_s)) is not None:
         return counted
@@ -68,7 +74,10 @@ async def count(context: ClientContext, own: OwnWrites, store: str, prefix: str,
 async def _count_on_nodes(
     context: ClientContext, own: OwnWrites, store: str, prefix: str, timeout_s: float
 ) -> int | None:
-    """Have the best replica of each partition count it. Return None if a partition could not be counted."""
+    """Have one replica of each partition count its keys under `prefix`.
+
+    Return the total, or None if any count fails.
+    """
     table = context.router.table
     replicas, tagged = table.settings(store).replicas, table.prefix_partitions(store, prefix)
     shares: dict[NodeConnection, list[int]] = {}
@@ -99,15 +108,15 @@ async def _count_on_nodes(
 
 
 def check_deletable(prefix: str, *, everything: bool) -> None:
-    """Raise InvalidRequest if `prefix` is empty by accident, as an unset variable would make it."""
+    """Raise InvalidRequest if `prefix` is empty, which may be an accident, unless `everything` is True."""
     if prefix == "" and everything is not True:
         raise InvalidRequest("an empty prefix would delete every key of the store: pass everything=True to confirm")
 
 
 def use_timestamp(call: Call[Item], stamp: bytes) -> None:
-    """Give an unsent eventual delete the timestamp `stamp` that a scan returned, which saves a round trip.
+    """Give the unsent eventual delete `call` a timestamp that a scan has fetched, which saves it a round trip.
 
-    The timestamp is ignored if it is too old, or not above the version of the key that the client has seen (R50).
+    `stamp` is ignored if it is too old, or not newer than the version of the key that the client has seen (R50).
     """
     if len(stamp) == STAMP_BYTES and isinstance(call, EventualWrite) and (link := call.link) is not None:
         message, version = call.message, stamp_unpack(stamp)[0]

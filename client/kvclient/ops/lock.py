@@ -158,8 +158,9 @@ class Lease:
     async def _renew(self) -> None:
         """Renew the lease every third of its TTL, and sooner after a failure, until it is released or lost.
 
-        Renewal stops after a system suspend, because the client then no longer knows the cluster time at which the key
-        expires. The holder is told at once, but keeps the key until it has stopped working or the lease expires.
+        Renewal stops after the machine has been suspended, because the client then no longer knows when the key expires
+        by the cluster's clock. `lost` is set at once, but the key stays until the holder releases the lock or the lease
+        expires.
         """
         pause_s = self._ttl_s / 3
         while not self.lost:
@@ -197,7 +198,10 @@ class LockRequest(NamedTuple):
     owner: object = None
     """The thread on whose behalf the lock is requested. None means the task that enters the context."""
     is_fenced: bool = True
-    """If False, the lease has a random token. That saves two writes, and works in a store that evicts."""
+    """Whether the lease gets an increasing fencing token.
+
+    If False, the token is random, which saves two writes, and works in a store that may evict the token counter.
+    """
 
 
 @asynccontextmanager
@@ -262,10 +266,10 @@ class _Attempts:
         return await self._after_deadline(self._queue)
 
     async def _after_deadline(self, queue: LockQueue) -> Lease:
-        """Leave the queue and raise LockNotAcquired, unless the lock is free and no other call is waiting for it.
+        """Leave the lock's queue after `wait` has passed, and try once more if the lock is free and has no waiters.
 
-        A short `wait` can pass while the call is still finding out that the waiters before it are dead. Raises the
-        error of a read if the cluster is unavailable.
+        The last try is needed because a short `wait` can be used up just finding out that earlier waiters are dead.
+        Raises LockNotAcquired if the lock cannot be taken, or a read's error if the cluster is unavailable.
         """
         self._leave()
         holder, is_free = None, False

@@ -28,7 +28,10 @@ class Holds(Generic[T]):
         self._holds.append((owner, hold))
 
     def pop(self, owner: object) -> T:
-        """Remove and return the latest acquisition of `owner`, or else the only one. Raises InvalidRequest."""
+        """Remove and return the latest lock acquisition by the task or thread `owner`.
+
+        If `owner` has none and there is exactly one acquisition, return that one. Otherwise raise InvalidRequest.
+        """
         holds = list(self._holds)
         candidates = [each for each in holds if each[0] is owner][-1:] or holds
         if len(candidates) != 1:

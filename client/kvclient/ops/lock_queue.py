@@ -1,15 +1,17 @@
 """The queue that serves the waiters of a lock in order of arrival (R81).
 
-It is a CLH queue lock over keys: each waiter watches only its predecessor, so a hand-over costs the same number of
-requests however many wait. The queue only orders. Mutual exclusion rests on the lock's own key, so a queue that is
+As in a CLH queue lock, each waiter watches only its predecessor, so a hand-over costs the same number of requests
+however many wait. The queue determines only the order. Mutual exclusion rests on the lock's own key, so a queue that is
 lost, stale or ignored can cost a waiter its place, but can never admit two holders.
+
+A waiter's place is a number, its *ticket*. The queue is stored in two kinds of key:
 
     queue key      [[ticket, client], ...] in ticket order, changed by compare-and-swap
     presence key   {"first": ticket, "served": ticket}, one per client and lock, renewed with a TTL
 
-A client's waiters with tickets below `first` have left. `served` is its latest ticket that reached the front, so
-nothing is left before that ticket either. A client without a presence key has left or died. The presence keys of dead
-clients expire concurrently.
+In a client's presence key, `first` means that all its waiters with lower tickets have left. `served` is its latest
+ticket that reached the front of the queue, so all lower tickets of other clients have left too. A client without a
+presence key has left or died. The presence keys of dead clients expire concurrently.
 
 Invariants:
 
@@ -49,7 +51,8 @@ QUEUE_TTL_S: Final = 3600.0
 ENTRIES_MAX: Final = 1024
 """Maximum number of entries in a lock's queue.
 
-A client that finds the queue full waits for all of them without being listed, so later arrivals do not wait for it.
+A client that finds the queue full waits for all listed waiters without adding an entry of its own, so later arrivals do
+not wait for it.
 """
 _ENTRY_BYTES_MAX: Final = 48
 RACE_PAUSE_S: Final = 0.008
@@ -121,7 +124,10 @@ class Waiter:
 
 
 class LockQueue:
-    """One client's part of a lock's queue. It exists while the client has a waiter or a holder of that lock."""
+    """Keeps one client's waiters in the cluster-wide queue of one lock.
+
+    It exists while the client waits for that lock or holds it.
+    """
 
     def __init__(self, context: ClientContext, store: LockStore, lock: str) -> None:
         self._context, self._store, self._lock = context, store, lock
@@ -129,19 +135,22 @@ class LockQueue:
         self._waiters: deque[Waiter] = deque()
         self._changed = asyncio.Event()
         self._is_joined = False
-        """Whether `_publish` has started. An uncontended lock never joins the queue."""
+        """Whether the task that enters this client in the lock's stored queue has started.
+
+        It never starts for an uncontended lock.
+        """
         self._failure: KvError | None = None
-        """The error that has permanently stopped `_publish`."""
+        """The error that has permanently stopped the background task that writes this client's queue entries."""
         self._item: Item | None = None
         self._entries: list[_Entry] = []
         """The (ticket, client) pairs in `_item`, which is the latest known state of the lock's queue key."""
         self._gone: dict[str, int] = {}
-        """For other clients in `_entries`, the ticket up to which their waiters are known to have left."""
+        """For each other client in the queue, the ticket (queue position) up to which its waiters have left."""
         self._last = 0
         """The highest ticket (position in the lock's queue) that this client has taken."""
         self._served = 0
         self._latest_left = 0
-        """The ticket of the last waiter that left while it was at the head of `_waiters`."""
+        """The ticket (queue position) of the latest waiter that left while it was first among this client's waiters."""
         self._published_first = 0
         self._presence_due_s = 0.0
         self._queue_due_s = 0.0
@@ -171,7 +180,7 @@ class LockQueue:
                 self._retire()
 
     async def is_empty(self, waiter: Waiter) -> bool:
-        """Return whether no call in any client is waiting before `waiter`, which then needs no ticket."""
+        """Return whether no call in any client is ahead of `waiter`, which can then try the lock without queueing."""
         return not self._is_joined and self._waiters[0] is waiter and await self._read() is None
 
     async def is_abandoned(self) -> bool:
@@ -241,9 +250,10 @@ class LockQueue:
         return item
 
     def _observe(self, item: Item | None) -> None:
-        """Record `item` as the latest state of the queue key.
+        """Record `item` as the latest known state of the key that stores the lock's queue.
 
-        If it holds a new ticket of this client, assign that ticket, even if the reply to its write was lost.
+        If it lists a new ticket (queue position) of this client, give that ticket to the waiters that have none. This
+        also works if the reply to the write that added the ticket was lost.
         """
         self._item, self._entries = item, _parse_entries(item)
         self._gone = {client: self._gone[client] for _, client in self._entries if client in self._gone}
@@ -267,7 +277,10 @@ class LockQueue:
             self._retire()
 
     async def _publish(self) -> None:
-        """Keep the presence key and the queue key up to date while there are waiters, and then clean up."""
+        """Keep this client listed in the lock's queue while it has waiters, and then remove it.
+
+        This background task writes the queue's key, and renews the key that shows other clients that this one is alive.
+        """
         races = 0
         while self._waiters and self._failure is None:
             self._changed.clear()
@@ -306,9 +319,9 @@ class LockQueue:
         self._published_first, self._presence_due_s = presence.first, now_s + ttl_s / 2
 
     async def _write_queue(self) -> None:
-        """Update the queue key: drop departed waiters, and add one ticket for this client's new waiters.
+        """Rewrite the lock's stored queue: drop departed waiters, and add one entry for this client's new ones.
 
-        Raises EtagMismatch if the key has changed since it was last seen.
+        Raises EtagMismatch if the queue's key has changed since it was last seen.
         """
         entries = [entry for entry in self._entries if self._is_waiting(entry)]
         if self._needs_ticket():
@@ -360,7 +373,10 @@ def is_transient(error: KvError) -> bool:
 
 
 async def _back_off(races: int) -> None:
-    """Sleep after a failed compare-and-swap, unless it is the first, which usually means only a stale cached queue."""
+    """Sleep for a random time after a failed compare-and-swap; `races` is the number of failures just before it.
+
+    The first failure causes no pause, because it usually means only that the cached queue was stale.
+    """
     if races:
         await asyncio.sleep(runtime.fraction() * RACE_PAUSE_S * 2 ** min(races, 6))
 

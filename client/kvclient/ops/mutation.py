@@ -32,17 +32,20 @@ class Mutation:
         self.content = content
         self.ttl_ms = ttl_ms
         self.w = w
-        """Number of acknowledgements to wait for, if more than the quorum (R27)."""
+        """Number of replicas that must acknowledge the write. A number below the quorum is raised to it (R27)."""
         self.version = version
         """Minimum node version (`client_messages.VERSION`) that supports this write."""
         self.parts = parts
-        """For ATOMIC, replaces `content`: each wire name with its encoded steps, starting with `name`."""
+        """For a multi-key (ATOMIC) write, each key with its encoded operations, starting with the key `name`.
+
+        `content` is then unused.
+        """
         self.since_s = since_s
         """For a multi-key (ATOMIC) write, the loop time of the transaction's first try; 0 if this is the first try."""
 
     @property
     def names(self) -> Sequence[bytes]:
-        """The wire names of all keys that the write may change."""
+        """All keys that the write may change, each qualified with its store."""
         return [name for name, _ in self.parts] if self.parts else (self.name,)
 
 
@@ -52,10 +55,11 @@ def reads_value(action: int, check: int) -> bool:
 
 
 def parts_packed(change: Mutation, first_incomplete: Callable[[bytes], int], since_ms: int) -> bytes:
-    """Encode the keys and steps of a multi-key (ATOMIC) write.
+    """Encode the keys of a multi-key (ATOMIC) write, each with its operations.
 
-    Retries resend the result unchanged, so a key's `first_incomplete` sequence number may be outdated. That is
-    harmless: the node only keeps the outcomes of earlier operations for longer.
+    `first_incomplete` gives, for a key, the lowest sequence number whose outcome the client still needs. Retries resend
+    the encoded bytes unchanged, so that number may be outdated. That is harmless: the node only keeps the outcomes of
+    earlier operations for longer.
     """
     packed: bytes = msgpack.encode([since_ms, [(name, first_incomplete(name), steps) for name, steps in change.parts]])
     return packed

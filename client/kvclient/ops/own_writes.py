@@ -1,9 +1,9 @@
 """Read-your-writes for scans and counts (R140).
 
-A replica lists a key as it has committed it, so it lags behind a transaction whose intents are still being resolved.
-The client therefore reads a listed key again, as `get` would, if it has seen a newer version of the key, or if it knows
-the key and the replica marks it as undecided. Other keys are left as listed, so a scan never waits for the transactions
-of clients whose keys it has not used.
+A scan returns each replica's committed value, which may lag behind a transaction that has just completed. The client
+therefore reads a scanned key again, as `get` would, in two cases: it has already seen a newer version of the key, or it
+has used the key before and the replica reports a write in progress. Other keys are returned as scanned, so a scan never
+waits for the transactions of clients whose keys it has not used.
 """
 
 from __future__ import annotations
@@ -24,7 +24,10 @@ from kvclient.wire.values import NO_VERSION, Version, body_is_absent, body_versi
 Row = tuple[str, bytes]
 """A key and its encoded value. In a complete (quorum) scan, an empty value means that the key needs a strong read."""
 READS_S_MAX: Final = 2.0
-"""Time limit for rereading the outdated keys of one scan page. A read may wait a second for an intent (R56)."""
+"""Time limit for rereading the keys of one scan page that may be outdated.
+
+One read may wait a second for a transaction that has locked its key (R56).
+"""
 _EVENTUAL_READ: Final = ReadPlan(0, 1)
 _log = logging.getLogger("kvclient.ops.scan")
 
@@ -60,13 +63,16 @@ class OwnWrites:
         return self.is_ordered and body_version(body) < self.version(key)
 
     def doubted(self, rows: Sequence[Row]) -> list[Row]:
-        """Return the rows of a complete scan, with the values emptied that are older than the caller has seen."""
+        """Return the `rows` of a quorum scan, with an empty value wherever the caller has already seen a newer version.
+
+        An empty value tells the scan to read that key again strongly.
+        """
         return [(key, b"" if body and self.is_outdated(key, body) else body) for key, body in rows]
 
     async def corrected(self, rows: Sequence[Row], *, values: bool) -> list[Row]:
         """Return the scanned rows whose keys exist, after rereading those that may be older than the caller has seen.
 
-        If a read fails, its key stays as listed, and so do the keys of all later pages.
+        If a read fails, its row is returned as scanned, and no key of a later page is reread.
         """
         bodies = dict(rows)
         doubtful = []

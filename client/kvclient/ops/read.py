@@ -31,7 +31,10 @@ async def read_body(
 async def cached_or_session(
     context: ClientContext, own: SessionVersions, message: Get, plan: ReadPlan, max_age_s: float, deadline_s: float
 ) -> ItemReply:
-    """Read a key through the cache, as a session read, or both. `own` holds the versions the caller has observed."""
+    """Read a key, using the cache if `max_age_s` is set, and session consistency if `plan` asks for it.
+
+    `own` holds the key versions that the caller has already observed.
+    """
     name, seen = message.name, NO_VERSION
     fetch = partial(retry.get, context, message, deadline_s)
     message.r = max(0, plan.r)
@@ -50,10 +53,10 @@ async def cached_or_session(
 
 
 async def _for_session(context: ClientContext, message: Get, seen: Version, deadline_s: float) -> ItemReply:
-    """Send a session read to the least loaded replica (R49).
+    """Read a key for a session at the least loaded replica, which must return at least the version `seen` (R49).
 
-    Fall back to a strong read if that fails or the node does not support sessions. A reply that may lack the client's
-    own eventual write is checked like that of a strong read (R111).
+    Fall back to a strong read if that fails or the node does not support sessions. If the reply may lack the client's
+    own eventual write, other replicas may be asked too (R111).
     """
     link = context.router.least_loaded(message.name)
     if link is not None and link.version > 1:

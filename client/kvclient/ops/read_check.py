@@ -1,13 +1,15 @@
-"""Monotonic reads and read-your-writes at the default level: what a client does about an outdated reply (R111, R112).
+"""Gives reads outside a session monotonic reads and read-your-writes, by repeating outdated ones (R111, R112).
 
-A reply is outdated if its version is below the one that the client had written or read before the call. The client then
-asks the other reachable replicas, and returns the first reply that is recent enough. If none is, it tries one strong
-read, because they may hold the version as a proposal whose commit notification was lost. A call never fails here: the
-last resort is the newest reply.
+A reply is outdated if its version is below one that the client had written or read before the call. The extra reads
+never make a call fail: the last resort is an outdated reply.
 
-A strong read may miss an eventual write that its quorum lacks. If that is the client's own write, the read is repeated
-at a replica that has it, because a round always includes its coordinator's copy. If a strong read is below a strong
-version, the key was purged or restored, and the other replicas are asked only so that the client can forget it.
+- After an outdated eventual read, the client asks the other reachable replicas, and returns the first reply that is
+  recent enough. If none is, it tries one strong read, because the replicas may hold the version as a Paxos proposal
+  whose commit notification was lost. Failing that, it returns the newest reply.
+- A strong read may miss the client's own eventual write, if the read's quorum lacks it. The read is then repeated at a
+  replica that has the write, because a Paxos round always includes its coordinator's copy.
+- If a strong read is older than a strong write that the client has seen, the key's tombstone was removed or a backup
+  was restored. The other replicas are then asked only so that the client can forget that version.
 """
 
 from __future__ import annotations
@@ -27,13 +29,16 @@ from kvclient.wire.status import NO_QUORUM
 from kvclient.wire.values import Version, body_version, version_stamp_ms
 
 STRONG_READ_S: Final = 2.0
-"""Time limit of the strong read that follows an outdated reply. Its coordinator may have just lost its quorum."""
+"""Time limit of the strong read that follows an outdated reply.
+
+The node that coordinates the read may have just lost its quorum, and must not delay the call for long.
+"""
 RECENT_MS: Final = 10_000
-"""How long the client remembers an eventual write that no replica has. It may still arrive as a hint (R28)."""
+"""How long the client expects an eventual write that no replica has. Hinted handoff may still deliver it (R28)."""
 
 
 class Answer(NamedTuple):
-    """A node's reply to a read."""
+    """A node's reply to a read, with the connection on which it arrived."""
 
     link: NodeConnection
     reply: ItemReply
@@ -61,9 +66,9 @@ async def checked(context: ClientContext, message: Get, deadline_s: float, first
 async def _repeat_eventual(
     context: ClientContext, message: Get, deadline_s: float, first: Answer, seen: Version
 ) -> Answer:
-    """Repeat an outdated eventual read at the other replicas, and strongly if none has the version `seen`.
+    """Repeat an eventual read that was older than the version `seen` at the other replicas.
 
-    Return the newest answer.
+    If none of them has that version, also try a strong read. Return the newest answer.
     """
     answers = [first, *await _ask(context, message, _others(context, message, first), deadline_s, seen, strong=0)]
     if _newest(answers).version >= seen:
@@ -77,7 +82,10 @@ async def _repeat_eventual(
 async def _repeat_strong(
     context: ClientContext, message: Get, deadline_s: float, first: Answer, seen: Version
 ) -> Answer:
-    """Repeat a strong read at a replica that has the version `seen`. Return `first` if none does, or on failure."""
+    """Repeat a strong read whose answer, `first`, was older than the version `seen`, at a replica that has `seen`.
+
+    Return `first` if no replica has that version, or if the read fails.
+    """
     links = [link for link in _others(context, message, first) if _has_quorum(link)]
     answers = await _ask(context, message, links, deadline_s, seen, strong=0)
     recent = [answer for answer in answers if answer.version >= seen]
@@ -88,9 +96,10 @@ async def _repeat_strong(
 
 
 def _forget_if_gone(context: ClientContext, name: bytes, seen: Version, answers: list[Answer]) -> None:
-    """Forget the version `seen`, which a strong read did not find, if all replicas have answered and it is old.
+    """Stop expecting the version `seen` of a key, after a strong read has not found it.
 
-    The key was then purged or restored, or the write was lost with its disk.
+    This happens only if `answers` covers all replicas and the version is at least `RECENT_MS` old. The key was then
+    deleted and its tombstone removed, a backup was restored, or the write was lost with its disk.
     """
     router, link = context.router, answers[0].link
     replicas = {answer.link for answer in answers}.intersection(router.replicas(name))  # other nodes only forward
@@ -102,7 +111,10 @@ def _forget_if_gone(context: ClientContext, name: bytes, seen: Version, answers:
 async def _read_strongly(
     context: ClientContext, message: Get, answers: list[Answer], deadline_s: float, seen: Version
 ) -> list[Answer]:
-    """Read the key strongly at the first node of `answers` that has a quorum. Return its answer, or an empty list."""
+    """Read the key strongly through the first node in `answers` that can reach a quorum.
+
+    Return a list with that node's answer, or an empty list if there is no such node or the read fails.
+    """
     links = [answer.link for answer in answers if _has_quorum(answer.link)]
     until_s = min(deadline_s, context.loop.time() + STRONG_READ_S)
     return await _ask(context, message, links[:1], until_s, seen, strong=1)

@@ -1,8 +1,8 @@
-"""Detects a failed condition that the key's current value would satisfy, so that the write can be restarted (R23).
+"""Detects that a write's condition has failed although the key's current value satisfies it (R23).
 
-A deduplication table records that a write was refused, but has no space for the value that was in its way. When a node
-repeats the refusal to a later attempt, it attaches the key's current value, which may satisfy the condition: a create
-is refused, yet the key does not exist. Such a write can never be applied, so the client starts a new operation.
+Nodes remember that an operation id was refused, but not the value that caused the refusal. When a node repeats the
+refusal to a retry, it attaches the key's current value, which may contradict it: for example, a create is refused, yet
+the key does not exist. That operation id can never be applied, so the client restarts the write under a new one.
 """
 
 from __future__ import annotations
@@ -27,16 +27,17 @@ from kvclient.wire.integers import operand_most, operand_unpack, parse_integer
 from kvclient.wire.values import body_content, body_is_absent, body_version, format_etag
 
 RESTARTS_MAX: Final = 8
-"""How often one call restarts a refused write with a new operation id.
+"""Maximum number of times that a call restarts a write that was refused although its condition seems to hold.
 
-A limit is needed, because the refusal of an oversized CRDT looks outdated on every try.
+Each restart uses a new operation id. The limit is needed because a CRDT write that is refused for its size looks like
+this on every try.
 """
 
 
 def is_outdated(table: Table, change: Mutation, refusal: Conflict | ConflictAt) -> bool:
-    """Return whether the current value in `refusal` satisfies the condition of the refused write `change`.
+    """Return whether a refusal is out of date: the key's current value in it satisfies the condition of `change`.
 
-    The result is False for a key with several transaction steps.
+    The result is always False if a transaction has several operations on the refused key.
     """
     if isinstance(refusal, ConflictAt):
         name, packed = change.parts[refusal.position]

@@ -22,7 +22,10 @@ _blank_item: Final[Callable[[], Item]] = partial(object.__new__, Item)
 
 
 def new_item(key: str, version: Version, content: bytes, times: Times, explain: Any) -> Item:
-    """Create an item that is not a CRDT, without the cost of the interpreted constructor (decision 0006)."""
+    """Create an `Item` for a value that is not a CRDT.
+
+    This bypasses `Item.__init__`, which is slow to call from this compiled module (decision 0006).
+    """
     item = _blank_item()
     item._fields, item._value = (key, version, content, times, explain, b""), _UNDECODED
     return item

@@ -14,11 +14,13 @@
 - **A request that crashes nodes** must not spread. It is abandoned once `DEATHS_MAX` connections have broken without a
   GOODBYE while it was pending.
 
-An attempt ends when it gets a reply, or its connection is closed or suspected; a later reply is dropped. The exception
-is an attempt that is merely overdue. It is *hedged* (R104): the next attempt goes to another replica, and both are
-awaited. A node has at most one attempt of a request at a time. Only the latest attempt's rejection counts (R23), and a
-write may have been applied as long as an earlier attempt has not been rejected (R21). If a hedge fails, the earlier
-attempts are awaited.
+An attempt ends when it gets a reply, its connection closes, or its node is suspected of having failed. A later reply is
+dropped.
+
+An attempt that is merely overdue does not end, but is *hedged* (R104): the next attempt goes to another replica, and
+both are awaited. If the hedge fails, the earlier attempts are still awaited. A node has at most one attempt of a
+request at a time. Only the latest attempt's rejection counts (R23), and a write may have been applied as long as an
+earlier attempt has not been rejected (R21).
 """
 
 from __future__ import annotations
@@ -112,9 +114,9 @@ class Failover:
         self._again: NodeConnection | None = None
         self._last: KvError | None = None
         self.overdue: dict[NodeConnection, Late] = {}
-        """The earlier attempts that were hedged and have not ended."""
+        """The earlier attempts, by connection, that still await a reply although a later attempt was sent elsewhere."""
         self.retry_until_deadline = False
-        """If True, keep retrying until the deadline regardless of rejections."""
+        """If True, retry until the deadline even if the nodes keep rejecting the request."""
 
     def note(self, link: NodeConnection | None, reply: Reply) -> KvError:
         """Record a failed attempt and return it as an exception."""
@@ -238,7 +240,10 @@ class Failover:
             _discard(latest)
 
     async def wait_for_earlier(self, on_earlier: Callable[[Reply], bool]) -> Won | None:
-        """Wait for the hedged attempts, and return the first whose reply `on_earlier` accepts, or None if all fail."""
+        """Wait for the earlier attempts that are still pending on other nodes.
+
+        Return the first whose reply `on_earlier` accepts, or None if all fail.
+        """
         while (won := self._collect(on_earlier)) is None and (awaited := self._awaited()):
             await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
         return won
@@ -255,7 +260,10 @@ class Failover:
         return [late.reply for late in self.overdue.values() if not late.reply.done()]
 
     def note_answer(self) -> None:
-        """Record that the latest attempt has succeeded, and count that against the nodes that it has overtaken."""
+        """Record that the latest attempt has succeeded.
+
+        Each node that has not yet answered an earlier attempt is noted as slow, which may make routing avoid it.
+        """
         context = self._context
         for link, late in self.overdue.items():
             if not late.is_answered and context.router.note_overtaken(link, context.loop.time()):
@@ -264,7 +272,7 @@ class Failover:
 
 
 class Won(NamedTuple):
-    """The attempt that has answered a request. It may be an earlier one, while a later one is still in progress."""
+    """The connection and the reply of the attempt that succeeded first, out of a request's concurrent attempts."""
 
     link: NodeConnection
     reply: Reply
@@ -286,7 +294,11 @@ async def get(context: ClientContext, message: Get, deadline_s: float) -> ItemRe
 async def read(
     context: ClientContext, message: Get, deadline_s: float, link: NodeConnection | None, reply: Reply, seen: Version
 ) -> ItemReply:
-    """Continue a read whose first attempt ended with `reply`. `seen` is the client's version before the call (R112)."""
+    """Complete a read whose first attempt ended with `reply`, retrying on other nodes if necessary.
+
+    `seen` is the highest version of the key that the client had observed before the call; an older reply causes further
+    reads (R112).
+    """
     if not isinstance(reply, ItemReply):
         await context.pool.enter_loop()
         failover = Failover(context, message.name, deadline_s)
@@ -306,9 +318,10 @@ async def read(
 
 
 async def fold_own_write(context: ClientContext, name: bytes, action: int, check: int, deadline_s: float) -> None:
-    """Read `name` strongly, so that a quorum has the client's latest eventual write before a strong write (R111).
+    """Before a strong write of the key `name`, make sure that a quorum has this client's last eventual write (R111).
 
-    The read is skipped if the strong write does not depend on the value, or if a quorum is known to have it.
+    A strong read achieves that. It is skipped if the strong write (`action` and `check`) does not depend on the key's
+    value, or if a quorum is known to have the eventual write.
 
     Raises the errors of a strong read.
     """
@@ -365,7 +378,7 @@ class WriteRetryLoop:
     operation_id: str = ""
     series: Series | None = None
     is_named: bool = False
-    """Whether earlier calls may have sent the same operation id."""
+    """Whether the caller supplied the operation id, and an earlier call may already have sent it."""
     maybe_applied: bool = field(default=False, init=False)
     """Whether any attempt that has ended may have been applied."""
     answered_by: NodeConnection | None = field(default=None, init=False)
@@ -405,7 +418,10 @@ class WriteRetryLoop:
         return cast(Kind, self._answered(link, reply))
 
     def _answered(self, link: NodeConnection | None, reply: Reply) -> Reply:
-        """Return `reply`. After an eventual write, first route the key to `link`, so that the next read sees it."""
+        """Record that `link` has answered the write, and return `reply`.
+
+        After an eventual write, the key is briefly routed to `link`, so that the next read sees the write.
+        """
         router, name, self.answered_by = self.context.router, self.message.name, link
         if link is not None and not isinstance(self.message, Mutate) and router.pick(name) is not link:
             router.pin(name, link)
@@ -434,7 +450,7 @@ class WriteRetryLoop:
         return await self._failover.next()
 
     def _send(self, link: NodeConnection) -> Awaitable[Reply]:
-        """Send the next attempt. If that raises Overloaded, the previous attempt remains the latest."""
+        """Send the next attempt to `link`. If that raises Overloaded, `message` still holds the previous attempt."""
         message, may_repeat = copy_for_retry(self.message, self.context, self.deadline_s), self.may_repeat
         if isinstance(message, Mutate):
             message.attempt += 1
@@ -459,10 +475,11 @@ class WriteRetryLoop:
         return latest, sending
 
     def _on_earlier(self, reply: Reply) -> bool:
-        """Record the result of an attempt that was hedged, and return whether it is the write's answer (R104).
+        """Handle the reply to an earlier attempt while a later one is pending, and return whether it is final (R104).
 
-        The result is final only if the nodes have recorded it, so that the later attempt can no longer run. They do not
-        record a first attempt that changed nothing, such as a failed condition or the delete of a missing key (R23).
+        It is final only if the nodes have recorded the outcome, so that the later attempt can no longer run. They do
+        not record a first attempt that changed nothing, such as a failed condition or the delete of a missing key
+        (R23).
         """
         message = self.message
         if isinstance(reply, Applied) and isinstance(message, Mutate):
@@ -498,7 +515,7 @@ class WriteRetryLoop:
             raise error
 
     def _lacks_timestamp(self) -> bool:
-        """Return whether the latest attempt got no further than requesting a timestamp."""
+        """Return whether this is an eventual write that has only requested its timestamp, and so has had no effect."""
         return self.may_repeat and isinstance(self.message, Write) and not self.message.stamp
 
     @property

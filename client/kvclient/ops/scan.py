@@ -1,8 +1,9 @@
-"""The kinds of scan: of items, of keys with their headers or sizes, and of store names. `ScanReader` reads their rows.
+"""The kinds of scan: of items, of keys with their metadata or sizes, and of store names.
 
-A scan that reads each partition from one replica is eventually consistent; see `Store.scan`. A complete scan reads each
-partition from a read quorum, and reads a key strongly if the replicas disagree on it. This is necessary because a node
-that was down lacks acknowledged writes until it is repaired (R71).
+`ScanReader` reads the rows for all of them. An ordinary scan reads each partition from one replica, and is eventually
+consistent; see `Store.scan`. A *complete* scan reads each partition from a read quorum, and reads a key strongly if the
+replicas disagree on it. This is necessary because a node that was down lacks acknowledged writes until it is repaired
+(R71).
 """
 
 from __future__ import annotations
@@ -34,12 +35,12 @@ from kvclient.wire.values import NO_VERSION
 CHUNK = 256
 """Number of items that the sync client passes between threads at once."""
 QUORUM_WAIT_S: Final = 1.0
-"""How long a scan that can continue without a quorum waits for connections to one.
+"""How long a scan waits for connections to a quorum, if it may fall back to reading single replicas.
 
 A replica may be up although the client has no connection to it, as just after `connect` or after its restart.
 """
 QUORUM_ERRORS: Final = (QuorumUnreachable, DeadlineExceeded, NotConnected)
-"""The ways in which a complete scan fails without a quorum."""
+"""The errors that a scan of a read quorum can raise if too few replicas are reachable."""
 T = TypeVar("T")
 _log = logging.getLogger("kvclient.ops.scan")
 
@@ -60,10 +61,11 @@ def scan(
     may_fall_back: bool = False,
     with_tokens: bool = False,
 ) -> AsyncIterator[Item]:
-    """Return an iterator over a store's items. The scan is complete if `read`, a strong batch read, is given.
+    """Return an iterator over a store's items.
 
-    With `may_fall_back`, a complete scan that has no quorum continues as an eventual one (R140).
-    InvalidRequest is raised at once; other errors are raised during iteration.
+    If `read`, a strong read of several keys, is given, the scan reads a quorum of replicas, and uses `read` where they
+    disagree. With `may_fall_back`, it continues on single replicas if there is no quorum (R140). InvalidRequest is
+    raised at once; other errors are raised during iteration.
     """
     if limit is not None and (type(limit) is not int or limit < 0):
         raise InvalidRequest(f"limit must be a number of items, 0 or more, not {limit!r:.80}")
@@ -141,7 +143,10 @@ async def pages(
     pool: ConnectionPool, store: str, read: Read, timeout_s: float, *, prefix: str = "", after: str = "",
     partitions: Sequence[int] = (), keys_max: int | None = None, with_tokens: bool = True, own: OwnWrites | None = None,
 ) -> AsyncIterator[list[Item]]:  # fmt: skip
-    """Yield the pages of a complete scan of `partitions` (empty: all). A page may be empty."""
+    """Scan `partitions` (empty: all) at a read quorum, and yield pages of items, which may be empty.
+
+    `read` reads the keys on which the replicas disagree strongly.
+    """
     reader = ScanReader(pool, store, prefix, SCAN_VALUES | SCAN_COMPLETE, keys_max, timeout_s, with_tokens, after)
     reader.partitions = partitions
     while not reader.is_finished:
@@ -158,11 +163,13 @@ async def headers(
     pool: ConnectionPool, store: str, prefix: str, timeout_s: float,
     *, complete: bool, timestamps: bool = False, patient: bool = True,
 ) -> AsyncGenerator[list[Row], None]:  # fmt: skip
-    """Yield pages of the keys under `prefix` without their values, leaving out internal keys (R107).
+    """Yield pages of (key, metadata) under `prefix`, without values and without the internal keys of locks (R107).
 
-    In a complete scan, a key with an empty header needs a strong read. Otherwise all headers are empty, except
-    that with `timestamps` a node may put a timestamp for an eventual write in their place. Unless `patient` is set,
-    the scan waits only briefly for connections to a quorum.
+    With `complete`, a read quorum is scanned. The metadata is then the key's encoded version and times, or empty if the
+    key needs a strong read. Unless `patient` is set, the scan waits only briefly for connections to a quorum.
+
+    Without `complete`, the metadata is empty. With `timestamps`, it may instead be a timestamp that the node has
+    assigned for an eventual write of the key.
     """
     options = SCAN_VALUES | SCAN_HEADERS | SCAN_COMPLETE if complete else SCAN_TIMESTAMPS if timestamps else 0
     listing = ScanReader(pool, store, prefix, options, None, timeout_s, pool.table.settings(store).type != "value")
@@ -175,9 +182,10 @@ async def headers(
 async def marked_headers(
     pool: ConnectionPool, store: str, prefix: str, timeout_s: float, node: str = "", partitions: Sequence[int] = ()
 ) -> AsyncGenerator[list[Row], None]:
-    """Yield pages of the keys under `prefix` with their headers as SCAN_MARKS gives them, leaving out internal keys.
+    """Yield pages of (key, encoded version and times) under `prefix`, without the internal keys of locks.
 
-    If `node` is given, only that node is read, and a node that ignores SCAN_MARKS gives an undecided key no header.
+    If a write to a key is still in progress, its bytes start with `UNDECIDED_MARK`. If `node` is given, only that node
+    is read. If that node is too old to set the mark, it returns empty bytes for such a key.
     """
     options = SCAN_VALUES | SCAN_HEADERS | SCAN_MARKS
     listing = ScanReader(pool, store, prefix, options, None, timeout_s, pool.table.settings(store).type != "value")
@@ -191,7 +199,7 @@ async def marked_headers(
 async def sizes(
     pool: ConnectionPool, store: str, timeout_s: float, partitions: Sequence[int] = ()
 ) -> AsyncIterator[list[tuple[str, int]]]:
-    """Yield pages of a store's keys with their live sizes, including internal keys (R134)."""
+    """Yield pages of a store's keys, including the internal keys of locks, each with its size in bytes (R134)."""
     listing = ScanReader(pool, store, "", SCAN_VALUES | SCAN_HEADERS | SCAN_SIZES, None, timeout_s)
     async for rows in _rows(listing, partitions):
         if any(len(size) != 4 for _, size in rows):  # an older node ignores SCAN_SIZES
@@ -211,10 +219,10 @@ async def stores(
 
 
 async def undecided(pool: ConnectionPool, store: str, prefix: str, timeout_s: float) -> AsyncIterator[str]:
-    """Yield the keys that may have a newer value than the one replica that is read shows (R71).
+    """Yield the keys for which the scanned replica holds a Paxos proposal that it does not know to be chosen (R71).
 
-    If `store` is empty, yield the names of the stores that have any key, even an undecided one. The nodes must support
-    SCAN_UNDECIDED.
+    Such a key may have a newer value than the replica shows. If `store` is empty, yield the names of the stores that
+    have any key, even one that is only proposed. The nodes must support SCAN_UNDECIDED.
     """
     listing = ScanReader(pool, store, prefix, SCAN_VALUES | SCAN_UNDECIDED, None, timeout_s)
     async for rows in _rows(listing):

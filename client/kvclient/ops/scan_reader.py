@@ -2,7 +2,8 @@
 
 Each partition is read from its best reachable replica, or from a read quorum, with one stream per node. If a node
 fails, its partitions are reassigned to their next replicas and resume after the last key received. No key is returned
-twice, and only one page per stream is held in memory. A prefix with a hash tag selects one partition (R164).
+twice, and only one page per stream is held in memory. If the prefix contains a `{hash tag}`, only that tag's partition
+is read (R164).
 
 A reverse scan works the same way. "After" and "last" then refer to the order of the scan, not to that of the keys.
 
@@ -61,7 +62,10 @@ class _Stream:
     def __init__(self, link: NodeConnection, after: str) -> None:
         self.link = link
         self.groups: list[int] = []
-        """The first partition of each group; see `Table.grouped`."""
+        """The groups of partitions that this stream reads, each identified by its first partition.
+
+        A group consists of the partitions that have the same preference list.
+        """
         self.after = after
         self.rows: list[Row] = []
         self.is_last = False
@@ -123,18 +127,24 @@ class ScanReader:
         self._copies = 1
         """Number of replicas from which each partition is read."""
         self._groups: Mapping[int, Sequence[int]] = {}
-        """The partitions to read. Those with the same replicas are always read together, from the same nodes."""
+        """The partitions to read, grouped by preference list; each group's key is its first partition.
+
+        A group is always read as a whole, from the same nodes.
+        """
         self._read_at: dict[int, list[str]] = {}
-        """Names of the nodes from which each group is currently being read."""
+        """For each group of partitions, the names of the nodes from which it is being read."""
         self._refusals: dict[str, int] = {}
 
     def listed(self, rows: list[Row]) -> list[Row]:
-        """Drop the keys of lock queues, and the fencing token counter unless it was requested (R81)."""
+        """Return `rows` without the internal keys of locks.
+
+        The fencing token counter is kept if it was requested (R81).
+        """
         hidden = "" if self.with_tokens else TOKENS
         return [row for row in rows if row[0] != hidden and not is_queue_key(row[0])]
 
     async def next_rows(self) -> list[Row]:
-        """Return the next sorted batch of rows, which ends at the last key that all streams have reached.
+        """Return the scan's next batch of rows in key order, up to the last key that all per-node streams have reached.
 
         After a membership change, all streams restart from the last key returned.
         """
@@ -154,7 +164,11 @@ class ScanReader:
         return self._merged([stream.give(self.after, reverse=reverse) for stream in self._streams])
 
     async def next_items(self, read: Read, own: OwnWrites | None) -> list[Item]:
-        """Return the next batch of a complete scan. Keys that the replicas or `own` leave in doubt go to `read`."""
+        """Return the next batch of items of a scan that reads a quorum of replicas.
+
+        A key is read again with the strong read `read` if its replicas disagree, or if `own` shows that the caller has
+        seen a newer version.
+        """
         batch = await self.next_rows()
         rows = self.listed(batch if own is None else own.doubted(batch))
         unsure = [key for key, body in rows if not body]
@@ -167,7 +181,10 @@ class ScanReader:
         return _items(rows, found)
 
     def _take_ring(self) -> list[int]:
-        """Adopt the client's current ring, and return each group once for every copy that must be read."""
+        """Plan the scan from the client's current routing table, and return the groups of partitions to read.
+
+        Each group appears once for every replica from which it must be read.
+        """
         table = self.pool.table
         self._epoch, self._ring = table.epoch, table.ring
         self._groups = table.grouped(self.partitions or table.prefix_partitions(self.store, self.prefix))
@@ -181,7 +198,7 @@ class ScanReader:
             raise _RingChanged
 
     def _end_spent_streams(self) -> list[int]:
-        """Remove the streams that need their next page, and return their groups."""
+        """Remove the per-node streams that need their next page, and return the groups of partitions that they read."""
         spent = [stream for stream in self._streams if stream.after == self.after and not stream.is_last]
         for stream in spent:
             self._leave(stream)
@@ -189,7 +206,10 @@ class ScanReader:
         return [group for stream in spent for group in stream.groups]
 
     def _merged(self, parts: list[list[Row]]) -> list[Row]:
-        """Merge the streams' rows by key. If a key's copies differ or one is missing, its value is left empty."""
+        """Merge the rows from several nodes into one list in key order, with one row per key.
+
+        If a key's replicas disagree, or one of them lacks the key, its value is empty.
+        """
         if parts == parts[:1] * self._copies:
             return parts[0]
         reverse = bool(self.options & SCAN_REVERSE)
@@ -210,7 +230,10 @@ class ScanReader:
             self._read_at[group].remove(stream.link.name)
 
     async def _read(self, after: str, todo: list[int]) -> list[_Stream]:
-        """Fetch the next page of the groups in `todo` concurrently, with failover, and return the new streams."""
+        """Fetch the page after the key `after` for each group of partitions in `todo`, and return the new streams.
+
+        The nodes are asked concurrently, and a group whose node fails moves to another replica.
+        """
         deadline_s = self.pool.loop.time() + self.timeout_s
         read = []
         deaths: dict[int, int] = {}
@@ -286,7 +309,10 @@ class ScanReader:
         return [link for link in links if link.name not in self._read_at[partition] and self.node in ("", link.name)]
 
     async def _assign(self, after: str, groups: list[int], deadline_s: float) -> list[_Stream]:
-        """Assign each group to the available replica with the fewest failures, and return one stream per node."""
+        """Assign each group of partitions to its usable replica with the fewest failures.
+
+        Return the resulting streams, one per node.
+        """
         shares: dict[str, _Stream] = {}
         for partition in groups:
             links = self._owners(partition) or await self._await_owner(partition, deadline_s)
@@ -315,7 +341,10 @@ class ScanReader:
 
 
 def _items(rows: list[Row], found: Mapping[str, Item | KvError | None]) -> list[Item]:
-    """Return the items of the keys that exist. `found` has the result for each row with an empty body."""
+    """Convert scanned `rows` to items, leaving out the keys that do not exist.
+
+    A row with an empty value was read again, and its result is taken from `found`.
+    """
     items: list[Item] = []
     for key, body in rows:
         if len(body) > BODY_HEADER_BYTES and body[BODY_HEADER_BYTES] <= TAG_JSON:

@@ -1,6 +1,6 @@
 """The subscriptions of one prefix watch: a long poll at every node, whose replies name the keys that changed (R108).
 
-If the prefix contains a hash tag, only the replicas of its partition are polled (R164).
+If the prefix contains a `{hash tag}`, all its keys are in one partition, and only its replicas are polled (R164).
 
 A subscription *counts* if it was confirmed before the latest scan began and has lost no notification since. While the
 subscriptions that count include a quorum of every partition, no change can go unnoticed, and no scan is needed. One
@@ -33,7 +33,10 @@ RETRY_S: Final = 0.5
 HINTS_MAX: Final = 65_536
 """Maximum number of changed keys that wait to be read. Beyond that they are dropped, and a scan finds the changes."""
 UNKNOWN: Final = b"?"
-"""A placeholder in `Subscriptions.hints` that equals no real version, so that the key is always read again."""
+"""Stands for the version of a changed key if the nodes have reported different ones.
+
+It equals no real version, so the key is always read again.
+"""
 
 
 @dataclass(eq=False)
@@ -51,10 +54,10 @@ class Subscriptions:
         self.hints: dict[str, bytes] = {}
         """For each changed key, the version that the nodes reported (empty if absent), or UNKNOWN if they differ."""
         self.changed = asyncio.Event()
-        """Set when there is a new hint, or when a subscription has begun, overflowed or ended."""
+        """An event that is set when a node reports a changed key, or a subscription begins, overflows or ends."""
         self.is_closed = False
         self.quorum = 0
-        """How many replicas of each partition need an unbroken subscription, so that no change is missed."""
+        """How many replicas of each partition must be subscribed without a gap, so that no change is missed."""
         self._pool = pool
         self._store, self._prefix = store, prefix
         self._name = f"{store}\0{prefix}".encode()
@@ -86,7 +89,10 @@ class Subscriptions:
         return all(len(replicas & nodes) >= min(self.quorum, len(replicas)) for replicas in self._replica_sets)
 
     def on_scan(self) -> None:
-        """Mark the confirmed subscriptions as unbroken, because the scan that now begins finds what they missed."""
+        """Note that a scan begins, which finds all earlier changes.
+
+        The subscriptions that the nodes have confirmed therefore count as having no gap from now on.
+        """
         for subscription in self._by_node.values():
             subscription.counts = subscription.number != 0
 
@@ -186,7 +192,10 @@ class Subscriptions:
             self._cancel(subscription.link, subscription.number)
 
     def _cancel(self, link: NodeConnection, number: int) -> None:
-        """Free the node's slot. If the request does not arrive, the subscription expires because it is not polled."""
+        """Ask the node of `link` to end the subscription `number`.
+
+        If the request is lost, the subscription expires anyway, because it is no longer polled.
+        """
         with suppress(Overloaded):
             link.send_request(WatchPrefix(0, self._name, self._epoch, number, 0), self._pool.loop.time() + GRACE_S)
 

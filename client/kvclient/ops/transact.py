@@ -75,15 +75,16 @@ class KeySteps(NamedTuple):
 
     @property
     def rank(self) -> int:
-        """Sort key for choosing the transaction's primary, which is the key with the lowest rank (R53).
+        """Sort key for choosing the transaction's primary key, which records the commit decision; lowest wins (R53).
 
-        The primary is not locked, so a key that is only checked, and probably read by many, is the best choice.
+        Unlike the other keys, the primary is not locked. A key that is only checked, and probably read by many clients,
+        is therefore the best choice.
         """
         return 0 if self.last_write is None else 2 - any(check != CHECK_NONE for _, check, *_ in self.steps)
 
 
 def make_steps(operations: Operations, ttl_ms: int, *, is_first_write: bool) -> list[Step]:
-    """Validate one key's operations and convert them to wire steps. Raises InvalidRequest.
+    """Validate one key's transaction operations, and convert each to the tuple that is sent. Raises InvalidRequest.
 
     `ttl_ms` is the default TTL. With `is_first_write`, a `Put` that specifies no condition requires a missing key.
     """
@@ -142,9 +143,10 @@ async def run(
 
 
 async def _fold_own_writes(context: ClientContext, parts: Sequence[KeySteps], timeout_s: float) -> float:
-    """Read strongly the keys whose steps depend on an eventual write of this client that a quorum may lack (R111).
+    """Before a transaction, make sure that a quorum has this client's eventual writes of its keys (R111).
 
-    Return what is left of `timeout_s`.
+    This takes a strong read of each key that has such a write and whose operations depend on its value. Return what is
+    left of `timeout_s`.
     """
     deadline_s = context.loop.time() + timeout_s
     dependent = {
@@ -165,9 +167,10 @@ async def _fold_own_writes(context: ClientContext, parts: Sequence[KeySteps], ti
 async def read_locked(
     context: ClientContext, names: Sequence[bytes], timeout_s: float, since_s: float
 ) -> dict[bytes, bytes] | None:
-    """Read two or more keys in one transaction, which locks them, and return the body of each (R58).
+    """Read two or more keys atomically, in a transaction that locks them, and return their encoded values (R58).
 
-    Return None if the nodes could not do that. `since_s` is the loop time of the caller's first try.
+    Return None if the transaction fails or the nodes do not support it. `since_s` is the loop time of the caller's
+    first try.
     """
     packed = [(name, _pack([(KEEP, CHECK_NONE, "", b"", 0)])) for name in names]
     change = Mutation(names[0], ATOMIC, CHECK_NONE, "", b"", 0, 0, MIN_VERSION_LOCKED_READS, packed, since_s)

@@ -1,12 +1,14 @@
 """The read-modify-write loop behind `Store.update`, and its exactly-once retries (R69, R70).
 
-Calls without an operation id are batched by `update_queue`. An operation id is one of two kinds:
+Calls without an operation id (idempotency key) are batched into shared writes by `update_queue`. A caller can pass two
+kinds of id:
 
 - An id from `new_operation_id()` identifies the call itself. The conditional write runs under that id, and after a
   conflict under the next id of a deterministic chain (`OperationId.next`). A retry from any process follows the same
   chain and either finds the attempt that was applied or makes it, so the function takes effect once.
-- An id from OutcomeUnknown identifies a shared write and the call's position in it (`OperationId.part`). The client
-  first ensures that this write, unless it was already applied, never will be. It then applies the function again.
+- An id from OutcomeUnknown identifies an earlier shared write, and the call's position in it (`OperationId.part`). If
+  that write was applied, the update is done. Otherwise the client ensures that it never will be, and applies the
+  function again.
 """
 
 from __future__ import annotations
@@ -58,19 +60,22 @@ class Update:
     ttl_ms: int
     timeout_s: float
     keeps_ttl: bool = False
-    """Whether `ttl_ms` applies only if the call creates the key (R106)."""
+    """True for `ttl="keep"`: an existing key keeps its expiry, and `ttl_ms` applies only to a new key (R106)."""
 
     def __post_init__(self) -> None:
         loop = asyncio.get_running_loop()
         self.deadline_s = loop.time() + self.timeout_s
         self.outcome: asyncio.Future[Item | BaseException] = loop.create_future()
         self.since = 0
-        """Number of requests that had been sent for the key when the call started."""
+        """How many requests the key's queue had sent when this call joined it.
+
+        It tells whether the value that the function got was fetched during the call.
+        """
         self.made = b""
         self.raised: BaseException | None = None
         """The exception that the update function last raised, until it is delivered; None if the function returned."""
         self.operation_id: OperationId | None = None
-        """The id of the write in flight that contains this call's result."""
+        """The operation id of the batched write that carries this call's result, while that write is in flight."""
         self.lost: EtagMismatch | None = None
         self.races = 0
         self._context = contextvars.copy_context()
@@ -95,10 +100,10 @@ class Update:
         return self.made
 
     def change(self, base: Item | None, earlier: Sequence[Update] = ()) -> Mutation:
-        """Return the write of the function's result, conditional on the key still being `base`.
+        """Return the write that stores the update function's result, provided that the key is still the item `base`.
 
-        `earlier` are the calls before this one that share the write. With `ttl="keep"`, the latest TTL among them
-        applies.
+        `earlier` are the previous calls that are batched into the same write. If this call has `ttl="keep"`, the last
+        TTL that one of them set applies.
         """
         check, etag = (CHECK_ABSENT, "") if base is None else (CHECK_ETAG, base.etag)
         timer = next((call for call in (self, *reversed(earlier)) if not call.keeps_ttl), None)
@@ -107,7 +112,10 @@ class Update:
         return Mutation(self.name, PUT, check, etag, self.made, (timer or (*earlier, self)[0]).ttl_ms)
 
     def expiry_after(self, before_ms: int | None, issued_at_ms: int) -> int:
-        """Return the key's expiry after this call, given the one before it, which is None for a missing key."""
+        """Return the key's expiry time in ms after this call.
+
+        `before_ms` is the previous one, or None for a new key.
+        """
         if self.keeps_ttl and before_ms is not None:
             return before_ms
         return issued_at_ms + self.ttl_ms if self.ttl_ms else 0
@@ -178,9 +186,10 @@ async def run(
 
 
 async def _settle(context: ClientContext, call: Update, operation: OperationId) -> Version | None:
-    """Return the version that an earlier write produced, or None after ensuring that it is never applied.
+    """Resolve the earlier write `operation`, whose outcome was unknown.
 
-    Raises OutcomeUnknown.
+    If it was applied, return the version that it produced. Otherwise ensure that it never will be, and return None.
+    Raises OutcomeUnknown if neither is possible.
     """
     shared = operation._replace(part=0)
     # This ETag never matches, so the write only uses up the operation id.

@@ -4,8 +4,8 @@
   is written with a compare-and-swap. A hot key therefore costs one round per batch instead of a conflict per call. The
   effect is as if the calls had run serially: an exception ends only its own call, the last call's `ttl` applies, and
   only the last item has the current ETag (see `version_before`).
-- An exception is delivered only if the function's input was the key's value at some point during the call: either the
-  write based on it was applied, or it was read after the call started. Otherwise the function runs again.
+- A function's exception reaches the caller only if the function's input was not stale: either the batch's write
+  succeeded, or the key was read after the call started. Otherwise the function runs again.
 - A conflict returns the current item, and the result of a write is reused briefly, so neither needs another read.
 - The winner of a conflict can send its next write before the losers learn that they lost, and would starve them. A
   client that has met a conflict therefore pauses after each successful write for about as long as the write took. Other
@@ -97,7 +97,7 @@ class _Key:
         self._waiting: deque[Update] = deque()
         self._sent = 0
         self._base: Item | None = None
-        """The key's last known item, usable as the base of a write until `_known_until_s`."""
+        """The key's last known item. Until `_known_until_s`, updates start from it instead of reading the key."""
         self._known_until_s = 0.0
         self._not_before_s = 0.0
         self._wins = 0
@@ -181,7 +181,7 @@ class _Key:
         return calls
 
     async def _write(self, calls: list[Update]) -> None:
-        """Write the batch's final value, on the condition that the key still has the base item."""
+        """Write the final value of a batch of updates, provided that the key has not changed since it was read."""
         made = [call for call in calls if call.raised is None]
         if not made:
             self._raise(calls)
@@ -254,6 +254,6 @@ class _Key:
 
 
 def _name(calls: list[Update], operation_id: OperationId) -> None:
-    """Give each call the operation id of the shared write, with its own `part` number."""
+    """Give each call of a batch the operation id of their shared write, with the call's position as its `part`."""
     for part, call in enumerate(calls, 1):
         call.operation_id = operation_id._replace(part=part)

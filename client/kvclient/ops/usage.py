@@ -1,7 +1,7 @@
-"""Sums the nodes' counts to the usage of one copy of each store (R134).
+"""Computes the size of one copy of each store by adding up the counts that the nodes keep (R134).
 
-A *range* is one partition of all stores with the same replication factor. Each range is requested from its first
-replica. If that node does not reply, or has not counted the range since it started, the next replica is asked.
+Nodes count by *range*: one partition of all stores with the same replication factor. Each range is requested from its
+first replica. If that node does not reply, or has not counted the range since it started, the next replica is asked.
 """
 
 from __future__ import annotations
@@ -76,7 +76,10 @@ async def fetch_usage(pool: ConnectionPool, store: str, timeout_s: float) -> dic
 async def _ask(
     pool: ConnectionPool, store: str, shares: dict[str, list[Range]], timeout_s: float, failures: dict[str, str]
 ) -> list[dict[str, Any]]:
-    """Ask each node for its share of the ranges. Return the replies, and add the other nodes to `failures`."""
+    """Ask each node in `shares` for the usage counts of its listed partitions, and return the replies.
+
+    A node that gives none is added to `failures`, with the reason.
+    """
     deadline_s, pending, replies = pool.loop.time() + timeout_s, [], []
     for name, ranges in shares.items():
         link = pool.links.get(name)

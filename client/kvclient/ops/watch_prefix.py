@@ -1,11 +1,12 @@
 """Watches a prefix by list and watch: subscribe, scan, and then read each key that a node reports as changed (R108).
 
-The watch keeps the version of every existing key under its prefix, and yields what differs from that table. A node's
-notification is only a hint; every item comes from a complete scan, a strong read, or a read that a quorum confirms
-(`confirm`). Scans and reads never overlap, so a key's states are yielded in order.
+The watch remembers the version of every existing key under its prefix, and yields a key when its version changes. A
+node's notification only says which key to read. Every item comes from a quorum scan, a strong read, or a read whose
+version a quorum confirms (see `confirm`). Scans and reads never overlap, so a key's states are yielded in order.
 
-All progress is kept in attributes, so a step that fails loses nothing. Each step runs in a background task, which
-outlives a caller that stops waiting. The watch therefore advances however short the caller's timeouts are.
+The work is done in *steps*, each of which scans or reads one batch of keys. All progress is kept in attributes, so a
+step that fails loses nothing. Each step runs in a background task, which outlives a caller that stops waiting. The
+watch therefore advances however short the caller's timeouts are.
 """
 
 from __future__ import annotations
@@ -32,21 +33,21 @@ from kvclient.wire.lock_keys import TOKENS, is_queue_key
 from kvclient.wire.values import NO_VERSION, Version, version_stamp_ms
 
 BATCH_KEYS: Final = 256
-"""Keys that one step scans or reads. This bounds the changes that wait for the program."""
+"""Number of keys that a prefix watch scans or reads at a time, which bounds the changes that it buffers."""
 SUBSCRIBE_S: Final = 1.0
 """How long a prefix watch delays its scan until a quorum of the replicas has confirmed its subscriptions."""
 STRAGGLERS_S: Final = 0.05
-"""How long a prefix watch delays its scan for the remaining subscriptions, once a quorum has confirmed."""
+"""Once a quorum has accepted a prefix watch's subscriptions, how long its scan waits for the other nodes to do so."""
 POLL_S: Final = 1.0
 """Additional pause between scans while too few nodes accept a subscription."""
 SCAN_PAUSE_S_MAX: Final = 10.0
 """A scan is followed by a pause as long as it took, up to this limit, so that scans leave time for other work."""
 RETRY_S: Final = 0.2
-"""Pause before a failed step is repeated, and before a key that is due to expire is read again."""
+"""Pause before a failed scan or read is repeated, and before a key that should have expired is read again."""
 _CONFIRM_BYTES_MAX: Final = 32 * 1024
-"""Bytes of keys in one request for versions, which must fit into the smallest frame that a node accepts."""
+"""Maximum total size of the keys in one `ReadVersions` request, so that it fits every node's frame size limit."""
 _CLOCK_S: Final = 1.0
-"""Longest wait while a key has an expiry time, because the cluster's time may jump."""
+"""Longest time that a watch sleeps while one of its keys has an expiry, because the cluster's clock may jump."""
 
 
 class KeyChange(NamedTuple, Generic[V]):
@@ -86,7 +87,10 @@ class PrefixWatch(Generic[V]):
         timeout_s: float,
         wait_for_cluster: bool = False,
     ) -> None:
-        """Create the watch. `scan` starts a complete scan after a key, and `read` is the store's `get_many`."""
+        """Create the watch.
+
+        `scan(after)` starts a quorum scan of the prefix after the given key, and `read` is the store's `get_many`.
+        """
         self._pool, self._loop = pool, pool.loop
         self._subscriptions = Subscriptions(pool, store, prefix)
         self._store, self._start_scan, self._timeout_s = store, scan, timeout_s
@@ -100,12 +104,12 @@ class PrefixWatch(Generic[V]):
         self._unread: dict[str, bool] = {}
         """The keys to read, oldest first, each with whether its change notification was for an eventual write."""
         self._postponed: dict[str, bool] = {}
-        """The keys to read again at `_retry_s`."""
+        """The keys that should have expired but still existed when read. They are read again at the time `_retry_s`."""
         self._scan: _Scan | None = None
         self._scanned_s = self._retry_s = -inf
         self._failing_since_s = inf
         self._step: asyncio.Task[None] | None = None
-        """The task of the current scan or read step. It is cleared once a caller has seen it finish."""
+        """The task that is scanning or reading the watch's current batch of keys, until a caller has seen it finish."""
         self._failure: Exception | None = None
         """The error of the latest scan or read step, until it is raised to the caller."""
         self._is_synced = self._is_running = False
@@ -143,7 +147,10 @@ class PrefixWatch(Generic[V]):
         return not self._subscriptions.is_closed
 
     async def _advance(self) -> None:
-        """Wait for the end of one step, or for a notification if there is nothing to do. Raises the step's error."""
+        """Run the watch's next batch of scanning or reading, and raise its error if it fails.
+
+        If there is nothing to do, wait for a notification instead.
+        """
         if self._step is None:
             self._subscriptions.changed.clear()
             if (step := self._next_step()) is None:
@@ -163,7 +170,10 @@ class PrefixWatch(Generic[V]):
         return partial(self._read_keys, keys) if (keys := self._keys_to_read()) else None
 
     async def _run(self, step: Callable[[], Awaitable[None]]) -> None:
-        """Run one scan or read step. Save its error for the caller if it is permanent or has outlasted the timeout."""
+        """Run `step`, one batch of scanning or reading.
+
+        If it fails, save the error for the caller to raise, unless it is temporary and the watch may still retry.
+        """
         started_s = self._loop.time()
         try:
             await step()
@@ -350,7 +360,7 @@ class _Expiries:
 
 
 async def next_changes(watch: PrefixWatch) -> list[KeyChange]:
-    """Wait for a change, and return all that are ready, for the sync client."""
+    """Wait until the watch has a change, and return all buffered changes, so that a sync client gets them at once."""
     await watch._fill()
     changes = list(watch._ready)
     watch._ready.clear()

@@ -40,7 +40,7 @@ async def run(call: Call[T], reply: Reply | None = None) -> T:
 
 
 async def _retry(call: Call[Any], reply: Reply) -> Reply:
-    """Continue a call whose first attempt ended with `reply` or was not sent, and return its answer."""
+    """Retry a call whose first attempt was not sent or ended with the non-final `reply`, and return the final reply."""
     context, link, deadline_s = call.context, call.link, call.deadline_s
     await context.pool.enter_loop()
     if isinstance(call, Read):
@@ -107,11 +107,13 @@ async def _mutate_named(
     *expected: type[Kind],
     is_text: bool,
 ) -> Kind:
-    """Run an operation with a caller-supplied id, or fetch its outcome.
+    """Run a strong write under a caller-supplied operation id, or fetch its outcome if it has already run.
 
-    Unless this client issued the id and knows that it is unused (`IssuedIds`), any client may have sent it before. The
-    call then starts as a second attempt, whose rejection is recorded (R23), and a rejection of this call alone is never
-    reported as "not applied". In both cases `first_incomplete` is 0, so the nodes discard no earlier outcomes.
+    Any client may have sent the id before, unless this client issued it and knows that it is unused (`IssuedIds`). If
+    it may have been sent, the call starts at attempt 2, so that the nodes record a rejection (R23). A rejection that
+    covers only this call's attempts is then never reported as "not applied".
+
+    The request's `first_incomplete` is always 0, so the nodes discard no earlier outcomes.
     """
     if operation.part:
         raise InvalidRequest(f"the operation id {operation} belongs to an update: only update() accepts it")
@@ -150,9 +152,9 @@ async def _mutate_named(
 
 
 async def _wait_for_first_call(context: ClientContext, operation: OperationId, deadline_s: float) -> None:
-    """If another call of this client is the sole sender of this operation id, wait until that call ends.
+    """Wait until no earlier call of this client is still sending `operation`.
 
-    Raises OutcomeUnknown at the deadline.
+    Concurrent attempts would make that call's rejections inconclusive. Raises OutcomeUnknown at the deadline.
     """
     while (ending := context.issued.in_flight(operation)) is not None:
         await asyncio.wait((ending,), timeout=max(0.0, deadline_s - context.loop.time()))
@@ -165,7 +167,7 @@ async def _wait_for_first_call(context: ClientContext, operation: OperationId, d
 async def merge(context: ClientContext, message: Merge, timeout_s: float) -> ItemReply | Conflict:
     """Run one eventual CRDT operation. It is never resent, so a lost reply raises OutcomeUnknown.
 
-    Adds to a counter do not depend on each other, so those to a hot one may go to any replica.
+    Adds to a counter commute, so the adds to a frequently changed counter may go to any of its replicas.
     """
     began_s = context.loop.time()
     deadline_s = began_s + timeout_s
