@@ -19,9 +19,9 @@ class Locks:
         self.held: dict[tuple[str, str, object], object] = {}
         """Maps (store, key, holding task or thread) to the `Lease.lost` signal of each lock that this client holds."""
         self.keys: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
-        """Local locks for keys on which this client's transactions have conflicted, by wire name (see `atomically`)."""
+        """An in-process lock for each key on which this client's transactions conflicted, so that they take turns."""
         self.computations: dict[bytes, asyncio.Event] = {}
-        """The keys that a `get_or_compute` computes or waits for, by wire name, each with the event of its end."""
+        """The keys for which a `get_or_compute` call is in progress, each with an event that is set when it ends."""
         self.has_warned = False
         """True once the client has warned of a caller that waits for its own lock."""
 

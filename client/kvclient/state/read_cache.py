@@ -42,22 +42,25 @@ class _Entry:
         self.plan = plan
         """The consistency of the read. The entry can serve reads that require the same or less."""
         self.reply = reply
-        """A future for the read's reply or error. Its result is None if the sender gave up; others then retry."""
+        """A future for the read's reply or error.
+
+        It resolves to None if the call that sent the read gave up, and the calls that shared the read then retry.
+        """
         self.size_bytes = 0
 
     def is_before(self, version: Version) -> bool:
-        """Return whether the reply has arrived and its version is older than `version`."""
+        """Return whether this entry's read has completed with a version older than `version`."""
         found = self.reply.result() if self.reply.done() else None
         return isinstance(found, ItemReply) and body_version(found.body) < version
 
 
 class ReadCache:
-    """One client's cache of read replies, by wire name."""
+    """One client's cache of read replies, indexed by store-qualified key."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.bytes_max = BYTES_MAX
         self.is_used = False
-        """False until the first cached read. Until then, writes need not be reported."""
+        """False until the first read with a `max_age`. Until then, writes need not update the cache."""
         self._loop = loop
         self._lock = RLock()
         self._known: OrderedDict[bytes, _Entry] = OrderedDict()

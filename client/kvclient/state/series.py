@@ -49,7 +49,7 @@ class Series:
         return sequence
 
     def first_incomplete(self, name: bytes) -> int:
-        """Return the lowest sequence number on the key `name` that has no definite outcome yet, or 0 if none."""
+        """Return the lowest sequence number of a write to the key `name` without a definite outcome, or 0 if none."""
         held = self._open.get(name, 0)
         if isinstance(held, int):
             return held
@@ -57,7 +57,7 @@ class Series:
             return next(iter(held), 0)
 
     def end(self, sequence: int, *names: bytes) -> None:
-        """Mark an operation with a definite outcome as complete on each of `names`."""
+        """Record that the write with the number `sequence` has a definite outcome on each of its keys, `names`."""
         if self._lock is None:
             self._end(sequence, names)
         else:

@@ -1,11 +1,11 @@
 """Tracks the key versions that a client or a session has observed, and encodes them as a token (R49-R52).
 
-The client-wide table also records the *holder* of each key: the node that acknowledged the client's latest eventual
-write, until a strong result includes that write (R111).
+For each key, the client-wide table also records the node that acknowledged the client's latest eventual write (the
+*holder*). It is kept until a strong read or write shows that a quorum has that write (R111).
 
-A token has at most 2,236 characters. It is the base64 encoding of a checksum, one byte that marks it as partial, and a
-name hash and a version for each of the most recently used keys. A forged or outdated token affects only the session
-that uses it: its reads become strong, or it loses its own guarantees.
+A token has at most 2,236 characters. It is the base64 encoding of a checksum, one byte that says whether keys were left
+out, and a hash of the key and a version for each of the most recently used keys. A forged or outdated token affects
+only the session that uses it: its reads become strong, or it loses its own guarantees.
 """
 
 from __future__ import annotations
@@ -29,13 +29,16 @@ CLIENT_KEYS_MAX: Final = 16_384
 """Number of keys that a client remembers. Names are hashed, so a full table takes about 4 MiB whatever the keys are."""
 TOKEN_KEYS_MAX: Final = 32
 _UNKNOWN_HOLDER: Final = "?"
-"""Replaces a node name if several nodes have acknowledged the client's eventual writes of a key."""
+"""Stored in place of a node's name if different nodes have acknowledged this client's eventual writes of a key."""
 _HASH_BYTES: Final = 8
 _COMPLETE, _PARTIAL = b"\0", b"\1"
 
 
 class _Key:
-    """The highest observed version of one key, and its holder or ""."""
+    """The highest observed version of one key, and the node that holds the client's last eventual write of it.
+
+    `holder` is "" if there is no such write, or if a quorum is known to have it.
+    """
 
     __slots__ = ("holder", "version")
 
@@ -46,17 +49,18 @@ class _Key:
 class SessionVersions:
     """The highest version observed for each of the `keys_max` most recently used keys.
 
-    An eventual write carries this version, so that it is ordered after every value that its client has observed,
-    regardless of clock skew (R50). A session read carries it, and a default read is compared with it, to guarantee
-    monotonic reads (R49, R112). The table is thread-safe once `allow_threads` has been called.
+    An eventual write carries its key's version, so that it is ordered after every value that its client has observed,
+    regardless of clock skew (R50). For monotonic reads, a session read sends the version as a minimum (R49), and the
+    reply to any other read is checked against it (R112). The table is thread-safe once `allow_threads` has been called.
     """
 
     def __init__(
         self, token: object = None, client: SessionVersions | None = None, keys_max: int = SEEN_KEYS_MAX
     ) -> None:
-        """Start with the versions in `token`, if it is given.
+        """Create a table of observed key versions, starting with those in the session token `token`, if given.
 
-        Versions that nodes report later are also recorded in `client`, the client-wide table. The token's are not.
+        `client` is the client-wide table. Versions that nodes report later are also recorded there, but the token's are
+        not.
         """
         self._client = client
         self._keys_max = keys_max
@@ -75,10 +79,10 @@ class SessionVersions:
         self.record(name_hash(name), version, False, "")
 
     def record(self, key: int, version: Version, is_strong: bool, holder: str) -> None:
-        """Record an observed version of the name with the hash `key`. A full table evicts its least recently used key.
+        """Record that `version` was observed for the key whose hash is `key`. A full table evicts its oldest key.
 
-        `is_strong` has the effect of `on_strong_result`. A `holder` is the node that has acknowledged the eventual
-        write `version`, which a quorum may still lack (R111).
+        `is_strong` means that a strong operation returned the version, so a quorum has it. `holder`, if not empty, is
+        the node that acknowledged `version` as an eventual write, which a quorum may still lack (R111).
         """
         if self._client is not None:
             self._client.record(key, version, is_strong, holder)
@@ -111,7 +115,7 @@ class SessionVersions:
         return self.version_by_hash(name_hash(name))
 
     def version_by_hash(self, key: int) -> Version:
-        """Return the highest observed version of the name with the hash `key`, or NO_VERSION."""
+        """Return the highest observed version of the key whose hash is `key`, or NO_VERSION."""
         known = self._keys.get(key)
         return NO_VERSION if known is None else known.version
 
@@ -123,12 +127,15 @@ class SessionVersions:
                 del self._keys[key]
 
     def clear(self) -> None:
-        """Remove all versions and holders."""
+        """Forget everything that has been recorded about all keys."""
         with self._lock or nullcontext():
             self._keys.clear()
 
     def holder(self, name: bytes) -> str:
-        """Return the node that acknowledged the client's eventual write of `name` if a quorum may lack it, or ""."""
+        """Return the node that acknowledged this client's last eventual write of the key `name`.
+
+        Return "" if there is no such write, or if a quorum is known to have it.
+        """
         known = self._keys.get(name_hash(name))
         return known.holder if known is not None and known.holder and version_stamp_ms(known.version) else ""
 
@@ -157,9 +164,9 @@ class SessionVersions:
 
 
 def _parse(token: object) -> tuple[dict[int, Version], bool]:
-    """Return a token's versions, and whether it omits some that its session observed.
+    """Decode a session token into its versions by key hash, and whether it omits keys that its session observed.
 
-    An invalid token is treated as one that omits all of them.
+    An invalid token is treated as one that omits all keys.
     """
     if not isinstance(token, str):
         raise InvalidRequest(f"a session token must be str, not {token!r:.80}")
