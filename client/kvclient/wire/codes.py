@@ -27,9 +27,9 @@ LIMITS_DIFFER: Final = "other limits"
 # -- Reasons why an outcome is unknown. A node sends each as OUTCOME_UNKNOWN, with its own message.
 
 IN_DOUBT: Final = "in doubt"
-"""The outcome is unknown because too few replicas acknowledged the write.
+"""A write's outcome is unknown because too few replicas acknowledged it.
 
-Unlike with the other causes of an unknown outcome, a retry can determine the outcome.
+A retry can still determine the outcome, which is not true of the other reasons for an unknown outcome.
 """
 NOT_RETRYABLE: Final = "sent once"
 ALREADY_COMPLETED: Final = "answered"
@@ -51,7 +51,7 @@ WRONG_CLUSTER: Final = "cluster"
 IDENTITY_REJECTED: Final = "identity"
 """The node's data directory is a clone, or has lost state. The node must stop (R1)."""
 CANDIDATE: Final = "candidate"
-"""An operator has not admitted the node yet."""
+"""The connection is refused because the connecting node is new, and an operator has not admitted it to the cluster."""
 PEER_LEFT: Final = "left"
 PEER_SILENT: Final = "silent"
 CONNECTION_LOST: Final = "lost"

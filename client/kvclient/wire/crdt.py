@@ -1,6 +1,6 @@
 """The state and encoding of the CRDTs: counters, observed-remove sets and multi-value registers (siblings).
 
-A state is a set of operations, each identified by its *actor* and a sequence number:
+A state is a set of operations, each identified by a *dot*: the writer that made it (its *actor*) and a sequence number.
 
     seen      version vector: actor -> number of its latest operation; all earlier ones are included too
     dots      (actor, number) -> (element, payload), for each operation that still contributes to the value
@@ -40,10 +40,10 @@ TYPES: Final = {"counter": TAG_COUNTER, "set": TAG_SET, "siblings": TAG_SIBLINGS
 """Maps each CRDT store type to its content tag."""
 ACTOR_BYTES = 16
 AMOUNT_MAX = (1 << 56) - 1
-"""Limit on the magnitude of an actor's subtotal and of a value assigned to a counter.
+"""Limit on the magnitude of a value assigned to a CRDT counter, and of each writer's share of the total.
 
-A strong put sets the total by giving the Paxos register a subtotal that offsets all the others. The limit ensures that
-this subtotal always fits in 64 bits.
+A strong put sets the total by adding a share that offsets all the others. The limit ensures that this share always fits
+in 64 bits.
 """
 
 _Seen = list[tuple[bytes, int]]
@@ -105,10 +105,10 @@ def decode(content: bytes) -> State:
 
 
 def parse_operand(tag: int, content: bytes) -> Any:
-    """Decode the operand of an operation on a CRDT of type `tag`. `content` is encoded like a non-CRDT value.
+    """Decode the argument of an operation on a CRDT of type `tag`. `content` is encoded like an ordinary value.
 
-    Return an amount for a counter, sorted unique elements for a set, or `content` itself for siblings. Raises
-    ValueError.
+    Return an amount for a counter, sorted unique elements for a set, or `content` itself for siblings (a multi-value
+    register). Raises ValueError.
     """
     if not content or content[0] > TAG_JSON:
         raise ValueError("the content of a plain value was expected")

@@ -55,7 +55,10 @@ def operand_most(operand: bytes) -> int:
 
 
 def with_sum(version: Version, total: int) -> Version:
-    """Embed the sum in the strong version that an add produced, for the reply."""
+    """Return `version` with an add's resulting sum stored in its timestamp field, which a strong write leaves at 0.
+
+    The reply to an add carries both in this form.
+    """
     return Version(version[:BALLOT_BYTES] + _SUM.pack(total) + version[_SUM_END:])
 
 

@@ -12,8 +12,9 @@ TOKENS: Final = "lock-tokens"
 _QUEUE_MARK: Final = "\x1flock-queue"
 _QUEUE_SUFFIX: Final = re.compile(_QUEUE_MARK + r"(/[0-9a-f]{16})?\Z")
 _STEM_BYTES_MAX: Final = 960
-"""Maximum bytes of a lock's key that its queue key repeats. Within the key limit of 1,024 bytes, this leaves room for
-a hash (16), `_QUEUE_MARK` (11) and a client's id (17).
+"""Maximum bytes of a lock's key that are copied into the names of the internal keys for its waiters.
+
+Within the key limit of 1,024 bytes, this leaves room for a hash (16), `_QUEUE_MARK` (11) and a client's id (17).
 """
 
 
@@ -31,10 +32,16 @@ def presence_key(lock: str, client: str) -> str:
 
 
 def computation_key(key: str) -> str:
-    """Return the key of the lock under which `key` is computed. It has the form of a presence key, so it is hidden."""
+    """Return the key of the lock that `get_or_compute` holds while it computes `key`.
+
+    It is named like the internal keys of a lock's queue, so scans hide it.
+    """
     return presence_key(key, "0" * 16)
 
 
 def is_queue_key(key: str) -> bool:
-    """Return whether `key` is a queue key or a presence key. These are transient, and never user data."""
+    """Return whether `key` is an internal key of a lock's waiters: their queue, or a waiting client's liveness key.
+
+    Such keys are transient, and never user data.
+    """
     return _QUEUE_MARK in key and _QUEUE_SUFFIX.search(key) is not None

@@ -32,13 +32,13 @@ class SlotStatus(TypedDict, total=False):
     """The client connections that count towards a node's `connections_max`."""
 
     clients: int
-    """The number of main connections, of which each client has one."""
+    """The number of connected clients. A client's optional extra connections are not counted."""
     extra: int
     user_clients: int
-    """The largest number of main connections that any one user has."""
+    """The largest number of clients that any one user has connected, without their optional extra connections."""
     user_clients_max: int
     files_needed: int
-    """If the limit on open files has lowered `connections_max`, the limit that the setting needs; otherwise 0."""
+    """The limit on open files that `connections_max` needs, if the process's actual limit is too low; otherwise 0."""
 
 
 class DiskStatus(TypedDict, total=False):
@@ -58,9 +58,15 @@ class BudgetStatus(TypedDict, total=False):
     is_measured: bool
     """Whether the node has compared the whole store with this budget yet."""
     is_refusing: bool
-    """Whether the store has no room at all, or none for a write that it has refused in the last minute."""
+    """Whether the store is rejecting writes for lack of room in its budget.
+
+    That is the case if it is completely full, or still has no room for a write that it rejected in the last minute.
+    """
     lowered_from_bytes: int
-    """For ten minutes after the budget was set well below the store's size, that size; otherwise 0."""
+    """The size that the store had when its budget was set well below that size.
+
+    It is reported for ten minutes after the change, and is otherwise 0.
+    """
 
 
 class CompactionStatus(TypedDict, total=False):
@@ -145,7 +151,7 @@ class AntiEntropyStatus(TypedDict, total=False):
 
 
 class ProposalStatus(TypedDict, total=False):
-    """The accepted proposals whose outcome this node does not know."""
+    """Counts of the Paxos proposals that this node has accepted without learning whether they were chosen."""
 
     undecided: int
     resolved: int
@@ -160,7 +166,7 @@ class TombstoneStatus(TypedDict, total=False):
     count: int | None
     """The number of tombstones that the node stores, or None until it has counted them after startup."""
     waiting: int
-    """The number of deleted or expiring keys that the node has scheduled in memory."""
+    """The number of deleted or expiring keys that the node is tracking in memory, to remove them later."""
     purged: int
     blocked: int
     waits_for: dict[str, int]
@@ -181,16 +187,19 @@ class SettingsStatus(TypedDict, total=False):
     stores_differ: list[str]
     """Descriptions of the first few store settings in which the node's cluster file differs from the cluster."""
     has_edits: bool
-    """Whether the node's cluster file has edited store settings, which a reload would propose to the cluster.
+    """Whether the store settings in the node's cluster file have edits that a reload would propose to the cluster.
 
-    A file that differs without such edits has missed a change.
+    A file can also differ from the cluster without edits, if the cluster's settings were changed elsewhere.
     """
     is_proposing: bool
     """Whether the node is trying to apply edits of its file to the cluster."""
     reason: str
-    """Why the edited store settings of the node's cluster file have to wait or were refused, or ""."""
+    """Why edits to the store settings in the node's cluster file are delayed or were refused, or ""."""
     own_stores: dict[str, Any]
-    """The store settings in use, without defaults. Empty once the cluster has decided them."""
+    """The non-default store settings that this node uses on its own, until the cluster has agreed on common ones.
+
+    After that, it is empty.
+    """
     users: str
     """A digest of the users in effect."""
     limits: dict[str, float]
@@ -222,7 +231,10 @@ class HotTag(TypedDict):
 
 
 class NodeStatus(TypedDict, total=False):
-    """The status of one node. Each component of a node returns its own fields in this type."""
+    """The status report of one node.
+
+    Every field is optional, so each part of a node also uses this type for the fields that it contributes.
+    """
 
     node: str
     state: str
@@ -234,7 +246,7 @@ class NodeStatus(TypedDict, total=False):
     """Why the node is degraded, as a key of `DEGRADED_CAUSES`, or "" if it is healthy."""
     times_degraded: int
     delays_ms: dict[str, float]
-    """The node's recent delay for each cause of slowness."""
+    """The recent median delay in ms of each thing that can make the node slow: its disk, event loop and network."""
     without_quorum: int
     epoch: int
     change: ChangeStatus
@@ -242,7 +254,7 @@ class NodeStatus(TypedDict, total=False):
     """How the node's cluster file compares with the settings in effect. Only an admin gets this field."""
     incarnation: int
     age: int
-    """The generation of the data directory."""
+    """The data directory's generation: a durable counter that grows as the data changes, and so reveals a rollback."""
     uptime_s: float
     clock_offset_ms: int
     time_ahead_ms: int
@@ -294,9 +306,12 @@ class NodeStatus(TypedDict, total=False):
     peers: dict[str, str]
     links: dict[str, LinkStatus]
     linked: list[str]
-    """The peers that have connected to this node and use that link."""
+    """The names of the peers that have an active connection to this node."""
     rejected: dict[str, str]
-    """The peers whose latest process this node has rejected, so that it has stopped, each with the reason."""
+    """The members that this node has refused for a cloned or outdated data directory, each with the reason.
+
+    A refused process stops.
+    """
     load: LoadStatus
 
     # Repair

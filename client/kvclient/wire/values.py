@@ -10,8 +10,12 @@ bytes:
     stamp          flags 1 | version, which a node issues before an eventual write                 R25 (bit 0: `absent`)
     content        tag 1 | payload (tag 0: raw bytes, 1: JSON in UTF-8, others: see `crdt`); empty for a tombstone
 
-An HLC timestamp is 48 bits of milliseconds since 1970 and a 16-bit counter (R2). `expires_at` and `created_at` are
-milliseconds since 1970, and an `expires_at` of 0 means never. The empty string means "none" and sorts below everything.
+A *body* is a value with its metadata, and an *entry* is a stored eventual write. The flag `absent` means that the key
+did not exist before that write.
+
+A hybrid logical clock (HLC) timestamp is 48 bits of milliseconds since 1970 and a 16-bit counter (R2). `expires_at` and
+`created_at` are milliseconds since 1970, and an `expires_at` of 0 means never. The empty string means "none" and sorts
+below everything.
 """
 
 from __future__ import annotations
@@ -34,7 +38,7 @@ STAMP_BYTES: Final = 1 + VERSION_BYTES
 NO_BALLOT: Final = Ballot(b"")
 NO_VERSION: Final = Version(b"")
 NO_BASE_BALLOT: Final = Ballot(bytes(BALLOT_BYTES))
-"""The base ballot of a version that is not based on any strong write."""
+"""The ballot part of the version of an eventual write that no strong write precedes. It is all zeros."""
 
 NO_TAG: Final = -1
 TAG_BYTES: Final = 0
@@ -45,9 +49,9 @@ EMPTY_CRDT: Final = 128
 """Flag in the tag of a CRDT whose value is empty. Readers treat such a value as a tombstone."""
 
 ENTRY_ABSENT: Final = 1
-"""Flag of an eventual write: it was based on a missing key (R7)."""
+"""Flag of an eventual write: the key did not exist when the write was made (R7)."""
 ENTRY_CRDT: Final = 2
-"""Flag of an eventual write: its value is a CRDT, which needs no base version."""
+"""Flag of an eventual write: its value is a CRDT state, which is always merged, whatever version it was based on."""
 
 KEY_BYTES_MAX: Final = 1024
 STORE_BYTES_MAX: Final = 128
@@ -58,7 +62,10 @@ A longer one suggests a unit error, and expiry times must stay well within 48 bi
 """
 
 name_hash: Final[Callable[[bytes], int]] = xxh3_64_intdigest
-"""The 64-bit hash of a wire name or its `tag_name`, which determines the partition. The node's `View` uses it too."""
+"""The 64-bit hash that determines a key's partition, in clients and nodes alike.
+
+Its input is the store-qualified key, or the result of `tag_name` if the key is placed by a hash tag.
+"""
 
 _TIMES: Final = struct.Struct(">QQ")
 _pack_times: Final = _TIMES.pack
@@ -71,9 +78,9 @@ _FROM_URL: Final = bytes.maketrans(b"-_", b"+/")
 
 
 def tag_name(name: bytes) -> bytes:
-    """Return the store, a zero byte and the hash tag of a wire name or prefix; empty bytes if it has no tag (R162).
+    """Reduce a store-qualified key or prefix to its store, a zero byte and its hash tag, which places the key (R162).
 
-    The tag is the text between the key's first "{" and the next "}", unless that is empty.
+    The tag is the text between the key's first "{" and the next "}". If that is missing or empty, return empty bytes.
     """
     key_at = name.find(b"\0") + 1
     start = name.find(b"{", key_at) + 1
@@ -149,12 +156,12 @@ def content_payload(content: bytes) -> bytes:
 
 
 def stamp_pack(version: Version, is_absent: bool) -> bytes:
-    """Encode the version that an eventual write will have, and whether it is based on a missing key (R25)."""
+    """Encode what a node assigns to an eventual write in advance: its version, and whether the key was absent (R25)."""
     return bytes([ENTRY_ABSENT if is_absent else 0]) + version
 
 
 def stamp_unpack(stamp: bytes) -> tuple[Version, bool]:
-    """Decode a stamp into an eventual write's version and whether it is based on a missing key; see `stamp_pack`."""
+    """Decode the result of `stamp_pack` into an eventual write's version, and whether the key was absent before it."""
     return Version(stamp[1:STAMP_BYTES]), bool(stamp[0] & ENTRY_ABSENT)
 
 
@@ -168,10 +175,11 @@ def version_stamp_ms(version: Version) -> int:
 
 
 def version_before(version: Version, place: int) -> Version:
-    """Return a synthetic version for an intermediate value of a batched update, which was never stored.
+    """Return a made-up version for an intermediate value of a batch of updates, of which only the last was stored.
 
-    `place` (1 to 2**32 - 1) is the number of changes between that value and `version`. The result sorts below `version`
-    and above every real version before it. It is longer than any real version, so its ETag never matches.
+    `version` is the stored version, and `place` (1 to 2**32 - 1) is the number of changes between the intermediate
+    value and it. The result sorts below `version` and above every real version before it. It is longer than any real
+    version, so its ETag never matches.
     """
     below = int.from_bytes(version, "big") - 1
     return Version(below.to_bytes(VERSION_BYTES, "big") + (_PLACES - place).to_bytes(4, "big"))
