@@ -1,21 +1,26 @@
-"""The barrier of a Celery chord, which records each task by its id at a constant cost.
+"""Detects when all tasks of a Celery chord have finished, at a constant cost per task.
 
-The *record* names the current run of the chord, because a frozen chord can be applied again. Each finished task
-increments the *counter*, and the worker that raises it to the record's threshold ends the chord. The counter starts
-below 0 if nested groups have more tasks than the header has entries, and a task that is added later decrements it. The
-keys of a run are its *header*, a *part* with the outcome of each task, a *receipt* for each increment, and the results
-of the added tasks.
+A chord is a group of tasks (its *header*) and a callback (its *body*) that runs after all of them. A program can apply
+the same chord again, so each application is a separate *run*. The state is kept in these keys:
 
-Releases up to 0.4 keep the header in the *saved group*, which programs also write and delete. A chord that they began
-is read from there. For their workers, a new chord leaves a marked copy there, unless the program has saved the group.
+- The *record* names the current run, and holds the threshold: the number of entries in the header.
+- The *counter* counts the finished tasks. It starts below 0 if nested groups have more tasks than the header has
+  entries, and a task that is added later decrements it.
+- Each run has a key with its header, a *part* with the outcome of each task, a *receipt* for each increment of the
+  counter, and keys that list the tasks added later.
 
-A task creates its part, increments the counter and writes its receipt, and a second delivery stops at the receipt. In
-doubt, a task counts again, as it always does on a worker of 0.3. The counter can therefore be too high, but never stays
-too low. The worker that reaches the threshold reads all parts, and lowers the counter again if some are missing.
-Otherwise it claims the chord by a compare-and-swap on the record, and sends the body.
+A finished task creates its part, increments the counter and writes its receipt. If the broker delivers the task again,
+the receipt keeps it from counting twice. When that is uncertain, the task counts again, as it always does on a worker
+of kvclient 0.3. The counter can therefore be too high, but never stays too low.
 
-A second delivery that finds the counter at its threshold waits for the chord to end, and takes over if it does not. So
-the body is sent twice only if, in addition, its sender dies or stalls for `TAKEOVER_S` before it deletes the record.
+The worker that raises the counter to the threshold reads all parts, and lowers the counter again if some are missing.
+Otherwise it claims the chord by a compare-and-swap on the record, and sends the body. A redelivered task that finds the
+counter at the threshold waits for the chord to end, and takes over if it does not. The body is therefore sent twice
+only if a task is redelivered and the first sender dies or stalls for `TAKEOVER_S` before it deletes the record.
+
+kvclient 0.4 and earlier keep the header in Celery's saved group (`GroupResult.save`), which programs also write and
+delete. A chord that those releases began is read from there. For their workers, a new chord leaves a marked copy of its
+header there, unless the program has saved the group itself.
 """
 
 from __future__ import annotations
@@ -35,9 +40,12 @@ from kvclient.item import Item
 from kvclient.tracing import expecting
 
 TAKEOVER_S: Final = 30.0
-"""How long a worker waits for another worker to end a chord. Outages of the cluster do not count."""
+"""How long a worker waits for another worker to complete a Celery chord, before it does so itself.
+
+Outages of the cluster do not count towards this time.
+"""
 RECEIPT_S: Final = 3.0
-"""How long a worker with a redelivered task waits for the receipt which shows that the task was counted."""
+"""How long a worker with a redelivered task waits for proof that the first delivery was counted in its chord."""
 POLL_S: Final = 0.1
 UNREADABLE: Final = "UNREADABLE"
 """The state of an `Outcome` that this worker cannot decode. Its result is the exception."""
@@ -73,9 +81,10 @@ class Chord:
     """One process's access to the stored state of a Celery chord. Requests are retried during an outage."""
 
     def __init__(self, backend: Any, retry: Retry, kv: sync.Store, group_id: str, expires_s: float) -> None:
-        """`backend` provides Celery's key names and serializer. `kv` must be strongly consistent.
+        """Prepare access to the chord of the Celery group `group_id`.
 
-        An unfinished chord is kept for at least `expires_s` after its latest task, or forever if that is 0.
+        `backend` provides Celery's key names and serializer. `kv` must be strongly consistent. An unfinished chord is
+        kept for at least `expires_s` after its latest task, or forever if that is 0.
         """
         self._backend, self._retry, self._kv = backend, retry, kv
         self._name: str = bytes_to_str(backend.get_key_for_chord(group_id))
@@ -87,7 +96,10 @@ class Chord:
         self._token = runtime.random_bytes(16).hex()
         self._keys_read: list[str] = []
         self._has_header = False
-        """Whether the last `_gather` found the chord's task list in a header key, and not only in the saved group."""
+        """Whether `_gather` last found the chord's task list in the chord's own key.
+
+        Otherwise it read the list from Celery's saved group, where older releases keep it.
+        """
 
     def begin(self, header: Tree) -> None:
         """Start a run of the chord, unless one is in progress."""
@@ -120,10 +132,10 @@ class Chord:
         return True
 
     def report(self, outcome: Outcome, index: int | None) -> list[Any] | None:
-        """Record a finished task, which is at `index` of its group.
+        """Record that a task of the chord has finished; `index` is the task's position in its group.
 
-        If this returns the outcomes of all tasks, nested like the header, the caller must send the body or fail it, and
-        then call `end`.
+        Usually this returns None. If this worker must complete the chord, it returns the outcomes of all tasks, nested
+        like their groups. The caller must then send the chord's callback or mark it as failed, and call `end`.
         """
         if (item := self._current_record()) is None:
             return None
@@ -141,7 +153,7 @@ class Chord:
         return self._take_over(record)
 
     def end(self) -> None:
-        """Delete the chord's keys. Without the record, later deliveries of its tasks have no effect."""
+        """Delete the chord's keys, after which a redelivery of one of its tasks no longer affects the chord."""
         if (group := self._delete_own_group()) is not None:
             # The program's group must not look like a chord that release 0.3 has begun.
             ends = group.expires_at
@@ -162,7 +174,10 @@ class Chord:
         return bool(self._backend.decode(group.raw).get("is_copy"))
 
     def _owns(self, group: Item) -> bool:
-        """Return whether the saved Celery group belongs to the chord, not to the application. Call `_gather` first."""
+        """Return whether `group`, the stored Celery group, was saved for the chord and not by the application.
+
+        `_gather` must have been called first.
+        """
         return not self._has_header or self._is_copy(group)
 
     def _key(self, record: _Record, *names: object) -> str:
@@ -184,9 +199,9 @@ class Chord:
             return error.current or self._get(key)
 
     def _current_record(self) -> Item | None:
-        """Return the item that describes the chord's current run, or None if the chord has ended.
+        """Return the item that identifies the chord's current execution, or None if the chord has ended.
 
-        The item is created if release 0.3, which does not write one, began the chord.
+        kvclient 0.3 writes no such item, so this method creates it for a chord that a 0.3 process began.
         """
         if (item := self._get(self._record)) or (group := self._get(self._group)) is None:
             return item
@@ -213,7 +228,11 @@ class Chord:
         return index, Outcome(task_id, state, result)
 
     def _needs_count(self, record: _Record, outcome: Outcome, index: int | None, receipt: str) -> bool:
-        """Store a task's outcome, and return whether the chord's counter must still be incremented for the task."""
+        """Store a task's outcome, and return whether the task must still be added to the chord's count.
+
+        It must not if the chord has ended, or if the key `receipt` shows that an earlier delivery of the task was
+        counted.
+        """
         value = self._encode([self._token, index, outcome.state, outcome.result])
         if (part := self._put_if(self._key(record, "part", outcome.task_id), value)) is None:
             return False  # the chord has just ended
@@ -224,10 +243,11 @@ class Chord:
         return not _wait_until(lambda: self._get(receipt) is not None, RECEIPT_S if is_delivered_again else 0)
 
     def _count(self) -> Item[int] | None:
-        """Increment and return the chord's counter of finished tasks.
+        """Increment and return the chord's counter of finished tasks, or return None if the chord has ended.
 
-        Return None if a worker of release 0.3 has ended the chord, which leaves the record but no counter. A chord that
-        release 0.3 began also has no counter before its first task ends.
+        A missing counter can mean two things with kvclient 0.3: its worker has ended the chord, or it began the chord
+        and no task has finished yet. Only in the second case does Celery's saved group exist, and the counter is then
+        created.
         """
         try:
             with expecting(OperationRefused):
@@ -272,7 +292,10 @@ class Chord:
         return item.expires_at is not None and item.expires_at.timestamp() - runtime.unix_s() < self._expires_s
 
     def _take_over(self, record: _Record) -> list[Any] | None:
-        """Wait for the worker that counted the last task to end the chord, and complete the chord if it does not."""
+        """Wait for another worker to complete the chord, and do so instead if that takes longer than `TAKEOVER_S`.
+
+        Return the tasks' outcomes if this worker has taken over, and otherwise None.
+        """
         claimant = record.claimant
 
         def is_settled() -> bool:
@@ -289,10 +312,10 @@ class Chord:
         return None
 
     def _complete(self, record: _Record) -> list[Any] | None:
-        """Claim the chord for this worker, and return the outcomes of its tasks.
+        """Become the one worker that sends the chord's callback, and return the outcomes of the chord's tasks.
 
-        Return None if another worker claims it first, or if outcomes are missing. In the latter case, the counter is
-        lowered by their number.
+        Return None if another worker is first, or if some tasks have no outcome yet. In the latter case, the count of
+        finished tasks was too high, and is corrected.
         """
         while (counter := self._get(self._counter)) is not None and counter.value >= record.threshold:
             if (gathered := self._gather(record)) is None:
@@ -331,7 +354,10 @@ class Chord:
         return self._read([self._key(record, "added", number + 1) for number in range(count.value if count else 0)])
 
     def _stored_outcomes(self, task_ids: set[str]) -> dict[str, Outcome]:
-        """Read the outcomes of finished tasks from their Celery results. Workers of release 0.3 store no others."""
+        """Read the outcomes of finished tasks from their ordinary Celery results.
+
+        Workers that run kvclient 0.3 store the outcomes nowhere else.
+        """
         keys = {fit_key(bytes_to_str(self._backend.get_key_for_task(task_id))): task_id for task_id in task_ids}
         outcomes = {}
         for key, item in self._read(keys).items():
@@ -348,7 +374,7 @@ class Chord:
         return {key: item for key, item in self._retry(read_many, self._kv, keys).items() if item}
 
     def _claim(self, record: _Record) -> bool:
-        """Try to become the worker that sends the chord's body, by compare-and-swap. Return whether that succeeded."""
+        """Try by compare-and-swap to become the worker that sends the chord's callback. Return True on success."""
         claimed = asdict(replace(record, claimant=self._token))
         item = self._get(self._record)
         while item is not None and item.value == asdict(record):  # a renewal changes only the ETag
@@ -369,7 +395,10 @@ def _nested(trees: list[Tree], outcomes: dict[str, Outcome]) -> list[Any]:
 
 
 def _wait_until(condition: Callable[[], bool], timeout_s: float) -> bool:
-    """Return whether `condition` becomes true in time. Only the pauses between its calls count."""
+    """Poll `condition`, and return whether it becomes true within `timeout_s`.
+
+    The time spent inside `condition` does not count towards the timeout.
+    """
     for _ in range(round(timeout_s / POLL_S)):
         if condition():
             return True

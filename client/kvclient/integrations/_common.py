@@ -29,9 +29,9 @@ THREADS_MAX: Final = 256
 TIMEOUT_S: Final = 5.0
 """The timeout assumed if a URL sets none. The cluster's own setting is unknown while it is unreachable."""
 PLAIN_KEY_BYTES: Final = 900
-"""A key of this size or more is shortened with a hash."""
+"""The size in bytes from which a framework's key is truncated and given a hash suffix, to fit the key limit."""
 PART_BYTES_MAX: Final = 200
-"""A longer part of a composite key is replaced with its hash."""
+"""Maximum size in bytes of one component of a composite key. A longer component is replaced with its hash."""
 DJANGO_NAMESPACE: Final = "django:"
 """The prefix of the Django backend's keys. `kvnode import` needs it without Django."""
 
@@ -40,7 +40,10 @@ T = TypeVar("T")
 
 
 def resolve(url: str | None) -> str:
-    """Return `url`, or the default of `connect` if it is empty or only the scheme. Raises InvalidRequest."""
+    """Return the address to connect to: `url`, unless it is empty or just "kvnode://".
+
+    In that case it is KVNODE_URL, or else the default local address. Raises InvalidRequest if `url` is not a string.
+    """
     if not isinstance(url, str | None):
         raise InvalidRequest(f"a backend takes one URL with all hosts, not a {type(url).__name__}; the form is {FORM}")
     return url if url and url != "kvnode://" else from_environment() or DEFAULT_ADDRESS
@@ -72,9 +75,10 @@ def is_outage(error: BaseException) -> bool:
 
 
 def fit_key(key: str) -> str:
-    """Return `key`, or its start and its hash if it is long or looks like the internal key of a lock.
+    """Return a key that is safe to store: normally `key` itself, otherwise its start followed by its hash.
 
-    A long key keeps at least `PLAIN_KEY_BYTES`, so the result never equals a key that was left as it is.
+    The hash is used if `key` is too long, or looks like a key that locks use internally. A long key keeps at least
+    `PLAIN_KEY_BYTES` bytes, so the result never equals a key that was short enough to stay unchanged.
     """
     raw = key.encode(errors="surrogatepass")
     if len(raw) < PLAIN_KEY_BYTES and not is_queue_key(key):

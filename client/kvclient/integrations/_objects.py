@@ -30,9 +30,10 @@ class Codec:
     allow_pickle: bool
     """Whether old pickles are read, and objects that the serializer rejects are pickled."""
     replaces_pickle: bool
-    """Whether release 0.3 uses pickle instead of the configured serializer.
+    """Whether kvclient 0.3 ignores this cache's configured serializer, and uses pickle instead.
 
-    If so, JSON output is stored as a JSON value, which processes of that release can read too.
+    If so, serializer output that is valid JSON is stored as a JSON value, which processes that still run 0.3 can read
+    too.
     """
 
     def encode(self, value: Any) -> Any:

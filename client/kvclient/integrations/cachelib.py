@@ -42,8 +42,8 @@ class KvnodeCache(BaseCache):
     ) -> None:
         """Create the cache. The arguments are those of cachelib's `RedisCache`, except for `url` and `allow_pickle`.
 
-        `allow_pickle` says whether a cache with another serializer falls back to pickle. None means that it does if the
-        serializer is chosen by a subclass, whose values release 0.3 pickled.
+        `allow_pickle` says whether a cache whose `serializer` is not pickle may fall back to pickle. None allows that
+        only if a subclass sets the serializer, because kvclient 0.3 pickled the values of such subclasses.
         """
         super().__init__(default_timeout)
         self.ignore_delete_many_errors = ignore_delete_many_errors  # older releases of cachelib lack this parameter

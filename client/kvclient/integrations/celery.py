@@ -187,9 +187,10 @@ class KvnodeBackend(KeyValueStoreBackend):
         self._expire_results(outcomes, self.expires)
 
     def _expire_results(self, outcomes: Outcome | list[Any], expires_s: float) -> None:
-        """Set the expiry of successful tasks' results to `expires_s`, if chords are kept longer than results.
+        """Make the stored results of a chord's successful tasks expire in `expires_s` seconds.
 
-        A worker of release 0.3 needs those results to complete a chord.
+        This is done only if chords are configured to be kept longer than results. A worker that runs kvclient 0.3 needs
+        the results to complete a chord.
         """
         if not self.expires or 0 < self._chord_expires_s <= self.expires:
             return
@@ -296,7 +297,11 @@ class KvnodeBackend(KeyValueStoreBackend):
     def _states(
         self, pending: dict[str, str], deadline_s: float, interval_s: float, on_interval: Callable[[], object] | None
     ) -> Generator[tuple[str, Meta], None, None]:
-        """Yield each new state of the keys in `pending`, until the caller has removed all of them from it."""
+        """Yield (key, task state) whenever the state of a task in `pending` is first seen or changes.
+
+        `pending` maps result keys to task ids. The caller removes the tasks that it no longer waits for, and the
+        iteration ends when none is left.
+        """
         for key, task_id in list(pending.items()):
             if self.is_cached(task_id):
                 yield key, self._cache[task_id]
@@ -333,7 +338,7 @@ class KvnodeBackend(KeyValueStoreBackend):
 
 @contextmanager
 def _reading_until(deadline_s: float) -> Iterator[None]:
-    """Limit the timeout of reads in the block to `deadline_s`. An outage ends the block without an exception."""
+    """Make the reads in the `with` block time out at `deadline_s`, and suppress the error if the cluster is down."""
     left_s = deadline_s - runtime.monotonic_s()
     token = _read_timeout_s.set(max(left_s, READ_S_MIN) if left_s < TIMEOUT_S else None)
     try:

@@ -24,7 +24,7 @@ from kvclient.options import Ttl
 
 NAMESPACE: Final = "key-value:"
 LISTED_MAX: Final = 10_000
-"""The number of names that a listing without a `limit` returns at most, as in the library's own stores."""
+"""Maximum number of keys or collections in a listing without a `limit`, as in py-key-value's own stores."""
 _TTL_S_MIN: Final = 0.001
 
 

@@ -1,7 +1,8 @@
 """A checkpoint saver for LangGraph; see docs/how-to/use-langgraph.md, and docs/reference/formats.md for its keys.
 
-A checkpoint is one key, and so are the writes of one task. A crash therefore never leaves a part of either, which
-LangGraph would take for the whole. Every key has its thread as its hash tag.
+Each checkpoint is stored in one key, and so are all writes of one task. A crash therefore never leaves either half
+written, which LangGraph would not notice. Every key contains its LangGraph thread id in braces, so that a store with
+`hash_tags` keeps a thread's keys in one partition.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ Serialized = tuple[str, bytes]
 
 
 class _Saved(msgspec.Struct):
-    """The value of a checkpoint's key."""
+    """The stored form of one LangGraph checkpoint."""
 
     thread_id: str
     namespace: str
@@ -64,7 +65,7 @@ class _Saved(msgspec.Struct):
 
 
 class _Task(msgspec.Struct):
-    """The value of the key with one task's writes."""
+    """The stored form of the writes that one LangGraph task has made."""
 
     id: str
     path: str
@@ -256,9 +257,10 @@ class KvnodeSaver(BaseCheckpointSaver):
         return CheckpointTuple(saved.config(saved.id), checkpoint, self._metadata(saved), parent, writes)
 
     def _keep_latest(self, keys: Sequence[str]) -> None:
-        """Delete the checkpoints and writes that the last checkpoint in `keys` does not depend on.
+        """Of the checkpoints under `keys`, keep the last and the ancestors that it needs, and delete the others.
 
-        Checkpoints and writes that a running graph has added since are kept.
+        Their task writes are deleted too. Checkpoints and writes that a running graph has added since `keys` was listed
+        are kept.
         """
         for latest in self._read(keys[-1:]):
             kept = builtins.list(self._with_needed_ancestors(latest))

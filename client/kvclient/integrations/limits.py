@@ -35,10 +35,11 @@ class _WindowFull(Exception):
 class KvnodeStorage(
     storage.Storage, storage.MovingWindowSupport, storage.SlidingWindowCounterSupport, TimestampedSlidingWindow
 ):
-    """Counts each hit exactly once across all processes, also if a node fails.
+    """A storage backend for the rate-limiting library `limits`.
 
-    Unlike with Redis, a hit of a moving window transfers 16 bytes for every hit in the window, and the windows of the
-    sliding window counter start at multiples of their length, not at the first hit.
+    It counts each hit exactly once across all processes, even if a node fails. It differs from the Redis backend in two
+    ways. With the moving-window strategy, each hit transfers 16 bytes for every hit already in the window. With the
+    sliding-window-counter strategy, windows start at multiples of their length, not at the first hit.
     """
 
     STORAGE_SCHEME: ClassVar = ["kvnode"]
@@ -54,7 +55,10 @@ class KvnodeStorage(
         return KvError
 
     def _key(self, window: str | int, key: str) -> str:
-        """Return the store's key for a rate limit. It includes `window`, so that strategies never share a key."""
+        """Return the kvnode key that holds the state of the rate limit `key`.
+
+        The name includes `window` (a strategy's label or a window's number), so that two strategies never share a key.
+        """
         return fit_key(f"{self._prefix}{window}:{key}")
 
     def _count(self, window: str | int, key: str) -> int:
@@ -144,7 +148,7 @@ def _hits_after(window: bytes, start_s: float) -> list[tuple[float, int]]:
 
 
 def _current_window(length_s: int) -> tuple[int, float]:
-    """Return the number of the current window, and the seconds until it ends."""
+    """Divide Unix time into windows of `length_s`, and return the current one's number and its remaining seconds."""
     window, elapsed_s = divmod(runtime.unix_s(), length_s)
     return int(window), length_s - elapsed_s
 
