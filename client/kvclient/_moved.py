@@ -1,4 +1,7 @@
-"""Keeps the released import paths of modules that define classes which users receive, and may have pickled."""
+"""Keeps modules that have moved importable under the paths that they had in earlier releases.
+
+This covers the modules that define classes which users receive, and may have pickled.
+"""
 
 import sys
 

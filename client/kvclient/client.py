@@ -57,7 +57,10 @@ HEALTH_TIMEOUT_S = 1.0
 """A node that does not report its status within this time counts as unhealthy."""
 USAGE_TIMEOUT_S = 2.0
 _UNSET = {"cache_bytes_max": (BYTES_MAX,), "connect_timeout": (CONNECT_TIMEOUT_S,)}
-"""The defaults of `connect` that are neither None nor "". A URL's option overrides an argument with its default."""
+"""The default values of those `connect` arguments whose default is neither None nor "".
+
+An argument that has its default value counts as unset, so an option in the connection URL overrides it.
+"""
 
 T = TypeVar("T")
 Where = str | os.PathLike[str] | Iterable[str] | None
@@ -561,12 +564,15 @@ class Partitions:
         self.timeout_s = kv._defaults.timeout_s
 
     def concentrate(self, in_flight: int) -> None:
-        """Route the client's requests to few coordinators; see `Router.concentrate`."""
+        """Send requests to as few nodes as `in_flight` concurrent requests need; 0 restores normal routing.
+
+        Writes that share a coordinator also share messages and disk syncs.
+        """
         self._kv._pool.router.concentrate(in_flight)
 
     @property
     def outdated_nodes(self) -> list[str]:
-        """The connected nodes that are too old to list their stores and their undecided keys (R71)."""
+        """The connected nodes whose release is too old to list stores, or keys with a write still in progress (R71)."""
         links = self._kv._pool.links.values()
         return sorted(link.name for link in links if link.is_open and link.version < MIN_VERSION_UNDECIDED)
 
@@ -593,16 +599,18 @@ class Partitions:
         return sorted({*pool.table.stores, *names}, key=str.encode)
 
     def sizes(self, store: str, partitions: Sequence[int] = ()) -> AsyncIterator[list[tuple[str, int]]]:
-        """Yield pages of a store's keys in order, each with its live size (R133), without transferring the values.
+        """Yield pages of a store's keys in order, each with its size in bytes, without transferring the values.
 
-        Only `partitions` are read, or all if it is empty.
+        The size covers the store's name, the key and its current value (R133). Only `partitions` are read, or all if it
+        is empty.
         """
         return scans.sizes(self._kv._pool, store, self._kv._defaults.timeout_s, partitions)
 
     async def count_undecided(self, store: str, prefix: str) -> int:
-        """Count the keys that may have an undecided write newer than the value that an eventual scan returns.
+        """Count the keys under `prefix` for which an eventually consistent scan may miss a newer write.
 
-        Return 0 if any connected node is too old to report such keys (see `outdated_nodes`).
+        A replica holds a Paxos proposal for each of these keys, and does not know whether it was chosen. Return 0 if
+        any connected node is too old to report them (see `outdated_nodes`).
         """
         if self.outdated_nodes:
             return 0
@@ -612,7 +620,7 @@ class Partitions:
         return count
 
     async def pages(self, partition: int, keys_max: int) -> AsyncIterator[tuple[str, list[Item]]]:
-        """Run a complete scan (R71) of one partition, and yield `(store name, items)` pages, which may be empty.
+        """Scan one partition at a read quorum (R71), and yield `(store name, items)` pages, which may be empty.
 
         Each request fetches up to `keys_max` keys. Raises the same errors as a scan, AccessDenied unless the user may
         read all keys, and InvalidRequest if there are `outdated_nodes`.

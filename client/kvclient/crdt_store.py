@@ -26,9 +26,10 @@ from kvclient.wire.crdt import AMOUNT_MAX, TAG_SIBLINGS, State, decode, encode
 from kvclient.wire.values import NO_VERSION, body_content
 
 READ_AGE_S_MAX: Final = 30.0
-"""Maximum time between the read and the write of an `update`: half of the minimum gc_grace.
+"""Maximum time between the read and the write of an `update`.
 
-A write based on an older read could resurrect data whose tombstone has been purged (R88).
+It is half of the smallest allowed `gc_grace`, the time for which nodes keep tombstones. A write based on an older read
+could resurrect data whose tombstone has been removed (R88).
 """
 _SUPPORTED_ACTIONS: Final = {
     "counter": (PUT, DELETE, ADD),
@@ -39,7 +40,10 @@ _ACTION_NAMES: Final = {PUT: "put", DELETE: "delete", ADD: "add", REMOVE: "remov
 
 
 class _AmountTooLarge(InvalidRequest, OperationRefused):
-    """An amount exceeds a counter's limit by itself. Programs written for 0.4 catch this as an `InvalidRequest`."""
+    """The amount to add exceeds a counter's limit, whatever the counter's current value is.
+
+    It is also an `InvalidRequest`, because programs written for release 0.4 catch that class.
+    """
 
 
 class MergingStore(Store):
@@ -375,7 +379,7 @@ class MergingStore(Store):
         operation_id: str | OperationId | None = None,
         **others: Any,
     ) -> bool:
-        """Return whether a put or delete with these options must take the strong path; `others` are ignored."""
+        """Return whether a put or delete with these options must be a strong (Paxos) write. `others` are ignored."""
         self._defaults.follow_settings()
         is_checked = create or etag is not None or operation_id is not None
         return (

@@ -1,8 +1,8 @@
-"""Connects a lazy client, or a sync client in a new process, on behalf of all calls that are waiting for it.
+"""Makes the first connection of a lazy client, or of a sync client in a new process, for all waiting calls.
 
-The calls share one attempt, which lasts up to `connect_timeout`. Each waits for it no longer than its own timeout, and
-the attempt continues without it. After a failure, the next call starts another attempt. With `fail_fast_after`, a timer
-does so too, because calls that fail at once would never find out that the cluster is back.
+The calls share one connection attempt, which lasts up to `connect_timeout`. A call stops waiting when its own timeout
+expires, but the attempt continues. After a failure, the next call starts another attempt. With `fail_fast_after`, a
+timer also starts attempts, because calls that fail at once would never find out that the cluster is back.
 """
 
 from __future__ import annotations
@@ -30,7 +30,10 @@ class _Client(Protocol):
 
 Client = TypeVar("Client", bound=_Client)
 Open = Callable[[Outage, float], Coroutine[Any, Any, Client]]
-"""A function that makes one attempt to connect a client, given its `Outage` and the first caller's timeout."""
+"""A function that makes one attempt to connect a client.
+
+Its arguments are the client's `Outage` tracker, and the timeout in seconds of the call that starts the attempt.
+"""
 
 
 class FirstConnection(Generic[Client]):

@@ -35,7 +35,7 @@ _MS: Final = timedelta(milliseconds=1)
 UNDECODED: Final = object()
 
 Times = tuple[int, int] | bytes
-"""The expiry and the creation time in milliseconds, or a body's header that has not been decoded."""
+"""An item's (expiry, creation) times in Unix milliseconds, or the still encoded bytes that contain them."""
 Fields = tuple[str, Version, bytes, Times, Mapping[str, Any] | None, bytes]
 """An item's key, version, content, times, explanation and CRDT state, in one tuple that is cheap to assign."""
 _KEY: Final = 0
@@ -195,7 +195,10 @@ class Item(Generic[V]):
 
 
 class TypedItem(Item):
-    """An item whose value is converted by `decode`, which takes the key and the stored content."""
+    """An item of a store with a `model`.
+
+    Its value is the model instance that a `decode(key, content)` function builds.
+    """
 
     __slots__ = ("_decode",)
 

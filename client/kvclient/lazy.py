@@ -117,7 +117,10 @@ class LazyStore(StoreHandle):
         return found[1]
 
     async def _real(self, options: Mapping[str, Any] | None = None) -> Any:
-        """Return the real store. A call with these `options` waits for the connection no longer than its timeout."""
+        """Wait for the connection, and return the `Store` behind this proxy.
+
+        `options` are the keyword arguments of the call that needs the store; its timeout limits the wait.
+        """
         options = options or {}
         if options.get("wait_for_cluster"):
             return self._of(await wait_for_first_connection(lambda: self._clients.get(inf)))
@@ -262,5 +265,8 @@ def _iterate(name: str) -> Callable[..., Any]:
 
 
 def lazy_client(open_client: Open[Any], fail_fast_after_s: float, store: str, timeout: object) -> LazyKv:
-    """Return a proxy for the `Kv` that `open_client` gives, with its own `store` and its default `timeout`."""
+    """Return a proxy client that connects with `open_client` at its first call.
+
+    `store` names the store that the client's own methods use, and `timeout` is the default timeout of its calls.
+    """
     return LazyKv(_Clients(open_client, fail_fast_after_s), store, lambda kv: kv, timeout)

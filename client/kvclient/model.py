@@ -99,7 +99,11 @@ class Model:
         return contents.RawJson(raw.decode())
 
     def _refuse_loss(self, change: Change) -> None:
-        """Raise InvalidRequest if `change` loses a secret or an infinity, or reads back as another union member."""
+        """Raise InvalidRequest if `change`, a difference after a JSON round trip, is a serious loss.
+
+        That is a masked secret, an infinity that became null, or a model that is read back as another member of its
+        union.
+        """
         written, read = change.written, change.read
         if change.is_masked_secret:
             problem = f'is a secret, which would be stored as "{MASK}": give the field a serializer, or make it a str'

@@ -15,7 +15,7 @@ _SCALARS: Final = frozenset((str, int, bool, bytes, type(None)))
 
 
 class Change(NamedTuple):
-    """A part of a value that is read back differently."""
+    """One difference between a value that is written and the value that is read back from its JSON."""
 
     path: str
     written: Any
@@ -31,12 +31,15 @@ class Change(NamedTuple):
 
     @property
     def is_lost_infinity(self) -> bool:
-        """Whether an infinity was replaced by null. A NaN commonly means a missing value, so it may become null."""
+        """Whether JSON has turned an infinity into null.
+
+        A NaN that becomes null does not count, because NaN commonly means a missing value.
+        """
         return isinstance(self.written, float) and isinf(self.written) and self.read is None
 
 
 def is_equal(written: Any, read: Any) -> bool:
-    """Return whether the values are equal. False if they cannot say, as NumPy arrays cannot."""
+    """Return whether the values are equal. Return False if `==` gives no single answer, as with NumPy arrays."""
     try:
         return bool(written == read)
     except (TypeError, ValueError):
@@ -44,7 +47,10 @@ def is_equal(written: Any, read: Any) -> bool:
 
 
 def changes(written: Any, read: Any, path: str = "value") -> Iterator[Change]:
-    """Yield each difference. Objects are compared by their fields, because a class need not define equality."""
+    """Yield each difference between a written value and what was read back.
+
+    Objects are compared by their fields, because a class need not define equality.
+    """
     if type(written) in _SCALARS:
         if not is_equal(written, read):
             yield Change(path, written, read)
@@ -94,7 +100,10 @@ def _is_same_kind(written: Any, read: Any) -> bool:
 
 
 def _set_changes(written: Set[Any], read: Set[Any] | list[Any], path: str) -> Iterator[Change]:
-    """Yield the differences between a set and what was read back. Each lost element is compared with a new one."""
+    """Yield the differences between the set `written` and what was read back from its JSON.
+
+    Set elements have no position, so each missing element is compared with an arbitrary element that has appeared.
+    """
     if isinstance(read, list):  # an untyped field, which has kept the order of iteration
         yield Change(path, written, read)
         yield from changes(list(written), read, path)

@@ -25,7 +25,7 @@ from kvclient.transaction import Operations, Put
 
 @dataclass
 class _Default:
-    """Marks the `default` of an update, which is already an instance, unlike a stored value."""
+    """Wraps the `default` argument of `update`, to show that it is already a model instance and needs no conversion."""
 
     value: Any
 
@@ -55,7 +55,10 @@ def _typed_iterator(call: Callable[..., AsyncIterator[Any]]) -> Any:
 
 
 class ModelStore(Store):
-    """The store that `kv.store(name, model=...)` returns. Locks stay untyped, and listings of values omit them."""
+    """A store whose values are instances of a model class, as returned by `kv.store(name, model=...)`.
+
+    The value of a lock's key is not converted to the model, and scans that return values skip such keys.
+    """
 
     def __init__(
         self,
@@ -88,7 +91,10 @@ class ModelStore(Store):
     async def _without_locks(
         self, items: AsyncIterator[Item], prefix: str, options: dict[str, Any]
     ) -> AsyncIterator[Item]:
-        """Yield the items that are not locks. If locks have used up the `limit`, scan on, so that a page is full."""
+        """Yield the scanned `items` with typed values, skipping the keys of held locks.
+
+        If skipped keys have counted towards the scan's `limit`, continue the scan to make up for them.
+        """
         while True:
             count, locks, last = 0, 0, ""
             async for item in items:
@@ -107,7 +113,7 @@ class ModelStore(Store):
         return {key: None if isinstance(each, Item) and self._is_lock(each) else each for key, each in found.items()}
 
     def _is_lock(self, item: Item) -> bool:
-        """Return whether `item` looks like a held lock, and is not also a complete instance of the store's model."""
+        """Return whether `item` is a held lock: it has a lock's form, and the store's model does not fit its fields."""
         return is_lock(item) and not self._model.keeps_fields(item.raw)
 
     async def update(self, key: str, function: Callable[[Any], Any], *, default: Any = None, **options: Any) -> Item:

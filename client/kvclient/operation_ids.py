@@ -1,21 +1,22 @@
-"""Operation ids, and tracking of incomplete operations, for exactly-once writes as in RIFL (R22-R24).
+"""Operation ids for exactly-once writes, as in RIFL (Lee et al., SOSP 2015; R22-R24).
 
-Each strong write carries the *first incomplete sequence* of its series on its key. Nodes discard the outcomes of
-earlier sequences and reject them from then on. The invariant is therefore: **the first incomplete sequence never passes
-an operation whose outcome may still be queried.**
+An id consists of a random *series* and a *sequence* number within it. Nodes remember the outcome of each id, so that a
+retry is not applied twice. To let them forget, each strong write also carries the lowest sequence of its series that is
+still *incomplete* on its key, meaning that the client has no definite outcome for it. Nodes discard the outcomes of
+lower sequences, and reject those sequences from then on. The invariant is therefore: **the first incomplete sequence
+never passes an operation whose outcome may still be queried.**
 
-- An operation is *incomplete* from the moment it gets its sequence until its outcome is definite. It carries the lowest
-  incomplete sequence of its series on its key, which is never above its own.
+- An operation is incomplete from the moment it gets its sequence, so the number that it carries is never above its own.
 - An operation that ends without a definite outcome (OutcomeUnknown, or cancelled after it may have been sent) stays
-  incomplete permanently, and its series is *retired*. Later operations use a new series, so that one lost reply does
-  not make a busy key's deduplication table grow. Operations still in flight keep using the retired series.
-- An operation with a caller-supplied id carries 0, which releases nothing, because the caller may supply older ids
-  later.
+  incomplete permanently. Later operations then use a new series, so that one lost reply does not make the nodes keep
+  ever more outcomes of a busy key. Operations still in flight keep using the old, *retired* series.
+- An operation with a caller-supplied id carries 0, which lets the nodes discard nothing, because the caller may supply
+  older ids later.
 
-This module also determines a call's attempt number. The rejection of a *first* attempt is trusted without being
-recorded (R17, R23), so a call may claim to be the first only if its id was never sent. That is known only for ids that
-this client issued and has not sent (`IssuedIds`), provided that the caller follows the rule in `new_operation_id`.
-Every other id is assumed to have been sent.
+This module also determines a call's attempt number. Nodes do not record the rejection of a *first* attempt (R17, R23),
+so a call may claim to be the first only if its id was never sent. That is known only for ids that this client issued
+and has not sent (`IssuedIds`), provided that the caller follows the rule in `new_operation_id`. Every other id is
+assumed to have been sent.
 
 Memory use is one entry per key with an operation in flight, which the connections limit, plus the bounded `IssuedIds`.
 """
@@ -99,7 +100,7 @@ class OperationId(_Fields):
         """Derive the id with which `update` retries after the write under this id has conflicted.
 
         Returns:
-            The next id of the chain. It is deterministic, so every client derives the same one.
+            The derived id. It depends only on this id, so every client derives the same one.
         """
         return self._replace(series=blake2b(str(self).encode(), digest_size=SERIES_BYTES).digest(), sequence=1)
 
@@ -157,7 +158,7 @@ class _Sent:
     def __init__(self, times: tuple[int, int]) -> None:
         self.times = times
         self.sent_up_to = 0
-        """All sequences up to this one count as sent."""
+        """The sequence number up to which all operation ids of this series count as already sent."""
         self.sent: set[int] = set()
         self.refused: dict[int, int] = {}  # sequence -> next attempt, if all so far were definitely rejected
 
@@ -181,11 +182,11 @@ class _Sent:
 
 
 class IssuedIds:
-    """Tracks the operation ids that this client issued, and which of them it has sent.
+    """Tracks the operation ids that this client has issued, and which of them it has sent.
 
-    A call starts at attempt 1 if its id was never sent, and continues the count if all earlier attempts were definitely
-    rejected. Otherwise its attempt is 0, which means that the id may have been sent. Eviction is safe, because an
-    unknown id counts as sent.
+    This determines the attempt number with which a call starts. It is 1 if the id was never sent, and the next number
+    if all earlier attempts were definitely rejected. Otherwise it is 0, which means that the id may have been sent. Old
+    ids can safely be evicted, because an unknown id counts as sent.
     """
 
     def __init__(self) -> None:
@@ -199,10 +200,10 @@ class IssuedIds:
         self._series[operation.series] = _Sent(operation.times)
 
     def in_flight(self, operation: OperationId) -> asyncio.Future[None] | None:
-        """Return a future that resolves when the call that is sending this id ends, or None if there is no such call.
+        """Return a future that resolves when the call that is now sending `operation` ends, or None if there is none.
 
-        Only a call that is the id's sole sender is tracked. Another call with the id must wait for it: with a
-        concurrent attempt, a rejection would no longer prove that the write was not applied.
+        A call is tracked only if it knows that nothing else is sending its id. A second call with that id must wait for
+        it, because with concurrent attempts a rejection would no longer prove that the write was not applied.
         """
         return self._in_flight.get(operation[:2])
 

@@ -240,7 +240,7 @@ def parse_put_ttl(ttl: PutTtl | None, default_ms: int) -> tuple[int, bool]:
 
 
 def is_zero(given: object) -> bool:
-    """Return whether `given` is a duration of zero, which some arguments accept with a meaning of its own."""
+    """Return whether `given` is the number 0 or a zero `timedelta`, which has a special meaning for some arguments."""
     return given in _ZEROS
 
 
@@ -280,7 +280,10 @@ def utf8(what: str, given: object) -> bytes:
 
 
 def store_prefix(store: object) -> bytes:
-    """Return the prefix of a store's wire names: its name and a zero byte. Raises InvalidRequest."""
+    """Return the bytes that precede each key of `store` on the wire: its name and a zero byte.
+
+    Raises InvalidRequest.
+    """
     raw = utf8("a store name", store)
     if not 0 < len(raw) <= STORE_BYTES_MAX:
         raise InvalidRequest(f"a store name must have 1 to {STORE_BYTES_MAX} bytes of UTF-8, not {len(raw)}")

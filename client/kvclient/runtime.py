@@ -11,7 +11,10 @@ import sys
 import time
 
 monotonic_s = time.monotonic
-"""The clock of a sync client's event loop, which its calling threads can read too. The simulator has no such client."""
+"""The monotonic clock that a sync client's event loop and its calling threads share.
+
+The simulator never runs a sync client, so it need not replace this clock.
+"""
 _JITTER = random.SystemRandom()
 """The random generator for jitter.
 

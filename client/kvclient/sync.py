@@ -540,8 +540,9 @@ class Store(StoreHandle[V]):
                 versions, the returned items have no ETag.
 
         Returns:
-            For a single key, the resulting item, or None after a `Delete`. For a mapping, a dictionary with such a
-            result for each key that was changed. With several keys, an expiry that was kept is not filled in.
+            For a single key, the resulting item, or None after a `Delete`. For a mapping, a dictionary with the item,
+            or None, for each key that was changed. With several keys, an item written with `ttl="keep"` has no
+            `expires_at`, even if the key expires.
 
         Raises:
             EtagMismatch: A condition failed or an `Add` was rejected, and nothing was changed. `error.key` is the key.

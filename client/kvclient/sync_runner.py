@@ -1,12 +1,12 @@
 """Runs the async client for `kvclient.sync` on an event loop in a background thread, one per process.
 
-- A call on one key starts on the calling thread, which does its own I/O, and moves to the loop only if it has to wait
-  for anything else (decision 0012). It is the same coroutine in both places.
+- The coroutine of a single-key call starts on the calling thread, which does its own socket I/O. It moves to the loop
+  only if it has to wait for something other than a prompt reply (decision 0012).
 - Timeouts are enforced on the loop, so the caller keeps waiting as long as the loop is responsive. It gives up only if
   the loop is blocked or gone for `HELD_S` after the call's timeout.
 - After `os.fork`, the child has the parent's client but not its thread, so it starts its own thread and connections on
-  its first call, to any node that the parent knew. It leaves the inherited sockets, operation ids and shared poller
-  untouched, because the parent still uses them.
+  its first call, to any node that the parent knew. It leaves the inherited sockets, operation ids and epoll or kqueue
+  descriptor untouched, because the parent still uses them.
 - Closing a client fails the calls in flight. An unreferenced client closes itself, and no client keeps the process
   alive.
 """
@@ -315,7 +315,10 @@ class Shared:
         return None if thread is None or thread.connection.client is None else thread
 
     def _begin(self, process: int) -> Thread:
-        """Start the thread of a process. The lock is not held while it connects, so no call waits for another."""
+        """Start and return the background thread for the process id `process`, unless it already has one.
+
+        This does not wait for the connection, so concurrent callers do not block each other.
+        """
         with self._locks.setdefault(process, threading.Lock()):
             if process not in self._threads:
                 if self._is_closed:

@@ -70,7 +70,7 @@ def setting(given: Tracing | None) -> Tracing:
 
 @contextmanager
 def expecting(*refusals: type[Exception]) -> Iterator[None]:
-    """Treat these exceptions as ordinary answers of the calls in the context, so that their spans are not errors."""
+    """Within the `with` block, do not mark a span as failed if its call raises one of `refusals`."""
     token = _expected.set(refusals)
     try:
         yield
@@ -97,7 +97,10 @@ class Tracer:
 
     @contextmanager
     def span(self, operation: str, subject: object = None, options: Mapping[str, Any] | None = None) -> Iterator[None]:
-        """Run the context in a span, unless it is part of another call. `subject` is the call's key, keys or prefix."""
+        """Run the `with` block in a span, unless it is part of another traced call.
+
+        `subject` is the key, keys or prefix.
+        """
         if _is_in_span.get():
             yield
             return
@@ -162,7 +165,7 @@ class Tracer:
 
     @contextmanager
     def _ending(self, span: Any, operation: str) -> Iterator[None]:
-        """Record how the context ends, and end the span."""
+        """End `span` when the `with` block ends, and record the block's exception in it, if there is one."""
         outcome = "unknown"  # a cancelled write may still be applied
         try:
             yield
@@ -183,7 +186,7 @@ class Tracer:
 
 
 def _shortened(key: str) -> str:
-    """Truncate `key` to the maximum key size for a span, which starts before the call has validated the key."""
+    """Truncate `key` to the maximum key size, because a span records the key before the call has validated it."""
     return key[:KEY_BYTES_MAX].encode(errors="replace")[:KEY_BYTES_MAX].decode(errors="ignore")
 
 

@@ -9,8 +9,9 @@ from typing import Any, Final
 from kvclient.options import PutTtl, Ttl
 
 OPERATIONS_MAX: Final = 4096
-"""Maximum operations per transaction, over all keys. Dapr deletes all rows of a finished workflow in one
-transaction.
+"""Maximum number of operations in a transaction, over all its keys.
+
+It is this high because Dapr deletes all rows of a finished workflow in one transaction.
 """
 
 
@@ -61,7 +62,10 @@ class Add:
 
 @dataclass(frozen=True, slots=True)
 class BoundedAdd(Add):
-    """Internal: an `Add` with a maximum sum. `Add` cannot gain a field, because pickles of earlier releases lack it."""
+    """Internal: an `Add` with a maximum sum.
+
+    It is a separate class because a new field in `Add` would break the pickles of earlier releases.
+    """
 
     most: int | None = None
 

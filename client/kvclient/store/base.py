@@ -93,7 +93,10 @@ class StoreBase(StoreHandle[V]):
         return store
 
     def _is_inherited(self, method: Callable[..., Any]) -> bool:
-        """Return whether a batch may bypass `method`, because neither a subclass nor tracing has replaced it."""
+        """Return whether this store still uses `method` itself, and not a subclass's override or a tracing wrapper.
+
+        Only then may a batch call use a fast path instead of calling the method for each key.
+        """
         return getattr(getattr(self, method.__name__), "__func__", None) is method
 
     def _span(self, operation: str, key: str | None = None) -> AbstractContextManager[None]:
@@ -110,8 +113,9 @@ class StoreBase(StoreHandle[V]):
             raise InvalidRequest(f"{key!r:.80} is reserved for locks and does not support {what}: use another key")
 
     def _timeouts(self, timeout: Seconds | None, total_timeout: Seconds | None) -> Callable[[], Seconds | None]:
-        """Return a function that gives the timeout of a batch's next call, or raises DeadlineExceeded if
-        none is left.
+        """Return a function that gives the timeout for the next key of a batch, limited by `total_timeout`.
+
+        That function raises DeadlineExceeded once the total time is used up.
         """
         if total_timeout is None:
             return lambda: timeout

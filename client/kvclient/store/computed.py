@@ -1,8 +1,9 @@
-"""The call that fills a missing key once: cache-aside with a lease against stampedes, as in Facebook's memcache.
+"""`get_or_compute`: cache-aside with a lease against stampedes, as in Facebook's memcache.
 
-Of one client's callers, only one at a time tries the key's lock. A client that finds the lock held watches it, and
-reads the key again when it is free. It does not join the lock's queue, whose waiters would be served one by one.
-The lock has no fencing token, because the result is written only if the key is still missing.
+A missing value is computed under a lock. Within one client, only one caller at a time tries to take that lock. A client
+that finds it held watches it, and reads the value again once it is free. The client does not join the lock's queue,
+because queued waiters would be woken one by one. The lock needs no fencing token, because the result is written only if
+the key is still missing.
 """
 
 from __future__ import annotations
@@ -100,7 +101,11 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
 
     @asynccontextmanager
     async def _item_or_turn(self, call: Computation) -> AsyncIterator[Item[V] | None]:
-        """Yield the item that another caller has computed, or None once this caller holds the lock to compute it."""
+        """Wait for a missing key's value or for the right to compute it.
+
+        The context provides the item if another caller has computed it. Otherwise it provides None, and holds the lock
+        for the computation.
+        """
         request = self._lock_request(computation_key(call.key), call.lock_ttl, call.wait, None)
         until_s = None if request.wait_s is None else self._loop.time() + request.wait_s
         name, turns = self._defaults.row_name(call.key), self._context.locks.computations

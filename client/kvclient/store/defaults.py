@@ -125,13 +125,16 @@ class StoreDefaults:
         self.ttl_ms: int = round(settings.ttl_s * 1000) if options.ttl is None else parse_ttl_ms(options.ttl)
 
     def follow_settings(self) -> None:
-        """Adopt the store's settings from the current routing table, if that has changed. `row_name` also does this."""
+        """Reload the store's settings if the client's routing table has changed."""
         table = self._context.router.table
         if self.table is not table:
             self._adopt(table)
 
     def row_name(self, key: Any) -> bytes:
-        """Return the wire name of a key. Each call on a key begins here, so this also checks the event loop."""
+        """Validate `key`, and return it as it is sent: the store's name, a zero byte and the key.
+
+        Every call on a key begins here, so this also checks the event loop and reloads changed store settings.
+        """
         context = self._context
         if context.direct is None and _running_loop() is not context.loop:
             context.pool.check_loop()
