@@ -45,11 +45,14 @@ from kvnode.config.security import Rule, SecurityConfig, UserConfig, check_users
 KIB, MIB, GIB, TIB = 1 << 10, 1 << 20, 1 << 30, 1 << 40
 DEFAULT_STORE = "default"
 DAPR_STORE = "statestore"
-"""The store name that Dapr's own examples use."""
+"""The store name that Dapr's own examples use. The default local cluster defines a store with this name."""
 MERGING_STORES = (("counters", "counter"), ("sets", "set"), ("siblings", "siblings"))
-"""Names and types of the CRDT stores that `local` predefines, so that they can be tried without a cluster file."""
+"""Names and types of the CRDT stores in the default local cluster, so that CRDTs work without a cluster file."""
 BUDGET_KEYS = ("bytes_max", "when_full")
-"""The store settings that no store inherits, so that a cache in the default store cannot make another store evict."""
+"""The settings for a store's size limit, which other stores do not inherit from [stores.default].
+
+Otherwise, making the default store a cache would make the other stores evict keys too.
+"""
 GC_GRACE_MIN_S = 60
 LOCAL_PORT = 7401
 NODES_MAX = 256
@@ -78,7 +81,10 @@ def is_loopback(host: str) -> bool:
 
 
 SPARE_CONNECTIONS = 16
-"""Connections allowed beyond `connections_max`: this many for operators' commands, and as many that are closing."""
+"""Number of extra connections beyond `connections_max` that are reserved for operators' commands.
+
+The same number is allowed again for connections that are closing.
+"""
 _OTHER_USERS_CONNECTIONS = 1024
 
 
@@ -146,12 +152,17 @@ class Limits:
     prefix_watches_max: int = integer(1024, 0, 65536)
     prefix_watch_keys_max: int = integer(4096, 1, 65536)
     file_limit: FileLimit | None = None
-    """The limit on open files, if it has forced the node to lower `connections_max`. It is not a setting."""
+    """The process's limit on open files, if it forced the node to lower `connections_max`; otherwise None.
+
+    The node sets this field at startup. It is not a key of the cluster file.
+    """
 
     @cached_property
     def frame_bytes_max(self) -> int:
-        """Maximum frame size in bytes: room for a promise with three values and a deduplication table,
-        plus a header.
+        """Maximum size of one network frame in bytes.
+
+        It leaves room for a Paxos promise that carries three values and the table that deduplicates retries, plus the
+        message's other fields.
         """
         return 4 * self.value_bytes_max + MIB
 
@@ -169,7 +180,8 @@ class Limits:
     def user_connections_max(self) -> int:
         """Maximum number of connections of one user: half of the configured `connections_max` (S11).
 
-        A shortage of open files first reduces the share of the other users, down to half of what remains or 1,024.
+        If the limit on open files has lowered `connections_max`, one user keeps this number where possible. The other
+        users always keep half of the lowered total or 1,024 connections, whichever is less.
         """
         total = self.connections_max
         configured = self.file_limit.connections_max if self.file_limit else total
@@ -209,7 +221,8 @@ class NodeConfig:
 class StoreConfig:
     """A [stores.NAME] table: the replication and request defaults of one store.
 
-    `q1` and `q2` default to a majority of `replicas`. The cluster decides every field; see `store_tables`.
+    `q1` and `q2`, the quorum sizes of the two Paxos phases, default to a majority of `replicas`. In a running cluster,
+    the nodes agree on one value for every field, whatever their own files say; see `store_tables`.
     """
 
     name: str = DEFAULT_STORE
@@ -226,7 +239,7 @@ class StoreConfig:
     ttl_s: int = integer(0, 0, TTL_MS_MAX // 1000, "seconds", key="ttl")
     gc_grace_s: int = integer(86_400, GC_GRACE_MIN_S, 365 * 86_400, "seconds", key="gc_grace")
     bytes_max: int = integer(0, 0, 1024 * TIB, "bytes")
-    """The budget for one copy of the store's keys and values, or 0 for none (R130)."""
+    """The limit on the total size of the store's keys and values, not counting replication; 0 for none (R130)."""
     when_full: str = choice("refuse", "evict")
     hash_tags: bool = flag()
 
@@ -392,9 +405,10 @@ class Config:
             )
 
     def restart_keys(self, edited: Config, node_id: str = "") -> list[str]:
-        """Return the keys that differ in `edited`, and that take effect only when the node `node_id` restarts.
+        """Return the names of the settings that `edited` changes, and that need a restart of the node `node_id`.
 
-        Without `node_id`, return those of all nodes and the gateway, except for `data_dir`, which an option overrides.
+        Without `node_id`, return the changed settings of all nodes and the gateway. `data_dir` is then left out,
+        because a command-line option can override it.
         """
 
         def keys(config: Config) -> dict[str, Any]:
@@ -577,9 +591,9 @@ def _gateway(raw: object, folder: Path) -> GatewayConfig:
 def _stores(raw: Mapping[str, Any]) -> dict[str, StoreConfig]:
     """Parse the [stores.*] tables.
 
-    Each store inherits the keys that [stores.default] sets explicitly, but not its budget, `hash_tags` or derived
-    values such as its quorum sizes. A store that evicts leaves a tombstone for most puts, so it defaults to the
-    shortest gc_grace.
+    Each store inherits the keys that [stores.default] sets explicitly, except for the size limit and `hash_tags`.
+    Derived values, such as default quorum sizes, are not inherited. A store that evicts keys creates a tombstone for
+    most puts, so its `gc_grace` defaults to the minimum.
     """
     shared = read_table(StoreConfig, raw.get(DEFAULT_STORE, {}), f"[stores.{DEFAULT_STORE}]")
     stores = {DEFAULT_STORE: StoreConfig(**shared)}
@@ -762,11 +776,17 @@ def _check_metrics(config: Config) -> None:
 
 
 _NEWER_LIMITS = ("prefix_watches_max", "prefix_watch_keys_max", "repair_bytes_per_s", "repair_operations_per_s")
-"""The limits that `Config.to_toml` omits at their defaults, because earlier releases reject the key or that value."""
+"""The [limits] keys that `Config.to_toml` omits when they have their default values.
+
+Earlier releases would reject the key or that value.
+"""
 
 
 def _is_same_value(one: object, other: object) -> bool:
-    """Compare two values of a key. A path depends on how the cluster file was named, so it is resolved first."""
+    """Return whether two values of a setting are equal.
+
+    Paths are resolved first, because they depend on the path by which the cluster file was opened.
+    """
     if one != other and isinstance(one, str) and isinstance(other, str) and os.path.isabs(one) and os.path.isabs(other):
         return os.path.realpath(one) == os.path.realpath(other)
     return one == other
@@ -777,7 +797,10 @@ def _file_keys(table: object) -> dict[str, Any]:
 
 
 def _store_keys(store: StoreConfig) -> dict[str, Any]:
-    """Return the keys of a store's table. A budget is omitted unless it is set, because release 0.3 rejects it."""
+    """Return the settings to write in a store's [stores.NAME] table.
+
+    The size limit and `hash_tags` are omitted unless they are set, because earlier releases reject those keys.
+    """
     unset = {*(() if store.bytes_max else BUDGET_KEYS), *(() if store.hash_tags else ("hash_tags",))}
     return {key: value for key, value in _file_keys(store).items() if key not in unset}
 

@@ -44,7 +44,7 @@ class SecurityConfig:
 
 @dataclass(frozen=True)
 class Rule:
-    """An access rule that grants `do` on the keys of `store` that start with `prefix`.
+    """An access rule that grants the permission `do` on the keys of `store` that start with `prefix`.
 
     An admin rule grants everything, and a backup rule only `kvnode backup`. Neither has a store or prefix.
     """

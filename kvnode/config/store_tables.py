@@ -1,7 +1,8 @@
-"""Convert between `StoreConfig` and the plain tables in which the cluster records, compares and backs up its settings.
+"""Convert between `StoreConfig` and *tables*: plain dictionaries of one store's settings, keyed as in the cluster file.
 
-The keys come from the fields of `StoreConfig`. A field that is added there is therefore decided by the cluster, shown
-by `kvnode plan` and `kvnode status`, sent to clients and kept in backups without further code.
+The cluster stores, compares and backs up its settings as tables. Their keys come from the fields of `StoreConfig`. A
+new field is therefore agreed on by the nodes, shown by `kvnode plan` and `kvnode status`, sent to clients and kept in
+backups without further code.
 """
 
 from __future__ import annotations
@@ -25,25 +26,31 @@ from kvnode.config.cluster import (
 from kvnode.config.schema import read_table, table_fields
 
 TABLES_BYTES_MAX: Final = 2 << 20
-"""Limit of the encoded settings of all stores. With their other fields they fit into a client's WELCOME of 4 MiB."""
+"""Maximum encoded size of all stores' settings.
+
+It leaves room for the other fields in the handshake reply (WELCOME), of which a client accepts up to 4 MiB.
+"""
 _STORES_THAT_FIT: Final = 1024
 """Up to this many stores are exempt from the size limit on store settings, because release 0.4 accepts them."""
 RING_KEYS: Final = ("replicas", "q1", "q2")
-"""The settings of a store that belong to the ring (R27)."""
+"""The store settings that determine replication, and therefore change only through a membership change (R27)."""
 FIELDS: Final = {key: item.name for key, (item, _) in table_fields(StoreConfig).items() if key not in RING_KEYS}
-"""The field of `StoreConfig` for each key of a table."""
+"""Maps each key of a [stores.*] table to its field of `StoreConfig`, except for `replicas`, `q1` and `q2`."""
 DEFAULTS: Final = {key: getattr(StoreConfig(), name) for key, name in FIELDS.items()}
 
 Table = Mapping[str, Any]
 
 
 def to_tables(stores: Mapping[str, StoreConfig]) -> dict[str, Table]:
-    """Return the settings of `stores`, by the keys of the cluster file."""
+    """Return each store's settings as a dictionary keyed as in the cluster file, without `replicas`, `q1` and `q2`."""
     return {store: {key: getattr(each, name) for key, name in FIELDS.items()} for store, each in stores.items()}
 
 
 def from_tables(tables: Mapping[str, Table]) -> dict[str, StoreConfig]:
-    """Return the stores that valid tables describe. Their `replicas`, `q1` and `q2` have no meaning."""
+    """Build a `StoreConfig` from each store's validated settings.
+
+    `tables` does not include `replicas`, `q1` and `q2`, so the caller must not rely on those fields of the result.
+    """
     return {
         store: StoreConfig(store, **{name: table[key] for key, name in FIELDS.items()})
         for store, table in with_defaults(tables).items()
@@ -51,18 +58,21 @@ def from_tables(tables: Mapping[str, Table]) -> dict[str, StoreConfig]:
 
 
 def from_welcome(stores: Mapping[str, Table], *, with_ring: bool = False) -> dict[str, dict[str, Any]]:
-    """Return the tables for the `stores` of a node's WELCOME. Settings that an older node does not send are omitted."""
+    """Convert the store settings in a node's handshake reply (WELCOME) to dictionaries keyed as in the cluster file.
+
+    Settings that an older node does not send are omitted. `with_ring` also includes `replicas`, `q1` and `q2`.
+    """
     fields = {key: key for key in RING_KEYS if with_ring} | FIELDS
     return {store: {key: each[name] for key, name in fields.items() if name in each} for store, each in stores.items()}
 
 
 def with_defaults(tables: Mapping[str, Table]) -> dict[str, Table]:
-    """Return `tables` with exactly the keys of this version. A missing key gets its default."""
+    """Return each store's settings with defaults for missing keys, and without keys unknown to this release."""
     return {store: {key: table.get(key, value) for key, value in DEFAULTS.items()} for store, table in tables.items()}
 
 
 def without_defaults(tables: Mapping[str, Table]) -> dict[str, Table]:
-    """Return `tables` in the short form that `with_defaults` expands."""
+    """Return each store's settings without those that have their default values. `with_defaults` restores them."""
     return {
         store: {key: value for key, value in table.items() if value != DEFAULTS.get(key)}
         for store, table in tables.items()
@@ -89,7 +99,7 @@ def check_table(store: str, table: Table, limits: Limits) -> None:
 
 
 def check_size(tables: Mapping[str, Table], limits: Limits) -> None:
-    """Raise ConfigError if the encoded store settings are too large. Two copies must fit into one message."""
+    """Raise ConfigError if the encoded store settings are too large for one message to hold two copies of them."""
     size, size_max = len(msgpack.encode(tables)), min(limits.frame_bytes_max // 4, TABLES_BYTES_MAX)
     if size > size_max and len(tables) > _STORES_THAT_FIT:
         remedy = "declare fewer stores" if size > TABLES_BYTES_MAX else "raise [limits] value_bytes_max"
