@@ -55,7 +55,10 @@ _HOT_KEYS_MAX: Final = 20
 Callback = Callable[[Result], None]
 
 _fields: Final = astuple
-"""Returns a message's fields in their order on the wire, for *unpacking by position* (decision 0006)."""
+"""Returns a message's fields as a tuple, in their order on the wire.
+
+Unpacking that tuple is faster than reading each attribute (decision 0006).
+"""
 _GetFields = tuple[int, bytes, int, int, int, int]
 _MutateFields = tuple[int, bytes, bytes, int, int, int, int, int, int, int, str, bytes, int, int]
 
@@ -148,13 +151,13 @@ class Admission:
 
     @property
     def is_refusing(self) -> bool:
-        """True while load shedding rejects every new request of some tenant."""
+        """True while the node is so overloaded that it rejects every new request of some user or connection."""
         return self._backlog.is_shedding
 
     def on_request(self, link: SocketLink | ClientLink, message: Any) -> None:
         """Handle a client request: reject it if the user is not authorized, and otherwise admit it.
 
-        The annotation names the usual class of link, whose attributes compiled code can then read directly.
+        `link` is usually a `SocketLink`. Naming that class in the annotation lets mypyc read its attributes directly.
         """
         if link.user is not None and (denial := self._authorizer.refusal(link, link.user, message)):
             link.send(m.Failed(message.number, codes.DENIED, "not applied", int(_is_only_attempt(message)), denial))
@@ -200,7 +203,11 @@ class Admission:
             self._backlog.take(request, message, _max_wait_s(message, self._batcher.now_ms()))
 
     def begin(self, request: Request, message: Any) -> None:
-        """Start an admitted request, or try again to start one that the budget gate or the write fence has held."""
+        """Start an admitted request, or forward it if this node is not a replica of its key.
+
+        This is called again for a request that had to wait, either for room in its store or for a change of the store's
+        settings.
+        """
         path = _PATHS.get(type(message))
         try:
             if path is None:
@@ -248,12 +255,15 @@ class Admission:
             self._queue_slow_request(request, message)
 
     def _fits_budget(self, request: Request, placement: Placement, message: Any) -> bool:
-        """Return whether the store's budget lets a request run now. If not, it was refused or delayed (R130)."""
+        """Return whether the store's size limit lets a request run now. If not, it was refused or delayed (R130)."""
         timeout_s = _timeout_s(message, self._batcher.now_ms())
         return self._budgets.admit(request, placement, message, timeout_s, self.begin)
 
     def _hold(self, request: Request, message: Any, reason: str) -> None:
-        """Schedule another try of a request to a fenced store, or reject it if it has waited too long (R121)."""
+        """Retry a request shortly, because its store is blocked while its settings change (R121).
+
+        If the request has already waited too long, reject it with `reason`.
+        """
         if request.open_writes is not None:  # a transaction whose primary is in another store
             request.open_writes.count -= 1
             request.open_writes = None
@@ -368,7 +378,7 @@ class Admission:
         self._strong.submit(key, placement, operation)
 
     def _get_for_session(self, request: Request, placement: Placement, get: m.SessionGet) -> None:
-        """Serve a session read locally if this replica is as recent as what the session has seen (R49).
+        """Serve a session read locally if this replica has a version at least as new as the client has seen (R49).
 
         Otherwise, run it as a strong read.
         """
@@ -437,7 +447,9 @@ class Admission:
             raise BadField(f"timestamp must be {STAMP_BYTES} bytes long, got {len(timestamp)}")
 
     def _write_token_counter(self, request: Request, placement: Placement, message: m.Write) -> None:
-        """Run an eventual write to a fencing token counter as a strong write that keeps the larger value (R81).
+        """Run an eventual write to the counter that issues locks' fencing tokens as a strong write (R81).
+
+        The write keeps the larger of the old and the new value, so that tokens never repeat.
 
         Taking a maximum is idempotent, so a retry does not need the operation id of the first attempt.
         """
@@ -613,8 +625,9 @@ def _max_wait_s(message: Any, now_ms: int) -> float:
 def _is_only_attempt(message: Any) -> bool:
     """Return whether this must be the operation's first attempt, so that rejecting it proves that it had no effect.
 
-    It does not for a retry, or for an eventual write, which may have been sent before with the same timestamp. Limits
-    can differ between nodes and over time, so the earlier attempt may have been applied (R21).
+    The result is False for a retry. It is also False for an eventual write, which the client may have sent before with
+    the same timestamp. The earlier attempt may have been applied even if this one is rejected, because limits can
+    differ between nodes and over time (R21).
     """
     return message.attempt == 1 if isinstance(message, m.Mutate) else not isinstance(message, m.Write)
 
@@ -624,8 +637,10 @@ _EXPLAIN: Final = m.Explain
 _PLAIN_TYPE: Final = StoreConfig.type
 _RETRY_S: Final = 5.0
 _FUTURE_MS: Final = 3_600_000
-"""How far ahead an operation's issue time may be. The client may have taken it from another node, and strong operations
-must keep working when clocks differ (R4).
+"""How far the issue time that a client gives an operation may be ahead of this node's clock.
+
+The limit is generous because the client may have got its time from another node, and strong operations must keep
+working when clocks differ (R4).
 """
 _KINDS: Final[dict[type[Message], str]] = {
     m.Get: "eventual get",

@@ -42,9 +42,12 @@ _OPERATIONS: Final = {
 }
 """The known actions of a write, with their names in the audit log."""
 _NAME_BYTES_MAX: Final = STORE_BYTES_MAX + 1 + KEY_BYTES_MAX
-"""Names in the audit log are truncated to this. A longer name is rejected, but only after it has been logged."""
+"""Maximum length of a store name plus key in the audit log; longer ones are truncated.
+
+A request with a longer key is invalid, but it is logged before it is validated.
+"""
 _NEXT_TOKEN: Final = operand_pack(1, INTEGER_MIN)
-"""The operand "add 1", the only change to a lock-token counter that the COUNT permission allows.
+"""The encoded operand "add 1": the only change to a counter of fencing tokens that the COUNT permission allows.
 
 Any other amount, or a TTL on the counter, could make the fencing tokens of other users' locks repeat (R81).
 """
@@ -93,7 +96,7 @@ def _operation(message: m.Mutate | m.Merge | m.Write | m.GetTimestamp) -> str:
 
 
 def _needs(message: Any) -> list[tuple[str, bytes]]:
-    """Return the (permission, name or name prefix) pairs that a request needs.
+    """Return the permissions that a request needs, as pairs of (permission, store and key or key prefix).
 
     An empty list means that any user may make it.
     """
@@ -131,7 +134,10 @@ def _transaction_needs(mutate: m.Mutate) -> list[tuple[str, bytes]]:
 
 
 def refusal(user: User, permission: str, name: bytes) -> str:
-    """Return the denial message if `user` lacks `permission` for a name or name prefix, and otherwise ""."""
+    """Return the denial message if `user` lacks `permission` for `name`, and otherwise "".
+
+    `name` is a store name, a zero byte, and a key or key prefix.
+    """
     if user.is_allowed(permission, name):
         return ""
     if not name:

@@ -1,4 +1,4 @@
-"""Tells clients how to route: the ring and the store settings in WELCOME, and later changes of those and of health."""
+"""Give clients the ring and the store settings in the handshake, and announce later changes and the node's health."""
 
 from __future__ import annotations
 
@@ -17,9 +17,15 @@ from kvnode.server.net.listener import Listener
 from kvnode.server.runtime import Runtime
 
 _STORES_UPDATE_S: Final = 0.005
-"""Random delay, per connected client, over which new store settings are announced; at most `RING_UPDATE_JITTER_S`."""
+"""Seconds per connected client over which the announcements of new store settings are randomly spread.
+
+The total is at most `RING_UPDATE_JITTER_S`.
+"""
 _PRIVATE: Final = ("incarnation", "process", "found", "age", "ring", "placing")
-"""Identity fields that only nodes may see (R1). Clients get 0 for each, because older clients require them."""
+"""The handshake fields about a node's identity that only other nodes may see (R1).
+
+Clients get 0 for each, because older clients require the fields to be present.
+"""
 
 
 class ClientUpdates:
@@ -54,7 +60,7 @@ class ClientUpdates:
         return welcome
 
     def on_address(self) -> None:
-        """Rebuild the clients' table after a node has moved to another address."""
+        """Rebuild the routing table and send it to the clients, after a node has moved to another address."""
         self._table = table_for_clients(self._config, self._view)
         self._announce_ring()
 
@@ -63,7 +69,10 @@ class ClientUpdates:
         self._stale.discard(link)
 
     def update(self) -> None:
-        """Rebuild the clients' table, and announce it if the store settings have changed or the ring is stable."""
+        """Rebuild the routing table, and send it to the clients.
+
+        During a membership change, it is sent only if the store settings have changed.
+        """
         view = self._view
         self._table = table_for_clients(self._config, view)
         self._stale = {
@@ -79,7 +88,10 @@ class ClientUpdates:
             self._announce_ring()
 
     def _announce_ring(self, jitter_s: float = RING_UPDATE_JITTER_S) -> None:
-        """Send the current ring to each client after a short random delay. Older clients are not notified."""
+        """Send the current ring to each client that lacks it, after a random delay of up to `jitter_s`.
+
+        Clients of releases that cannot follow membership changes are skipped.
+        """
         for link in self._listener.clients:
             if link in self._stale:
                 self._runtime.timers.call_later(jitter_s * self._runtime.rng.random(), partial(self.send_ring, link))
@@ -93,7 +105,10 @@ class ClientUpdates:
         return link not in self._stale
 
     def announce_serving(self) -> None:
-        """Send WELCOME again to the clients that connected earlier, so that they check this node's cluster (R154)."""
+        """Repeat the handshake reply (WELCOME) to the clients that connected before this node began to serve.
+
+        They use it to check that the node belongs to their cluster (R154).
+        """
         for link in self._listener.clients:
             if link.greeting.get("version", 1) >= m.MIN_VERSION_NODE_IDS:
                 link.send(m.Welcome(self.welcome(link.user)))

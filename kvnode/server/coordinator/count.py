@@ -20,7 +20,10 @@ STEPS: Final = 2048
 _STEP_BYTES: Final = 16 * 1024
 _SEEK_STEPS: Final = 16
 _UNDECIDED_STEPS: Final = 4
-"""Extra work charged for each undecided key in a count's reply, which keeps that reply below half a megabyte."""
+"""Extra work charged for each key that a count cannot decide because a write is in progress.
+
+The reply lists each of these keys, and the charge keeps it below half a megabyte.
+"""
 _TOKENS: Final = TOKENS.encode()
 _QUEUE_MARK: Final = b"\x1f"
 
@@ -28,9 +31,11 @@ _QUEUE_MARK: Final = b"\x1f"
 def count_keys(
     registers: Registers, reading: LiveRows, scan: m.Scan, now_ms: int, has_locks: bool, unrecovered: list[bytes]
 ) -> tuple[int, int, str, list[tuple[str, bytes]]]:
-    """Count the keys of `scan`, except internal lock keys, up to the work limit. Return `CountedInPart`'s fields.
+    """Count the keys that `scan` selects, up to the work limit, without the auxiliary keys of locks.
 
-    Row keys that need recovery are appended to `unrecovered` (R65).
+    Return the count, the number of finished partitions, the key after which to continue, and the keys that were left
+    out because a write is in progress. Keys that this node must first check with the other replicas, as after a
+    restart, are appended to `unrecovered` (R65).
     """
     prefix, after = scan.prefix.encode(), scan.after.encode()
     keys, steps, with_marks = 0, 0, scan.options & m.SCAN_MARKS

@@ -57,7 +57,7 @@ _PREFIX_BYTES: Final = 60
 
 
 class Explanations:
-    """Handles EXPLAIN requests."""
+    """Handles EXPLAIN requests, which report the state of one key on each of its replicas."""
 
     def __init__(self, rpcs: RpcTable, clock: Clock) -> None:
         self._rpcs = rpcs
@@ -175,9 +175,9 @@ def _part(ballot: bytes, body: bytes) -> dict[str, Any] | None:
 
 
 def _operations(body: bytes) -> dict[str, int]:
-    """Count a CRDT's operations by the node that issued them, identified by part of its id (R85).
+    """Return how many of a CRDT's operations each node issued, keyed by part of the node's id in hex (R85).
 
-    Strong operations are counted under "rounds".
+    Operations that were applied through Paxos are counted under "rounds".
     """
     counts = Counter[str]()
     for actor, number in decode(body_content(body)).seen.items():

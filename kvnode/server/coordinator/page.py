@@ -1,7 +1,7 @@
 """Builds one page of a scan: a k-way merge of the rows that this node has in the scan's partitions (R161).
 
-Each partition costs a seek, so the partitions without a row in the range are left out first, by a cheaper test.
-A short range of one partition, such as the keys of a hash tag, is read as one list instead of through generators.
+Each partition costs a disk seek, so a cheaper test first excludes the partitions that have no row in the range. A short
+range within one partition is read directly into a list, which is faster than merging generators.
 """
 
 from __future__ import annotations
@@ -47,10 +47,10 @@ class PageReader:
         self.reached = ""
         """The last key that was examined."""
         self.unrecovered: list[bytes] = []
-        """The examined row keys that need recovery (R65)."""
+        """The examined keys that this node must check with the other replicas before use, as after a restart (R65)."""
 
     def read(self) -> int:
-        """Read one page of keys into this object's attributes, and return the value for the reply's `more` field."""
+        """Read one page of keys into `rows`, and return whether more follow: NO_MORE, MORE or MORE_AFTER_CURSOR."""
         start, end = self._bounds()
         if (few := self._few_rows(start, end)) is not None:
             return self._take(few[::-1] if self._reverse else few)
@@ -69,7 +69,7 @@ class PageReader:
         return more
 
     def _bounds(self) -> tuple[bytes, bytes]:
-        """Return the lowest wire name that the page may have, and the lowest one above its range."""
+        """Return the scan's inclusive start and exclusive end, each as a store name, a zero byte and a key."""
         scan = self._scan
         prefix: bytes = scan.prefix.encode()
         start, end = prefix, prefix + b"\xff"  # keys are UTF-8, which never contains this byte
@@ -80,7 +80,10 @@ class PageReader:
         return self._store + start, self._store + end
 
     def _few_rows(self, start: bytes, end: bytes) -> list[tuple[bytes, KeyState]] | None:
-        """Return all rows of the range if the scan has a prefix, one partition, few rows and no gap (R96)."""
+        """Read the whole range at once if it is a short prefix scan of one partition; otherwise return None.
+
+        A range with a known run of tombstones also gives None, because the general path skips those runs (R96).
+        """
         partitions: list[int] = self._scan.partitions
         if len(partitions) != 1 or not self._scan.prefix or start >= end:
             return None
@@ -116,9 +119,10 @@ class PageReader:
         return m.NO_MORE
 
     def _body(self, row_key: bytes, stored: KeyState) -> bytes | None:
-        """Return a row's visible body in the form that the scan requests, or None if the key is absent.
+        """Return what the page lists for a key: its value, metadata or size, as the scan requests. None omits the key.
 
-        The body is empty for a key whose latest write is undecided (see SCAN_UNDECIDED), unless marks were requested.
+        If the scan asks about undecided keys, a key that may have a newer write in progress gives empty bytes. With
+        SCAN_MARKS, it gives UNDECIDED_MARK followed by the usual result instead.
         """
         is_undecided = self._with_undecided and self._scans.may_hide(row_key, stored)
         if is_undecided and not self._with_marks:

@@ -1,8 +1,8 @@
 """Prefix subscriptions: bounded sets of changed keys, which clients collect by long polling (R108).
 
-A subscription reports every key under its prefix whose state changes on this replica, once the change is exposed (R6).
-It reports the key's version and never its value, because the client reads the key strongly. A subscription that may
-have missed a change either ends or reports an overflow.
+A subscription reports every key under its prefix whose state changes on this replica, as soon as reads can see the
+change (R6). It reports the key's version and never its value, because the client reads the key strongly. A subscription
+that may have missed a change either ends or reports an overflow.
 
 Without subscriptions, no listener is registered. With them, a change costs one dictionary lookup for each distinct
 prefix length.
@@ -35,7 +35,10 @@ LEASE_S: Final = 10.0
 _REPLY_KEYS_MAX: Final = 512
 """Keys in one reply. With keys of the maximum length that is about 540 KiB, which fits into every client's frames."""
 _NODE_KEYS_MAX: Final = 65_536
-"""Uncollected keys of all subscriptions together, beyond which each subscription may hold only `_RESERVED_KEYS`."""
+"""Limit on the changed keys that all subscriptions together hold for their clients' next polls.
+
+Once it is reached, a subscription with `_RESERVED_KEYS` or more keys overflows at its next change.
+"""
 _RESERVED_KEYS: Final = 64
 _SWEEP_S: Final = 0.5
 _NO_QUORUM: Final = "this node has no quorum for the store, so it may miss changes"
@@ -75,11 +78,14 @@ class PrefixWatches:
         self._subscriptions: dict[int, _Subscription] = {}
         self._by_name: dict[bytes, list[_Subscription]] = {}
         self._ends: list[int] = []
-        """The distinct offsets at which the subscribed prefixes end in a row key, in ascending order."""
+        """The distinct offsets in a storage key at which a subscribed prefix ends, in ascending order.
+
+        A changed key is cut at each of them to look up its subscriptions.
+        """
         self._voters: dict[bytes, set[Voters]] = {}
         """For each watched store, the replica sets of the partitions that this node replicates."""
         self._changed: dict[bytes, bool] = {}
-        """The watched keys that changed in this loop iteration, and whether the change must reach the disk first."""
+        """The watched keys that changed in this loop iteration, each with whether its report must wait for the disk."""
         self._held_keys = 0
         self._last = 0
         self._sweep_s = 0.0

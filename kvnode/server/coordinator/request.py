@@ -73,7 +73,10 @@ class Request:
         self, link: Link, number: int, kind: str, started_s: float, statistics: Statistics, is_forwarded: bool
     ) -> None:
         self.link: SocketLink | Link = link
-        """The link for the reply. Naming the usual class lets compiled code call it directly."""
+        """The link on which to reply.
+
+        It is usually a `SocketLink`, and naming that class lets mypyc call it directly.
+        """
         self.number = number
         self.kind = kind
         self.started_s = started_s
@@ -89,7 +92,10 @@ class Request:
         self.may_have_effect = False
         """True once a message was sent or a write was made that may change data, so "not applied" may be false."""
         self.open_writes: OpenWrites | None = None
-        """For a write, the write fence's counter of unfinished writes, which the reply decrements (R121)."""
+        """For a write, the shared counter of unfinished writes that its reply decrements; otherwise None.
+
+        A change of a store's type waits until the writes that were admitted earlier have finished (R121).
+        """
         self._value_bytes = 0
         self.is_open = True
 
@@ -221,7 +227,7 @@ def describe_no_quorum(peers: Peers, placement: Placement, needed: int) -> str:
 
 
 def no_quorum_result(description: str) -> Result:
-    """Return a "quorum-unreachable" result that carries a message from `describe_no_quorum`, for `error_text`."""
+    """Return a "not applied" result with the code "quorum-unreachable" and `description` as its error message."""
     return Result(op.NOT_APPLIED, code=codes.QUORUM_UNREACHABLE, text=description)
 
 
@@ -284,5 +290,5 @@ class ForwardLink:
         return self.peer.send(m.ForwardReply(self._number, reply))
 
     def send_short(self, reply: Any) -> bool:
-        """Send a short substitute reply to the forwarding node."""
+        """Send the forwarding node a short reply, in place of one that did not fit into the link's outbox."""
         return self.peer.send_short(m.ForwardReply(self._number, reply))

@@ -26,7 +26,7 @@ from kvnode.server.storage.engine import Engine
 from kvnode.server.storage.snapshot import Snapshot
 
 SNAPSHOTS_MAX: Final = 4
-"""Further snapshots are refused. Each keeps up to two log segments in memory."""
+"""Maximum number of open snapshots. Each keeps up to two segments of the write-ahead log in memory."""
 PAGE_ROWS_MAX: Final = 1000
 _PAGE_BYTES: Final = 512 * 1024
 _LAST_BACKUP: Final = "last-backup"
@@ -41,7 +41,7 @@ class _Lease:
         self.time_ms = time_ms
         self.ends_s = ends_s
         self.pause: TimerHandle | None = None
-        """While the node is paused for this snapshot, the timer that ends the pause."""
+        """The timer that ends the pause in which the node acknowledges no writes for this snapshot, or None."""
 
 
 class Snapshots:
@@ -62,7 +62,11 @@ class Snapshots:
         return len(self._leases)
 
     def on_request(self, request: Request, message: m.TakeSnapshot | m.KeepSnapshot | m.ReadSnapshot) -> None:
-        """Handle a backup's request. Only reads are queued, so that a pause is as short as possible."""
+        """Handle a backup tool's request to take, keep or read a snapshot.
+
+        Only reads wait in the request queue. The others run at once, because the node acknowledges no writes between
+        taking a snapshot and the request that ends that pause.
+        """
         if isinstance(message, m.TakeSnapshot):
             self._take(request, message)
         elif isinstance(message, m.KeepSnapshot) and message.keep == m.BACKUP_COMPLETE:
@@ -157,7 +161,10 @@ class Snapshots:
 
 
 def snapshot_row(key: bytes, state: KeyState) -> m.SnapshotRow:
-    """Return the part of a key's state that decides its value (R15). It is usually the same on all replicas."""
+    """Return the row that a backup gets for a key: its latest accepted or committed record, and its eventual write.
+
+    These determine the key's value (R15), and are usually the same on all replicas.
+    """
     is_proposed = state.accepted_ballot > state.committed_ballot
     ballot = state.accepted_ballot if is_proposed else state.committed_ballot
     record = state.accepted if is_proposed else state.committed

@@ -10,7 +10,10 @@ from kvnode.server.cluster.view import View
 from kvnode.server.replica.usage import OTHERS, Counts, StoreUsage
 
 UNDECLARED_LISTED_MAX: Final = 1000
-"""Maximum number of undeclared stores in one reply. Smaller ones are added to `OTHERS`, so that it fits a frame."""
+"""Maximum number of stores without their own settings that one reply lists, so that it fits into a frame.
+
+The largest are listed, and the rest are summed under `OTHERS`.
+"""
 
 
 def report_usage(view: View, usage: StoreUsage, request: m.UsageRequest, user: User | None) -> dict[str, Any]:

@@ -47,7 +47,10 @@ class Edits:
         ttl_ms: int,
         issued_at_ms: int,
     ) -> tuple[Edit, ...]:
-        """Return the steps of a single-key mutation, given the fields of its `Mutate`. Raises BadField."""
+        """Validate the fields of a single-key write request (`Mutate`), and return the edits to apply.
+
+        Raises BadField.
+        """
         if action == m.TRANSACT:
             return self.parse_packed(placement, name, content, issued_at_ms)
         return protect_tokens(name, (self._parse_step(placement, action, check, etag, content, ttl_ms, issued_at_ms),))

@@ -1,1 +1,4 @@
-"""Store budgets: how full a store is, which writes it admits, and which keys it evicts (R130, R131, R157-R160)."""
+"""Store size limits (*budgets*): how full a store is, and which writes and keys it accepts or evicts.
+
+The rules are R130, R131 and R157-R160.
+"""

@@ -1,8 +1,8 @@
-"""The size of a store with a budget, as the sum of the sizes that the leaders of its partitions report (R157).
+"""Track the size of a store that has a size limit, as the sum of its partitions' sizes (R157).
 
-The *leader* of a partition is its first replica that reports and is not behind. A node takes the partitions that it
-leads from its own counts, and the others from the latest reports, so no request waits for another node. A partition
-whose replicas are all unavailable keeps its last size.
+Each partition's size is reported by its *leader*: its first replica that is sending reports and has not missed writes.
+A node counts the partitions that it leads itself, and takes the other sizes from the latest reports, so no request
+waits for another node. A partition whose replicas are all unavailable keeps its last size.
 
 Nodes of release 0.4 do not report. A partition that only they replicate is assumed to have the average size.
 """
@@ -17,9 +17,9 @@ from kvnode.server.cluster.peers import Peers
 from kvnode.server.replica.usage import StoreUsage, Usage
 
 REFRESH_S: Final = 0.5
-"""The longest time between two budget reports of a node."""
+"""The longest time between two reports in which a node tells the others the sizes of its partitions."""
 _SILENCE_S: Final = 4 * REFRESH_S
-"""Time without a budget report from a node after which other replicas take over reporting its partitions."""
+"""If a node sends no report of its partitions' sizes for this long, other replicas take over reporting them."""
 _NUMBER_MAX: Final = 1 << 56
 
 
@@ -32,7 +32,7 @@ class Received:
 
 
 class Gauge:
-    """The size of one store with a budget, and the partitions that this node leads."""
+    """Tracks the cluster-wide size of one store with a size limit, and which partitions' sizes this node reports."""
 
     def __init__(self, store: StoreConfig, peers: Peers, usage: StoreUsage, now_s: float) -> None:
         self.store = store
@@ -40,15 +40,15 @@ class Gauge:
         self.bytes_max: int = store.bytes_max
         self.nodes = 1
         self.state = m.BUDGET_COUNTING
-        """This node's state, as one of the BUDGET_* values."""
+        """Whether this node's sizes are current (BUDGET_READY), still being counted, or stale after missed writes."""
         self.led: set[int] = set()
         """The partitions that this node leads. It reports their sizes and evicts their keys."""
         self.own_bytes = 0
-        """The total size of the partitions that this node measures itself, as of the latest `size_bytes` call."""
+        """The total size of the partitions that this node counts from its own rows, as of the last `size_bytes`."""
         self.reports: list[Received] = []
         """The latest budget report of each other node that is responsive and still reporting, as of the last tick."""
         self.awaits_reports = True
-        """Whether the budget is so new that some node has yet to send its first report."""
+        """Whether the store's size limit is so new that some node has not reported its partitions' sizes yet."""
         self._peers = peers
         self._usage = usage
         self._created_s = now_s
@@ -57,18 +57,24 @@ class Gauge:
         self._owners: list[tuple[int, ...]] = []
         self._local: list[int] = []
         self._own: set[int] = set()
-        """The partitions that this node measures itself: those that it leads, and its replicas without a leader."""
+        """The partitions whose sizes this node takes from its own rows.
+
+        They are the partitions that it reports to the others, and those that it replicates and no node reports.
+        """
         self._sizes: list[int] = []
         self._total_bytes = 0
         self._unreported = 0
-        """Number of partitions that only nodes of release 0.4 can count."""
+        """Number of partitions whose size is unknown, because only nodes of release 0.4 have them available.
+
+        That release does not report sizes.
+        """
         self._followed = (-1, -1, -1)
         self._counted = Usage()
-        """The store's usage on this node when the sizes of its partitions were last read."""
+        """The store's local key and byte counts when its partitions' sizes were last read, to detect later changes."""
         self.configure(store)
 
     def configure(self, store: StoreConfig) -> None:
-        """Adopt new store settings or a new ring. The next tick determines each partition's leader."""
+        """Adopt new store settings or a new ring. The next tick determines which node reports each partition's size."""
         view = self._peers.view
         placements = [view.of_partition(store.name, at) for at in range(view.partitions)]
         self.store, self.bytes_max, self.nodes = store, store.bytes_max, 1 + len(view.others)
@@ -97,7 +103,10 @@ class Gauge:
         return is_new
 
     def tick(self, now_s: float, *, is_behind: bool) -> None:
-        """Determine which available node leads (reports the size of) each partition, and read the local sizes."""
+        """Determine which available replica reports the size of each partition, and read the local sizes.
+
+        `is_behind` is true if this node may have missed writes, in which case it reports no partition.
+        """
         peers, partitions = self._peers, self._usage.partitions
         self._has_counted = self._has_counted or all(partitions[at] is not None for at in self._local)
         self.state = m.BUDGET_BEHIND if is_behind else m.BUDGET_READY if self._has_counted else m.BUDGET_COUNTING
@@ -138,7 +147,10 @@ class Gauge:
                 self._set(at, 0)
 
     def _count(self) -> None:
-        """Read the sizes of the partitions that this node measures. One that is being recounted keeps its size."""
+        """Update the sizes of the partitions that this node counts from its own rows.
+
+        A partition whose counts are being rebuilt keeps its previous size.
+        """
         self._counted, own_bytes = self._usage.of(self.store.name), 0
         for at in self._own:
             partition = self._usage.partitions[at]
@@ -153,14 +165,20 @@ class Gauge:
         self._sizes[at] = size_bytes
 
     def on_change(self, at: int, grown_bytes: int) -> None:
-        """Add `grown_bytes` to the size of partition `at` if it is being recounted, so that evictions still show."""
+        """Add `grown_bytes` to the size of partition `at`, but only while that partition's counts are being rebuilt.
+
+        Its size would otherwise stay fixed during the rebuild, and evictions would seem to free nothing.
+        """
         if self._usage.partitions[at] is None:
             grown_bytes = max(grown_bytes, -self._sizes[at])
             self._set(at, self._sizes[at] + grown_bytes)
             self.own_bytes += grown_bytes
 
     def size_bytes(self) -> int:
-        """Return the store's size, counting each key once. Far from the budget, it may lack this tick's changes."""
+        """Return the store's size across the cluster, counting each key once.
+
+        While the size is far from the store's limit, the result may omit local changes since the last tick.
+        """
         usage = self._usage.of(self.store.name)
         if usage != self._counted:
             drift_bytes = abs(usage.live_bytes - self._counted.live_bytes)
@@ -178,7 +196,7 @@ class Gauge:
         return (self.size_bytes() - self.bytes_max) * (partitions - self._unreported) // partitions
 
     def led_sizes(self) -> list[tuple[int, int]]:
-        """Return (partition, size) for each partition that this node leads and whose size it knows."""
+        """Return (partition, size) for each partition whose size this node must report, unless that size is unknown."""
         self._count()
         return [(at, self._sizes[at]) for at in self.led if self._sizes[at] or self._usage.partitions[at] is not None]
 

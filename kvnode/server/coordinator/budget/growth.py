@@ -46,13 +46,16 @@ def steps_of(message: m.Mutate | m.Write | m.Merge) -> list[Step]:
 
 
 def held_bytes(name: bytes, placement: Placement, registers: Registers) -> int:
-    """Return the live size of a key by this node's copy, or 0 if it has none. Raises DamagedRow."""
+    """Return the size that the key `name` and its value add to their store, according to the local replica.
+
+    Return 0 if the key is absent or this node is not a replica. Raises DamagedRow.
+    """
     key = placement.prefix + name
     return live_size(key, registers.get(key).latest) if placement.is_local else 0
 
 
 def fetch_held_bytes(rpc: Rpc, name: bytes, placement: Placement, replica: int, until_s: float) -> Waiting[int]:
-    """Return the live size of a key on another replica, or -1 if that does not reply."""
+    """Ask node `replica` for the size of a key and its current value. Return -1 if it does not reply."""
     key, rpc.epoch = placement.prefix + name, placement.epoch
     rpc.send((replica,), until_s, m.Read, key, m.READ_STATE)
     _, reply = yield NEXT_REPLY
@@ -64,7 +67,7 @@ def fetch_held_bytes(rpc: Rpc, name: bytes, placement: Placement, replica: int, 
 
 
 def written_bytes(step: Step) -> int:
-    """Return the live size of the value that a step puts, or 0 for another step."""
+    """Return the size of the key and value that `step` writes if it is a put, and otherwise 0."""
     return _size_bytes(step.name, step.content) if step.action in (m.PUT, m.PUT_KEEP_TTL) else 0
 
 

@@ -1,7 +1,7 @@
-"""The room that a full store keeps for locks, because a worker may need a lock to make room (R160).
+"""Let a full store accept a few locks beyond its size limit, because a worker may need a lock to free space (R160).
 
-The allowance limits the locks that a node has admitted beyond the budget, and not the store's size. It is therefore
-also available in a store that is far above a lowered budget.
+The allowance bounds the total size of the locks that one node has admitted in this way, and not the store's size. Locks
+therefore work even in a store that is far above a limit that was lowered.
 """
 
 from __future__ import annotations
@@ -15,7 +15,10 @@ from kvnode.server.coordinator.request import Request
 from kvnode.server.replica.register_cache import Registers
 
 _SHARE: Final = 0.05
-"""The fraction of a store's budget by which locks may exceed it, before each node's minimum and maximum apply."""
+"""The fraction of a store's size limit by which locks may exceed that limit.
+
+The nodes share it equally, and each node's share is clamped between `_BYTES_MIN` and `_BYTES_MAX`.
+"""
 _BYTES_MIN: Final = 4 * 1024
 _BYTES_MAX: Final = 64 * 1024
 
@@ -29,9 +32,9 @@ class LockAllowance:
         self._bytes = 0
 
     def take(self, request: Request, key: bytes, size_bytes: int, share_bytes: int) -> bool:
-        """Return whether there is room for a lock, and count it if so. Raises DamagedRow.
+        """Return whether a full store may still accept the lock `key`, and if so add it to the locks over the limit.
 
-        `share_bytes` is the budget divided by the number of nodes.
+        `share_bytes` is the store's size limit divided by the number of nodes. Raises DamagedRow.
         """
         bytes_max = max(_BYTES_MIN, min(_BYTES_MAX, int(_SHARE * share_bytes)))
         if self._bytes + size_bytes > bytes_max:

@@ -1,4 +1,7 @@
-"""Recognize the keys and values that clients use for locks (R81), which a budget must not remove or refuse (R130)."""
+"""Recognize the keys and values with which clients implement locks (R81).
+
+A store's size limit must not cause them to be evicted, or their renewal to be refused (R130).
+"""
 
 from __future__ import annotations
 
@@ -9,11 +12,14 @@ from kvclient.wire.lock_keys import is_queue_key
 from kvnode.core.acl import LOCK_TOKENS
 
 _RECORD: Final = re.compile(rb'\x01\{"token": ?[0-9]+, ?"holder":')
-"""The start of a lock's content: the tag of JSON, and the fields in the order in which clients write them."""
+"""Matches the start of a lock's value: the type byte for JSON, then the fields in the order that clients write them."""
 
 
 def is_lock_internal(name: bytes) -> bool:
-    """Return whether a valid name (store, zero byte, key) is a token counter, a queue key or a presence key."""
+    """Return whether `name` (store, zero byte, key) is one of the auxiliary keys that clients use for locks.
+
+    These are the counter that issues fencing tokens, and the keys that track the clients waiting for a lock.
+    """
     return name.endswith(LOCK_TOKENS) or (b"\x1f" in name and is_queue_key(name.decode()))
 
 

@@ -1,11 +1,11 @@
 """Choose the least recently used (LRU) keys of a store, with bounded memory and without writes (R131, R158).
 
-The most recently used keys of the led partitions are listed in memory, in the order of their last use. Listed keys that
-have expired go first. A key that is not listed was used before all the listed ones, or before this node began to lead
-its partition. Such keys go next, and a scan of the partitions that may have some finds them. The order is therefore
-exact while the list has room for all keys.
+Each node evicts from some of the partitions, and keeps their most recently used keys in an in-memory LRU list. Listed
+keys that have expired are evicted first. Keys that are not in the list come next, and are found by scanning the rows:
+they were last used before all listed keys, or before this node took over their partition. The listed keys come last.
+The order is therefore exact while the list has room for all keys.
 
-`Recency.oldest` summarizes the start of the list for the other leaders, and `bytes_used_before` reads such a summary.
+`Recency.oldest` summarizes the oldest keys for the other nodes, and `bytes_used_before` reads that summary.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class Recency:
         self.bytes_max = 0
         """Memory limit of the LRU list. Beyond it the oldest keys are dropped, and a scan finds them again."""
         self.listed_bytes = 0
-        """The total live size of the keys in the LRU list, including the expired ones."""
+        """The total size of the keys in the LRU list and their values, including the expired ones."""
         self.expired_bytes = 0
         self._listed: OrderedDict[bytes, _Use] = OrderedDict()
         """The LRU list: first the expired keys, then the others, least recently used first."""
@@ -114,7 +114,7 @@ class Recency:
                 self.expired_bytes += use.size_bytes
 
     def follow(self, before: set[int], led: set[int]) -> None:
-        """Update the LRU list after the partitions that this node leads have changed from `before` to `led`."""
+        """Update the LRU list after the partitions that this node evicts from have changed from `before` to `led`."""
         if before - led:
             for key in [key for key in self._listed if partition_of(key) not in led]:
                 self._remove(key)
@@ -167,8 +167,9 @@ class Recency:
     def oldest(self, now_s: float, wanted_bytes: int) -> list[tuple[int, int]]:
         """Summarize the unexpired keys of the LRU list as pairs of (idle milliseconds, cumulative bytes).
 
-        The oldest keys come first, and the summary is detailed for about `wanted_bytes`. Each pair has at least a
-        quarter more bytes than the one before it. The last pair covers all remaining keys.
+        Each pair means that keys of that total size have been unused for at least that long. The oldest keys come
+        first, and each pair has at least 25% more bytes than the one before it. After about `wanted_bytes`, one last
+        pair covers all remaining keys.
         """
         pairs: list[tuple[int, int]] = []
         total_bytes = 0
@@ -185,8 +186,8 @@ class Recency:
 def bytes_used_before(oldest: list[tuple[int, int]], idle_ms: float) -> int:
     """Return the total size of the keys that have been unused for longer than `idle_ms`, according to `oldest`.
 
-    `oldest` has pairs of (idle milliseconds, cumulative bytes), as from `Recency.oldest`. The keys that only the last
-    pair covers are assumed to have been used at an even pace.
+    `oldest` is a summary from `Recency.oldest`: pairs of (idle milliseconds, total size of the keys idle that long).
+    Between the last two pairs, the result is interpolated linearly.
     """
     before_ms = before_bytes = 0
     for at, (pair_ms, total_bytes) in enumerate(oldest):

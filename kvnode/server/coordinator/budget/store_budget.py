@@ -1,7 +1,8 @@
-"""The budget of one store on one node: its writes in flight, its reports to the other nodes, and its status (R157).
+"""Enforce one store's size limit, or *budget*, on one node: count its writes in flight and report its size (R157).
 
-A node reports every `REFRESH_S`, and sooner the more its partitions or its writes in flight have changed. Near the
-budget, the changes that all nodes together have not reported stay below `1 / _PRECISION` of the budget.
+A node reports its partitions' sizes and its writes in flight to the other nodes every `REFRESH_S`, and sooner the more
+they have changed. When the store is nearly full, the unreported changes of all nodes together stay below `1 /
+_PRECISION` of the budget.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ _MARGIN_BYTES_MIN: Final = 8 * 1024
 """A store that evicts may exceed its budget by the fraction `_MARGIN`, or by this much, before its writes wait."""
 _PRECISION: Final = 50
 _MESSAGE_S: Final = 0.005
-"""The interval between budget reports of small changes is this time multiplied by the number of nodes."""
+"""After a small change in a store's size, a node's reports are this far apart for each node in the cluster.
+
+The rate of reports that one node receives therefore does not grow with the cluster.
+"""
 _REFUSING_S: Final = 60.0
 """How long after refusing a write a store is reported as refusing, unless it has room for that write again."""
 _LOWERED_S: Final = 600.0
@@ -65,7 +69,7 @@ class _InFlight:
 
 
 class StoreBudget:
-    """The state of one store with a budget."""
+    """One node's state for enforcing the size limit of one store: its size, its writes in flight and its eviction."""
 
     def __init__(
         self, gauge: Gauge, locks: LockAllowance, rpcs: RpcTable, clock: Clock, send: Callable[[m.BudgetReport], None]
@@ -89,7 +93,7 @@ class StoreBudget:
         self._sent_led: set[int] = set()
         self._is_armed = self._is_polling = False
         self._checked_bytes_max = 0
-        """The budget with which the store's size was last compared."""
+        """The size limit for which `_check_new_budget` last ran, so that it warns only once for each limit."""
         self._lowered_from_bytes, self._lowered_s = 0, -inf
         self._refused_bytes, self._refused_s = 0, -inf
 
@@ -110,16 +114,16 @@ class StoreBudget:
     def _growing_bytes(self) -> int:
         """Return the bytes that this node's writes in flight add to the store.
 
-        A store that refuses writes when full cannot undo an excess. Its writes therefore count a little longer, until
-        the partitions' leaders have reported them.
+        A store that refuses writes when full cannot evict to undo an excess. Its writes therefore count for a little
+        while after their replies, until the nodes' size reports include them.
         """
         return self._growing.recent_bytes() if self.evictor is None else self._growing.open_bytes()
 
     def must_wait(self, size_bytes: int, growth_bytes: int) -> bool:
         """Return whether a write of `growth_bytes` must wait, because whether it fits depends on the writes in flight.
 
-        Other nodes may just have admitted as much as this one. A store that evicts makes room only after a write, so
-        the write's own size does not count there.
+        The average other node is assumed to have at least as many bytes in flight as this one, because reports lag. In
+        a store that evicts, `growth_bytes` is ignored, because eviction makes room only after the write.
         """
         reports = self.gauge.reports
         if self.evictor is None:
@@ -179,7 +183,10 @@ class StoreBudget:
             self._report()
 
     def wake(self) -> None:
-        """Evict and report in the next loop iteration, if necessary. Several calls share one pass."""
+        """Schedule a check in the next loop iteration, which evicts keys and reports the store's size if necessary.
+
+        Several calls share one check.
+        """
         if not self._is_armed:
             self._is_armed = True
             self._rpcs.pause(self._on_wake, 0.0)
@@ -230,7 +237,7 @@ class StoreBudget:
     # -- status
 
     def _check_new_budget(self) -> None:
-        """Warn once if the store is clearly larger than a budget that is new to this process. Precedes eviction."""
+        """Log a warning, once for each size limit, if the store is already well above it. Call this before evicting."""
         gauge = self.gauge
         if self._checked_bytes_max == gauge.bytes_max or gauge.awaits_reports or gauge.state == m.BUDGET_BEHIND:
             return

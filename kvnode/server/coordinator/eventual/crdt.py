@@ -59,8 +59,8 @@ class CrdtWrites:
     ) -> None:
         """Connect the collaborators.
 
-
-        `since` is this node's first writer id after its last unclean shutdown. No later write was lost (R85).
+        `since` is the writer id (node id and start count) of this node's first start after its last unclean shutdown.
+        The node has lost none of the operations that it issued from then on (R85).
         """
         self._rpcs = rpcs
         self._peers = rpcs.peers
@@ -78,7 +78,7 @@ class CrdtWrites:
 
     @property
     def is_stuck(self) -> bool:
-        """Whether the local replica rejects operations because its sync has been overdue for too long."""
+        """Whether the local replica rejects operations because a disk sync has been hanging for too long."""
         return self._peers.health.sync_overdue and self._disk.is_write_stalled
 
     def merge(

@@ -1,13 +1,13 @@
 """Replicate eventual writes that have their version, in batches, and reply once W replicas have them (R29, R99).
 
-The writes of one frame that share their replicas and W form a batch, with one message to each replica, one reply from
-each and one deadline. A batch that cannot get its acknowledgements is split, and each write continues alone with its
-own deadline and placement. Resending is always safe, because the same version is the same write (R25).
+Writes that arrive together and have the same replicas and W form a batch, with one message to each replica, one reply
+from each and one deadline. A batch that cannot get its acknowledgements is split, and each write continues alone with
+its own deadline and placement. Resending is always safe, because the same version is the same write (R25).
 
 A write of more than `BATCH_BYTES_MAX` bytes travels alone, so that small ones never queue as a large message (R103).
 
-With W = 1, only the local replica replies. While the local sync is overdue, the other replicas are asked to stand in
-for it (see `core.write_quorum`), and `unsynced` keeps reads of those keys away from the local copy.
+With W = 1, only the local replica replies. While a sync of the local disk is taking too long, another replica's
+acknowledgement counts in its place (see `core.write_quorum`), and `unsynced` forwards the reads of those keys.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class Batch:
         self.size_bytes = len(first.key) + len(first.entry)
         self.acks = WriteAcks(first.placement.voters, first.w, local, may_be_kept)
         self.asks_others = first.w > 1
-        """Whether the other replicas are asked to reply."""
+        """Whether the other replicas must acknowledge the batch. With W = 1, normally only the local replica does."""
         self.asks_stand_ins = False
         self.has_moved = False
         """Whether a replica has failed to acknowledge because the ring is changing."""
@@ -79,7 +79,10 @@ class Batch:
         """The code of the latest rejection."""
 
     def message(self, number: int, epoch: int, stand_in: bool = False) -> m.Message:
-        """Return the request for a replica."""
+        """Build the message that sends the batch's writes to a replica.
+
+        `stand_in` asks the replica to store hints for the others too, because this node's disk is stalled.
+        """
         writes = self.writes
         if len(writes) == 1 and not stand_in:
             return m.Entry(number, epoch, writes[0].key, writes[0].entry)
@@ -94,7 +97,10 @@ class Batch:
 
 
 class Replication:
-    """Sends the eventual writes that this node coordinates, and stands in for other coordinators."""
+    """Sends the eventual writes that this node coordinates to their replicas, and counts the acknowledgements.
+
+    It also receives other coordinators' batches, and stores hints in place of a coordinator whose disk is stalled.
+    """
 
     def __init__(
         self, rpcs: RpcTable, acceptor: Acceptor, hints: Hints, unsynced: UnsyncedWrites, runtime: Runtime
@@ -108,7 +114,10 @@ class Replication:
         self._clock, self._timers = runtime.clock, runtime.timers
         self._is_sync_overdue = False
         self.forming: dict[tuple[Voters, int, bool], Batch] = {}
-        """The batches that are still open for more writes, by replicas, W, and whether they delete (R68)."""
+        """The batches that have not been sent yet, keyed by (replicas, W, whether the writes are deletes).
+
+        Deletes are batched separately because a nearly full disk still accepts them (R68).
+        """
         self._waiting: dict[Rpc, None] = {}
         """The RPCs of the batches in flight, in the order in which they began."""
 
@@ -133,7 +142,7 @@ class Replication:
                 batch.deadline_s = write.deadline_s
 
     def flush(self) -> None:
-        """Send all batches that are forming."""
+        """Send all batches that are still collecting writes."""
         batches, self.forming = self.forming, {}
         for batch in batches.values():
             self._begin(batch)
@@ -289,7 +298,7 @@ class Replication:
             write.request.fail_no_quorum(self._peers, batch.placement, batch.w, is_write=True)
 
     def tick(self, is_sync_overdue: bool) -> None:
-        """Once the local sync is overdue, ask for stand-ins for the batches that were already waiting for it."""
+        """If a local disk sync is taking too long, let waiting batches count another replica's reply in its place."""
         self._is_sync_overdue = is_sync_overdue
         if is_sync_overdue:
             for rpc in list(self._waiting):
@@ -298,9 +307,10 @@ class Replication:
     # -- standing in
 
     def on_entries(self, link: Link, message: m.Entries) -> None:
-        """Pass a batch to the local replica, and stand in for its coordinator if asked.
+        """Store a batch of eventual writes from another coordinator in the local replica.
 
-        A node whose own sync is overdue declines, because the hints would only add to the work of slow disks.
+        A coordinator whose disk is stalled also asks this node to store hints for the other replicas. This node
+        declines if its own disk is stalled, because the hints would only add to the work of slow disks.
         """
         if not self._acceptor.takes_entries(link, message.number, message.epoch, message.keys, message.entries):
             return

@@ -1,4 +1,4 @@
-"""Read-your-writes at a coordinator that has acknowledged an eventual write before its own copy was durable (R29).
+"""Preserve read-your-writes when a coordinator acknowledges an eventual write before its own disk has it (R29).
 
 A replica exposes only durable state (R6), so until its disk catches up it would answer a read of such a key with the
 previous value. The read is therefore forwarded to a replica that acknowledged the write. If none replies, or if the
@@ -8,8 +8,8 @@ A disk that hangs for long enough fills its backlog, and the replica then reject
 replica that accepts it (R88), so it is forwarded too. A rejected write reaches this replica as a hint, some time after
 the disk has caught up. Reads are still forwarded until then, but they do not wait if no other replica replies.
 
-At most `KEYS_MAX` keys are tracked in each of the two stages. Beyond that, the key that was written longest ago is read
-locally again.
+At most `KEYS_MAX` keys are tracked while they wait for the disk, and as many while they wait for hints. Beyond that,
+the key that was written longest ago is read locally again.
 """
 
 from __future__ import annotations
@@ -31,10 +31,13 @@ from kvnode.server.runtime import Clock
 
 KEYS_MAX: Final = 65_536
 _REPLY_S: Final = 1.0
-"""How long a forwarded read waits for one replica before it tries the next, or the local copy if that has caught up."""
+"""How long a read that was forwarded to a replica waits for the reply.
+
+It then tries the next replica, or the local copy if the local disk has caught up.
+"""
 _POLL_S: Final = 0.02
 _HINTS_S: Final = 60.0
-"""How long after a stalled disk has recovered the writes that it rejected are still expected to arrive as hints."""
+"""How long this node expects hints for the writes that it rejected during a disk stall, once the stall has ended."""
 
 
 class _Unsynced(NamedTuple):
@@ -42,7 +45,10 @@ class _Unsynced(NamedTuple):
     holders: int
     """Bitmask of the replicas that have acknowledged the write."""
     barrier: int
-    """The number of the first write barrier (a wait for all pending disk writes) that was begun after this write."""
+    """The sequence number of the first wait for all pending disk writes that began after this write.
+
+    When that wait ends, this write is on disk too, unless the replica rejected it.
+    """
 
 
 class UnsyncedWrites:
@@ -55,9 +61,15 @@ class UnsyncedWrites:
         self._clock = clock
         self.keys: OrderedDict[bytes, _Unsynced] = OrderedDict()
         self._barriers = 0
-        """Number of write barriers (waits for pending disk writes) begun. One is outstanding while `keys` has any."""
+        """How many times this object has begun to wait for all pending disk writes.
+
+        One wait runs while `keys` is not empty.
+        """
         self._passed: OrderedDict[bytes, _Unsynced] = OrderedDict()
-        """The keys whose wait for the local disk has ended. Each write is on disk, unless this replica rejected it."""
+        """The keys whose writes no longer wait for the local disk.
+
+        Each write is either on disk, or was rejected by this replica and is expected to arrive later as a hint.
+        """
         self._passed_until_s = 0.0
 
     def add(self, key: bytes, version: Version, holders: int) -> None:

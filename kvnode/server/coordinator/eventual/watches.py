@@ -28,7 +28,10 @@ WATCHES_PER_ITERATION: Final = 256
 """Watches completed in one event-loop iteration; a few milliseconds of work."""
 _BATCH_PAUSE_S: Final = 0.01
 _BEHIND_S: Final = 0.25
-"""How long a watch waits for a replica that is behind its client. A commit notification usually arrives sooner."""
+"""How long a watch waits if its client has already seen a newer version than this replica has.
+
+The replica usually catches up sooner, through a commit notification.
+"""
 
 
 class _Wait(NamedTuple):
@@ -47,14 +50,17 @@ class Watches:
         self._timers = timers
         self._waits: dict[bytes, dict[int, _Wait]] = {}
         self._by_link: dict[Link, dict[int, tuple[bytes, int]]] = {}
-        """The key and the number in `_waits` of each watch, by client and request number."""
+        """Finds each watch in `_waits` by its client's link and request number. The values are (key, watch number)."""
         self._last = 0
         self._soon: set[bytes] = set()
         """Keys to check in the next event-loop iteration."""
         self._unwritten: set[bytes] = set()
         """Keys to check again once their pending writes are on disk."""
         self._behind: set[int] = set()
-        """The numbers of the watches that have seen a newer version than this replica exposes, and have a timer."""
+        """The numbers of the watches whose client has seen a newer version than this replica has.
+
+        A timer ends each of them after `_BEHIND_S`, unless the replica has caught up.
+        """
         self._listener = self._on_change
 
     def add(self, request: Request, key: bytes, seen: Version, wait_s: float, callback: Callable[[], None]) -> None:

@@ -1,8 +1,8 @@
 """On-disk storage for hints, so that they survive a restart: one row for each target node and key.
 
-A row holds the time at which the hint was created. It also holds the overlay entry if this node has no other copy of it
-(w="any"). Rows are removed without a sync: a crash may bring back delivered hints, but delivering a hint twice is
-harmless (R12, R29).
+A row holds the time at which the hint was created. It also holds the eventual write itself if this node has no other
+copy of it (w="any"). Rows are removed without a sync: a crash may bring back delivered hints, but delivering a hint
+twice is harmless (R12, R29).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def keeps_entries(engine: RowReader, store: str) -> bool:
 
 
 def parse_hint(name: str, row: bytes) -> tuple[str, bytes, Entry]:
-    """Return a stored hint's target node, its row key, and its overlay entry, which may be empty."""
+    """Parse a stored hint into its target node's name, the key, and the eventual write that it holds, if any."""
     node, _, rest = name[len(PREFIX) :].partition("/")
     partition, _, key_name = rest.partition("/")
     return node, bytes.fromhex(partition) + key_name.encode(), Entry(row[_TIME_BYTES:])
@@ -90,7 +90,6 @@ class HintStore:
         self, queues: HintQueues, is_row_key: Callable[[bytes], bool], redirect: Callable[[bytes, Entry], None]
     ) -> None:
         """Load the next batch of stored hints into `queues`.
-
 
         If a hint is for a removed node, `redirect` receives the eventual write that the hint stores.
         """

@@ -1,6 +1,6 @@
 """Track recently sent keys until a heartbeat acknowledges them, so that lost updates can be turned into hints.
 
-Overlay entries and commit notifications are sent without waiting for a reply. A link delivers in order, so a heartbeat
+Eventual writes and commit notifications are sent without waiting for a reply. A link delivers in order, so a heartbeat
 reply proves that everything sent before the heartbeat was received. It is assumed to be on disk a second later;
 anti-entropy covers slower disks. Keys are therefore grouped into periods of about a second, and a request costs one
 dictionary operation.
@@ -23,7 +23,10 @@ class UnackedKeys:
 
     def __init__(self, keys_max: int) -> None:
         self.keys: dict[bytes, int] = {}
-        """The keys sent in the current period. Senders add their keys directly."""
+        """The keys sent in the current period of about a second, each with the bitmask of its recipients.
+
+        Senders add their keys directly.
+        """
         self.forgotten = 0
         """Number of keys dropped before all nodes had acknowledged them."""
         self._keys_max = keys_max
@@ -38,7 +41,7 @@ class UnackedKeys:
         self._acked_s[index] = max(self._acked_s[index], sent_s - _SYNC_S)
 
     def tick(self, now_s: float, up: int) -> None:
-        """Close the current period if it is due, and drop those that all connected nodes have acknowledged.
+        """Start a new group of sent keys about once a second, and drop groups that all connected nodes acknowledged.
 
         `up` is the bitmask of the other nodes that are connected; no other node can acknowledge anything.
         """
@@ -59,7 +62,7 @@ class UnackedKeys:
             self.keys = {}
 
     def close(self, now_s: float) -> None:
-        """Close the current period and start a new one."""
+        """End the current group of sent keys, so that a later heartbeat can acknowledge it, and start a new one."""
         self._since_s = now_s
         if self.keys:
             self._closed.append((now_s, self.keys))
@@ -67,13 +70,16 @@ class UnackedKeys:
 
     @property
     def held(self) -> int:
-        """Number of tracked keys, summed over all periods."""
+        """Number of sent keys that are tracked.
+
+        A key counts once for each period (about a second) in which it was sent.
+        """
         return len(self.keys) + sum(len(keys) for _, keys in self._closed)
 
     def unacknowledged(self, index: int) -> list[dict[bytes, int]]:
-        """Return the sent keys that node `index` has not acknowledged, as one dictionary per closed period.
+        """Return the sent keys that node `index` has not acknowledged, each with the bitmask of its recipients.
 
-        The dictionaries are no longer modified.
+        There is one dictionary for each finished period of about a second. The dictionaries are no longer modified.
         """
         since_s = self._acked_s[index]
         return [keys for closed_s, keys in self._closed if closed_s >= since_s]

@@ -1,21 +1,23 @@
-"""The admitted requests that have not started yet: fair queueing in two cost classes, with load shedding.
+"""Queue the admitted requests that have not started yet, share the node fairly, and shed load when it is overloaded.
 
-Each class has its own `TenantQueues` and its own share of the event loop, so a request never waits behind one of the
-other class (R135). Messages from other nodes are never delayed, because they belong to work that has already started.
+Requests are either *slow* or *quick*. Each class has its own share of the event loop and one queue per *tenant* (a
+user, or a connection without one), so a request never waits behind one of the other class (R135). Messages from other
+nodes are never delayed, because they belong to work that has already started.
 
 *Slow* requests (SCAN, STATUS, EXPLAIN, repair) run one per event-loop iteration, or immediately if their class is idle.
 While others are waiting, each is followed by a pause as long as it took, which leaves half of the time for other work.
 Those that are usually short, such as the scan of one partition, run back to back until they have used `_SLICE_S`. If
-they really were short, the next ones start in the next iteration, without a pause. Slow requests are never shed or
-displaced.
+they really were short, the next ones start in the next iteration, without a pause. Slow requests are never rejected to
+shed load.
 
-*Quick* requests, those for one key, start in part of each iteration, and those that start together share Paxos rounds
-(R14). A quick request is rejected (NOT_APPLIED, nothing was sent) if its expected wait exceeds half of its timeout.
-Once the queue has been non-empty for a whole second, it is also rejected if its expected wait exceeds `WAIT_S_MAX`.
+*Quick* requests, those for one key, start in limited numbers per iteration, and those that start together share Paxos
+rounds (R14). A quick request is rejected (NOT_APPLIED, nothing was sent) if its expected wait exceeds half of its
+timeout. Once the queue has been non-empty for a whole second, it is also rejected if its expected wait exceeds
+`WAIT_S_MAX`.
 
 A burst is therefore worked off however long it takes, while under sustained overload admitted requests finish in time
 and the others are rejected immediately. The expected wait is that of the tenant's own queue, so the busy tenant bears
-the delay and the rejections. A full node drops from the longest queue.
+the delay and the rejections. At its limit on requests, a node rejects the newest request of the longest queue.
 
 While the queue is empty, the first quick request in every `SHARE_S` costs one event-loop callback, and each further one
 costs one comparison.
@@ -40,16 +42,18 @@ from kvnode.server.messages import Message
 from kvnode.server.runtime import Runtime
 
 SHARE_S: Final = 0.004
-"""Time slice in which requests start without queueing; enough for `SHARE_MAX` writes in pure Python. Splitting a frame
-across slices turns one Paxos round into two (R14), with two syncs.
+"""Length of the time slice during which arriving requests start at once, before further ones are queued.
+
+It is long enough to start `SHARE_MAX` writes in pure Python. A shorter slice could split writes that arrive together
+into two Paxos rounds (R14), with two disk syncs.
 """
 SHARE_MIN: Final = 8.0
 SHARE_MAX: Final = 64.0
-"""Bounds on the number of queued requests that start in one event-loop iteration.
+"""Maximum number of queued requests that start in one event-loop iteration.
 
-Completing a request costs about ten times as much as starting it, so fewer start when rounds take much longer than
-usual. Fewer also start while requests are being rejected, because rejections are sent once per iteration. The minimum
-roughly halves the length of an iteration, and costs 4 to 20% of throughput.
+Completing a request costs about ten times as much as starting it, so the number drops towards `SHARE_MIN` when Paxos
+rounds take much longer than usual. It also drops while requests are being rejected, because rejections are sent once
+per iteration. At `SHARE_MIN`, an iteration is roughly half as long, and throughput is 4 to 20% lower.
 """
 PERSISTENT_S: Final = 1.0
 WAIT_S_MAX: Final = 1.0
@@ -63,7 +67,7 @@ TEXT: Final = "this node is overloaded; retry later and reduce the request rate"
 _SMOOTHING: Final = 0.1
 _SLICE_S: Final = 0.001
 _SLICE_REQUESTS_MAX: Final = 32
-"""Maximum number of slow-class requests, such as scans, that run back to back if they are usually short."""
+"""Maximum number of scans and similar requests that run back to back without a pause, if they are usually short."""
 
 Work = Callable[[], None]
 
@@ -84,11 +88,13 @@ class Backlog:
     def __init__(
         self, runtime: Runtime, errors: ErrorBoundary, begin: Callable[[Request, Message], None], rounds: Rounds
     ) -> None:
-        """Create an empty backlog. `begin` is called to start a quick request."""
+        """Create an empty backlog. `begin` is called to start a request for a single key when its turn comes."""
         self._rounds = rounds
         self.until_s = 0.0
-        """Monotonic time before which a quick request may bypass the queue, because the queue is empty and the current
-        time slice is not used up. A slice may span several event-loop iterations.
+        """Until this monotonic time, a request for a single key may start at once instead of being queued.
+
+        It is the end of the current time slice, which may span several event-loop iterations, or 0 if requests are
+        queued.
         """
         self.is_shedding = False
         """True while some tenant's new requests are rejected, regardless of their timeouts."""
@@ -100,25 +106,33 @@ class Backlog:
         self._slow: TenantQueues[tuple[Work, bool]] = TenantQueues()
         """The queued slow requests, such as scans, each with its work and whether that is usually short."""
         self._is_slow_busy = False
-        """True while a slow request runs, and during the pause after it."""
+        """True while a slow request, such as a scan, is running, and during the pause after it."""
         self._slice_s, self._slice_requests = 0.0, 0
-        """The total duration and the number of the slow requests that have run since the last pause."""
+        """The total duration and the number of the slow requests, such as scans, that have run since the last pause."""
         self._is_armed = False
         self._share = SHARE_MAX
         self._usual_s = 0.0
-        """Baseline duration of a round, measured while the queue is empty."""
+        """The usual duration of a Paxos round, measured while no request is queued.
+
+        Much longer rounds indicate overload.
+        """
         self._each_s = 0.0
         """Average time between the starts of two queued requests."""
         self._began_s = self._begun = 0.0
-        """The time and request count from which the average interval between request starts (`_each_s`) is computed.
+        """The start time of the current measurement of `_each_s`, the average interval between request starts.
 
-        The elapsed time and the count are halved periodically, so that old samples lose weight.
+        `_begun` counts the starts since then. Both the elapsed time and that count are halved periodically, so that old
+        samples lose weight.
         """
         self._is_persistent = False
-        """Becomes true once requests have been queueing for a second, and false once they have not for a second."""
+        """Whether the node is under sustained load.
+
+        It becomes true once requests have been queueing for a second, and false after a second without queueing.
+        """
         self._since_s = 0.0
-        """The last monotonic time at which the queueing delay agreed with `_is_persistent`: long if that is true, and
-        short if it is false.
+        """The monotonic time since which the queueing delay has contradicted `_is_persistent`.
+
+        That flag flips once the contradiction has lasted for `PERSISTENT_S`.
         """
 
     def __len__(self) -> int:
@@ -131,14 +145,20 @@ class Backlog:
         return self._is_persistent and self._expected_wait_s(link) > WAIT_S_MAX
 
     def make_room(self, link: Link) -> bool:
-        """Reject the newest request of a much longer queue in favour of one on `link`, and return whether it did."""
+        """Make room for a new request on `link` by rejecting the newest request of a user with a much longer queue.
+
+        Return whether a request was rejected.
+        """
         displaced = self._quick.displace(link)
         if displaced is not None:
             displaced.fail(codes.OVERLOADED, TEXT)
         return displaced is not None
 
     def open(self, request: Request) -> bool:
-        """If the queue is idle, open a new time slice for `request`, and return True. The caller then starts it."""
+        """Return whether `request` may start at once because nothing is queued. If so, the caller must start it.
+
+        This also begins a time slice of `SHARE_S`, during which further requests start without queueing.
+        """
         if self._is_armed:
             return False
         self._arm()
@@ -146,7 +166,7 @@ class Backlog:
         return True
 
     def take(self, request: Request, message: Message, timeout_s: float) -> None:
-        """Start, queue or reject a request that arrived after `until_s`, the end of the current time slice.
+        """Start, queue or reject a request for a single key, after the time slice for immediate starts has ended.
 
         If the queue is idle, the request starts at once and opens a new slice. It is rejected if its expected wait
         exceeds half of `timeout_s`, or exceeds `WAIT_S_MAX` under sustained overload.

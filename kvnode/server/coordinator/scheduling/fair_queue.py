@@ -4,8 +4,9 @@ At most `REQUESTS_PER_ITERATION` client requests are handled per iteration. Clie
 an equal share of each later iteration; their sockets are not read meanwhile. A client whose link is full of unread
 replies is not served until it reads them. Traffic between nodes never waits.
 
-The common case, a frame that fits the budget, costs one subtraction and three comparisons. The budget is reset only
-after half of it is spent, whether that takes one iteration or a hundred.
+In the common case, a frame of requests is within the limit, and the check costs one subtraction and three comparisons.
+The count of handled requests is reset only after it has reached half of the limit, whether that takes one iteration or
+a hundred.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ SHARE_MIN: Final = 32
 WAITING_MAX: Final = 1 << 18
 """Maximum number of queued requests, at about `_REQUEST_BYTES` of memory each.
 
-Beyond it, the client with the most is disconnected. A waiting link is not read, so each adds at most one socket read.
+Beyond it, the client with the most queued requests is disconnected. The node stops reading a client's socket while it
+has queued requests, so each client queues at most the data of one socket read.
 """
 _REQUEST_BYTES: Final = 300
 _PIECE_BYTES: Final = 16 * 1024

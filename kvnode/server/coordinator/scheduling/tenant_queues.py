@@ -25,7 +25,10 @@ class _Queue(Generic[T]):
 
 
 class TenantQueues(Generic[T]):
-    """The waiting requests of one cost class, each with a `T` that says how to start it."""
+    """A round-robin queue of requests, with one FIFO queue per tenant (a user, or a connection without one).
+
+    Each request is stored with a value of type `T`, which the caller needs to start it.
+    """
 
     def __init__(self) -> None:
         self.count = 0
@@ -33,9 +36,12 @@ class TenantQueues(Generic[T]):
         self._queues: dict[object, _Queue[T]] = {}
         """The queues by tenant. None of them is empty."""
         self._turns: deque[_Queue[T]] = deque()
-        """The same queues, in the order in which they will be served."""
+        """The non-empty queues of all tenants, in the round-robin order in which they will be served."""
         self._longest: _Queue[T] = _Queue(None)
-        """The longest queue, approximately. To avoid a search, it is compared only with the queue of a new request."""
+        """The longest queue, approximately.
+
+        It is updated only when a request arrives, which avoids searching all queues.
+        """
 
     def add(self, request: Request, start: T) -> None:
         """Append a request to the queue of its tenant."""
@@ -68,19 +74,20 @@ class TenantQueues(Generic[T]):
         return None
 
     def starts_ahead(self, link: Link) -> int:
-        """Return the most requests that would start before a new one on `link`, given the current tenants.
+        """Return an upper bound on the number of queued requests that would start before a new request on `link`.
 
-        Each tenant starts at most one request for each turn that the new request needs.
+        The queues are served round-robin, so each starts at most one request per position in the new request's queue.
         """
         queue = self._queues.get(tenant_of(link))
         turns = 1 if queue is None else len(queue.waiting) + 1
         return min(self.count, turns * len(self._queues))
 
     def displace(self, link: Link) -> Request | None:
-        """Remove and return the newest request of the longest queue, if a new request on `link` may take its place.
+        """Remove and return the newest request of the longest queue, to make room for a new request on `link`.
 
-        The longest queue must remain at least as long as the tenant's own, and as the number of requests in flight on
-        `link`. Both include the new request, and the latter also includes scans and requests that have started.
+        Return None if that would be unfair: afterwards, the longest queue must still be at least as long as the new
+        request's queue, and as the number of requests in flight on `link`. Both numbers include the new request, and
+        the second also includes scans and requests that have started.
         """
         own = self._queues.get(tenant_of(link))
         queued = 0 if own is None else len(own.waiting)
@@ -93,7 +100,10 @@ class TenantQueues(Generic[T]):
         return longest.pop()[0]
 
     def waited_s(self, now_s: float) -> float:
-        """Return how long the first request of the next queue or of the longest has waited, whichever is longer."""
+        """Return an estimate of the longest time that any queued request has waited so far.
+
+        Only two requests are examined: the first of the queue that is served next, and the first of the longest queue.
+        """
         if not self.count:
             return 0.0
         first = self._turns[0].waiting

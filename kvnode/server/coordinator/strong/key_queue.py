@@ -1,8 +1,8 @@
 """The queue of strong operations for one key at its coordinator: batching, and ordering around transactions.
 
-Queued operations share the next Paxos round or read (R14). While a transaction's intent locks the key (R54), only that
-transaction and the steps that end a transaction may run. Of the transactions that wait to lock the key, the oldest goes
-first, after the plain operations of the same batch.
+Queued operations share the next Paxos round or read (R14). While a transaction's *intent* (its tentative write) locks
+the key (R54), only that transaction and the steps that end a transaction may run. Of the transactions that wait to lock
+the key, the oldest goes first, after the plain operations of the same batch.
 
 A queue begins in the state READY, and makes only these transitions, each of which asserts the state that it leaves:
 
@@ -47,7 +47,7 @@ NO_DEADLINE_MS: Final = 1 << 62
 _UNKNOWN: Final = Result(UNKNOWN, code=codes.IN_DOUBT)
 _NO_PREWRITES: Final[dict[TxnId, Operation]] = {}
 _NO_ENDINGS: Final[list[Operation]] = []
-"""An empty list that all queues without transaction steps share. `add_part` replaces it before adding a step."""
+"""The initial, empty value of `KeyQueue.endings`, shared by all queues to save an allocation. It is never modified."""
 
 
 class State(Enum):
@@ -73,7 +73,7 @@ class QueueOwner:
     """Base class of the component that runs rounds for the operations in a `KeyQueue`."""
 
     def current_intent(self, queue: KeyQueue) -> Intent | None:
-        """Return the intent that locks the queue's key, or None."""
+        """Return the intent (a transaction's tentative write) that locks the queue's key, or None."""
         raise NotImplementedError
 
     def on_reply(self, queue: KeyQueue, index: int, reply: m.Message | NoReply) -> None:
@@ -107,16 +107,25 @@ class KeyQueue(KeyRpc):
         self.prewrites = _NO_PREWRITES
         """The prewrite of each transaction that waits to lock the key; only that of its latest try is kept."""
         self.endings = _NO_ENDINGS
-        """Status checks and intent resolutions. They end transactions, so they never wait for one."""
+        """The queued operations that end a multi-key transaction: status checks, commits and rollbacks.
+
+        They run even while a transaction has locked the key.
+        """
         self.holder: Intent | None = None
-        """The transaction intent that a round found on the key. Cleared after a status check or intent resolution."""
+        """The intent (a transaction's tentative write) that a Paxos round found locking the key, or None.
+
+        It is cleared after an attempt to find out the transaction's outcome or to resolve the intent.
+        """
         self.batch: list[Operation] = []
         """The operations of the running round or read."""
         self.round: Round | None = None
         """The running round. After it has failed, it is kept during the next pause, to collect late replies."""
         self.reading: Reading | None = None
         self.known: ReplicaState | None = None
-        """The replica state that an empty acknowledgement of the round's batched Prepare implies."""
+        """The state of the key that a replica is known to have if it answers the round's Prepare with an empty reply.
+
+        In a batched Prepare, a replica whose state matches the coordinator's does not send it.
+        """
         self.since_s = 0.0
         self.until_s = inf
         """Monotonic time at which the running round times out."""
@@ -155,12 +164,15 @@ class KeyQueue(KeyRpc):
         self._drop_replies()
 
     def pause(self) -> None:
-        """Wait for a timer. A failed round still collects its late rejections."""
+        """Enter the state PAUSED until a timer fires.
+
+        Late rejections of a failed round are still recorded meanwhile.
+        """
         assert self.state is State.VOTING or self.state is State.SELECTING, self.state
         self.state, self.until_s = State.PAUSED, inf
 
     def block(self) -> None:
-        """Wait until the intent on the key is resolved, or until an operation arrives that may run despite it."""
+        """Wait until the transaction that locks the key ends, or an operation arrives that may run despite the lock."""
         assert self.state is State.SELECTING, self.state
         self.state = State.BLOCKED
 
@@ -220,9 +232,10 @@ class KeyQueue(KeyRpc):
     def add_part(self, operation: Operation, prewrites_max: int) -> None:
         """Queue a step of a multi-key transaction.
 
-        Only the latest run (retry) of a transaction may wait to lock the key: an earlier run would eventually get the
-        lock with no coordinator to release it. A transaction that already holds the lock is exempt from
-        `prewrites_max`, because the queued prewrites are waiting for it.
+        A prewrite is a transaction's request to lock the key. Only the prewrite of a transaction's latest try is kept,
+        because an earlier one would eventually get the lock with no coordinator left to release it. At most
+        `prewrites_max` prewrites may wait. The transaction that already holds the lock is exempt, because the others
+        are waiting for it.
         """
         part, name = operation.part, operation.name
         self.prewrites, self.endings = self.prewrites or {}, self.endings or []
@@ -248,7 +261,7 @@ class KeyQueue(KeyRpc):
         return intent is not None and intent.name == name
 
     def _fence(self, name: TxnId, run: int) -> None:
-        """Reply FENCED (aborted) to the transaction's queued prewrite, if its run (try) number is at most `run`."""
+        """Abort the queued prewrite (lock request) of transaction `name`, if it is from try `run` or earlier."""
         waiting = self.prewrites.get(name)
         if waiting is not None and isinstance(waiting.part, Prewrite) and waiting.part.run <= run:
             # mark: queued-prewrite-fenced
@@ -256,7 +269,7 @@ class KeyQueue(KeyRpc):
             waiting.complete(Result(FENCED, run=waiting.part.run))
 
     def requeue(self, operations: list[Operation]) -> None:
-        """Requeue `operations`; plain operations go to the front of the queue."""
+        """Put `operations` back into the queue. Those that are not steps of a multi-key transaction go to the front."""
         plain = [operation for operation in operations if operation.part is None]
         if len(plain) < len(operations):
             for operation in operations:
@@ -267,7 +280,10 @@ class KeyQueue(KeyRpc):
     # -- batching
 
     def take_all(self) -> None:
-        """Move the next operations into `batch`, followed by the prewrite of the oldest waiting transaction."""
+        """Move the next waiting operations into `batch`, for a key that no transaction has locked.
+
+        If transactions are waiting to lock the key, the request of the oldest is added last.
+        """
         empty = [] if self.batch else self.batch  # a new queue's batch is empty, which saves an allocation
         self.batch, self.waiting = self.waiting, empty
         if len(self.batch) > 1:
@@ -277,10 +293,10 @@ class KeyQueue(KeyRpc):
             self.batch.append(self.prewrites.pop(min(self.prewrites, key=lambda name: _priority(self.prewrites[name]))))
 
     def take_while_locked(self, intent: Intent) -> None:
-        """Move the operations that may run despite `intent` into `batch`.
+        """Move into `batch` the operations that may run although a transaction has locked the key with `intent`.
 
-        A waiting prewrite of the intent's own transaction runs alone. If there is none, reads may run, provided that
-        the intent only checks the key and does not write it.
+        If that transaction has a new prewrite (lock request) waiting, it runs alone. Otherwise reads may run, provided
+        that the transaction only checks the key and does not write it.
         """
         own = self.prewrites.pop(intent.name, None)
         self.batch = [own] if own is not None else []
@@ -299,7 +315,10 @@ class KeyQueue(KeyRpc):
     # -- timeouts
 
     def give_up(self, code: str, before_ms: int = NO_DEADLINE_MS) -> None:
-        """Fail the blocked operations and prewrites whose deadline is before `before_ms` (by default, all of them)."""
+        """Fail, with `code`, the operations that a transaction's lock blocks, and those that want to lock the key.
+
+        Only those whose deadline is before `before_ms` fail, which by default is all of them.
+        """
         for operation in (*self.prewrites.values(), *(self.waiting if self.state is State.BLOCKED else ())):
             if operation.deadline_ms < before_ms:
                 # mark: blocked-operation-fails
@@ -323,7 +342,10 @@ def batch_size(waiting: list[Operation]) -> int:
 
 
 def _priority(operation: Operation) -> tuple[int, bytes, int]:
-    """Return the wound-wait priority of an operation's transaction, like `Intent.priority`; lower is older."""
+    """Return a sort key that orders operations by the age of their transactions, oldest first, for wound-wait.
+
+    It is comparable with `Intent.priority`.
+    """
     since_ms = operation.part.since_ms if isinstance(operation.part, Prewrite | CommitPrimary) else NO_DEADLINE_MS
     return since_ms, operation.series, operation.sequence
 

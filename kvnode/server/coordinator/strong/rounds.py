@@ -4,8 +4,8 @@
 `reads`) or a round over all operations that were queued when it began (R14). A coordinator therefore never competes
 with itself, and a hot key gets larger batches instead of a longer queue.
 
-Each `KeyQueue` is a state machine that replies and timers advance. The requests of all keys that advance in one frame
-travel together (R97, `cluster.batching`), but each key has its own ballot, votes and retries.
+Each `KeyQueue` is a state machine that replies and timers advance. The requests of all keys that advance at the same
+time share messages (R97, `cluster.batching`), but each key has its own ballot, votes and retries.
 
 This module handles timeouts, retries with backoff (R18, R24) and the use of cached promises (R19). The Paxos rules
 themselves are in `core.paxos.proposer`.
@@ -135,7 +135,7 @@ class Strong(QueueOwner):
         self._on_blocked = on_blocked
         self.contention = contention
         self.piggybacked: dict[bytes, Operation] = {}
-        """Low-priority operations to piggyback on each key's next round; they do not justify a round of their own."""
+        """For each key, a cleanup operation that joins the key's next Paxos round instead of starting its own."""
         self.ready: list[KeyQueue] = []
         """The queues that `start_ready` will start."""
         self.round_s = 0.0
@@ -154,7 +154,7 @@ class Strong(QueueOwner):
     # -- submitting operations
 
     def submit(self, key: bytes, placement: Placement, operation: Operation) -> None:
-        """Queue an operation from a frame of messages. The dispatcher calls `start_ready` at the end of the frame.
+        """Queue an operation for `key` without starting it. The caller calls `start_ready` after its batch of messages.
 
         Operations that are submitted before `start_ready`, or while the key is busy, share the next round.
         """
@@ -169,7 +169,10 @@ class Strong(QueueOwner):
             self._unblock(queue)
 
     def submit_part(self, key: bytes, placement: Placement, operation: Operation) -> None:
-        """Queue a step of a multi-key transaction. The dispatcher calls `start_ready` at the end of the frame."""
+        """Queue one key's step of a multi-key transaction.
+
+        The caller calls `start_ready` after its batch of messages.
+        """
         queue = self._queues.get(key) or self._open(key, placement, operation)
         if queue is not None:
             queue.add_part(operation, self._waiting_max)
@@ -200,9 +203,9 @@ class Strong(QueueOwner):
         return queue
 
     def on_ended(self, key: bytes, code: str = "") -> None:
-        """Resume a key after an attempt to resolve its intent.
+        """Resume a key's blocked operations, after an attempt to end the transaction that locks the key.
 
-        A non-empty `code` fails the blocked operations with that error.
+        A non-empty `code` fails the blocked operations with that error instead.
         """
         queue = self._queues.get(key)
         if queue is not None:
@@ -213,7 +216,7 @@ class Strong(QueueOwner):
         self.start_ready()
 
     def until_free(self, rpc: Rpc, key: bytes, deadline_s: float) -> Steps:
-        """Make an eventual operation wait until the intent on its key is resolved, by running a strong read (R56).
+        """Make an eventual operation wait until no transaction locks its key, by running a strong read (R56).
 
         The client may already know that the transaction has committed. Without a quorum, or after a second, the
         operation continues with the locally committed value.
@@ -252,8 +255,8 @@ class Strong(QueueOwner):
     ) -> bool:
         """Run a background Paxos round on `key`, which decides any accepted proposal without changing the value.
 
-        With EVICT, the round also removes the value with `version`. Returns False, and does nothing, if the key is busy
-        or the node has too many active keys.
+        `identity` selects the kind of round. With EVICT, the round also deletes the value if it still has `version`.
+        Returns False, and does nothing, if the key is busy or the node has too many active keys.
         """
         queue = self._queues.get(key)
         if queue is None and len(self._queues) < self._queues_max // 2:
@@ -274,9 +277,9 @@ class Strong(QueueOwner):
         return True
 
     def ballots_for(self, key: bytes) -> tuple[Ballot, Ballot] | None:
-        """Return a new ballot and its successor for a round that the caller runs itself, or None if the key is busy.
+        """Return a ballot for a Paxos round that the caller runs itself, and the ballot for the round after it.
 
-        That round breaks the key's cached promise, which is therefore dropped.
+        Return None if the key is busy. The key's cached promise is dropped, because the caller's round invalidates it.
         """
         if key in self._queues:
             return None
@@ -284,7 +287,10 @@ class Strong(QueueOwner):
         return self._ceiling.ballot(cached.ballot if cached else NO_BALLOT, self._batcher.now_ms())
 
     def accept_again(self, key: bytes, placement: Placement) -> None:
-        """Accept the key's record at a new ballot. Unlike `resolve`, this waits for its turn if the key is busy."""
+        """Run a Paxos round that makes the replicas accept the key's current value again, at a new ballot.
+
+        If the key is busy, the round waits for its turn.
+        """
         self.execute(key, placement, self._identity_read(ACCEPT_AGAIN, 0, None))
 
     def _identity_read(self, identity: int, copies: int, callback: Callable[[Result], None] | None) -> Operation:
@@ -349,7 +355,10 @@ class Strong(QueueOwner):
             self._work(queue)
 
     def on_ack(self, queue: KeyQueue, index: int, ack: bytes) -> None:
-        """Pass an acknowledgement of node `index` to the queue's round or read, as the reply that it stands for."""
+        """Pass the short reply that node `index` gave in a batch to the key's running round or read.
+
+        Depending on the request, `ack` means a promise or an acceptance, or is the key's digest.
+        """
         round_, reading, known = queue.round, queue.reading, queue.known
         if queue.state is State.PAUSED:
             return
@@ -599,7 +608,7 @@ class Strong(QueueOwner):
             self._accept_above_floor(queue, unanswered)
 
     def _commit(self, queue: KeyQueue, round_: Round, step: Next) -> Verdict:
-        """Commit the round's chosen record locally, so that this replica is not behind the replies (R12)."""
+        """Commit the round's chosen record locally, so that local reads see what the clients are told (R12)."""
         key, placement, identity = queue.key, queue.placement, round_.operations[0].identity
         if step is _CHOSEN:
             verdict = self._registers.commit(key, round_.ballot, round_.record)[1]
@@ -615,9 +624,10 @@ class Strong(QueueOwner):
         return self._registers.commit(key, round_.base_ballot, round_.base)[1]
 
     def _accept_above_floor(self, queue: KeyQueue, reads: list[Operation]) -> None:
-        """Accept the key's record again, because its ballot is below the local purge floor, and then repeat `reads`.
+        """Propose the key's value again at a higher ballot, and then repeat `reads`.
 
-        The callers of a strong read rely on the local replica to hold its result (R12).
+        The local replica refused to commit the value, because its ballot is older than tombstones that the replica has
+        purged. The callers of a strong read rely on the local replica to hold its result (R12).
         """
         queue.seen = self._registers.get(queue.key).floor
         if not any(read.identity == ACCEPT_AGAIN for read in reads):
@@ -664,9 +674,9 @@ class Strong(QueueOwner):
         return longest_s * self._rng.random()
 
     def _back_off(self, queue: KeyQueue, round_: Round, backoff_s: float, left_s: float) -> bool:
-        """Pause for `backoff_s` after a failed round, whose earliest deadline is in `left_s` (R18).
+        """Pause for `backoff_s` before retrying a failed round. The batch's earliest deadline is `left_s` away (R18).
 
-        A long pause is interrupted whenever half of the remaining time has passed, to see if it is still needed.
+        A long pause is interrupted whenever half of the time to the deadline has passed, to see if it is still needed.
         """
         half_s = left_s / 2
         if self._limits.backoff_min_s < half_s < backoff_s:
@@ -674,14 +684,20 @@ class Strong(QueueOwner):
         return self._pause(queue, backoff_s, partial(self._end_failed, queue, round_, ""))
 
     def _review_backoff(self, queue: KeyQueue, round_: Round, backoff_s: float, left_s: float) -> bool:
-        """End the pause if a competitor's round has been committed. An earlier retry could preempt that round."""
+        """Retry a preempted round now if the competing round has committed, and otherwise continue the backoff.
+
+        Retrying before that commit could preempt the competing round in turn.
+        """
         if self._registers.get(queue.key).latest.committed_ballot > round_.ballot:
             # mark: backoff-ends-before-deadline
             return self._end_failed(queue, round_, "")
         return self._back_off(queue, round_, backoff_s, left_s)
 
     def _end_failed(self, queue: KeyQueue, round_: Round, code: str) -> bool:
-        """Stop collecting the late replies of a failed round, and fail its batch if there is a `code`."""
+        """Stop collecting late replies to a failed round.
+
+        Fail its operations with the error `code`, unless that is "".
+        """
         round_.clear_if_refused(queue.reached)  # if every acceptor has rejected the record, it had no effect (R21)
         queue.end_batch()
         return not code or self._give_up(queue, code)

@@ -1,1 +1,1 @@
-"""Transactions across keys: two-phase commit and the resolution of intents."""
+"""Multi-key transactions: two-phase commit, and finishing the transactions whose locks block other requests."""

@@ -1,11 +1,12 @@
-"""Intent resolution: a request that is blocked by a transaction's intent ensures that the transaction ends (R54, R55).
+"""End the multi-key transactions whose tentative writes (*intents*) block other requests (R54, R55).
 
-The blocked node queries the transaction's primary. If the node that it queries is still coordinating the transaction,
-it is told to wait. Any other reply determines the outcome, and the intent is then resolved.
+The blocked node queries the transaction's *primary*, the key that records its outcome. If the node that it queries is
+still coordinating the transaction, it is told to wait. Any other reply determines the outcome, and the intent is then
+resolved.
 
-Deadlocks are prevented by wound-wait: an older transaction does not wait for a younger one, but fences it. Waits only
-go from younger to older, so there are no cycles and the oldest transaction always completes. The intents of a failed
-coordinator block keys only until the failure is noticed.
+Deadlocks are prevented by wound-wait: an older transaction does not wait for a younger one, but aborts the younger
+one's current try. Waits only go from younger to older, so there are no cycles and the oldest transaction always
+completes. The intents of a failed coordinator block keys only until the failure is noticed.
 
 This module also sends and handles the messages of two-phase commit. `core.txn.participant` implements their effect on a
 key, and `strong.key_queue` holds the blocked operations.
@@ -81,10 +82,10 @@ class IntentResolver:
     # -- blocked keys
 
     def resolve(self, key: bytes, intent: Intent, is_older: bool) -> None:
-        """Ensure that the intent on `key` gets resolved.
+        """Start finding out whether the transaction that locks `key` committed, to commit or discard its `intent`.
 
-        If `is_older` is true, an older transaction is waiting, and the primary is queried immediately instead of after
-        a grace period.
+        The query normally follows a grace period. It is sent at once if `is_older` is true, which means that an older
+        transaction is waiting for the key.
         """
         if key in self._resolving:
             return
@@ -119,7 +120,7 @@ class IntentResolver:
         rpc.run(self._resolve(rpc, key, intent, is_older=is_older))
 
     def _resolve(self, rpc: Rpc, key: bytes, intent: Intent, *, is_older: bool) -> Steps:
-        """Query the transaction's status at its primary, and resolve its intent on `key` if the outcome is known."""
+        """Ask a transaction's primary key for the outcome and, if it is known, commit or discard `intent` on `key`."""
         until_s = self._clock.monotonic_s() + TXN_STATUS_S
         status = yield from self._call(rpc, intent.txn_primary, until_s, _status_request(intent, is_older))
         code = ""

@@ -58,15 +58,19 @@ _PAUSE_S: Final = 0.004
 _RESTARTS_AT_ONCE: Final = 4
 """Number of restarts of a transaction after which the pause between restarts begins to double.
 
-The backoff is needed because if two callers use the same operation id, two nodes coordinate the same attempt, and would
-abort each other's tries for as long as a secondary is locked.
+The backoff is needed when two callers use the same operation id. Two nodes then coordinate the same transaction, and
+would keep aborting each other's tries for as long as one of its keys is locked.
 """
 _DOUBLINGS_MAX: Final = 5
 _CLEANUP_S: Final = 2.0
-"""How long the removal of a resolved commit record waits to be piggybacked on another round of its key."""
+"""How long the removal of a finished transaction's commit record waits to join another Paxos round on its key.
+
+After that, it gets a round of its own.
+"""
 _RESOLVE_S: Final = 5.0
-"""How long the coordinator tries to resolve the secondaries. After that, any request that meets an
-intent resolves it.
+"""How long the coordinator keeps trying to commit or roll back a decided transaction's writes on its other keys.
+
+After that, any request that finds one of those keys still locked finishes the work.
 """
 
 _Event = Callable[[], Next]
@@ -91,21 +95,24 @@ class _Work:
     def __init__(self, mutate: m.Mutate, deadline_s: float, is_near: bool) -> None:
         self.mutate = mutate
         self.is_near = is_near
-        """Whether the client has a zone, so that the steps should stay in this node's zone (R126)."""
+        """Whether the client has stated its zone, in which case replicas in this node's zone are preferred (R126)."""
         self.deadline_s = deadline_s
         """The deadline on the monotonic clock."""
         self.keys: list[bytes] = []
-        """The row keys, with the primary first."""
+        """The storage keys of all keys in the transaction.
+
+        The first is the primary, which records whether it committed.
+        """
         self.first_incompletes: list[int] = []
         self.packed: list[bytes] = []
         self.steps: tuple[Edit, ...] = ()
-        """The steps to apply to the primary."""
+        """The checks and writes for the transaction's primary key, the key that records whether it committed."""
         self.since_ms = 0
         self.digest = b""
 
     @property
     def name(self) -> TxnId:
-        """The transaction id: the series and sequence number of the operation id."""
+        """The transaction's id, which is the client's operation id: a random series id and a sequence number."""
         return self.mutate.series, self.mutate.sequence
 
 
@@ -243,7 +250,7 @@ class Transactions:
         part: TxnStep,
         on_result: Callable[[Result], Next],
     ) -> None:
-        """Submit a transaction step to the primary.
+        """Queue the two-phase-commit step `part` on the transaction's primary key, which records its outcome.
 
         When the step completes, a callable that passes its result to `on_result` is put into `events`.
         """
@@ -259,11 +266,14 @@ class Transactions:
 
     @property
     def resolved_primaries(self) -> Container[bytes]:
-        """The primary keys that are waiting to drop a commit record, because its secondaries are all resolved."""
+        """The keys that hold a finished transaction's commit record whose removal is already scheduled."""
         return self._strong.piggybacked
 
     def resolve_secondaries(self, key: bytes, commit_record: CommitRecord) -> None:
-        """Resolve the remaining intents of a transaction that any coordinator committed on the primary `key`."""
+        """Finish a committed transaction by committing its tentative writes (intents) on its other keys.
+
+        `key` is the primary key, which holds `commit_record`. Any node may have coordinated the transaction.
+        """
         rpc = self._rpcs.begin()
         rpc.run(self._resolve(rpc, key, (commit_record.series, commit_record.sequence), commit_record.keys, []))
 
@@ -276,7 +286,7 @@ class Transactions:
         versions: list[Version],
         is_near: bool = False,
     ) -> Steps:
-        """Commit the intents on all secondaries, and then schedule the removal of the commit record.
+        """Commit a transaction's tentative writes on `secondaries`, then schedule the removal of its record at `key`.
 
         If `versions` is not empty, the new version of each secondary is stored in it.
         """
@@ -299,7 +309,10 @@ class Transactions:
             cleanup.part.names.append(name)
 
     def _drop_commit_records(self, key: bytes, cleanup: Operation) -> None:
-        """Drop the primary's resolved commit records, unless another round has already done so."""
+        """Run `cleanup`, which removes finished transactions' commit records from `key`.
+
+        Do nothing if it has already joined another Paxos round on that key.
+        """
         if self._strong.piggybacked.get(key) is cleanup:
             del self._strong.piggybacked[key]
             self._strong.execute(key, self._peers.view.of_key(key), cleanup)
