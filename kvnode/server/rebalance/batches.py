@@ -1,12 +1,13 @@
-"""A partition's rows as batches with digests, so that a replica is sent only the keys in which it differs (R143).
+"""Read a partition's rows in batches with digests, so that a membership change sends only the keys that differ (R143).
 
-A node has several roles for the same rows: it streams them to each other replica, and checks the digests that those
-send. It keeps the summary of each batch, so it reads the rows once for all roles unless they differ.
+A node needs each batch several times: to stream it to each other replica, and to check the digests that those replicas
+send. It caches a summary of the batch, and reads the rows again only if the digests differ.
 
 Invariants:
-- Nothing is purged in a joint ring, so a replica that has held a batch's state still holds it, or a later one.
-- A summary replaces a read only if that read began after the writes of earlier rings were on disk (J8), and found no
-  undecided proposal (J14).
+- No tombstone is purged during a membership change, so a replica that has held a batch's state still holds it, or a
+  later one.
+- A summary is cached only if its rows were read after all writes from before the change were on disk (J8), and included
+  no undecided proposal (J14).
 
 At most `_REMEMBERED_MAX` summaries and as many digests are kept, which covers about 25 million small keys. Beyond that
 they are forgotten, and the rows are read again.
@@ -33,11 +34,17 @@ BYTES_MAX: Final = 512 * 1024
 _REMEMBERED_MAX: Final = 65_536
 
 Selection = frozenset[Voters] | None
-"""The keys of a partition that a transfer covers, by their replicas and quorums. None means all keys."""
+"""Selects which keys of a partition a transfer covers: those whose replica set is one of these. None selects all.
+
+Keys of one partition have different replica sets if their stores have different replication settings.
+"""
 
 
 class Summary:
-    """The digest, end and greatest promise of a streamed batch, which suffice if the receiver already has its rows."""
+    """What a node remembers of a batch of rows: its digest, its end, and its highest promised ballot.
+
+    If the receiver already has the rows, the sender needs nothing else, and does not read them again.
+    """
 
     __slots__ = ("digest", "following", "promised")
 
@@ -47,7 +54,7 @@ class Summary:
         self.following = following
         """The start of the next batch, or empty at the end of the partition."""
         self.promised = promised
-        """The greatest promise in the batch's rows."""
+        """The highest Paxos ballot that this node has promised for any key in the batch."""
 
 
 class Batch:
@@ -58,14 +65,14 @@ class Batch:
     def __init__(self) -> None:
         self.states: dict[bytes, KeyState] = {}
         self.undecided: dict[bytes, Ballot] = {}
-        """The ballots of the proposals that were not known to be chosen."""
+        """For each key of the batch with an accepted proposal not known to be chosen, that proposal's ballot."""
         self.fingerprints: dict[bytes, bytes] = {}
-        """The hash of each key that has a committed record or an overlay entry. `summarize` computes them."""
+        """A hash of the state of each key that has a committed record or an eventual write. `summarize` fills it in."""
         self.following = b""
         self.promised = NO_BALLOT
 
     def summarize(self) -> Summary:
-        """Compute the fingerprints of the current `states`, and return the batch's summary."""
+        """Hash the state of each key in the batch into `fingerprints`, and return a summary with their digest."""
         self.fingerprints = {
             key: fingerprint(key, state.committed_ballot, state.overlay, state.settled)
             for key, state in self.states.items()
@@ -75,9 +82,9 @@ class Batch:
         return Summary(digest, self.following, self.promised)
 
     def records(self, held: set[bytes], is_settled: bool) -> list[list[bytes]]:
-        """Return the batch's records whose fingerprints are not in `held`.
+        """Return the batch's records that the receiver lacks. `held` contains the per-key hashes of those that it has.
 
-        With `is_settled`, only settled (ready to purge) tombstones are returned, and otherwise only the other records.
+        With `is_settled`, return only the tombstones that are marked as final, and otherwise only the other records.
         """
         records: list[list[bytes]] = []
         for key, found in self.fingerprints.items():
@@ -98,12 +105,16 @@ class Batches:
         self._held: set[bytes] = set()
         self._joint_number = view.membership.number if view.membership.is_joint else 0
         self.is_flushed = False
-        """Set once the writes of earlier rings are on disk."""
+        """Whether all writes from before the current membership change are on disk.
+
+        Only then may summaries be cached.
+        """
 
     def on_epoch(self) -> None:
         """Clear the cached batch summaries and digests for a new epoch.
 
-        The digests are kept when a membership change ends, because former replicas check them as they hand over (R43).
+        The digests are kept when a membership change has just ended. Former replicas then use them to check that the
+        current replicas have their data, before they drop it (R43).
         """
         epoch = self._view.membership
         if epoch.is_joint or epoch.number != self._joint_number + 1:
@@ -113,7 +124,10 @@ class Batches:
         self.is_flushed = False
 
     def select(self, partition: int, matches: Callable[[Voters], bool]) -> Selection:
-        """Return the replica sets of a partition that satisfy `matches`, or None if all of them do."""
+        """Select the keys of `partition` whose replica set satisfies `matches`.
+
+        Return those replica sets, or None if every key of the partition is selected.
+        """
         voters = {placement.voters for placement in self._view.placements(partition)}
         selected = frozenset([each for each in voters if matches(each)])
         return None if len(selected) == len(voters) else selected
@@ -140,7 +154,7 @@ class Batches:
         return batch
 
     def summary(self, start: bytes, selection: Selection) -> Summary | None:
-        """Return the remembered summary of a batch, which the caller may stream in place of reading it."""
+        """Return the cached summary of the batch that begins at `start`, or None if its rows must be read."""
         return self._summaries.get((start, selection))
 
     def remember(self, start: bytes, selection: Selection, batch: Batch) -> Summary:
@@ -154,17 +168,17 @@ class Batches:
         return summary
 
     def holds(self, digest: bytes) -> bool:
-        """Return whether this node is known to have had the batch with `digest`."""
+        """Return whether this node recently read or stored a batch of rows with `digest`, and so already has them."""
         return digest in self._held
 
     def note_held(self, digest: bytes) -> None:
-        """Record that this node has the batch with `digest`."""
+        """Record that this node stores a batch of rows with `digest`, so that no other node needs to send it."""
         if len(self._held) >= _REMEMBERED_MAX:
             self._held.clear()
         self._held.add(digest)
 
 
 def digest_of_records(fields: list[bytes]) -> bytes:
-    """Return the digest of a batch that consists of the unsettled records in a `Records` message."""
+    """Return the batch digest of the records in a `Records` message, which must have no tombstone marked as final."""
     starts = range(0, len(fields), m.RECORD_FIELDS)
     return batch_digest([fingerprint(fields[at], fields[at + 1], fields[at + 4], False) for at in starts])

@@ -1,10 +1,12 @@
-"""Propose the edits of this node's cluster file to the cluster's store settings (R122).
+"""Apply edits of the store settings in this node's cluster file to the whole cluster (R122).
 
 At a start or reload, a three-way merge (`core.store_record`) finds the settings that the file has changed and the
-cluster has not. The node proposes them until they are decided or refused, and uses the cluster's settings meanwhile.
-Then it stores the file as the base of the next merge. A crash before that only repeats the merge.
+cluster has not. The node proposes these edits until the cluster accepts or refuses them, and uses the cluster's
+settings meanwhile. It then saves the file's settings as the base of the next merge. A crash before that only repeats
+the merge.
 
-Until the cluster has a record, a node keeps the settings that it uses on its own disk. Release 0.3 ignores both.
+Until the cluster first agrees on settings, each node saves those that it uses on its own disk. Release 0.3 ignores both
+the merge base and these saved settings.
 """
 
 from __future__ import annotations
@@ -29,12 +31,15 @@ from kvnode.server.runtime import Clock
 from kvnode.server.storage.engine import Engine
 
 TYPES_META: Final = "types"
-"""Meta key for the types of the CRDT stores, until the cluster has decided its settings. Release 0.3 uses it too."""
+"""The storage metadata key under which a node saves the types of its CRDT stores. Release 0.3 uses it too.
+
+It is written only until the cluster first agrees on its store settings.
+"""
 _META: Final = "store-file"
 _RETRY_S_MIN: Final = 0.1
 _RETRY_S_MAX: Final = 2.0
 _ANNOUNCE_S: Final = 5.0
-"""How long a starting node waits for the cluster to decide its file's edits before it announces that it serves."""
+"""How long a starting node delays reporting that it serves, while the cluster decides on the edits in its file."""
 _LISTED_MAX: Final = 8
 
 _log: Final = logging.getLogger("kvnode")
@@ -59,7 +64,7 @@ def load_saved(engine: Engine) -> Saved | None:
 
 
 class StoreFile:
-    """Tracks the store settings in this node's cluster file, and proposes their edits to the cluster."""
+    """Proposes to the cluster the edits that an operator has made to the store settings in this node's cluster file."""
 
     def __init__(
         self,
@@ -72,7 +77,7 @@ class StoreFile:
     ) -> None:
         """Create the component, on which the caller must call `load` next.
 
-        `on_stores` is called when the view's store settings have changed without a new epoch.
+        `on_stores` is called when this node changes the store settings that it uses on its own, without the cluster.
         """
         self._rpcs = rpcs
         self._peers = rpcs.peers
@@ -102,7 +107,10 @@ class StoreFile:
         self._fence(self._wanted())
 
     def observe(self, file: Tables) -> None:
-        """Record the file's current store settings after they or the cluster's changed. This proposes nothing."""
+        """Record the store settings that the cluster file now contains, for the next merge, without proposing them.
+
+        Call this when the file or the cluster's settings have changed.
+        """
         self._on_disk = file
         if self._saved is not None:
             view = self._view
@@ -120,7 +128,10 @@ class StoreFile:
         self.tick(now_s)
 
     def tick(self, now_s: float) -> None:
-        """Propose the file's pending edits, or save it as the merge base if none remain. The node must be serving."""
+        """Propose the cluster file's pending edits of store settings. The node must be serving.
+
+        Once none remain, save the file's settings as the base against which later edits are detected.
+        """
         if self._announce is not None and now_s >= self._announce_s:
             announce, self._announce = self._announce, None
             announce()
@@ -138,7 +149,10 @@ class StoreFile:
             self._finish(self._loaded)
 
     def _wanted(self) -> Tables:
-        """Return the settings in use, with the file's edits that are neither decided nor refused."""
+        """Return the store settings in use, with the cluster file's pending edits applied.
+
+        Refused edits are left out.
+        """
         current = self._view.store_tables
         if self._loaded is None or self._saved is None:
             return current
@@ -183,7 +197,7 @@ class StoreFile:
             self._is_proposing = False
 
     def _use(self, tables: Tables) -> None:
-        """Use `tables` on this node alone, as release 0.3 does after a restart."""
+        """Switch this node alone to the store settings `tables`, unless the cluster has already agreed on settings."""
         view = self._view
         if self._saved is not None and view.is_active and view.membership.stores == store_record.NO_RECORD:
             view.use_own_stores(tables)
@@ -191,9 +205,11 @@ class StoreFile:
             self._on_stores()
 
     def on_handshake(self, fields: dict[str, Any]) -> None:
-        """Adopt the store types in this node's file if a peer already uses them as its own, and would reject others.
+        """Switch to the store types in this node's cluster file, if a peer's handshake shows that it already uses them.
 
-        That peer has taken them from its file at an upgrade or as release 0.3. This node could never propose them.
+        This happens before the cluster has agreed on settings, if the peer took the types from its own file at an
+        upgrade or runs release 0.3. The peer rejects nodes with other types, so this node could never propose the
+        change.
         """
         view = self._view
         if self._loaded is None or fields["epoch"] != view.membership.number or fields.get("placing") == view.digest:

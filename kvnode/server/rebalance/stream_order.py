@@ -1,11 +1,11 @@
-"""The order in which an old replica streams its partitions to each node of a joint ring (R42, R143).
+"""The order in which an old replica streams its partitions to each node during a membership change (R42, R143).
 
-The order affects only the cost of a change:
+The order affects only the cost of the change. Each old replica starts with the partitions in whose preference list it
+is earliest, so that the senders share the work.
 
-- Each old replica starts with the partitions in which it is preferred, so that the senders share the records.
-- A partition goes to its *empty* replicas, which are new to it, before it goes to the replicas that stay. The read that
-  supplies the records then also supplies the digests for the others. A change cannot end without the empty replicas, so
-  this does not delay it.
+A partition goes to its new replicas first, and then to the replicas that already had it. The rows that were read for
+the new replicas then also supply the digests for the others. This causes no delay, because the change cannot end
+without the new replicas.
 """
 
 from __future__ import annotations
@@ -28,7 +28,10 @@ class StreamOrder:
         self.streams: defaultdict[int, int] = defaultdict(int)
         """By node, the number of running streams."""
         self._empty: dict[int, int] = {}
-        """For each partition, the bitmask of its new replicas, to which it is streamed before the other replicas."""
+        """For each partition, the bitmask of its new replicas that have not been sent it yet.
+
+        The other replicas wait for them.
+        """
         self._staying: dict[int, list[int]] = {}
         sent = [
             (view.preference[partition].index(view.local), partition, voters)
@@ -45,9 +48,9 @@ class StreamOrder:
                 self.ready[index].append(partition)
 
     def release(self, partition: int, index: int) -> list[int]:
-        """Stop making a partition's other replicas wait until it is streamed to the new replica `index`.
+        """Record that streaming `partition` to its new replica `index` has finished or been postponed.
 
-        Return the nodes to which the partition may now be streamed.
+        New replicas go first. Once none is left, queue the partition for its other replicas, and return their indexes.
         """
         if left := self._empty.pop(partition, 0) & ~(1 << index):
             self._empty[partition] = left
