@@ -25,10 +25,10 @@ from kvnode.server.storage.engine import Engine
 _CHECK_S: Final = 1.0
 _REST_S: Final = 10.0
 _REST_FACTOR: Final = 4.0
-"""After a run, the next one waits `_REST_S` or this multiple of the working time.
+"""After a compaction, the next one waits this many times as long as the last one worked, and at least `_REST_S`.
 
-The multiple does not apply if the next run has little to keep and is therefore cheap. On a full disk, the wait is at
-most the working time. The same holds if a store evicts, because a busy cache can replace all its values in seconds.
+The factor does not apply if little live data is left, which makes the next compaction cheap. The wait is at most the
+working time on a full disk, and also if a store evicts, because a busy cache can replace all its values in seconds.
 """
 _PASSES_MAX: Final = 8
 _DEAD_BLOB_PART: Final = 0.1
@@ -95,7 +95,10 @@ class Compaction:
         return now_s >= self._ended_s + rest_s and self._garbage.is_worth_compacting(rows_bytes, is_full=is_full)
 
     def _observe(self) -> bool:
-        """Pass the size of the live data to the estimate. Return False if it is not known yet."""
+        """Update the estimate of garbage on disk with the current size of the live data.
+
+        Return False if that is unknown.
+        """
         usage = self._trees.usage()
         if usage is not None:
             self._garbage.observe(usage.live_bytes, usage.keys + usage.tombstones)
@@ -134,7 +137,10 @@ class Compaction:
             self._is_running, self._ended_s = False, self._clock.monotonic_s()
 
     def _lacks_room(self) -> str:
-        """Return why a compaction could run out of space, or "". Only other files on the disk can cause that."""
+        """Return an error message if the disk has too little free space for a compaction, and otherwise "".
+
+        That can happen only if files other than the node's fill the disk.
+        """
         footprint = self._engine.footprint()
         needs_bytes = min(footprint.compaction_bytes, self._garbage.kept_bytes_max)
         if footprint.usable_bytes >= needs_bytes:

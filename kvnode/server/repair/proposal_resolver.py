@@ -41,13 +41,14 @@ _RETRY_S, _RETRY_MAX_S = 2.0, 60.0
 _CHECKED_MAX = 128
 """Maximum number of keys checked per tick."""
 _ROUNDS_MAX = 32
-"""Maximum number of concurrent rounds."""
+"""Maximum number of concurrent Paxos rounds that decide abandoned proposals."""
 _ROUND_BYTES = 1024
 """Estimated cost of a round, excluding its record, charged to the repair budget."""
 _BELOW_MAX = 1024
 """Maximum number of keys queued to be proposed again because a replica rejected their commit.
 
-The replica does so if the ballot is below its purge floor, the promise that purged keys leave behind.
+A replica does so if the ballot is older than tombstones that it has purged, because the commit could bring back a
+deleted key.
 """
 _BELOW_TOGETHER = 32
 """Maximum number of keys proposed again per loop iteration because a replica rejected their commit as too old."""
@@ -86,19 +87,19 @@ class Resolver:
         self._below: dict[bytes, None] = {}
         """Keys to propose again once the repair budget allows, oldest first.
 
-        A replica rejected their commit because its ballot was below the promise that purged keys leave behind.
+        A replica rejected their commit because its ballot was older than tombstones that the replica has purged.
         """
         self._is_armed = False
 
     def on_row(self, key: bytes, key_state: KeyState) -> bool:
-        """If a walked row holds an accepted proposal, ask the other replicas whether it was chosen."""
+        """If a scanned row holds an accepted proposal, ask the other replicas whether it was chosen."""
         if key_state.accepted_ballot:
             self.query(key)
         return False
 
     @property
     def has_room(self) -> bool:
-        """Whether more keys from the row walker can be tracked."""
+        """Whether the resolver can track more keys, so that the background scan of rows may pass it another batch."""
         return len(self._tries) < self._keys_max and self._recovery.has_room
 
     def tick(self, now_s: float) -> None:
@@ -179,7 +180,7 @@ class Resolver:
     def on_below_floor(self, link: Link, below: m.BelowFloor) -> None:
         """Propose a key's record again at a higher ballot, because a replica rejected its commit (R12).
 
-        The ballot was below that replica's purge floor, the promise that purged keys leave behind.
+        The ballot was older than tombstones that the replica has purged, so it could have brought back a deleted key.
 
         Nothing is done if the key was purged meanwhile. If the repair budget is exhausted, the key is queued rather
         than dropped: sending the rejected record often exhausts the budget, so the next attempt would fail in the same

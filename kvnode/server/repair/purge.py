@@ -3,21 +3,22 @@
 This module finds the keys and decides when each is due. `kvnode.server.repair.purge_steps` sends the steps, and
 `kvnode.server.replica.tombstones` performs them.
 
-Only a key's primary starts a purge. This saves work but is not needed for safety: two coordinators would preempt each
-other, and the loser's steps would find a different ballot. A tombstone whose deduplication table may still be needed by
-a retry (R23) waits until those entries expire.
+Only a key's first replica, its primary, starts a purge. This saves work but is not needed for safety: two coordinators
+would preempt each other, and the loser's steps would find a different ballot. A tombstone waits as long as it stores
+operation outcomes that a client's retry may need (R23).
 
-Before that, an ordinary round replaces an expired value with a tombstone (R63), or folds an eventual delete. It frees
-the value's space and needs only a quorum, so these keys have their own queue, which goes first. The other
-queue and the reading of rows pause during a bulk delete (`kvnode.server.repair.delete_bursts`), unless the disk is
-full. The other queue also pauses while many values expire at once.
+A key that has expired (R63) or was deleted by an eventual write may still store a value. An ordinary Paxos round first
+replaces that value with a tombstone. This frees space and needs only a quorum, so these keys have their own queue,
+which has priority. The queue of tombstones and the scan of rows pause during a bulk delete
+(`kvnode.server.repair.delete_bursts`), unless the disk is full. The queue of tombstones also pauses while many values
+expire at once.
 
-Expired values would take the room of a store with a budget (R130). The next replica therefore runs those rounds while
-the primary is unavailable, and they continue during a membership change.
+Expired values count against a store's size limit, if it has one (R130). In that case, the next replica removes them
+while the primary is unavailable, and their removal continues during a membership change.
 
-At most `purge_keys_max` keys are tracked, and at most half of them are tombstones. The row walker reads the others
-when they are due, and finds all of them again after a restart. New keys start whenever others finish, so the rate is
-limited only by the repair budget and the replicas' disks and links.
+At most `purge_keys_max` keys are tracked, and at most half of them are tombstones. A background scan of the rows
+(`row_walker`) finds the other keys when they are due, and finds all of them again after a restart. New keys start
+whenever others finish, so the rate is limited only by the repair budget and the replicas' disks and links.
 """
 
 from __future__ import annotations
@@ -50,19 +51,22 @@ from kvnode.server.storage.engine import Engine
 _QUIET_S: Final = 1.0
 """Initial delay before a deleted key is checked, because some keys are rewritten immediately."""
 _RETRY_S: Final = 10.0
-"""Average delay before a blocked key is retried."""
+"""Average delay before a purge is retried after it could not proceed, for example because a replica was down."""
 _GATHER_S: Final = 0.25
 """Tombstones' due times are rounded up to a multiple of this, so that their purges share messages and syncs (R149)."""
 _RUNNING_MAX: Final = 64
 """Maximum number of concurrent Paxos rounds for the purge, which bounds their work in one loop iteration."""
 _RUNNING_BYTES_MAX: Final = 1 << 20
-"""No further round starts while the running ones remove this many bytes of values, which every promise carries."""
+"""No further round to remove an expired or deleted value starts while the running ones cover this many bytes.
+
+Each replica sends the value in its Paxos promise, so this bounds the traffic and memory.
+"""
 _SOON_MS: Final = round(1500 * INTERVAL_S)
-"""A value that expires within this time is tracked in memory, because the next row walk could come too late."""
+"""A value that expires within this time is tracked in memory, because the background scan could find it too late."""
 _NOTICED_MAX: Final = 512
-"""Maximum number of newly noticed keys scheduled per tick, which takes about a millisecond."""
+"""Maximum number of newly deleted or expiring keys scheduled per tick, which takes about a millisecond."""
 _CHECKED_MAX: Final = 256
-"""Maximum number of due keys checked at a time, including those that are blocked or need no work."""
+"""Maximum number of due keys that one pass examines, including those whose purge cannot start or is unnecessary."""
 _TOMBSTONE_BYTES: Final = 200
 """Approximate disk space of one tombstone."""
 _INFINITE_MS: Final = 1 << 62
@@ -107,7 +111,7 @@ class Purge:
         self._keys_max = limits.purge_keys_max
         self._scan_pause_ms = limits.scan_pause_s * 1000
         self._noticed: dict[bytes, bool] = {}
-        """Keys that are not scheduled yet, and whether each still holds a value."""
+        """Newly deleted or expiring keys that are not scheduled yet, each with whether it still stores a value."""
         self._known: set[bytes] = set()
         """Keys that are scheduled or being processed."""
         self._due: list[tuple[float, bytes]] = []
@@ -122,15 +126,19 @@ class Purge:
         """Number of keys for which the purge has a Paxos round in progress."""
         self._is_armed = False
         self._diverged: set[bytes] = set()
-        """Keys for which some replica has a different record. The version may be equal, so hash trees miss this."""
+        """Keys whose tombstone differs on some replica, so that a full Paxos round must precede the purge.
+
+        The versions may be equal, in which case anti-entropy would not notice the difference.
+        """
         self._settled: dict[bytes, Ballot] = {}
-        """By key, the ballot of a tombstone that a round found settled although a new replica has not anchored it
-        (R42).
+        """For each key, the ballot of a tombstone that a Paxos round found already marked as final on some replica.
+
+        A replica that has joined since may not have performed the first purge step for it (R42).
         """
         self._blocked: dict[bytes, int] = {}
-        """For each blocked key, the index of the replica that it is waiting for."""
+        """For each key whose purge cannot proceed, the index of the replica that it is waiting for."""
         self._followed = (0, 0)
-        """The epoch and the responsive nodes for which `_follow_peers` last ran."""
+        """The epoch and the bitmask of responsive nodes at the last check for unavailable primaries."""
         self._has_budgets = False
         self.purged = 0
         self.overflowed = 0
@@ -154,7 +162,7 @@ class Purge:
                 self._leave(key, self._clock.monotonic_s() + max(_QUIET_S, self._idle_ms(key, after) / 1000))
 
     def _leave(self, key: bytes, due_s: float) -> None:
-        """Leave a key to the row walker, which passes it to `on_row` at about `due_s`."""
+        """Have the background scan of rows pass `key` to `on_row` at about `due_s`, instead of tracking it here."""
         self._walker.request(self, key, key + b"\0", due_s)
 
     @property
@@ -163,11 +171,14 @@ class Purge:
 
     @property
     def has_room(self) -> bool:
-        """Whether the purge can take a batch of rows from the row walker: it has room and is not paused."""
+        """Whether the purge can take another batch from the background scan of rows: it has room and is not paused."""
         return self._room >= min(ROWS, self._keys_max // 4) and not self._is_paused(self._clock.monotonic_s())
 
     def on_row(self, key: bytes, key_state: KeyState) -> bool:
-        """Schedule a row that is a tombstone or has a TTL, and return whether it is tracked and due soon."""
+        """Schedule the purge of a scanned row if it is a tombstone or has a TTL.
+
+        Return whether the key is now tracked in memory and due soon.
+        """
         body = visible_body(key_state)
         if key in self._known or not body or not is_expiring(body):
             return False
@@ -186,7 +197,8 @@ class Purge:
     def _is_primary(self, placement: Placement) -> bool:
         """Return whether this node is the first replica in `placement`.
 
-        A key that was tracked before its store's `hash_tags` changed has no replicas (R163).
+        `placement` has no replicas if the key was tracked before a change of its store's `hash_tags` setting moved it
+        to another partition (R163).
         """
         return bool(placement.owners) and placement.owners[0] == self._view.local
 
@@ -198,7 +210,10 @@ class Purge:
         return bool(before) and not any(self._peers.responsive >> index & 1 for index in before)
 
     def _follow_peers(self, now_s: float) -> None:
-        """Have the row walker read the partitions in which this node replaces the primary."""
+        """Request a scan for expired values in the partitions where this node takes over from an unavailable primary.
+
+        This applies only to stores with a size limit.
+        """
         view, current = self._view, (self._view.epoch, self._peers.responsive)
         if current == self._followed:
             return
@@ -320,7 +335,10 @@ class Purge:
         heapq.heappush(self._due, (ceil(due_s / _GATHER_S) * _GATHER_S, key))
 
     def _schedule(self, key: bytes, wait_s: float, *, holds_value: bool) -> None:
-        """Check a key again after `wait_s`, or leave it to the row walker if too many keys are tracked."""
+        """Check a key again after `wait_s`.
+
+        If too many keys are tracked, a background scan of the rows finds it instead.
+        """
         due_s, wait_ms = self._clock.monotonic_s() + wait_s, wait_s * 1000
         queued = len(self._due_values if holds_value else self._due)
         if wait_ms > _SOON_MS:
@@ -336,12 +354,12 @@ class Purge:
             self._wait(key, due_s)
 
     def _wait_ms(self, key: bytes, wait_ms: int, *, holds_value: bool = False) -> None:
-        """Check a key that is not blocked again after `wait_ms`."""
+        """Check `key` again after about `wait_ms`, and record that it is not waiting for any replica."""
         self._blocked.pop(key, None)
         self._schedule(key, max(0.05, wait_ms / 1000) + 0.1 * self._rng.random(), holds_value=holds_value)
 
     def _retry(self, key: bytes, *, holds_value: bool = False) -> None:
-        """Check a blocked key again later."""
+        """Check `key` again after about `_RETRY_S`, because its purge cannot proceed now."""
         self._schedule(key, _RETRY_S * (0.75 + 0.5 * self._rng.random()), holds_value=holds_value)
 
     def _forget(self, key: bytes) -> None:

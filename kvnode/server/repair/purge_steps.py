@@ -1,4 +1,4 @@
-"""The messages with which a coordinator purges a tombstone (R35), in batches (R149).
+"""Send the messages that remove a tombstone from all replicas (R35), batched over many keys (R149).
 
 The sequence for one key is:
 
@@ -12,8 +12,9 @@ Each key is a state machine of its own, and the keys that advance together share
 attempt ends at the first reply that is not the expected one, and `repair.purge` decides what follows. The replicas hold
 all state between attempts, so a restart of any node costs only messages.
 
-The round covers only the usual case, in which every replica holds the same committed tombstone and nothing else. It
-sends what a round of `Strong` would send, without a queue, an operation or a tally. `Strong` runs all others.
+The Paxos round of step 1 changes no value (an *identity round*), and a *settled* tombstone is final. This module runs
+that round itself only in the usual case, in which every replica holds the same committed tombstone and nothing else.
+That avoids the overhead of `Strong`, the general Paxos coordinator, which handles all other cases.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ ATTEMPTS_MAX: Final = 128
 """Maximum number of keys purged at once. They travel as one batch, which blocks a replica for a few milliseconds."""
 _REPLY_TIMEOUT_S: Final = 5.0
 _ITEM_BYTES: Final = 200
-"""Approximate size of a request without its key."""
+"""Approximate size of one key's item in a purge message, excluding the key itself."""
 _INFINITE_MS: Final = 1 << 62
 
 _PREPARE: Final = -2
@@ -68,7 +69,10 @@ class Ending(IntEnum):
 
     PURGED = 0
     IN_GRACE = 1
-    """All replicas have completed purge step 1. Step 2 can follow after `Attempt.wait_ms`."""
+    """All replicas have the tombstone, but its grace period is not over.
+
+    The purge can continue after `Attempt.wait_ms`.
+    """
     NEEDS_ROUND = 2
     """The purge's simplified round got an unexpected reply or none, so the key needs a full Paxos round."""
     BLOCKED = 3
@@ -78,7 +82,10 @@ class Ending(IntEnum):
 
 
 class Attempt(KeyRpc):
-    """One attempt to purge the tombstone of one key, as far as that is possible now."""
+    """One attempt to purge one key's tombstone.
+
+    It runs the steps in order, until they are done or one cannot proceed.
+    """
 
     def __init__(self, steps: PurgeSteps, key: bytes, placement: Placement, ballot: Ballot) -> None:
         KeyRpc.__init__(self, placement.epoch)
@@ -89,7 +96,10 @@ class Attempt(KeyRpc):
         self.stage = _PREPARE
         self.until_s = 0.0
         self.base_ballot = NO_BALLOT
-        """The committed ballot that every replica must report for the tombstone during the prepare phase."""
+        """The ballot at which this node has committed the tombstone.
+
+        Every replica's promise must report the same one.
+        """
         self.next_ballot = NO_BALLOT
         self.record = NO_RECORD
         self.was_found_settled = False
@@ -135,7 +145,7 @@ class PurgeSteps:
         """Start a purge with the Paxos round in which all replicas accept the key's tombstone at one ballot.
 
         The key's local state must be a committed tombstone and nothing else. Return False, and send nothing, if the key
-        is busy or needs a full round of `Strong`.
+        is busy or needs the general Paxos coordinator, `Strong`.
         """
         ballots = self._strong.ballots_for(key)
         if ballots is None:
@@ -153,7 +163,8 @@ class PurgeSteps:
     ) -> None:
         """Start the remaining steps for a tombstone that all replicas have accepted at `ballot`.
 
-        `is_settled` means that this node has settled it, and `was_found_settled` that a round has found it settled.
+        `is_settled` is true if this node has already marked the tombstone as final, so that the first step is skipped.
+        `was_found_settled` is true if a Paxos round found that some replica had done so.
         """
         attempt = self._attempts[key] = Attempt(self, key, placement, ballot)
         attempt.was_found_settled = was_found_settled
@@ -189,7 +200,7 @@ class PurgeSteps:
             self.end(attempt, Ending.BLOCKED)
 
     def on_reply(self, attempt: Attempt, index: int, reply: m.Message | NoReply) -> None:
-        """Handle a message of replica `index` about one key, or the reason why there is none."""
+        """Handle a reply of replica `index` that came outside a `BatchReply`, or the reason why there is none."""
         if attempt.stage < _ANCHOR:
             if self._is_usual(attempt, reply):
                 self.on_ack(attempt, index, b"")
@@ -202,10 +213,10 @@ class PurgeSteps:
             self._on_outcome(attempt, index, m.PURGE_SOON, 0)
 
     def _is_usual(self, attempt: Attempt, reply: m.Message | NoReply) -> bool:
-        """Return whether `reply` lets the purge's round continue.
+        """Return whether `reply` is the expected one in the Paxos round that begins a purge.
 
-        It must be an `Accepted`, or a `Promise` that reports only the expected tombstone. The anchor step checks the
-        overlay again.
+        It must be an `Accepted`, or a `Promise` that reports only the expected tombstone. The next purge step checks
+        again that the key has no later eventual write.
         """
         if attempt.stage == _ACCEPT:
             return isinstance(reply, m.Accepted)
@@ -229,7 +240,7 @@ class PurgeSteps:
         self.end(attempt, Ending.DIVERGED if is_new or outcome in (m.PURGE_OTHER, m.PURGE_GONE) else Ending.BLOCKED)
 
     def _has_settled(self, attempt: Attempt) -> bool:
-        """Return whether this node, or one that a round has asked, has settled the tombstone (step 2).
+        """Return whether some replica is known to have marked the tombstone as final, which is step 2 of a purge.
 
         If so, a replica that lacks the tombstone must have removed it in step 3 of an earlier attempt. Step 3 starts
         only after all N replicas have completed step 2.

@@ -1,10 +1,11 @@
-"""The paced walk over this node's rows, which finds the background work that is not tracked in memory.
+"""Scan this node's rows slowly in the background, to find work that is not tracked in memory.
 
-The walker reads ranges of rows in small batches, each from a fresh snapshot, and has three sources of ranges:
+Components such as the tombstone purge register as *listeners*, and are passed the rows. The walker reads small batches,
+each from a fresh snapshot. It reads all rows for all listeners soon after the start, and again `scan_pause_s` after
+each pass.
 
-- All rows, for all listeners: soon after the start, and again `scan_pause_s` after each such walk.
-- The keys that a listener has asked for, or had no room for. A full listener therefore delays no other.
-- Recently deleted keys, so that not even the first scan has to read a run of tombstones (R96).
+It also reads the keys that one listener has asked for or had no room for, so a full listener delays no other. And it
+reads recently deleted keys to record runs of tombstones, so that not even a client's first scan has to read them (R96).
 
 The requests for one partition are merged into one range, so any number of keys costs constant memory.
 """
@@ -26,13 +27,19 @@ BATCH_BYTES = 1 << 20
 REST_S: Final = 0.2
 """On a node with clients, the pause after a batch that yields little work: 1,280 rows a second, at 0.5% of a core."""
 INTERVAL_S: Final = 10.0
-"""Minimum time between two readings of a partition for one listener's requests."""
+"""Minimum time between two scans of the same partition that one listener, such as the purge, has requested."""
 _ROWS_PER_TICK: Final = 4 * ROWS
 _YIELD_MIN: Final = 1 / 16
 _ROWS_PER_DELETE: Final = 4
-"""Number of rows that may be read per deleted key, so that scattered deletes in a large store cause little reading."""
+"""How many rows the walker may read per deleted key when it looks for runs of tombstones.
+
+Scattered deletes in a large store therefore cause little reading.
+"""
 _ROWS_MIN: Final = RUN_MIN * _ROWS_PER_DELETE
-"""A range with fewer rows has too few deletes for a gap, and waits for more."""
+"""A range of deleted keys is read only once its deletes have earned this many rows, at `_ROWS_PER_DELETE` each.
+
+Fewer deletes cannot form a run of tombstones that is long enough for scans to skip.
+"""
 _GATHER_S: Final = 2.0
 _FIRST_S: Final = 2.0
 _ALL: Final = 1 << 40
@@ -47,7 +54,10 @@ class RowListener(Protocol):
         """Whether the listener can take a batch of rows now."""
 
     def on_row(self, key: bytes, key_state: KeyState) -> bool:
-        """Handle a key's latest state, and return whether it yields work for which the walk should hurry."""
+        """Handle the latest state of a scanned key.
+
+        Return True if it gave the listener work, which speeds up the scan.
+        """
 
 
 class _Range:
@@ -67,7 +77,7 @@ class _Walk:
         self._interval_s = interval_s
         self._waiting: dict[bytes, _Range] = {}
         self._order: list[tuple[float, bytes]] = []
-        """The due times and prefixes of the waiting ranges that are worth reading, in ascending order."""
+        """The (due time, partition prefix) of each waiting range that has at least `_ROWS_MIN` rows, earliest first."""
         self._earliest_s: dict[bytes, float] = {}
 
     def add(self, start: bytes, end: bytes, due_s: float, rows: int) -> None:
@@ -100,7 +110,10 @@ class _Walk:
 
 
 class RowWalker:
-    """Reads the rows of this node in the background, passes them to its listeners, and records their gaps."""
+    """Scans this node's rows in the background, and passes them to its listeners, such as the tombstone purge.
+
+    It also records runs of tombstones, so that clients' scans can skip them.
+    """
 
     def __init__(self, registers: Registers, rng: Rng, pause_s: float, now_s: float) -> None:
         """Create a walker that waits about `pause_s` seconds between two walks over all rows."""
@@ -130,7 +143,10 @@ class RowWalker:
             self._deleted.add(key, key + b"\0", self._now_s + _GATHER_S, _ROWS_PER_DELETE)
 
     def tick(self, now_s: float, *, is_idle: bool) -> None:
-        """Read some batches, from each source in turn. An idle node makes no pauses. Raises DamagedRow."""
+        """Read a few batches of rows, alternating between the full scan, deleted keys and the listeners' requests.
+
+        With `is_idle`, there is no pause between batches. Raises DamagedRow.
+        """
         self._now_s, rows_left, passed = now_s, _ROWS_PER_TICK, 0
         while rows_left > 0 and passed < len(self._turns):
             self._turns.append(walk := self._turns.pop(0))
@@ -139,7 +155,10 @@ class RowWalker:
                 rows_left, passed = rows_left - self._read(walk, due, now_s, is_idle), 0
 
     def _read(self, walk: _Walk, due: _Range, now_s: float, is_idle: bool) -> int:
-        """Read one batch of a range, and return its cost in rows."""
+        """Read one batch of the range `due`, and pass it to the listeners.
+
+        Return the work done, as a number of rows.
+        """
         rows, is_end = self._registers.scans.some_rows(due.start, due.end, min(ROWS, due.rows), BATCH_BYTES)
         deleted = LiveRows(self._registers).record(due.start, rows)
         cost, due.rows = len(rows) if is_end or len(rows) == due.rows else ROWS, due.rows - len(rows)
@@ -155,7 +174,10 @@ class RowWalker:
         return cost + RUN_MIN  # a seek costs as much as that many rows
 
     def _deliver(self, listeners: list[RowListener], rows: list[tuple[bytes, KeyState]], now_s: float) -> int:
-        """Pass rows to the listeners, and return how many yield work. Rows with invalid keys are skipped."""
+        """Pass `rows` to the listeners, and return how many times a row gave a listener work.
+
+        A listener that is full gets the rows later. Rows with invalid keys are skipped.
+        """
         rows, work = [row for row in rows if self._registers.is_row_key(row[0])], 0
         for listener in listeners:
             if listener.has_room:

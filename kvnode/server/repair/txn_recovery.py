@@ -1,10 +1,11 @@
 """Background recovery of multi-key transactions whose coordinator failed during two-phase commit (R55).
 
-Such a transaction leaves intents or commit records that no request is waiting for. This module detects them and
-staggers the replicas that act on them; `kvnode.server.coordinator.txn` resolves them.
+The transaction leaves behind *intents* (tentative writes that lock keys) or a *commit record* (its decision), and no
+request may be waiting for them. This module detects them and staggers the replicas that act on them;
+`kvnode.server.coordinator.txn` resolves them.
 
-A key is tracked when a record with either is committed, and is checked a second later. The row walker finds keys that
-exceed `_KEYS_MAX` or date from before a restart.
+A key is tracked when it gets an intent or a commit record, and is checked a second later. A background scan of the rows
+finds keys that exceed `_KEYS_MAX` or date from before a restart.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ _CHECKED_MAX: Final = 64
 
 
 class TxnRecovery:
-    """Tracks this node's keys that have an intent or a commit record, and resolves abandoned ones."""
+    """Tracks the keys on this node that hold state of a multi-key transaction, and finishes abandoned transactions."""
 
     def __init__(self, view: View, registers: Registers, transactions: Transactions, node_id: int) -> None:
         self._node_id = node_id
@@ -52,11 +53,11 @@ class TxnRecovery:
 
     @property
     def has_room(self) -> bool:
-        """Whether more keys from the row walker can be tracked."""
+        """Whether more keys can be tracked, so that the background scan of rows may pass in another batch."""
         return len(self._known) < _KEYS_MAX
 
     def on_row(self, key: bytes, key_state: KeyState) -> bool:
-        """Track a walked row if its record has transaction state."""
+        """Track a key from the background scan of rows if it holds state of a multi-key transaction. Returns False."""
         if has_txn_state(key_state.committed.dedup_table) and self.has_room:
             self._known.setdefault(key, (self._now_s, self._now_s, frozenset()))
         return False
@@ -80,10 +81,11 @@ class TxnRecovery:
                 self._end(key, tail, still)
 
     def _turn(self, key: bytes, placement: Placement) -> int:
-        """Return 0 if this node wrote the key's record, and otherwise its position among the replicas, at least 1.
+        """Return this node's place in the order in which the replicas of `key` try to finish its transaction.
 
-        The writer need not be the primary (R126). It may be about to drop the commit record, and another node's round
-        would cost it its cached promise.
+        The node that wrote the key's record goes first (0), even if it is not the first replica (R126). It may be about
+        to finish the transaction anyway, and another node's Paxos round would invalidate its cached promise. The others
+        follow by their position among the replicas, starting at 1.
         """
         if ballot_node_id(self._registers.known(key).committed_ballot) == self._node_id:
             return 0

@@ -7,9 +7,10 @@ Field sizes in bytes:
     node     hash 4, shortened with the session's salt
     key      position 8 | item hash 4, shortened | HLC time of the visible version's base ballot 8 | its timestamp 8
 
-The replica whose visible version is later by those two times sends its record; on a tie both do. This is only a
-heuristic that saves bandwidth: the receiver's rules decide what is applied (R12, R29). If an exchange changes nothing,
-the next attempt sends in both directions.
+A key's two times are those of its latest strong write and of any eventual write on top of it. The replica with the
+later times sends its record; on a tie both do. This is only a heuristic that saves bandwidth: the receiver still
+applies only what is newer than its own state (R12, R29). If an exchange changes nothing, the next attempt sends in both
+directions.
 """
 
 from __future__ import annotations
@@ -84,7 +85,7 @@ def unpack_positions(packed: bytes) -> list[int]:
 
 
 def pack_key(position: int, shortened: int, key_state: KeyState) -> bytes:
-    """Encode the summary of one key: its position, its shortened item hash and the times of its visible version."""
+    """Encode one key for comparison: its Merkle tree position, its shortened hash, and its version's timestamps."""
     return _KEY.pack(position, shortened, *version_times(key_state))
 
 

@@ -1,18 +1,18 @@
-"""The Merkle trees of this node's ranges: built from the rows at startup, updated on each change, rebuilt periodically.
+"""Build this node's Merkle trees from its rows at startup, update them on each change, and rebuild them periodically.
 
-A range is one partition of all stores with the same replication factor, so a node replicates either all of it or none.
-A node keeps trees only for its own ranges. `kvnode.core.merkle` defines the tree itself. The builds and updates also
-maintain the counts of `kvnode.server.replica.usage`.
+Each tree covers a *range*: one partition of all stores with the same replication factor, so a node replicates either
+all of it or none. A node keeps trees only for its own ranges. `kvnode.core.merkle` defines the tree itself. The builds
+and updates also maintain the counts of `kvnode.server.replica.usage`.
 
 Updates are lazy where that saves work (R98). When a write replaces one value with another, only the new version is
 noted, so a key that is written repeatedly is hashed once. A tree catches up before it is read or rebuilt, and while
 the node is idle. The counts of keys do not change in such a write, and the size is updated at once. Beyond
 `LAGGING_MAX` noted keys, changes of further keys are applied immediately.
 
-A build reads a partition in slices, one per loop iteration, with pauses between them. A slice uses the cached register
-of a key if there is one, and otherwise its row. A change to a key behind the cursor is applied to the new tree too. A
-change ahead of the cursor is recorded separately, because its row may not be on disk when its slice is read; recorded
-keys that no slice found are added at the end. A build first waits for all earlier writes to reach the disk, because no
+A build reads a partition in slices, one per loop iteration, with pauses between them. It uses a key's cached state if
+there is one, and otherwise its row. A change to a key that the build has already read is applied to the new tree too. A
+change to a later key is recorded separately, because its row may not be on disk when its slice is read; recorded keys
+that no slice found are added at the end. A build first waits for all earlier writes to reach the disk, because no
 further change would report them.
 
 All trees together have at most `tree_leaves_max` leaves of 8 bytes. A build that records more than `_CHANGES_MAX`
@@ -53,9 +53,10 @@ SLICE_ROWS: Final = 128
 SLICE_BYTES: Final = 1 << 20
 """Maximum bytes of row data read per loop iteration. These rows stay in memory while they are sent."""
 PAUSE_S: Final = 0.002
-"""Pause between two slices (batches) of rows on a node with clients. At this pace, a million rows take 20 seconds.
+"""Pause between two batches of rows read for anti-entropy. At this pace, a million rows take 20 seconds.
 
-The pause grows while client latency is raised or this node is receiving hints. Otherwise an idle node makes none.
+The pause grows while client latency is raised or this node is receiving hints. At other times, a node without client
+requests does not pause at all.
 """
 LAGGING_MAX: Final = 16_384
 """Maximum number of keys whose latest change is not in a tree yet. Each takes about 250 bytes."""
@@ -149,10 +150,11 @@ class Trees:
         self.on_epoch()
 
     def on_epoch(self) -> None:
-        """Adapt to a new ring: discard the trees and counts of each partition whose locally replicated ranges changed.
+        """After a ring change, discard the trees and key counts of each partition whose locally held keys changed.
 
-        All ranges change if a store gets another replication factor. A partition that counts some stores together is
-        also built again if stores are declared, because they need their own counts.
+        If a store's replication factor has changed, that affects every partition. If stores were newly declared, the
+        partitions that count several stores under one total are also discarded, because each declared store needs its
+        own counts.
         """
         self._catch_up_all()  # while the replication factors are those under which the changes were noted
         view, before, default_before = self._view, self._copies, self._copies_default
@@ -303,9 +305,9 @@ class Trees:
             yield from sleep(0.0 if is_built else 1.0)
 
     def _build_empty(self) -> None:
-        """Create the trees of the missing partitions that have no rows, before a transfer fills them.
+        """Create empty trees for the partitions that have neither trees nor rows yet, before streaming fills them.
 
-        Their keys then enter the trees as they arrive, and are not read again.
+        Their keys then enter the trees as they arrive, and need not be read from disk later.
         """
         unwritten = self._registers.scans.unwritten()
         if unwritten is None:
