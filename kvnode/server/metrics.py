@@ -20,8 +20,10 @@ from kvnode.server.runtime import Clock
 _SAMPLES: Final = 1024
 _SAMPLE_EVERY: Final = 8
 STATUS: Final = "status"
-"""The kind of status, timestamp, watch and maintenance requests, which the operation counts exclude. Otherwise
-monitoring would count itself, and a write that first requests its timestamp would count twice.
+"""The value of the `kind` label for status, timestamp, watch and maintenance requests.
+
+The operation counts exclude these requests. Otherwise monitoring would count itself, and a write that first requests
+its timestamp would count twice.
 """
 NO_STORE: Final = "none"
 """The `store_class` label (normally the store's type) of a request that has no single key, or that ended before its
@@ -97,7 +99,7 @@ class StoreTraffic:
 
     @property
     def requests(self) -> int:
-        """The number of all requests. Each increments only one of the counters."""
+        """The total number of requests: reads that found a value, reads that found none, and all others."""
         return self.hits + self.misses + self.others
 
 
@@ -118,10 +120,17 @@ class Statistics:
         self._monotonic_s = clock.monotonic_s
         self.in_flight = 0
         self.value_bytes_in_flight = 0
-        """Bytes of large values in flight. Each is sent to every replica, so together they must fit in the outboxes."""
+        """Total size of the large values in requests in flight.
+
+        It is limited because each value is sent to every replica, and together they must fit into the links' send
+        buffers.
+        """
         self._counts: dict[tuple[str, str, str], _Count] = {}
         self._recent = _Count("", "", "")
-        """The count that was incremented last. The next request is usually of the same kind."""
+        """The counter that was incremented last.
+
+        It saves a lookup, because the next request usually has the same labels.
+        """
         self.refusals: dict[str, int] = dict.fromkeys(_REASONS, 0)
         self.durations: dict[str, Histogram] = {}
         self.queued, self.lateness = Histogram(), Histogram()
@@ -157,7 +166,11 @@ class Statistics:
         return weight
 
     def sample_tag(self, name: bytes, weight: int) -> None:
-        """Record the hash tag, if there is one, of a wire name or prefix that represents `weight` requests."""
+        """Count a sample of `weight` requests for the hash tag in `name`, if it has one.
+
+        `name` is a store name, a zero byte, and a key or key prefix. A hash tag is the part of a key in braces, which
+        determines its partition.
+        """
         if weight and (tag := tag_name(name)):
             self.hot_tags.add(tag, weight, self._monotonic_s())
 

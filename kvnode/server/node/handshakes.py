@@ -37,7 +37,7 @@ class Handshakes:
         store_file: StoreFile,
         addresses: Callable[[], dict[int, tuple[str, int]]],
     ) -> None:
-        """`addresses` returns the address to dial for each peer, by node index."""
+        """Connect the collaborators. `addresses` returns the address to dial for each peer, by node index."""
         self._config = config
         self._peers = peers
         self._view = peers.view
@@ -49,7 +49,10 @@ class Handshakes:
         self._store_file = store_file
         self._addresses = addresses
         self.rejected: dict[str, str] = {}
-        """By member, why its latest process was permanently rejected. Admitting a new process clears it (R123)."""
+        """For each member whose latest process this node has permanently rejected, the reason.
+
+        The entry is removed when another process of that member is accepted or asks to join (R123).
+        """
 
     def admit_client(
         self, link: SocketLink, hello: dict[str, Any], callback: Callable[[dict[str, Any] | Refusal], None]
@@ -87,7 +90,10 @@ class Handshakes:
         return None
 
     def _check(self, fields: dict[str, Any], expected_name: str = "") -> tuple[str, str] | None:
-        """Check a peer's identity, and remember a rejection that makes the peer stop."""
+        """Check the identity in a peer's handshake, and return the code and text of its rejection, or None.
+
+        A permanent rejection of a member is also recorded in `rejected`.
+        """
         name, refusal = fields["name"], self._identities.check_handshake(fields, expected_name)
         if refusal is None or refusal[0] == codes.CANDIDATE:
             self.rejected.pop(name, None)
@@ -96,11 +102,12 @@ class Handshakes:
         return refusal
 
     def follow_older_placement(self, peer: dict[str, Any]) -> bool:
-        """Drop the host labels of a node that has never served, if `peer` has the same initial ring without them.
+        """Switch to placing replicas without regard to hosts, if the handshake `peer` shows that the cluster does so.
 
-        A new directory cannot tell from the cluster file that an earlier release has created the cluster (R124).
-        A restored one keeps its labels, because its rows are already placed. Return whether the placement has changed.
-        Only a node that is still joining may call this.
+        Clusters that an earlier release created ignore hosts, and a node with a new data directory cannot tell that
+        from the cluster file (R124). A node that has served, or was restored from a backup, never switches, because its
+        rows are already placed. Return whether the placement has changed. Only a node that is still joining may call
+        this.
         """
         view, labelled = self._view, self._view.membership
         is_undecided = self._identities.is_new and labelled.ring.has_hosts and not self._identities.restored_from

@@ -1,11 +1,12 @@
-"""Decides whether a serving node is *ready*, which means that the others can rely on it when one more stops (R152).
+"""Decide whether a serving node is *ready*: whether the cluster can rely on it if another node stops (R152).
 
-An orchestrator stops the next node once all are ready, so a node is not ready while a running node cannot use it. It
-never waits for a node that is down, or for the readiness of another node, because either would block every restart.
+In a rolling restart, an orchestrator stops the next node once all are ready. A node is therefore not ready while some
+running node cannot count on its vote. Readiness never depends on a node that is down, or on another node's readiness,
+because either would block every restart.
 
-A peer has *linked* to this node once it sends `GenerationUpdate`, the first message on a link that it uses. Whether a
-node without any link is running follows from the `Progress` reports of the other peers. Release 0.4 leaves the fields
-for that out of its reports.
+A peer counts as connected once it has sent `GenerationUpdate`, its first message on a connection that it uses. To find
+out whether a node without any connection is running, this node asks its other peers with `Progress`. Nodes of release
+0.4 do not report that.
 """
 
 from __future__ import annotations
@@ -26,18 +27,18 @@ from kvnode.server.runtime import Clock
 from kvnode.server.storage.engine import Engine
 
 _ASKED_MAX: Final = 8
-"""The number of peers that one survey asks, so that its cost does not grow with the cluster."""
+"""Maximum number of peers that are asked which nodes are running, so that the cost does not grow with the cluster."""
 
 
 class _Survey(NamedTuple):
     """The peers' reports on which nodes are running, from which readiness is decided. Sets of nodes are bitmasks."""
 
     absent: int = 0
-    """The nodes that had no link with this one when the survey began."""
+    """Bitmask of the nodes that had no connection with this node when it asked its peers which nodes are running."""
     running: int = 0
-    """The nodes that some peer reaches, and that have their quorum."""
+    """Bitmask of the nodes that some peer reports as reachable and as connected to a quorum."""
     are_most_full: bool = False
-    """Whether most of the nodes that reported, counting this one as full, have a full disk."""
+    """Whether the disk is full on a majority of these nodes: the peers that replied, and this node, counted as full."""
 
 
 class Readiness:
@@ -66,7 +67,7 @@ class Readiness:
         self._survey = _Survey()
         self._next_check_s = self._next_survey_s = 0.0
         self._usable_s = -inf
-        """The latest time at which every running node could use this one."""
+        """The latest monotonic time at which every running node could count on this node's vote."""
 
     def handlers(self) -> dict[type[m.Message], Callable[[Any, Any], None]]:
         """Return the handler for requests of this node's report, by message type."""
@@ -78,11 +79,15 @@ class Readiness:
 
     @property
     def linked_names(self) -> list[str]:
-        """The peers that use a link to this node."""
+        """The names of the peers that have an open connection on which they send requests to this node."""
         return self._names(self._linked())
 
     def tick(self, now_s: float, *, is_serving: bool) -> None:
-        """Note whether the peers can use this node, and survey them if the answer depends on their reports."""
+        """Record whether all running peers can count on this node's vote.
+
+        If a node is unconnected or the local disk is full, also ask the peers which nodes are running and which are
+        full.
+        """
         if now_s < self._next_check_s:
             return
         self._next_check_s = now_s + SLOT_S
@@ -116,10 +121,11 @@ class Readiness:
         return reason if now_s > self._usable_s + self._grace_s else ""
 
     def _awaits_data(self) -> bool:
-        """Return whether this node is joining, or is the first of the members that take over a dead node's data.
+        """Return whether this node must report that it is not ready because a membership change is still copying data.
 
-        One unready member is enough to make an orchestrator wait. The others stay ready, for load balancers that route
-        by the readiness probe.
+        That applies to a joining node. If existing members take over a dead node's data, it applies only to the first
+        of them: one unready member is enough to make an orchestrator wait, and the others stay ready for load
+        balancers.
         """
         view, epoch = self._view, self._view.membership
         if not epoch.is_joint:
@@ -164,7 +170,7 @@ class Readiness:
         return sum(1 << index for index in self._view.others)
 
     def _linked(self) -> int:
-        """Return the peers that use a link to this node."""
+        """Return the bitmask of the peers that have an open connection on which they send requests to this node."""
         return sum({1 << link.index for link in self._inbound if link.is_open})
 
     def _absent(self) -> int:
@@ -172,7 +178,7 @@ class Readiness:
         return self._others() & ~self._peers.responsive & ~self._linked()
 
     def _running(self) -> int:
-        """Return the peers that this node reaches, except those without a quorum, which are not ready themselves."""
+        """Return the bitmask of the responsive peers, except for those that report that they cannot reach a quorum."""
         responsive, rows = self._peers.responsive, self._peers.health_table.rows
         return sum(1 << at for at in self._view.others if responsive >> at & 1 and rows[at].degraded != NO_QUORUM)
 

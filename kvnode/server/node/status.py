@@ -69,9 +69,11 @@ class StatusReport:
         return stats
 
     def _clients_without_tags(self) -> NodeStatus:
-        """Return the STATUS field that lists the clients that are too old for hash tags (R165).
+        """Return the STATUS field that lists the connected clients that are too old to support hash tags (R165).
 
-        They may send a tagged key to a node that only forwards it. The field is omitted if every node is a replica.
+        A hash tag is the part of a key in braces, which determines its partition. Old clients hash the whole key, so
+        their requests may need forwarding. The field is omitted if every node replicates all keys of the stores with
+        hash tags.
         """
         view = self._view
         if not any(view.stores[store].replicas <= len(view.others) for store in view.tagged):

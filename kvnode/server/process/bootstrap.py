@@ -140,7 +140,10 @@ def first_epoch(config: Config, name: str) -> Epoch:
 
 
 def _unlabelled(config: Config) -> Epoch:
-    """Return the initial epoch of a cluster whose data was placed without regard to hosts (R124)."""
+    """Return the initial ring (epoch) of `config`, with replicas placed without regard to the nodes' hosts (R124).
+
+    Clusters that an earlier release created use this placement.
+    """
     epoch = initial_epoch(config)
     return epoch._replace(ring=without_hosts(epoch.ring))
 
@@ -253,6 +256,6 @@ def _check_hash_tags(config: Config, engine: Engine) -> None:
 
 
 def _has_record(engine: RowReader) -> bool:
-    """Return whether the node knows of store settings that the cluster has decided (R120)."""
+    """Return whether `engine` holds store settings that the cluster has agreed on, which override the file's (R120)."""
     epoch = load_epoch(engine)
     return epoch is not None and bool(epoch.stores.tables)

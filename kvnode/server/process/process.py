@@ -299,7 +299,7 @@ async def _serve(
 ) -> None:
     """Start the node, and serve until `stopped` is set.
 
-    If changes of the cluster file are to cause reloads, `followed` is its content at the start, and otherwise None.
+    If `followed` is given, the node reloads whenever its cluster file changes; it is the file's content at the start.
     """
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopped.set)

@@ -9,7 +9,10 @@ from kvnode.config import Config
 
 
 class ReloadOnChange:
-    """Calls `reload` once for each new content of the file. An invalid one counts, so that `reload` logs its error."""
+    """Polls the cluster file, and calls `reload` once each time its content changes.
+
+    `reload` is also called for invalid content, so that it logs the error.
+    """
 
     def __init__(self, started: Config, read: Callable[[], Config], reload: Callable[[], None]) -> None:
         self._seen: Config | str = started

@@ -2,9 +2,8 @@
 
 Anyone who holds `ca.key` can impersonate any node or user. A certificate identifies its holder by a URI
 (`kvclient.net.tls.make_uri`). Node certificates are valid for both server and client authentication, and user
-certificates
-only for client authentication, so a user cannot impersonate a node's server. Server certificates also list their host
-names, for curl, browsers and other clients that do not check the URI.
+certificates only for client authentication, so a user cannot impersonate a node's server. Server certificates also list
+their host names, for curl, browsers and other clients that do not check the URI.
 
 Keys and certificates that the operator supplied are never replaced (see `provenance`).
 

@@ -74,8 +74,6 @@ def write(ca: Path, contents: Mapping[Path, bytes]) -> None:
     `ca` is the path of the CA file. The caller holds the CA's lock, and has checked with `supplied` that the operator
     supplied none of the files. The files are written in order, each to `<name>.new` and then renamed. Raises
     ConfigError if that would overwrite a `<name>.new` file that kvnode did not generate.
-
-    Raises ConfigError if the operator has a file under one of the temporary names.
     """
     recorded = _read_record(ca)
     for path in contents:
