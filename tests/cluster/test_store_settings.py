@@ -90,3 +90,39 @@ def test_a_restore_declares_the_stores_that_the_target_lacks_and_changes_no_othe
             (1, 900),
             (1, 5),
         ]
+
+
+OLD_CLIENT = """
+import sys
+import kvnode  # first, so that it selects the client of its own release
+import kvclient.sync
+
+assert kvclient.__version__ == "0.4.0"
+with kvclient.sync.connect(sys.argv[1:], consistency="strong", timeout=60) as kv:
+    blog, posts = kv.store("blog"), [f"{{ada}}:{number}" for number in range(9)]
+    assert [blog.get(key).value for key in posts] == [1] * 9
+    assert [item.key for item in blog.scan("{ada}", complete=True)] == posts
+    assert [blog.incr(key).value for key in posts] == [2] * 9
+    blog.transact({posts[0]: kvclient.Delete(), "{bob}:0": kvclient.Put(2)})
+    with blog.lock("{ada}.lock", ttl=60):
+        changes = blog.watch("{bob}:0")
+        assert next(changes).value == 2
+        blog.put("{bob}:0", 3)
+        assert next(changes).value == 3
+"""
+
+
+@pytest.mark.slow
+def test_a_client_of_release_0_4_works_in_a_store_with_hash_tags(tmp_path, install_release):
+    """R165. Each key has one replica on two nodes, so the old client often picks the node that lacks it."""
+    config = replace(plan.on_free_ports(configuration.local(2, tmp_path / "data")), partitions=8)
+    config = replace(config, stores={**config.stores, "blog": StoreConfig("blog", 1, hash_tags=True)})
+    addresses, posts = RealCluster(config).addresses, [f"{{ada}}:{number}" for number in range(9)]
+    variables = os.environ | {"PYTHONPATH": str(install_release("0.4.0"))}
+    with daemon.cluster(config), kvclient.sync.connect(addresses, consistency="strong", timeout=60) as kv:
+        blog = kv.store("blog")
+        blog.put_many(dict.fromkeys(posts, 1), raise_errors=True)
+        command = [sys.executable, "-c", OLD_CLIENT, *addresses]
+        subprocess.run(command, env=variables, cwd=tmp_path, check=True, timeout=200)
+        assert {item.key: item.value for item in blog.scan("{ada}:")} == dict.fromkeys(posts[1:], 2)
+        assert [item.value for item in blog.scan("{bob}")] == [3]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 from contextlib import AsyncExitStack, nullcontext, suppress
 from dataclasses import replace
 
@@ -17,6 +18,8 @@ from kvnode.server import messages as m
 from kvnode.server.coordinator.budget.recency import bytes_used_before
 from kvnode.tools.admin import diagnosis
 from kvnode.tools.admin.budget_notices import noting_evictions
+from kvnode.tools.bulk.checkpoint import Checkpoint, Source
+from kvnode.tools.bulk.importer import Importer, ImportJob
 from scripts.benchmarks import budgets as benchmark
 
 
@@ -260,3 +263,17 @@ def test_a_bulk_write_says_which_of_its_stores_evicted(capsys):
     run()
     (line,) = capsys.readouterr().err.splitlines()
     assert "store 'cache' evicted 3 keys meanwhile" in line
+
+
+def test_an_import_says_that_its_store_evicted(capsys):
+    lines = "".join(f'{{"key":"k{number}","value":"{"v" * len(VALUE)}"}}\n' for number in range(25))
+    job = ImportJob("-", "cache", True, 5.0, "strong", 1, False, None, again=False)
+    progress = Checkpoint(None, Source("", 0, "cache", "strong", {}))
+
+    @cluster()
+    async def run(world):
+        async with kvclient.connect(world.addresses) as kv:
+            assert (await Importer(job, kv, progress, io.BytesIO(lines.encode())).run("import")).written == 25
+
+    run()
+    assert "warning: store 'cache' evicted" in capsys.readouterr().err
