@@ -122,7 +122,11 @@ def _print_version(context: click.Context, _: click.Parameter, is_given: bool) -
     context.exit()
 
 
-@click.group(cls=_Commands, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110})
+@click.group(
+    cls=_Commands,
+    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
+    epilog="Wherever a command takes SECONDS, it also takes a duration with units, such as 90s, 1h30m or 7d.",
+)
 @click.option(
     "--version",
     is_flag=True,
