@@ -37,7 +37,10 @@ class User(NamedTuple):
         return any(name_prefix.startswith(f"{store}\0".encode()) or not name_prefix for name_prefix in self.readable)
 
     def is_allowed(self, action: str, name: bytes = b"") -> bool:
-        """Return whether the user may perform an action, such as READ, on the wire name or prefix `name`."""
+        """Return whether the user may perform an action, such as READ, on a key or key prefix.
+
+        `name` is the store name, a zero byte, and the key or prefix.
+        """
         if action == READ:
             return name.startswith(self.readable)
         if action == ADMIN:

@@ -20,7 +20,7 @@ from kvnode.core.paxos.register import Register
 
 
 def is_unconfirmed(seen: Version, key_state: KeyState) -> bool:
-    """Return whether `seen` is based on a strong write that this replica does not know to be chosen (R7)."""
+    """Return whether the version `seen` builds on a strong write that this replica does not know to be chosen (R7)."""
     if not seen or seen.startswith(NO_BASE_BALLOT):
         return False
     base_ballot = version_base_ballot(seen)
@@ -29,19 +29,23 @@ def is_unconfirmed(seen: Version, key_state: KeyState) -> bool:
 
 
 def is_past(seen: Version, register: Register) -> bool:
-    """Return whether the key's ballot has reached the base ballot of the version `seen` (R7).
+    """Return whether this replica's ballot for the key has reached the ballot in the version `seen` (R7).
 
-    If so, every later strong write gets a version above `seen`. The caller must have read the key strongly. If this
-    replica still does not know the base of `seen` to be chosen, that base has been purged, and a write may keep it.
+    A version contains the ballot of the strong write that it builds on. If the result is True, every later strong write
+    gets a version above `seen`.
+
+    The caller must first make a strong read of the key. If this replica then still lacks the write that `seen` builds
+    on, that write has been purged, and a new eventual write may build on its ballot too.
     """
     return version_base_ballot(seen) <= (register.latest.committed_ballot or register.promise)
 
 
 def new_version(key_state: KeyState, token: Version, hlc: HybridClock, now_ms: int) -> tuple[Version, bool]:
-    """Return the version of a write on top of `key_state`, and whether it builds on an absent key (R7).
+    """Return the version for a new eventual write, and whether the key counts as absent before that write (R7).
 
-    The base is the latest chosen change, never a proposal. `token` is the greatest version that the client has seen.
-    Its base must be known to be chosen, or `is_past` must hold for it.
+    The version contains the ballot of the key's latest chosen Paxos write, never that of a proposal. It is greater than
+    `token`, the greatest version that the client has seen. The caller must have checked that the ballot in `token` was
+    chosen, or that this replica has reached that ballot (`is_past`).
     """
     committed, overlay = key_state.committed.version, key_state.overlay
     base, is_absent = committed, version_is_absent(committed) or key_state.settled

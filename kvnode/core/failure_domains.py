@@ -20,7 +20,7 @@ class Location(NamedTuple):
 
 
 def host_name(host: str) -> str:
-    """Return the form in which the hosts of two addresses are compared."""
+    """Normalize a host name for comparison: convert it to lower case, and "localhost" to "127.0.0.1"."""
     name = host.lower()
     return "127.0.0.1" if name == "localhost" else name
 

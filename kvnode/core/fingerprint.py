@@ -1,9 +1,10 @@
-"""Fingerprints of streamed state, by which two replicas find that they hold the same batch of keys (R143).
+"""Hashes of key states, which let two replicas skip the keys that both already hold when they stream data (R143).
 
-A Merkle tree compares versions. Streaming must compare ballots, because equal values do not prove equal state (J2).
+The hashes cover Paxos ballots. The Merkle trees of anti-entropy cover only the versions of values, which is not enough
+here, because replicas with equal values may still differ in their Paxos state (J2).
 
-A batch ends at a key that is chosen by its hash, as in content-defined chunking. Replicas that differ in a few keys
-therefore still agree on the other batches.
+Keys are compared in batches. A batch ends at a key that is chosen by its hash, as in content-defined chunking, so
+replicas that differ in a few keys still agree on the other batches.
 """
 
 from __future__ import annotations
@@ -17,7 +18,10 @@ _digest: Final = xxh3_64_digest
 
 
 def fingerprint(key: bytes, ballot: bytes, entry: bytes, is_settled: bool) -> bytes:
-    """Return the hash of a key's committed ballot and overlay entry. A ballot has only one record (R18)."""
+    """Return a hash of a key's state: its committed `ballot`, its eventual write `entry`, and its purge flag.
+
+    The committed value need not be hashed, because a ballot has only one value (R18).
+    """
     seed = len(key) << 2 | (2 if ballot else 0) | (1 if is_settled else 0)
     return _digest(b"%b%b%b" % (key, ballot, entry), seed)
 

@@ -1,15 +1,15 @@
-"""Which writes may use the reserve of a full disk (R68).
+"""Decides which writes a nearly full disk still accepts (R68).
 
-When free space is below the reserve, these writes are still accepted:
+A node keeps some disk space in reserve. Once only that reserve is left, it accepts only these writes:
 
 - A tombstone for a key that the replica stores, and the rounds and steps that purge a deleted or expired key (R35).
   Without them, no space would ever be freed.
-- A round that its coordinator has declared to be only reads and deletes, with `PrepareInReserve`.
+- A Paxos round that only reads and deletes, as its coordinator declares by sending `PrepareInReserve`.
 - A round that ends a multi-key transaction, because readers wait for it.
 
 This is safe, because a replica may reject any message and may accept any that the protocol allows. It also needs little
-space: a tombstone is stored without the value that it replaces (R95), and the other writes store no value that a client
-has sent since. Once the free space is down to what the log and compaction need, these writes are rejected too.
+space: a tombstone is stored without the value that it replaces (R95), and the other writes store no new value from a
+client. Once the free space is down to what the log and compaction need, these writes are rejected too.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from kvnode.core.paxos.register import visible_body
 
 
 def is_read_or_delete(operation: Operation) -> bool:
-    """Return whether an operation is a client's read, or deletes its key outside of a multi-key transaction.
+    """Return whether an operation only reads or deletes its key, so that it may run on a nearly full disk.
 
-    An eviction counts. Other background rounds do not: they would complete the proposals of writes that the full disks
-    have rejected.
+    Clients' reads, deletes outside of a multi-key transaction, and evictions qualify. Other background Paxos rounds do
+    not, because they could complete a pending write that the full disks have rejected.
     """
     if operation.is_read:
         return operation.identity in (0, EVICT)
@@ -34,9 +34,9 @@ def is_read_or_delete(operation: Operation) -> bool:
 
 
 def spare_disk(operations: list[Operation]) -> None:
-    """Flag the unconditional deletes in `operations`, so that on a full disk they write nothing for absent keys.
+    """Flag the unconditional deletes in `operations`, so that they write no tombstone if their key is absent.
 
-    A tombstone for an absent key would use up the disk's reserve (R110).
+    This is for a nearly full disk, whose remaining space those tombstones would use up (R110).
     """
     for operation in operations:
         operation.spares_disk = not operation.is_read and all(
@@ -45,7 +45,10 @@ def spare_disk(operations: list[Operation]) -> None:
 
 
 def admits_prepare(key_state: KeyState, now_ms: int) -> bool:
-    """Return whether a full disk admits a Prepare, which must purge a deleted or expired key or end a transaction."""
+    """Return whether a nearly full disk accepts a Paxos Prepare for the key.
+
+    It does if the key is deleted or expired, or has a transaction to finish.
+    """
     body = key_state.accepted.body or visible_body(key_state)
     is_dead = bool(body) and (body_is_absent(body) or 0 < body_expires_ms(body) <= now_ms)
     return is_dead or _ends_transaction(key_state, NO_RECORD)
@@ -62,9 +65,9 @@ def deletes_stored_key(key_state: KeyState, body: bytes) -> bool:
 
 
 def _ends_transaction(key_state: KeyState, record: Record) -> bool:
-    """Return whether `record` may end a transaction: it is no larger than a stored record with transaction state.
+    """Return whether the proposal `record` may be finishing a transaction, and needs no additional disk space.
 
-    A record has transaction state while it holds an intent or a commit record (R54).
+    That is assumed if it is no larger than a stored value that holds a transaction's lock or commit record (R54).
     """
     size = len(record.body) + len(record.dedup_table)
     return any(

@@ -1,8 +1,12 @@
-"""Estimate how much of a node's files is garbage, from the size of its live data.
+"""Estimate how much space in a node's database files is garbage, that is, overwritten or deleted data.
 
-Compression and the overhead of a row are unknown, so each compaction measures the ratio of file size to data size. The
-garbage is the greater of two estimates: the file size beyond what that ratio predicts, and the files' share of the data
-that has been deleted since the compaction. A compaction that frees nothing corrects the ratio, so it is not repeated.
+The size of the live data is known, but its size on disk is not, because of compression and per-row overhead. Each
+compaction therefore measures the ratio of file size to live data size. The garbage is the greater of two estimates:
+
+- the file size beyond what that ratio predicts for the current live data;
+- the file size times the fraction by which the live data has shrunk from its peak since the last compaction.
+
+A compaction that frees nothing corrects the ratio, so it is not repeated.
 """
 
 from __future__ import annotations
@@ -23,14 +27,14 @@ class GarbageEstimate:
     def __init__(self) -> None:
         self._ratio = 1.0
         self._data_bytes = 0
-        """The latest size of the data, or 0 if it is unknown. One MiB is added, which keeps ratios stable."""
+        """The latest size of the live rows, or 0 if it is unknown. It includes an extra MiB to keep ratios stable."""
         self._peak_bytes = 0
-        """The greatest size of the data since the last compaction started."""
+        """The greatest size of the live rows since the last compaction started."""
         self._earlier_peak_bytes = 0
 
     @property
     def kept_bytes_max(self) -> int:
-        """A generous bound on what a compaction of all files writes."""
+        """A generous upper bound on the bytes that a compaction of all files would write."""
         return round(2 * max(1.0, self._ratio) * self._data_bytes) if self._data_bytes else 1 << 62
 
     def observe(self, live_bytes: int, rows: int) -> None:

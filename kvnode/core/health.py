@@ -29,7 +29,7 @@ RECOVERY_SLOTS: Final = 8
 NO_QUORUM_SLOTS: Final = 3
 """Consecutive sampling periods without a majority after which a node is degraded. A reconnection takes less time."""
 DISTANCE_S: Final = 0.02
-"""The unit to which round-trip times are rounded down, so that all nodes of a region are equally near for reads."""
+"""Round-trip times are rounded down to a multiple of this, so that reads treat a region's nodes as equally near."""
 _WINDOW: Final = 5
 _TIMES_THE_OTHERS: Final = 3.0
 _BASELINE_S: Final = 300.0
@@ -41,7 +41,7 @@ class Delays:
     def __init__(self) -> None:
         self._samples: deque[float] = deque([0.0] * _WINDOW, maxlen=_WINDOW)
         self.sustained_s = 0.0
-        """The second-lowest delay in the window, which all samples but one have reached."""
+        """The second-lowest delay in the window: all samples but one are at least this long."""
         self.median_s = 0.0
 
     def add(self, delay_s: float) -> None:
@@ -76,7 +76,10 @@ class Baseline:
 
 
 def is_outlier(delay_s: float, others_s: Sequence[float]) -> bool:
-    """Return whether `delay_s` is several times the delay of at least half of all nodes, including its own."""
+    """Return whether one node's delay, `delay_s`, is far above the other nodes' delays, `others_s`.
+
+    It must be several times the delay of more than half of the other nodes.
+    """
     faster = len([other_s for other_s in others_s if _TIMES_THE_OTHERS * other_s < delay_s])
     return 2 * faster > len(others_s)
 
@@ -111,7 +114,10 @@ class NodeHealth:
         """The cause for which the node is degraded, or ""."""
         self.causes = {cause: Slowness(limit_s) for cause, limit_s in LIMITS_S.items()}
         self.sync_overdue = False
-        """Whether the current disk write is overdue, or the disk is slow. Unlike `degraded`, it reacts at once."""
+        """Whether the disk write in progress is taking too long, or the disk has been found slow.
+
+        It reacts to a single slow write, whereas `degraded` needs several samples.
+        """
         self._is_catching_up = False
         self._slots_without_quorum = 0
 

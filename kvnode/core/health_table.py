@@ -25,8 +25,8 @@ MISSED_READS_S: Final = 0.5
 Rank = tuple[bool, bool, bool, float, int]
 """The sort key that orders nodes from best to worst for a request.
 
-Its fields are whether the node is suspected, is avoided and is busy, the time until which it is queried last for having
-missed reads, and its distance.
+The fields say whether the failure detector suspects the node, whether it is unhealthy (suspected, degraded or slow),
+whether it is overloaded, until when it is queried last for not answering reads, and its network distance.
 """
 _HEALTHY: Final[Rank] = (False, False, False, 0.0, 0)
 
@@ -58,7 +58,10 @@ class HealthTable:
         """Bitmask of the nodes that are suspected, degraded or slow. It may include the local one."""
         self._ranks: list[Rank] = []
         self._read_orders: dict[tuple[int, ...], list[tuple[int, ...]]] = {}
-        """Cache of the orders in which reads query each replica set, one per rotation. A change of rank clears it."""
+        """For each replica set, the cached orders in which reads query it.
+
+        There are several orders, so that equally healthy replicas take turns. A change in any node's rank clears them.
+        """
 
     def on_epoch(self, nodes: int) -> None:
         """Extend the table to `nodes` rows for a new ring, and clear the cached replica orders."""
@@ -75,7 +78,10 @@ class HealthTable:
             self.rank(self.suspected, now_s)
 
     def rank(self, suspected: int, now_s: float) -> None:
-        """Rank all nodes by the detectors' latest findings. `suspected` is the failure detector's bitmask."""
+        """Recompute each node's rank, which decides how early it is contacted, from its latest health data.
+
+        `suspected` is the bitmask of the nodes that the failure detector suspects.
+        """
         ranks: list[Rank] = []
         self.suspected = self.avoided = suspected
         for index, row in enumerate(self.rows):
@@ -105,5 +111,5 @@ class HealthTable:
         return orders[read_turn % len(orders)]
 
     def _sorted(self, nodes: tuple[int, ...], fields: int) -> tuple[int, ...]:
-        """Sort `nodes` by the first `fields` fields of their ranks."""
+        """Sort `nodes` from healthiest to least healthy, comparing only the first `fields` fields of each `Rank`."""
         return tuple(sorted(nodes, key=lambda index: self._ranks[index][:fields]))

@@ -26,7 +26,7 @@ class Load(NamedTuple):
     loop_us: int
     """Event-loop lag, smoothed over about a second."""
     commit_us: int
-    """Disk sync latency, measured on the latest periodic write of a counter (`DirectoryGeneration`)."""
+    """Latency of the node's disk sync in microseconds, as last measured on a small periodic write."""
 
 
 def busy_nodes(loads: Sequence[Load | None]) -> int:

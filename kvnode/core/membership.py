@@ -46,7 +46,7 @@ class Candidate(NamedTuple):
     node: RingNode
     address: Address
     reads_hosts: bool = True
-    """Whether the node's release can read a ring with host labels."""
+    """Whether the node's release supports rings that record which host each node runs on."""
 
 
 class Epoch(NamedTuple):
@@ -119,7 +119,7 @@ def unpack(packed: bytes) -> Epoch:
 
 
 def pack_ring(ring: RingRecord) -> bytes:
-    """Serialize a requested ring for `unpack_ring`."""
+    """Serialize a ring's configuration (nodes, partition count and quorum sizes). `unpack_ring` decodes it."""
     packed: bytes = msgpack.packb(_ring_to_list(ring))
     return packed
 

@@ -1,10 +1,13 @@
 """Merkle trees for anti-entropy: two replicas find the keys that differ in a range by comparing a few hashes.
 
-A key has a *position* (a hash of its name) and an *item* (a hash of its committed version and overlay entry, R32; 0 for
-an absent key or a settled tombstone, R38). A leaf is the XOR of the items whose positions start with the leaf's number,
-and an inner node is the XOR of its leaves. A write therefore costs two XORs regardless of tree size or write order, and
-inner nodes are computed on demand. A tree of 4,096 leaves takes 32 KiB, however many keys it covers. Items and nodes
-are signed 64-bit numbers, which compiled code holds in a machine word.
+Each key has two hashes. Its *position* is a hash of its name. Its *item* is a hash of the versions of its committed
+value and its latest eventual write (R32). The item is 0 for an absent key, and for a tombstone that is ready to be
+purged (R38).
+
+A leaf is the XOR of the items whose positions start with the leaf's number, and an inner node is the XOR of its leaves.
+A write therefore costs two XORs regardless of tree size or write order, and inner nodes are computed on demand. A tree
+of 4,096 leaves takes 32 KiB, however many keys it covers. Items and nodes are signed 64-bit numbers, which compiled
+code holds in a machine word.
 
 A comparison (`kvnode.server.repair.anti_entropy`) descends level by level, only below the nodes that differ. Each
 message carries 64 or 8 children per node (`LEVELS`). Nodes are sent as 4 bytes, derived from 8 with a per-session salt,
@@ -33,11 +36,11 @@ _digest: Final = xxh3_64_digest
 _intdigest: Final = xxh3_64_intdigest
 
 LEVELS: Final = (6, 9, 12)
-"""Depths, in bits, of the tree levels that a comparison visits."""
+"""The depths at which two replicas compare their trees, in order. The level at depth d has 2 ** d nodes."""
 BITS_MAX: Final = 12
 _MASK: Final = (1 << 64) - 1
 FRAMING_BYTES: Final = 2 + BODY_HEADER_BYTES + 1
-"""The bytes of a row key and a body that are not the user's: the partition number, the header and the content tag."""
+"""Bytes of a stored key and value that are not user data: the partition number, the value's header and its type tag."""
 
 
 def key_position(key: bytes) -> int:
@@ -46,10 +49,10 @@ def key_position(key: bytes) -> int:
 
 
 def item_hash(key: bytes, state: KeyState) -> i64:
-    """Return the hash that a key contributes to its tree, or 0 if it has nothing to replicate.
+    """Return the hash that a key contributes to its Merkle tree, or 0 if it has nothing to replicate.
 
-    Promises and accepted proposals are excluded (R13), and a settled tombstone (one that is ready to be purged) hashes
-    like an absent key (R38). The hash is odd if and only if the key has a value, so live keys can be counted.
+    Paxos promises and accepted proposals are excluded (R13), and a tombstone that is ready to be purged hashes like an
+    absent key (R38). The hash is odd if and only if the key has a value, so live keys can be counted.
     """
     versions = item_versions(state)
     if not versions:
@@ -60,9 +63,9 @@ def item_hash(key: bytes, state: KeyState) -> i64:
 
 
 def item_versions(state: KeyState) -> bytes:
-    """Return the versions that a key's Merkle tree hash covers, concatenated.
+    """Return the versions of a key's committed value and of its latest eventual write, concatenated for hashing.
 
-    They are those of the committed record, unless it is a settled tombstone, and of the overlay entry.
+    A committed tombstone that is ready to be purged is left out.
     """
     body = state.committed.body
     if state.settled or not body:
@@ -71,7 +74,10 @@ def item_versions(state: KeyState) -> bytes:
 
 
 def versions_hash(key: bytes, versions: bytes, has_overlay: bool, has_value: bool) -> i64:
-    """Return the hash that a key contributes to its Merkle tree, given its non-empty `item_versions`."""
+    """Return the hash that a key contributes to its Merkle tree.
+
+    `versions` holds the versions of its committed value and of its eventual write, concatenated, and must not be empty.
+    """
     item = read_i64_be(_digest(key + versions, 1) if has_overlay else _digest(key + versions), 0)
     return item | 1 if has_value else item & ~1
 
@@ -83,7 +89,7 @@ def live_size(key: bytes, state: KeyState) -> int:
 
 
 def value_bytes(state: KeyState) -> int:
-    """Return the length of the visible body (R8) without copying it, or 0 if the key has no value."""
+    """Return the encoded size, with its header, of the value that a reader sees (R8), or 0 if the key has none."""
     overlay, body = state.overlay, state.committed.body
     if overlay and (not body or entry_visible(overlay, body_version(body), state.settled)):
         return 0 if body_is_absent(overlay, ENTRY_BODY_AT) else len(overlay) - ENTRY_BODY_AT

@@ -31,11 +31,14 @@ def is_spread(ring: RingRecord, addresses: Addresses) -> bool:
 
 
 def carry_hosts(old: RingRecord, new: RingRecord, before: Addresses, after: Addresses) -> RingRecord:
-    """Return the ring `new` with host labels carried over from `old`, the ring before a join, leave or replacement.
+    """Return the ring `new` with the host labels of `old`, the ring before a join, leave or replacement.
 
-    `before` and `after` are the addresses of the nodes of the two rings. Members keep their labels, even if their
-    addresses have changed. A new node takes the label of a member on its host, or else that of the node which it
-    replaces. If `old` ignores hosts although they matter, so does the result: only `apply` moves data for that reason.
+    Nodes with the same label count as one machine when replicas are placed. `before` and `after` are the nodes'
+    addresses in the two rings. Members keep their labels, even if their addresses have changed. A new node takes the
+    label of a member on its host, or else that of the node which it replaces.
+
+    If `old` has no labels, and adding them would move replicas, the result has none either: only `kvnode apply` moves
+    data for that reason.
     """
     if not old.has_hosts and not is_spread(old, before):
         return new
@@ -51,7 +54,10 @@ def carry_hosts(old: RingRecord, new: RingRecord, before: Addresses, after: Addr
 
 
 def _labelled(ring: RingRecord, hosts: Mapping[str, str]) -> RingRecord:
-    """Return `ring` with the labels `hosts`, by node name, or without labels if they would change no key's replicas."""
+    """Return `ring` with each node labelled with its host, from `hosts`, which maps node names to hosts.
+
+    If the labels would change no key's replicas, return `ring` without labels.
+    """
     plain = without_hosts(ring)
     machines = len({(node.zone, hosts[node.id]) for node in ring.nodes})
     if machines in (len(ring.nodes), len({node.zone for node in ring.nodes})):

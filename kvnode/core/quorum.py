@@ -35,9 +35,9 @@ class Quorums(NamedTuple):
 
     @property
     def evidence(self) -> int:
-        """Number of promises that lets a round that changes nothing skip its accept phase (R17).
+        """Number of promises with which a Paxos round that changes nothing may skip its accept phase (R17).
 
-        This number suffices only if one of the promises reports the latest record as committed.
+        One of the promises must also report the latest value as committed.
         """
         return max(self.q1, self.read)
 

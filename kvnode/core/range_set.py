@@ -12,7 +12,7 @@ class RangeSet:
 
     def __init__(self) -> None:
         self._bounds: list[bytes] = []
-        """Strictly increasing; starts are at even positions and ends at odd ones."""
+        """The start and end of every range, in one strictly increasing list: starts at even positions, ends at odd."""
 
     def __len__(self) -> int:
         """Return the number of ranges."""

@@ -39,9 +39,10 @@ _DRIFT_AT_MIN: Final = 1.15
 With almost no repair running, a high p99 has another cause and soon becomes the new baseline.
 """
 DEFICIT_MAX_S: Final = 10.0
-"""How far repairs from other nodes can overdraw the token bucket, in seconds of the full rate.
+"""Maximum debt of the token bucket, in seconds at the full rate.
 
-Their senders wait at most this long before they send more.
+Repairs received from other nodes can make the bucket negative. Their senders wait at most this long before they send
+more.
 """
 _BUCKET_S: Final = 0.1
 """Bucket capacity, in seconds of the full rate. A larger burst would affect client latency."""

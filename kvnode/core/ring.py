@@ -31,7 +31,7 @@ class RingNode(NamedTuple):
     zone: str
     weight: float
     node_id: int = 0
-    """The id of the node's data directory (R1). 0 means the id that the other nodes have bound to this name."""
+    """The random id of the node's data directory (R1), or 0 if the ring identifies the node by its name alone."""
     place: str = ""
     """Placement key, hashed instead of the name if set. A replacement node inherits it from the node
     that it replaces.
@@ -40,7 +40,10 @@ class RingNode(NamedTuple):
     """A label that the nodes of one host share. Either all nodes of a ring have one or none; see `core.placement`."""
 
     def to_list(self) -> list[str | float]:
-        """Return the fields for serialization. An empty `host` is omitted, because release 0.3 rejects the field."""
+        """Return the fields as a list for serialization.
+
+        An empty `host` is omitted, because release 0.3 rejects that field.
+        """
         fields: list[str | float] = [self.id, self.zone, self.weight, self.node_id, self.place]
         return [*fields, self.host] if self.host else fields
 

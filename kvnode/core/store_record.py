@@ -1,10 +1,12 @@
-"""The store settings that the cluster has decided, and the three-way merge of a node's file into them (R120, R122).
+"""The store settings that the cluster has agreed on, and how edits to one node's file are merged in (R120, R122).
 
-The settings are plain tables, as in the cluster file: `{"sessions": {"ttl": 60, ...}, ...}`. This module knows only the
-type, `hash_tags` and the budget, so a new setting needs no change here. `replicas`, `q1` and `q2` belong to the ring.
+The settings are plain tables, as in the cluster file: `{"sessions": {"ttl": 60, ...}, ...}`. Only `type`, `hash_tags`,
+`bytes_max` and `when_full` get special treatment, so a new setting needs no change here. `replicas`, `q1` and `q2` are
+stored in the ring instead.
 
-The record is part of the epoch (`core.membership`). It notes the epoch in which each setting last changed. A comparison
-of values could not tell a setting that never changed from one that was changed and then changed back.
+The settings are part of each epoch, the cluster's numbered configuration (`core.membership`). `StoreRecord` also notes
+the epoch in which each setting last changed. The three-way merge needs that, because comparing values could not tell a
+setting that never changed from one that was changed and then changed back.
 """
 
 from __future__ import annotations
@@ -20,23 +22,32 @@ ChangedIn = Mapping[str, Mapping[str, int]]
 """By store and setting name, the epoch in which a setting last changed. Settings that never changed are omitted."""
 
 DECLARED: Final = "declared"
-"""The name of a pseudo-setting whose value says whether a store is declared, that is, has its own settings table."""
+"""Name of a pseudo-setting that is true if a store has its own `[stores.NAME]` table in the configuration."""
 NO_BUDGET: Final[Mapping[str, Value]] = {"bytes_max": 0, "when_full": "refuse"}
 NOT_INHERITED: Final[Mapping[str, Value]] = {**NO_BUDGET, "hash_tags": False}
-"""The settings that an undeclared store does not take from "default" (R130, R162)."""
+"""Fixed settings of a store that is not in the configuration. It takes all others from "default" (R130, R162)."""
 LAYOUT_KEYS: Final = ("type", "hash_tags")
-"""The settings that decide how rows are read and where they are, and so change only in an empty store (R121, R163)."""
+"""The store settings that determine how keys are encoded and placed. They can change only while the store is empty.
+
+See R121 and R163.
+"""
 _REMOVED_MAX: Final = 256
 """Number of removed stores whose removal the record remembers. The oldest are forgotten first."""
 _AGREED_MAX: Final = 4096
-"""Maximum length of `FileMemory.agreed`. An update beyond it is skipped, so the node proposes fewer of its edits."""
+"""Maximum number of setting values that a node remembers its file having shared with the cluster.
+
+Beyond it, `FileMemory` is not updated, so the node may take some edits of its file for conflicts and ignore them.
+"""
 
 
 class StoreRecord(NamedTuple):
     """The store settings of one epoch."""
 
     tables: Tables
-    """The settings of each store. Empty until the first change; until then each node uses its own (R122)."""
+    """The settings of each store, by store name.
+
+    It is empty until the cluster first changes a store setting. Until then, each node uses its own file (R122).
+    """
     changed_in: ChangedIn
     fenced: tuple[str, ...] = ()
     """The stores that serve no requests, because their type or `hash_tags` is about to change (R121)."""
@@ -65,7 +76,10 @@ class Change(NamedTuple):
         return f"[stores.{self.store}] {self.key}: {json.dumps(self.was)} -> {json.dumps(self.now)}"
 
     def contrast(self, subject: str, other: str) -> str:
-        """Describe the setting as having the value `now` in the place named `subject`, and `was` in `other`."""
+        """Describe the difference for a message, such as `[stores.a] ttl is 60 in <subject>, but 0 in <other>`.
+
+        `subject` names the configuration that has the value `now`, and `other` the one that has `was`.
+        """
         if self.key == DECLARED:
             has, lacks = (subject, other) if self.now else (other, subject)
             return f"[stores.{self.store}] is declared in {has}, but not in {lacks}"
@@ -74,7 +88,10 @@ class Change(NamedTuple):
 
 
 def _setting(tables: Tables, store: str, key: str) -> Value:
-    """Return the value of a setting. An undeclared store has the values of "default", or else `NOT_INHERITED`."""
+    """Return the value of the setting `key` for `store`.
+
+    A store that is not in `tables` uses the values of the store "default", except for those in `NOT_INHERITED`.
+    """
     if key == DECLARED:
         return store in tables
     return tables[store][key] if store in tables else NOT_INHERITED.get(key, tables["default"][key])
@@ -95,7 +112,10 @@ def differences(before: Tables, after: Tables) -> list[Change]:
 
 
 def retyped(before: Tables, after: Tables) -> list[str]:
-    """Return the stores whose type or `hash_tags` differs, including added or removed stores with CRDTs or tags."""
+    """Return the stores whose `type` or `hash_tags` setting differs between `before` and `after`.
+
+    A store that is added or removed counts if it holds CRDTs or uses hash tags.
+    """
     return sorted({change.store for change in differences(before, after) if change.key in LAYOUT_KEYS})
 
 
@@ -113,7 +133,7 @@ def except_stores(wanted: Tables, current: Tables, stores: Iterable[str]) -> Tab
 
 
 def next_record(record: StoreRecord, tables: Tables, changes: Iterable[Change], epoch: int) -> StoreRecord:
-    """Return the store record that follows `record`: it has the settings `tables`, and dates `changes` to `epoch`."""
+    """Return the successor of `record`, with the new settings `tables` and with `changes` noted as made in `epoch`."""
     changed_in = {store: dict(keys) for store, keys in record.changed_in.items()}
     for change in changes:
         changed_in.setdefault(change.store, {})[change.key] = epoch
@@ -154,14 +174,14 @@ class FileMemory(NamedTuple):
     tables: Tables
     """The file's settings at the node's last start or reload."""
     changed_in: ChangedIn
-    """For each store setting, the epoch of the cluster's latest change that this node's file has accounted for.
+    """For each store setting, the epoch of the latest cluster-wide change that this node's file is known to postdate.
 
-    A change counts if it preceded the node's last start or reload, or if the file has since had the same value.
+    The file postdates a change if the node has started or reloaded since, or if the file has since had the same value.
     """
     agreed: tuple[tuple[str, str, Value], ...] = ()
-    """Each (store, setting, value) that the file has had in common with the cluster since the last start or reload.
+    """The (store, setting, value) triples on which the node's file and the cluster have agreed since the last reload.
 
-    Such a value in the file does not count as a local edit.
+    They were copied from a cluster-wide change, so finding one in the file is not a new edit. A restart clears them.
     """
 
 
@@ -194,10 +214,10 @@ def merge(memory: FileMemory, file: Tables, current: Tables, changed_in: Changed
 
 
 def observe(memory: FileMemory, file: Tables, current: Tables, changed_in: ChangedIn) -> FileMemory:
-    """Return `memory`, updated with the cluster's changes of store settings that the file on disk now has too.
+    """Return `memory`, updated to note each cluster-wide settings change whose value is now also in the node's file.
 
-    After `kvnode apply`, no node restarts. Without this step, the next edit of the same setting would count as a
-    conflict with that change.
+    `kvnode apply` changes the cluster's settings without restarting a node. Without this update, the file's next edit
+    of the same setting would be taken for a conflict with that change.
     """
     known = {store: dict(keys) for store, keys in memory.changed_in.items() if store in changed_in}
     agreed = dict.fromkeys(memory.agreed)

@@ -1,10 +1,11 @@
-"""The acknowledgements of an eventual write: Dynamo's W quorum, with stand-ins for a slow coordinator (R21, R29).
+"""Counts the acknowledgements of an eventual write towards Dynamo's W quorum (R21, R29).
 
-The same count serves one write and a batch of writes to the same replicas. Sets of nodes are bitmasks.
+One count serves a single write, or a batch of writes to the same replicas. Sets of nodes are bitmasks.
 
-A write needs W durable copies. The coordinator's own copy must be among them, so that its next read shows the write,
-unless it rejected the write or a *stand-in* has acknowledged it. A stand-in is a replica that has also stored a hint
-for every other replica, so that it can do the coordinator's repair work if that node crashes before its sync.
+A write needs W durable copies. The coordinator's own copy must be among them, so that its next read shows the write.
+There are two exceptions: the coordinator's replica has rejected the write, or its disk is slow and a *stand-in* has
+acknowledged. A stand-in is a replica that has also stored a hint for every other replica, so that the write reaches
+them even if the coordinator crashes before its sync.
 """
 
 from __future__ import annotations
@@ -18,7 +19,11 @@ class WriteAcks:
     __slots__ = ("_local", "_voters", "_w", "awaited", "holders", "may_be_kept", "stand_ins")
 
     def __init__(self, voters: Voters, w: int, local: int, may_be_kept: bool) -> None:
-        """Start counting. `local` is the coordinator's bit, and `may_be_kept` is true if the write was sent before."""
+        """Start counting towards `w` acknowledgements.
+
+        `local` is the bitmask of the coordinator alone. `may_be_kept` is true if a replica may have stored an earlier
+        attempt of the write.
+        """
         self._voters = voters
         self._w = w
         self._local = local
@@ -31,7 +36,10 @@ class WriteAcks:
         """Whether some replica may have stored the write. Replicas whose replies are outstanding do not count."""
 
     def on_stored(self, replica: int, is_stand_in: bool) -> None:
-        """Count the acknowledgement of the node with index `replica`."""
+        """Count the acknowledgement of the node with index `replica`.
+
+        `is_stand_in` means that it has also stored hints for the others, so the coordinator's disk need not be awaited.
+        """
         bit = 1 << replica
         self.awaited &= ~bit
         self.holders |= bit

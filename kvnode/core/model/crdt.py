@@ -74,7 +74,7 @@ class Origin(NamedTuple):
 
     writer: int
     since: int
-    """This node's first writer id since its last unclean shutdown (`hlc.writer_id`).
+    """The id under which this node first issued timestamps after its last unclean shutdown (`hlc.writer_id`).
 
     The node has lost no operation that it applied under this id or a later one.
     """
@@ -89,7 +89,10 @@ class CrdtOp(NamedTuple):
     action: int
     """PUT, ADD or REMOVE. A delete is a PUT of the type's empty value."""
     operand: Any
-    """An integer for a counter, distinct elements for a set, or content for siblings. An empty value means absent."""
+    """The operation's argument: an integer for a counter, distinct elements for a set, or a value for siblings.
+
+    A put of 0 or of an empty argument deletes the key.
+    """
     expires_at_ms: int = 0
     """Expiry time that a put, or an operation that creates the value, sets; 0 means never. Other operations keep the
     existing expiry.
@@ -126,7 +129,7 @@ def parse_op(tag: int, action: int, content: bytes, expires_at_ms: int, bytes_ma
 
 
 def apply_op(body: bytes, op: CrdtOp, origin: Origin) -> bytes:
-    """Apply a CRDT operation to `body` and return the new body, or the same one if nothing changes.
+    """Apply a CRDT operation to the encoded value `body`, and return the new value, or `body` if nothing changes.
 
     Raises LimitExceeded if the value would exceed its limits.
     """
@@ -147,10 +150,11 @@ def apply_op(body: bytes, op: CrdtOp, origin: Origin) -> bytes:
 
 
 def restored_body(tag: int, operands: list[Any], timestamp: int, times: tuple[int, int]) -> bytes:
-    """Return the body of a CRDT value from a backup, as if a Paxos round had written it at `timestamp` (R146).
+    """Encode a CRDT value from a backup, as if a Paxos round had written it at `timestamp` (R146).
 
-    `operands` holds the value, or one value for each sibling with the oldest first. No size limit applies, because
-    joins may have taken the value beyond it. Raises ValueError.
+    `operands` holds one item for a counter or a set, and one item per sibling, oldest first, for a multi-value
+    register. No size limit applies, because merging replicas may have grown the value beyond the limit. Raises
+    ValueError if a counter or set does not have exactly one item.
     """
     if len(operands) != 1 and tag != TAG_SIBLINGS:
         raise ValueError("a counter or set cannot have siblings")
@@ -174,9 +178,10 @@ def _actor(seen: dict[Actor, int], origin: Origin) -> Actor:
 
 
 def _apply_counter(state: State, op: CrdtOp, actor: Actor, timestamp: int) -> tuple[Dots, list[DotValue]]:
-    """Apply a counter operation, and return the dots to keep and the new dot values.
+    """Apply a counter operation, and return the existing entries to keep and the entries to add.
 
-    A put sets the total, and is allowed only in a Paxos round. Concurrent adds are counted on top of it.
+    Each entry is one actor's subtotal, under the id of the operation that wrote it (its *dot*). A put sets the total,
+    and is allowed only in a Paxos round. Concurrent adds are counted on top of it.
     """
     kept = {dot: dot_value for dot, dot_value in state.dots.items() if dot[0] != actor}
     subtotal = op.operand - sum([part for _, part in kept.values()]) + (state.value if op.action == ADD else 0)
@@ -186,9 +191,10 @@ def _apply_counter(state: State, op: CrdtOp, actor: Actor, timestamp: int) -> tu
 
 
 def _apply_set(state: State, op: CrdtOp, actor: Actor, timestamp: int) -> tuple[Dots, list[DotValue]]:
-    """Apply a set operation, and return the dots to keep and the new dot values.
+    """Apply a set operation, and return the existing entries to keep and the entries to add.
 
-    An element gets a new dot even if it is present, so that a concurrent remove deletes only the old dot (add wins).
+    Each entry is an element, under the id of the operation that added it (its *dot*). An element gets a new dot even if
+    it is present, so that a concurrent remove deletes only the old dot (add wins).
     """
     replaced = frozenset(op.operand)
     kept = {
@@ -226,7 +232,7 @@ def _times(body: bytes, content: bytes, op: CrdtOp, timestamp: int) -> tuple[int
 
 
 def is_crdt(body: bytes, at: int = 0) -> bool:
-    """Return whether the body that starts at offset `at` holds a CRDT value."""
+    """Return whether the encoded value that starts at offset `at` of `body` is a CRDT."""
     return body_tag(body, at) > TAG_JSON
 
 
@@ -261,7 +267,10 @@ def _union(one: dict[Actor, int], other: dict[Actor, int]) -> dict[Actor, int]:
 
 
 def _surviving_dots(state: State, other: State) -> Dots:
-    """Return the dots of `state` that survive a join. A dot that `other` has seen but lacks was removed."""
+    """Return the entries of `state` that survive a merge with `other`, by dot (the id of the adding operation).
+
+    An entry that `other` has seen but no longer holds was removed, and does not survive.
+    """
     return {
         dot: dot_value
         for dot, dot_value in state.dots.items()
@@ -270,18 +279,18 @@ def _surviving_dots(state: State, other: State) -> Dots:
 
 
 def merge_overlay(record: bytes, one: Entry, other: Entry = NO_ENTRY) -> Entry:
-    """Join up to two eventual CRDT writes (overlay entries) with a Paxos record's body into one overlay entry.
+    """Merge up to two eventual CRDT writes with the key's encoded Paxos value `record`, into one eventual write.
 
-    Return NO_ENTRY if the record already contains all their operations.
+    Return NO_ENTRY if `record` already contains all their operations.
     """
     body = join(record, join(one[1:], other[1:]))
     return NO_ENTRY if body == record else make_overlay_entry(body)
 
 
 def make_overlay_entry(body: bytes) -> Entry:
-    """Return an overlay entry (a stored eventual write) for a CRDT body.
+    """Wrap the encoded CRDT value `body` as an overlay entry, the form in which a replica stores an eventual write.
 
-    Unlike a last-write-wins entry, it applies on top of any Paxos record of the key.
+    The entry is flagged as a CRDT, so it is merged with any Paxos value of the key instead of competing by version.
     """
     return Entry(_FLAGS + body)
 
@@ -305,10 +314,10 @@ def _state(body: bytes, tag: int) -> State:
 
 
 def _pack(seen: dict[Actor, int], content: bytes, timestamp: int, times: tuple[int, int]) -> bytes:
-    """Build a CRDT body with a version that increases with every added operation (R7).
+    """Encode a CRDT value with its header, and give it a version that increases with every added operation (R7).
 
-    The version has no base ballot, because no CRDT write supersedes another. It consists of the latest operation's
-    timestamp, a 40-bit operation count and a hash. Only a client that forges its version vector can overflow the count,
+    The version consists of the latest operation's timestamp, a 40-bit operation count and a hash. Its ballot field is
+    zero, because no CRDT write supersedes another. Only a client that forges its version vector can overflow the count,
     so the count saturates instead of crashing the node.
     """
     count = min(sum(seen.values()), _COUNT_MAX) << _HASH_BITS | xxh3_64_intdigest(content) >> 64 - _HASH_BITS

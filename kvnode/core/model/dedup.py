@@ -50,22 +50,26 @@ A larger table drops them at the deadline, because every write of the key carrie
 KEEP_AFTER_DEADLINE_MS: Final = 60_000
 
 EVICT_AFTER_MS: Final = 500
-"""Minimum age at which an operation's result can be evicted from a full deduplication table.
+"""Minimum age at which an operation's result can be evicted from a key's full deduplication table.
 
 The age is measured from the operation's issue time to the time of the current ballot.
 
-An eviction also rejects queued operations that were issued earlier. This limits a key to about 2,000 client series
-(sequences of operation ids) per second, regardless of their timeouts.
+After an eviction, queued operations that were issued before the evicted one are rejected. With the table's size, this
+age limits a key to writes from about 2,000 different clients per second, regardless of their timeouts.
 """
 
 AHEAD_MS: Final = 5000
-"""An operation's issue time is wrong or forged if it is more than this far after the ballot's time.
+"""How far an operation's issue time may be ahead of the current ballot's time before it counts as wrong or forged.
 
-The outcomes of such operations cannot be evicted before their issue time, so they may fill only half of the table.
+A result cannot be evicted before its issue time, so operations that are further ahead may fill only half of the
+deduplication table.
 """
 
 FORGOTTEN: Final = 0
-"""Marks the deduplication table entry that records up to which times operation results have been dropped."""
+"""Result code of a special deduplication table entry, which describes the results that were dropped from the table.
+
+It holds their latest deadline and their latest issue time.
+"""
 APPLIED: Final = 1
 UNCHANGED: Final = 2
 REFUSED: Final = 3
@@ -78,7 +82,11 @@ The outcome records a run (try) number. No run of the transaction up to that num
 """
 
 ENTRY_BYTES: Final = 77
-"""An entry: series 8 | first incomplete sequence 8 | sequence 8 | result 1 | deadline 8 | `Completed.stamped` 44."""
+"""Size of one encoded entry of the deduplication table.
+
+The fields, with their sizes in bytes, are: the client's series id 8, its first incomplete sequence number 8, the
+operation's sequence number 8, result 1, deadline 8, and the written version with the issue time 44.
+"""
 NO_VERSION_PADDED: Final = Version(bytes(VERSION_BYTES))
 _RESULT_AT: Final = 24
 _DEADLINE_AT: Final = 25
@@ -86,9 +94,10 @@ _ISSUED_AT: Final = BALLOT_BYTES
 _ISSUED_END: Final = BALLOT_BYTES + 8
 _SPARE_AT: Final = BALLOT_BYTES - 8
 _SPARE_END: Final = BALLOT_BYTES - 6
-"""The two high bytes of a ballot's issue number, where an ADDED outcome stores part of its sum.
+"""End offset of two spare bytes in an encoded ballot, which the entry of an integer add uses for extra data.
 
-They are otherwise zero: at a million ballots per second, the number would need them only after nine years.
+They are the high bytes of the ballot's 64-bit counter, and are otherwise zero: at a million ballots per second, the
+counter would reach them only after nine years.
 """
 _NO_TIMESTAMP: Final = bytes(8)
 _NO_SERIES: Final = bytes(8)
@@ -108,12 +117,11 @@ class Completed(ValueObject):
         self.result = result
         self.deadline_ms = deadline_ms
         self.stamped = stamped
-        """The version that the operation wrote, with the operation's issue time packed into its timestamp field.
+        """The version that the operation wrote and the operation's issue time, packed into the size of one version.
 
-        That field is free, because it is always 0 in the version of a strong write.
-
-        For ADDED, the sum is stored in the index field, and the two-byte index in the ballot's spare bytes. All entries
-        thus have the same size, with the issue time at the same offset.
+        A version is (ballot, timestamp, index). The issue time takes the timestamp field, which a strong write leaves
+        at 0. An integer add must also store its sum: the sum takes the index field, and the index moves to two spare
+        bytes of the ballot. All entries thus have the same size, with the issue time at the same offset.
         """
 
     @property
@@ -137,7 +145,10 @@ class Completed(ValueObject):
 
 
 def completed(result: int, issued_ms: int, deadline_ms: int, version: Version = NO_VERSION_PADDED) -> Completed:
-    """Build an outcome for the deduplication table. `version` is a strong version, which for ADDED includes the sum."""
+    """Build the deduplication table entry for an operation that ended with `result`.
+
+    `version` is the version that the operation wrote. For an integer add (ADDED), it also carries the sum.
+    """
     ballot, last = version[:_ISSUED_AT], version[_ISSUED_END:]
     if result == ADDED:
         ballot, last = ballot[:_SPARE_AT] + last[6:] + ballot[_SPARE_END:], version[_ISSUED_AT:_ISSUED_END]
@@ -190,7 +201,7 @@ class DedupTable:
         self.intent: Intent | None = None
         """The intent of the transaction that has locked the key, if any (R54)."""
         self.commit_records: dict[TxnId, CommitRecord] = {}
-        """Transactions that committed with this key as primary, and whose secondaries may be unresolved (R55)."""
+        """The committed transactions that have this key as their primary key, and may still lock other keys (R55)."""
 
     @staticmethod
     def decode(encoded: bytes) -> DedupTable:
@@ -283,7 +294,7 @@ class DedupTable:
         return True
 
     def _is_ahead(self, after_ms: int) -> bool:
-        """Return whether at least half of the table's capacity holds operations issued after `after_ms`."""
+        """Return whether operations issued after `after_ms` take up at least half of the table's capacity."""
         return sum(outcome.issued_ms > after_ms for outcome in self._outcomes()) >= ENTRIES_MAX // 2
 
     def _outcomes(self) -> list[Completed]:
@@ -374,7 +385,7 @@ def _write_entry(writer: BytesWriter, series: bytes, first_incomplete: int, outc
 
 
 def _fitted(field: bytes, size: int) -> bytes:
-    """Return `field` cut or padded to `size` bytes, so that a malformed one cannot shift the later entries."""
+    """Return `field` cut or padded to `size` bytes, so that a malformed field cannot misalign the encoded table."""
     return field if len(field) == size else field[:size].ljust(size, b"\0")
 
 
@@ -387,7 +398,7 @@ def _position(outcomes: list[Completed], sequence: int) -> int:
 
 
 def _inheriting(outcome: Completed, replaced: Completed) -> Completed:
-    """Return `outcome` with its deadline and issue time raised to those of `replaced`, where they are later."""
+    """Return `outcome` with the later of its own and `replaced`'s deadline, and the later of their issue times."""
     if replaced.deadline_ms > outcome.deadline_ms:
         outcome = Completed(outcome.result, replaced.deadline_ms, outcome.stamped)
     if replaced.issued_ms > outcome.issued_ms:
@@ -396,7 +407,10 @@ def _inheriting(outcome: Completed, replaced: Completed) -> Completed:
 
 
 def ends_ms(encoded: bytes) -> int:
-    """Return the ballot time from which a round may drop a whole deduplication table, or 0 if it is empty (R24)."""
+    """Return the time in Unix milliseconds at which all of an encoded deduplication table has expired (R24).
+
+    A Paxos round whose ballot has reached that time may drop the table. The result is 0 for an empty table.
+    """
     last_ms = forgot_until_ms = 0
     if has_txn_state(encoded):
         encoded, state = split_txn_state(encoded)

@@ -23,10 +23,10 @@ WRITER_LOCAL_BITS: Final = 24
 """The number of low bits in which the writer ids of one node differ; see `writer_id`."""
 _ROLLBACK_MASK: Final = 0x7F
 _FAR: Final = 0x80
-"""Flag in the writer id that marks timestamps issued far ahead of physical time, to keep them unique.
+"""Bit of the writer id (the id stored with each timestamp) that is set for timestamps far ahead of physical time.
 
-A client's version token can force such a timestamp. Without the flag, the clock could issue the same timestamp again
-under the same writer id once physical time approaches it.
+The clock issues one when a write must exceed a far-future version that a client has seen. Without the bit, it could
+issue the same timestamp under the same writer id again once physical time gets there.
 """
 TIMESTAMP_MAX: Final = (1 << 63) - 1
 """Largest valid timestamp. No clock produces a greater one, so a peer that sends one is faulty."""
@@ -75,14 +75,18 @@ class HybridClock:
         self.writer = writer
         self.last = 0
         self._far = 0
-        """The greatest far-future timestamp issued so far."""
+        """The greatest timestamp issued more than `max_offset_ms` ahead of physical time."""
         self._is_far = False
-        """Whether the writer id has the far-future flag. It is cached, because testing a bit of a large int is slow."""
+        """Whether `writer` has the bit `_FAR`, which marks a timestamp far ahead of physical time.
+
+        It is cached, because testing a bit of a large int is slow.
+        """
 
     def issue(self, physical_ms: int, above: int = 0) -> int:
         """Return a new timestamp greater than `above`, which must not exceed TIMESTAMP_MAX.
 
-        The call may change `writer`. The timestamp is unique only together with the value that `writer` has afterwards.
+        The timestamp is unique only together with the clock's id, `self.writer`. Read that id after the call, which may
+        change it.
         """
         horizon = timestamp_from_ms(physical_ms + self.max_offset_ms)
         if self._is_far:

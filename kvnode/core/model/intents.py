@@ -22,7 +22,7 @@ from kvnode.core.model.value_object import ValueObject
 
 _LENGTH_BYTES: Final = 4
 _UNCOMPRESSED_HEADER: Final = b"\x78\x01\x01"
-"""The zlib header, followed by the header of a final uncompressed block. The block's size and its complement follow."""
+"""The first three bytes of a zlib stream that holds its data in a single uncompressed block."""
 _UNCOMPRESSED_AT: Final = 7
 """The offset of the data in a zlib stream that consists of one uncompressed block."""
 _UNCOMPRESSED_BYTES_MAX: Final = 256
@@ -86,9 +86,12 @@ class Intent(ValueObject):
         self.digest = digest
         """Hash of the whole transaction, which detects an operation id that is reused for a different request."""
         self.txn_primary = txn_primary
-        """Row key of the transaction's primary."""
+        """Storage key of the transaction's primary key, which records whether the transaction has committed."""
         self.body = body
-        """The key's new body. If empty, the key is only checked, and the intent blocks writers but not readers."""
+        """The encoded value that the key gets if the transaction commits.
+
+        It is empty if the transaction only checks the key. The intent then blocks writers but not readers.
+        """
 
     @property
     def name(self) -> TxnId:
@@ -102,7 +105,7 @@ class Intent(ValueObject):
 
 
 class CommitRecord(ValueObject):
-    """The secondaries of a committed transaction, kept at its primary until all their intents are resolved."""
+    """A list of the other keys of a committed transaction, stored at its primary key until they are all unlocked."""
 
     __slots__ = ("packed", "sequence", "series")
     __match_args__: ClassVar[tuple[str, ...]] = ("series", "sequence", "packed")
@@ -115,7 +118,7 @@ class CommitRecord(ValueObject):
 
     @property
     def keys(self) -> list[bytes]:
-        """The row keys of the secondaries. Raises ValueError if they cannot be decoded."""
+        """The storage keys of the transaction's secondary keys. Raises ValueError if they cannot be decoded."""
         try:
             listed = self.packed[:-_ADLER_BYTES][_UNCOMPRESSED_AT:]  # compiled, an end before the start raises
             if len(listed) > _UNCOMPRESSED_BYTES_MAX or self.packed != _uncompressed(listed):
@@ -146,10 +149,10 @@ class TxnState(NamedTuple):
 
 
 def encode_txn_state(intent: Intent | None, commit_records: dict[TxnId, CommitRecord], entry_bytes: int) -> bytes:
-    """Encode a key's transaction state, or return b"" if it has none.
+    """Encode a key's transaction lock (`intent`) and commit records, or return b"" if it has neither.
 
-    The state is appended to the deduplication table, whose entries take `entry_bytes` each. It is padded so that its
-    length is never a multiple of `entry_bytes`; the table's length then shows whether it is present.
+    The result is appended to the key's deduplication table, whose entries take `entry_bytes` each. It is padded so that
+    its length is never a multiple of `entry_bytes`. The total length then shows whether anything was appended.
     """
     if intent is None and not commit_records:
         return b""

@@ -52,7 +52,7 @@ class Edit(ValueObject):
         self.content = content
         """The new content. Empty content deletes the key."""
         self.expires_at_ms = expires_at_ms
-        """Expiry time in Unix milliseconds; 0 means never. An add uses it only if it creates the value (R72)."""
+        """Expiry time in Unix milliseconds; 0 means never. An increment sets it only if it creates the key (R72)."""
         self.amount = amount
         """For an add, the amount to add to the current integer value. `content` is then empty."""
         self.least = least
@@ -67,28 +67,33 @@ class Edit(ValueObject):
         self.keeps_content = keeps_content
         """Whether the step changes only the expiry, and fails if the key does not exist (R106)."""
         self.keeps_expiry = keeps_expiry or amount is not None
-        """Whether `expires_at_ms` applies only if the step creates the key (R72, R106)."""
+        """Whether an existing key keeps its expiry time, so `expires_at_ms` applies only to a new key (R72, R106)."""
 
 
 class TxnStep(Protocol):
     """A two-phase commit step that runs on one key; see `kvnode.core.txn.participant`."""
 
     def do(self, key: Any, operation: Operation) -> Result:
-        """Apply the step to the key's working state during a round, and return its result."""
+        """Run this two-phase commit step during a Paxos round, and return its result.
+
+        `key` is the key's `WorkingState`, which the step may modify.
+        """
 
 
 class Operation:
     """A strong read, mutation or transaction step that is queued for a key at its coordinator.
 
     Attributes:
-        series: With `sequence`, the operation id. With `attempt` and `first_incomplete`, it drives deduplication (R23).
+        series: The client's random id for its operations. With `sequence`, it forms the operation id, by which retries
+            are deduplicated (R23).
         was_proposed: Whether this coordinator has included the operation in an Accept.
         may_be_chosen: Whether such an Accept may still be chosen. If so, NOT_APPLIED must not be reported.
         is_read: Whether the operation has no steps, and therefore needs no deduplication.
         is_explained: Whether the result of a read should include an explanation.
         spares_disk: Whether this unconditional delete writes no tombstone for an absent key, because the disk is full.
         on_result: The callback that receives the result.
-        identity: RESOLVE, ACCEPT_AGAIN, ANCHOR or EVICT for an internal read that forces a round; otherwise 0.
+        identity: RESOLVE, ACCEPT_AGAIN, ANCHOR or EVICT if this is an internal read that forces a Paxos round of that
+            kind; otherwise 0.
     """
 
     __slots__ = (
@@ -124,7 +129,7 @@ class Operation:
     ) -> None:
         self.steps = steps
         self.part = part
-        """The two-phase commit step that this operation performs, or None."""
+        """The two-phase commit step that this operation performs, or None if it is not part of a transaction."""
         self.is_read = not steps and part is None
         self.series = series
         self.sequence = sequence
@@ -156,7 +161,7 @@ class Operation:
 
     @property
     def is_first_try(self) -> bool:
-        """True if no attempt of this operation can have been in an Accept, at this coordinator or any other."""
+        """True if this is the client's first attempt, and no Paxos round has proposed the operation yet."""
         return self.attempt == 1 and not self.was_proposed
 
 
@@ -167,14 +172,14 @@ RESOLVE: Final = 1
 The promises prove this if possible; otherwise the round sends an Accept (R32).
 """
 ACCEPT_AGAIN: Final = 2
-"""Kind of identity round in which a quorum accepts the key's latest record again, unchanged, at a new ballot (R12)."""
+"""Kind of internal Paxos round in which a quorum accepts the key's latest value again at a new ballot (R12)."""
 ANCHOR: Final = 3
-"""Kind of identity round in which all N replicas accept a tombstone at one ballot, as step 1 of its purge (R35).
+"""Kind of internal Paxos round that starts the purge of a tombstone: all N replicas accept it at one ballot (R35).
 
-A record that is not a tombstone is left as it is.
+If the key is not deleted, the round leaves it as it is.
 """
 EVICT: Final = 4
-"""Kind of internal Paxos round that makes a value expire now, if it has the version in the operation's step (R131)."""
+"""Kind of internal Paxos round that evicts a key: it expires the value now, if its version is unchanged (R131)."""
 
 
 def identity_read(
@@ -206,14 +211,14 @@ FENCED: Final = "fenced"
 
 
 class Result(ValueObject):
-    """The result of one operation in a round. It may be reported only once the round's outcome is known to be chosen.
+    """The result of one operation in a Paxos round. It may be reported only once the round's value is chosen.
 
     The fields depend on `kind`:
-    - VALUE, CONFLICT: `body` is the current body, without content if the key is absent.
-    - APPLIED: `payload` is the new version, or empty if nothing changed. For an integer ADD it includes the sum. For a
-      CRDT operation or a locked read, it is the whole body.
+    - VALUE, CONFLICT: `body` is the key's encoded value, which has no content if the key is absent.
+    - APPLIED: `payload` is the new version, or empty if nothing changed. For an integer add, it also carries the sum.
+      For a CRDT operation, or a read in a transaction, it is the whole encoded value.
     - NOT_APPLIED: `code` is the error code, and `is_final` means that no other attempt took effect either.
-    - FENCED: no run (try) of the transaction up to number `run` can take effect.
+    - FENCED: the transaction's tries up to number `run` are aborted, and can never commit.
     """
 
     __slots__ = ("anchor", "body", "code", "expires_at_ms", "explanation", "is_final", "kind", "payload", "run", "text")
@@ -241,16 +246,16 @@ class Result(ValueObject):
         self.is_final = is_final
         self.explanation = explanation
         self.anchor = anchor
-        """For step 1 of a purge (ANCHOR), the ballot at which all N replicas accepted the tombstone, or NO_BALLOT."""
+        """For a round that starts a tombstone's purge, the ballot at which all N replicas accepted it, or NO_BALLOT."""
         self.run = run
         self.text = text
         """For NOT_APPLIED, an error message that replaces the default one for `code`, or ""."""
         self.expires_at_ms = expires_at_ms
-        """For APPLIED, the key's expiry if the last step keeps it, because the client cannot know it then (R106)."""
+        """The key's expiry time after a write that kept the existing one, which the client does not know (R106)."""
 
     @property
     def version(self) -> Version:
-        """The new version in an APPLIED result. Valid only for operations whose `payload` holds nothing else."""
+        """The new version in an APPLIED result. Do not use it if `payload` holds a sum or a whole value."""
         return Version(self.payload)
 
 

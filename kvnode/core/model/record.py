@@ -70,18 +70,18 @@ class Record(ValueObject):
 
 
 def expiry_ms(body: bytes, at: int = 0) -> int:
-    """Return the expiry time in Unix milliseconds of the body at offset `at`, or 0 if it has none.
+    """Return the expiry time in Unix milliseconds of the encoded value at offset `at`, or 0 if it has none.
 
-    This is a faster form of `body_expires_ms`, which the client uses because it has no `librt`.
+    It equals the client's `body_expires_ms`, but is faster, because it uses `librt`, which the client does not have.
     """
     return read_u64(body, at + VERSION_BYTES) if body else 0
 
 
 NO_RECORD: Final = Record(b"", b"")
-"""Placeholder for the record of `NO_BALLOT`, when nothing is accepted or nothing is committed."""
+"""An empty record, which stands in for the accepted or committed value of a key that has none."""
 
 ENTRY_BODY_AT: Final = 1
-"""Offset of the body in an overlay entry, for the `body_*` functions that can read it there without a copy."""
+"""Offset of the encoded value in a stored eventual write (`Entry`), for reading it in place without a copy."""
 
 
 def entry_make(body: bytes, *, absent: bool) -> Entry:

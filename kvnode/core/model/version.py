@@ -1,11 +1,16 @@
-"""Ballots (R5), versions (R7), and the comparisons between an overlay entry and a record (R8, R15).
+"""Ballots (R5), versions (R7), and the rules for comparing an eventual write with a Paxos value (R8, R15).
 
 Ballots order Paxos rounds, and versions order values. They are not interchangeable: a round that changes no value gives
-an old version a high ballot, so selecting the base by version could revive an abandoned proposal (counterexample M4a).
+an old version a high ballot, so selecting the current value by version could revive an abandoned proposal
+(counterexample M4a).
 
-A version is (base ballot, HLC timestamp, writer id or index). An overlay entry (a stored eventual write) *counts* if a
-round must fold (merge) it into the record that the round starts from (R15). It is *visible* if eventual reads return it
-instead of the committed record (R8). `kvclient.wire.values` defines the byte layout.
+A version has three fields. For a strong write, they are its ballot, 0, and its index within the round. For an eventual
+write, they are the ballot of the strong write that it builds on (the *base ballot*), a hybrid logical clock (HLC)
+timestamp, and the writer's id.
+
+A replica stores a key's latest eventual write, the *overlay entry*, beside its Paxos state. The entry *counts* if the
+next round must merge it into the current value (R15). It is *visible* if eventual reads return it instead of the
+committed value (R8). `kvclient.wire.values` defines the byte layout.
 """
 
 from __future__ import annotations
@@ -45,7 +50,7 @@ def is_ballot(ballot: bytes) -> bool:
 
 
 def is_body(body: bytes, at: int = 0) -> bool:
-    """Return whether the body at offset `at` has a full header and a version with valid timestamps."""
+    """Return whether the encoded value at offset `at` is long enough for its header, and has valid timestamps."""
     return len(body) >= at + BODY_HEADER_BYTES and body[at] | body[at + BALLOT_BYTES] <= _FIRST_BYTE_MAX
 
 
@@ -91,7 +96,7 @@ class BallotIssuer:
 
     def __init__(self, node_id: int, incarnation: int) -> None:
         self._issuer = ballot_make(0, node_id, incarnation, 0)[8:20]
-        """The node id and the incarnation, as they are in a ballot."""
+        """The node id and the node's start count (incarnation), encoded as the 12 bytes that each ballot contains."""
         self._number = 0
 
     def issue(self, timestamp: int, seen: Ballot) -> Ballot:
@@ -135,29 +140,31 @@ def version_eventual(base_ballot: Ballot, timestamp: int, writer: int) -> Versio
 
 
 def version_successor(version: Version) -> Version:
-    """Return the version of an expiry or a touch of the value with `version` (R109).
+    """Return the version just above `version`, which a value gets when it expires or its TTL is changed (R109).
 
-    It keeps the base ballot and the timestamp, so every later write is above it, whether or not its round saw that
-    write. The step is in the node id's part of the writer id. A smaller one would reach the writer id that the same
-    node has after a restart, and a round's index is never that large.
+    The result has the same ballot and timestamp, so it loses to every later write, even one that the round has not
+    seen. Only the last field, a writer id or an index within a round, grows, by `_SUCCESSOR_STEP`. A smaller step could
+    collide with the writer id that the same node has after a restart. No index is that large.
     """
     return Version((int.from_bytes(version, "big") + _SUCCESSOR_STEP).to_bytes(VERSION_BYTES, "big"))
 
 
 def version_fold(base: Version, entry: Version) -> Version:
-    """Return the version of a Paxos record after an eventual write (overlay entry) is merged into it (R7).
+    """Return the version of a key's Paxos value after an eventual write is merged into it (R7).
 
-    `base` is the record's version. The result has the entry's timestamp and the greater of the two base ballots (the
-    ballots of the strong writes that they build on). The entry's base ballot is greater only if it refers to a
-    tombstone that was purged since. Keeping that ballot prevents other copies of the entry from permanently outranking
-    the merged record.
+    `base` is the Paxos value's version, and `entry` is the eventual write's. The result is `entry` with the greater of
+    the two versions' ballots.
+
+    The ballot in `entry` is the greater one only if the write was made on top of a tombstone that has since been
+    purged. It must be kept, or other replicas' copies of the write would permanently outrank the merged value.
     """
     return Version(max(base[:BALLOT_BYTES] or NO_BASE_BALLOT, entry[:BALLOT_BYTES]) + entry[BALLOT_BYTES:])
 
 
 ABSENT_VERSION: Final = Version(bytes(VERSION_BYTES))
-"""Version of a tombstone that only holds the deduplication table of an absent key. It supersedes nothing, so an
-eventual write that was based on the absent key still applies.
+"""The all-zero version, for a tombstone that exists only to store the deduplication table of an absent key.
+
+That tombstone supersedes nothing, so an eventual write that was made while the key was absent still applies.
 """
 
 
@@ -167,7 +174,10 @@ def version_is_absent(version: Version) -> bool:
 
 
 def version_base_ballot(version: Version) -> Ballot:
-    """Return the ballot of the chosen change that `version` is based on."""
+    """Return the ballot field of `version`.
+
+    A strong write's version holds its own ballot. An eventual write's holds that of the strong write it builds on.
+    """
     return Ballot(version[:BALLOT_BYTES])
 
 
@@ -177,12 +187,12 @@ def version_timestamp(version: Version) -> int:
 
 
 def entry_timestamp(entry: Entry) -> int:
-    """Return the HLC timestamp of an overlay entry, or 0 for NO_ENTRY."""
+    """Return the hybrid logical clock timestamp of a stored eventual write, or 0 if `entry` is empty."""
     return read_u64(entry, 1 + BALLOT_BYTES) if entry else 0
 
 
 def version_origin(version: Version) -> bytes:
-    """Return the last field of a version: the writer of an eventual write, or the index of a strong one."""
+    """Return a version's last 8 bytes: an eventual write's writer id, or a strong write's index within its round."""
     return version[-8:]
 
 
@@ -197,11 +207,13 @@ def version_text(version: Version) -> str:
 
 
 def entry_counts(entry: Entry, base: Version, base_is_absent: bool) -> bool:
-    """Return whether a Paxos round must merge an eventual write (overlay entry) into the current record (R15).
+    """Return whether a Paxos round must merge the eventual write `entry` into the key's current value (R15).
 
-    `base` is that record's version, or empty if there is no record. The entry is merged if it was written on top of
-    exactly that record and has a later version. A CRDT entry is always merged, because its version does not show which
-    operations it contains (R87). `base_is_absent` is also true for a settled (ready to purge) tombstone.
+    `base` is the version of that value, or empty if there is none. `base_is_absent` is true if the key does not exist,
+    or has only a tombstone that is ready to be purged.
+
+    The write is merged if it was made on top of exactly that state and has a later version. A CRDT write is always
+    merged, because its version does not show which operations it contains (R87).
     """
     if entry[0] and (base_is_absent or entry[0] & ENTRY_CRDT):
         return True
@@ -212,9 +224,10 @@ def entry_counts(entry: Entry, base: Version, base_is_absent: bool) -> bool:
 
 
 def entry_is_above(entry: Entry, base: Version) -> bool:
-    """Return whether an overlay entry is based on a change later than `base` (R15).
+    """Return whether the eventual write `entry` builds on a later strong write than the version `base` does (R15).
 
-    If so, that change was missed or has been purged. The result is meaningful only if `entry_counts` is false.
+    If so, the caller has missed that strong write, or it has been purged. Use this only for an entry that does not
+    apply to `base`, that is, for which `entry_counts` is false.
     """
     return entry[1 : 1 + BALLOT_BYTES] > (base[:BALLOT_BYTES] or NO_BASE_BALLOT)
 
@@ -222,8 +235,8 @@ def entry_is_above(entry: Entry, base: Version) -> bool:
 def entry_visible(entry: Entry, committed: Version, committed_is_settled: bool) -> bool:
     """Return whether eventual reads see an eventual write (overlay entry) instead of the committed record (R8).
 
-    `committed` is the record's version, or empty if there is no record. A settled tombstone counts as no record,
-    because the key may have been recreated with smaller versions (R38).
+    `committed` is the record's version, or empty if there is no record. A settled (ready to purge) tombstone counts as
+    no record, because the key may have been recreated with smaller versions (R38).
     """
     if not committed or committed_is_settled:
         return len(entry) > 1

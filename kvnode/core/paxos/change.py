@@ -69,13 +69,13 @@ def apply(
     Args:
         ballot: The round's ballot, which supplies the new versions and the time for expiry.
         base: The current record, or NO_RECORD if the key is absent.
-        entry: The eventual write to fold in, or NO_ENTRY.
+        entry: The eventual write to merge, or NO_ENTRY.
         operations: The batch of reads, mutations and transaction steps.
         now_ms: The coordinator's clock after the promises arrived. It can reject a late operation, but cannot admit one
             that is late by the ballot's time (R24).
-        is_settled: Whether `base` is a settled tombstone. Such a tombstone is never accepted again unchanged: it would
-            act as a new delete and supersede eventual writes at replicas that have already purged it (R38). For the
-            same reason, an entry that is folded over it does not inherit its ballot.
+        is_settled: Whether `base` is a tombstone that is ready to be purged. That tombstone is never accepted again
+            unchanged: it would act as a new delete and supersede eventual writes at replicas that have already purged
+            it (R38). For the same reason, an eventual write that is merged over it does not inherit its ballot.
     """
     key = WorkingState(ballot, base, now_ms)
     if key.is_locked:  # A locked key keeps its value: no fold and no expiry (R54).
@@ -109,10 +109,10 @@ def apply(
 
 
 def bare_tombstone(ballot: Ballot, base: Record) -> Record:
-    """Return the tombstone `base` without its deduplication table, if all of that table has expired at `ballot`.
+    """Return the tombstone `base` without its deduplication table, if all entries have expired by `ballot`'s time.
 
-    Otherwise return NO_RECORD. This shortcut for `apply` lets a purge do without operations and results (R149), and a
-    property test keeps the two equal.
+    Otherwise return NO_RECORD. A purge calls this as a cheaper equivalent of `apply`, because it has no operations to
+    run (R149). A property test keeps the two equal.
     """
     table = base.dedup_table
     if not base.is_tombstone or dedup.has_txn_state(table):
@@ -123,7 +123,10 @@ def bare_tombstone(ballot: Ballot, base: Record) -> Record:
 
 
 def _hide_settled(results: list[Result], tombstone: Record) -> None:
-    """Report the key as absent in the results that hold the settled `tombstone`, as `exposed_body` does (R38)."""
+    """Clear the value in each result that holds `tombstone`, so that the key reads as if it had never existed (R38).
+
+    The tombstone is ready to be purged, so other replicas may already have removed it.
+    """
     for result in results:
         if result.body == tombstone.body:
             # mark: settled-tombstone-hidden-in-round
@@ -131,10 +134,10 @@ def _hide_settled(results: list[Result], tombstone: Record) -> None:
 
 
 def _unrecorded(operation: Operation, result: Result) -> Result:
-    """Return the result to report when the outcome cannot be recorded, because the key is being purged.
+    """Return the result to report for an operation whose outcome cannot be stored, because its key is being purged.
 
-    The rejection of a retried operation is final only once it is in the deduplication table, so here it is reported as
-    UNKNOWN (R23). A retry after the purge gets a definite rejection.
+    A read or a first attempt keeps `result`. A retry gets UNKNOWN, because its rejection would be final only once it is
+    in the deduplication table (R23). A further retry after the purge gets a definite answer.
     """
     return result if operation.is_read or operation.is_first_try else Result(UNKNOWN, code=codes.IN_DOUBT)
 
@@ -160,14 +163,20 @@ def _run(key: WorkingState, operation: Operation) -> Result:
 
 
 def evict(key: WorkingState, version: Version) -> None:
-    """Expire the key's value now if it has `version`. This is idempotent, so it needs no deduplication (R131)."""
+    """Expire the key's value now, if its version is still `version` (R131).
+
+    An eviction is idempotent, so it is not recorded in the deduplication table.
+    """
     if key.content and key.version == version and not key.is_locked:
         # mark: value-evicted
         key.follow(TOMBSTONE, 0, key.ballot_ms)
 
 
 def mutate(key: WorkingState, operation: Operation) -> Result:
-    """Run a mutation unless it is a duplicate, late, or blocked by a lock. Also commits a transaction's primary."""
+    """Apply a write operation to the key, unless it is a duplicate, is past its deadline, or the key is locked.
+
+    A transaction's write to its primary key also goes through this function.
+    """
     known = key.dedup_table.find(operation.series, operation.sequence)
     if known is not None and known.result != dedup.FENCED:
         result, op = _repeat(key, known), operation.steps[0].crdt_op
@@ -210,10 +219,10 @@ def _repeat(key: WorkingState, known: Completed) -> Result:
 
 
 def _reject_late(key: WorkingState, operation: Operation) -> Result:
-    """Reject an operation that is past its deadline (R24).
+    """Return the result for an operation that is past its deadline, without running it (R24).
 
-    The rejection is final only if no other round can run the operation once this round's ballot is chosen. Otherwise
-    the outcome is UNKNOWN.
+    The result is NOT_APPLIED if no attempt has taken effect, and none can once this Paxos round succeeds. Otherwise it
+    is UNKNOWN.
     """
     if operation.is_first_try:
         # mark: first-attempt-late
@@ -247,9 +256,9 @@ def _reject_evicted(operation: Operation) -> Result:
 def _is_current(key: WorkingState, known: Version) -> bool:
     """Return whether a CRDT value is unchanged since the operation that produced the version `known`.
 
-    Only the last field of the two versions (`version_origin`) is compared, because the deduplication table has no space
-    for the version's timestamp (R23). The missing timestamp is harmless for a superseded version, which matches no ETag
-    anyway.
+    `known` comes from the deduplication table, which has no space for a version's timestamp (R23). Only the last field
+    of the two versions, an operation count and a hash, is therefore compared. If they differ, the client gets `known`
+    without its timestamp, which is harmless, because an outdated version matches no ETag anyway.
     """
     return version_origin(key.version) == version_origin(known)
 
@@ -277,7 +286,10 @@ def _keeps_expiry(operation: Operation) -> bool:
 
 
 def _with_expiry(key: WorkingState, payload: bytes) -> Result:
-    """Return APPLIED with the key's current expiry, because the deduplication table records no earlier one (R106)."""
+    """Return an APPLIED result with `payload` and the key's current expiry time (R106).
+
+    A retry gets the current time too, because the deduplication table does not store the original expiry time.
+    """
     return Result(APPLIED, payload, expires_at_ms=expiry_ms(key.body) if key.content else 0)
 
 

@@ -25,9 +25,10 @@ from kvnode.core.model.version import (
 
 
 class WorkingState:
-    """The mutable state of a key while a round applies a batch of operations to it.
+    """The mutable state of a key while a Paxos round applies a batch of operations to it.
 
-    Results include `body` even if it is a tombstone, because clients use its version as a token (R50).
+    `body` is the encoded value. Results include it even if it is a tombstone, because the client's session must
+    remember the version that it has seen (R50).
     """
 
     __slots__ = (
@@ -51,13 +52,16 @@ class WorkingState:
         """
 
     def take(self, body: bytes) -> None:
-        """Make `body` the key's current body. `content` becomes empty if the body represents an absent key."""
+        """Make the encoded value `body` the key's current value. `content` becomes empty if it is a tombstone."""
         self.body = body
         self.version = body_version(body)
         self.content = b"" if body_is_absent(body) else body_content(body)
 
     def do(self, op: crdt.CrdtOp) -> bool:
-        """Apply a CRDT operation with the Paxos register as the CRDT actor. Return whether the value changed."""
+        """Apply a CRDT operation to the key's value, and return whether the value changed.
+
+        All Paxos rounds of the key count as one CRDT actor (replica).
+        """
         timestamp = max(ballot_timestamp(self.ballot), version_timestamp(self.version) + 1)
         body = crdt.apply_op(self.body, op, crdt.Origin(0, 0, timestamp))
         if body == self.body:
@@ -76,7 +80,7 @@ class WorkingState:
     def follow(self, content: bytes, expires_at_ms: int, created_at_ms: int) -> None:
         """Replace the key's content, and give it the version just above the current one (R109).
 
-        An expiry or a touch uses this version, because it supersedes no other write.
+        Expiry and TTL changes use this, because they must not supersede a concurrent eventual write.
         """
         if self.version.startswith(self.ballot):  # no eventual write can be based on this round yet
             # mark: successor-within-round
@@ -88,9 +92,10 @@ class WorkingState:
         self.body = body_pack(self.version, expires_at_ms, created_at_ms, content)
 
     def edit(self, steps: tuple[Edit, ...], created_at_ms: int) -> tuple[int, Version]:
-        """Apply the steps of one operation, all or nothing, and return its `dedup` outcome and version.
+        """Apply the steps of one operation, all or nothing. Return its outcome code and the new version.
 
-        For an add, the version includes the sum. REFUSED means that a precondition failed and nothing was changed.
+        The outcome is `dedup.APPLIED`, UNCHANGED, REFUSED (a precondition failed, and nothing was changed) or ADDED (an
+        integer add, whose version also carries the sum).
         """
         if (op := steps[0].crdt_op) is not None:
             return self._merge(steps[0], op)
@@ -131,7 +136,10 @@ class WorkingState:
         return dedup.ADDED, with_sum(self.version, total)
 
     def _merge(self, step: Edit, op: crdt.CrdtOp) -> tuple[int, Version]:
-        """Check the step's precondition, and apply its CRDT operation with the register as the CRDT actor (R87)."""
+        """Check the precondition of `step`, and apply the CRDT operation `op` to the key (R87).
+
+        Return the outcome code for the deduplication table, and the new version.
+        """
         if (step.check == CHECK_ABSENT and self.content) or (
             step.check == CHECK_ETAG and not (self.content and step.version == self.version)
         ):
@@ -166,5 +174,8 @@ def precondition_fails(steps: tuple[Edit, ...], body: bytes) -> bool:
 
 
 def merged_version(key: WorkingState, op: crdt.CrdtOp) -> Version:
-    """Return the version field of the reply to a CRDT operation: the version for a put, else the whole body."""
+    """Return what a client receives after a CRDT operation: the new version after a put, else the whole encoded value.
+
+    Both travel in the reply's version field.
+    """
     return key.version if op.action == PUT else Version(key.body)

@@ -1,9 +1,9 @@
 """The CASPaxos proposer: one round on one key, as a state machine without I/O (R14-R19).
 
-A round runs prepare and accept, or only accept if a cached promise allows it. It selects the base (current) record and
-the eventual write (overlay entry) to merge into it, runs the change function (`change`), and counts the votes.
-`kvnode.server.coordinator.strong.rounds` sends the messages and handles timeouts and backoff. The caller passes in each
-reply and acts on the returned `Next`:
+A round runs prepare and accept. It skips the prepare if the acceptors already promised its ballot in the previous round
+(`CachedPromise`). It selects the key's current value, merges any eventual write into it, applies the operations
+(`change`), and counts the votes. `kvnode.server.coordinator.strong.rounds` sends the messages and handles timeouts and
+backoff. The caller passes in each reply and acts on the returned `Next`:
 
     prepare -- promises --> ANSWERED (no accept is needed) | PROPOSE (send Accept to all N) | RETRY
     accept  -- acks ------> CHOSEN (return the results, commit lazily) | RETRY (start a new round above `seen`)
@@ -12,8 +12,8 @@ Invariants:
 - A round has one ballot and proposes at most one record.
 - After RETRY the caller may pass in only late rejections. The round's Accepts may still be chosen, so its operations
   are in doubt unless every acceptor that received the Accept rejected it (R21).
-- A `CachedPromise` is created only from Q2 acknowledgements and is used once.
-- `seen` advances by maximum, never by assignment.
+- A `CachedPromise` is created only once an accept quorum has acknowledged, and is used once.
+- `seen`, the greatest ballot that the round has encountered, never decreases.
 
 Violations of the last two have lost acknowledged writes in well-known implementations.
 
@@ -132,15 +132,27 @@ class Round:
         self.promises: dict[int, ReplicaState] = {}
         self.base_ballot = NO_BALLOT
         self.base = NO_RECORD
-        """The record that the round's changes are applied to. After ANSWERED it is known to be chosen."""
+        """The key's current value, to which the round applies its operations.
+
+        If the round finishes without an accept phase (`Next.ANSWERED`), this value is known to be chosen.
+        """
         self.is_settled = False
-        """Whether `base` is a settled tombstone, which must not be copied to a replica that lacks it (R38)."""
+        """Whether the key's current value is a tombstone that is ready to be purged.
+
+        If so, it must not be copied to a replica that lacks it (R38).
+        """
         self.record = NO_RECORD
         self.base_version = NO_VERSION
-        """The version that the proposal was computed from if the prepare was skipped; otherwise empty (R10)."""
+        """If the round skipped its prepare, the version of the value that it built on; otherwise empty (R10).
+
+        Acceptors use it to detect an eventual write that the round has not seen.
+        """
         self.results: list[Result] = []
         self.local = NO_ENTRY
-        """The eventual write at the coordinator's own replica, which counts even if its promise is late (R111)."""
+        """The key's latest eventual write at the coordinator's own replica.
+
+        The round considers it even if a quorum promises before that replica does (R111).
+        """
         self.overlay = NO_ENTRY
         self.seen = ballot
         """The greatest ballot seen. A retry must use a greater one (R18)."""
@@ -245,7 +257,10 @@ class Round:
         return Next.PROPOSE
 
     def on_accepted(self, replica: int, overlay: Entry) -> Next:
-        """Handle an acknowledgement. Return CHOSEN once Q2 have arrived (R16), or more if requested (R27)."""
+        """Count a replica's acknowledgement of the Accept. `overlay` is the eventual write that it holds, if any.
+
+        Return CHOSEN once an accept quorum has acknowledged (R16), or as many replicas as an operation requested (R27).
+        """
         if not self.sent:
             return Next.WAIT
         assert not (self.tally.no and self.tally.lost), "an acknowledgement after RETRY"
@@ -260,15 +275,18 @@ class Round:
         return self.sent and self.tally.won
 
     def cached_promise(self) -> CachedPromise:
-        """Return the cached promise of a chosen round: every acceptor that acknowledged has promised `next_ballot`."""
+        """Return the promises for `next_ballot` that this chosen round has collected with its acknowledgements.
+
+        They let the key's next round skip its prepare.
+        """
         assert self.is_chosen
         return CachedPromise(self.next_ballot, self.record, self.ballot, self.overlay)
 
     def anchor(self) -> Ballot:
-        """Return this round's ballot if it proposed an unchanged tombstone with an empty deduplication table (R24).
+        """Return the ballot at which the key's tombstone can be purged, or NO_BALLOT.
 
-        Otherwise return NO_BALLOT. Once all N replicas have accepted it, that ballot identifies the tombstone in step 1
-        of its purge (R35).
+        That is this round's ballot, if the round proposed the existing tombstone again with an empty deduplication
+        table (R24). The purge may begin once all N replicas have accepted the proposal (R35).
         """
         record = self.record
         is_bare = record.is_tombstone and not record.dedup_table
@@ -317,7 +335,7 @@ class Round:
 
 
 def select_base(promises: dict[int, ReplicaState]) -> tuple[Ballot, Record, bool]:
-    """Return the greatest ballot in `promises`, its record, and whether that is a settled tombstone (R15)."""
+    """Return the greatest ballot in `promises`, its record, and whether that is a ready-to-purge tombstone (R15)."""
     ballot, base, has_settled = NO_BALLOT, NO_RECORD, False
     for promise in promises.values():
         greatest, record = promise.greatest
@@ -330,14 +348,14 @@ def select_base(promises: dict[int, ReplicaState]) -> tuple[Ballot, Record, bool
 def entry_to_fold(
     promises: dict[int, ReplicaState], base: Record, is_absent: bool, ballot: Ballot
 ) -> tuple[Entry, Ballot]:
-    """Select the eventual write (overlay entry) to merge into the record `base`, and detect a stale round (R15).
+    """Select the eventual write that a Paxos round must merge into the current value `base` (R15).
 
-    Return the latest applicable entry (for CRDTs, the join of all), and a ballot. If an entry builds on a strong write
-    that is newer than `base` and not below `ballot`, the round is stale, and the greatest ballot of such a write is
-    returned. Either result may be empty.
+    Returns (entry, stale), either of which may be empty. `entry` is the latest eventual write in `promises` that
+    applies to `base`; for CRDTs, it is the merge of all of them. `stale` is a ballot above which the round must retry.
 
-    An entry may be based on a change that is newer than `base` but below this round's `ballot`. Then that change has
-    been purged (P1), or this round cannot win anyway. Such an entry is later than the base, so it applies.
+    An eventual write may build on a strong write that is newer than `base`. If that strong write's ballot is at or
+    above this round's `ballot`, the round is outdated, and `stale` is the greatest such ballot. If it is below, the
+    strong write has been purged (P1) or this round cannot win anyway, so the eventual write applies.
     """
     entry, stale, version = NO_ENTRY, NO_BALLOT, base.version
     for promise in promises.values():

@@ -1,12 +1,13 @@
 """Linearizable quorum reads in one round trip, without a prepare (R20, R37), and local session reads (R49).
 
-Take the digests of at least N-Q2+1 replicas, and let m be the greatest accepted or committed ballot among them. If one
+A *digest* is a replica's ballots and versions of a key, without the value. Take the digests of at least N-Q2+1 of the N
+replicas, where Q2 is the accept quorum, and let m be the greatest accepted or committed ballot among them. If one
 replica reports m as committed, or Q2 have accepted it, then m is chosen. The replies intersect the accept quorum of
 every ballot chosen before the read began, so m is not stale (P2). No clock is involved.
 
-Two kinds of eventual write (overlay entry) force a full Paxos round: one that applies to the record, because it must be
-accepted before a strong read returns it (M8d), and one that builds on a newer strong write, because it proves that the
-replies missed a change.
+If a replica reports an eventual write on top of the value at m, the read needs a full Paxos round, because a quorum
+must accept that write before a strong read returns it (M8d). It also needs one if an eventual write builds on a strong
+write later than m, which proves that the replies missed a change.
 
 `kvnode.server.coordinator.strong.reads` sends the requests, hedges them, and falls back to a round.
 """
@@ -32,9 +33,12 @@ class Evidence(IntEnum):
     PROVED = 1
     """The current record is the one at `FastRead.ballot`; NO_BALLOT means that the key is absent."""
     UNPROVED = 2
-    """All replicas have replied without a conclusive result. Query them once more, then run a round."""
+    """All replicas have replied, but no value is proved chosen.
+
+    The caller should ask once more, then run a Paxos round.
+    """
     ROUND = 3
-    """A Paxos round is needed, because of an eventual write (overlay entry) or a transaction's intent."""
+    """The read needs a full Paxos round, because the key has an unmerged eventual write or a transaction's lock."""
 
 
 def is_chosen(ballot: Ballot, digests: Collection[Digest], q2: int) -> bool:
@@ -84,10 +88,11 @@ def local_read_obstacle(state: KeyState, seen: Version, now_ms: int) -> str:
 
 
 class FastRead:
-    """Collects the digests of one quorum read and evaluates what they prove.
+    """Collects the replicas' replies to one quorum read, and determines whether they prove a value to be chosen.
 
-    `needed` raises the number of replies above the read quorum (R27). `is_second` marks a repeated read whose requests
-    were all sent after the first read ended (R20, R37).
+    Each reply is a digest: the key's ballots and versions without the value. `needed` asks for more replies than a read
+    quorum (R27). `is_second` marks a retry that began after the first read had ended, and so need not suspect that a
+    tombstone was purged between two replies (R20, R37).
     """
 
     __slots__ = ("_digests", "ballot", "is_second", "needed", "quorums")
@@ -136,7 +141,10 @@ class FastRead:
         return any(entry_counts(head, base, is_absent) or entry_is_above(head, base) for head in heads)
 
     def _base(self, ballot: Ballot) -> tuple[Version, bool]:
-        """Return the version of the record at `ballot` and whether it counts as absent, regardless of reply order."""
+        """Return the version of the value at `ballot`, and whether the key counts as absent at that ballot.
+
+        The result does not depend on the order in which the replies arrived.
+        """
         digests = self._digests.values()
         version = NO_VERSION
         for digest in digests:
@@ -148,10 +156,10 @@ class FastRead:
         return version, is_settled or version_is_absent(version)
 
     def _has_crossed_a_purge(self) -> bool:
-        """Return whether the key may have been purged between two replies, so that one shows an obsolete record (R37).
+        """Return whether the key may have been deleted and purged between two replies, making one obsolete (R37).
 
-        That is possible if one reply's purge floor (the ballot up to which the replica has purged keys) is at or above
-        the ballot of another reply's record, unless that record is a settled (ready to purge) tombstone.
+        A replica without the key reports the ballot up to which it has purged keys (its purge floor). Another replica's
+        value at or below that ballot may be obsolete, unless it is itself a tombstone that is ready to be purged.
         """
         floor = max(digest.floor for digest in self._digests.values())
         return bool(floor) and any(

@@ -51,7 +51,10 @@ from kvnode.core.model.version import (
 
 NO_HORIZON: Final = b"\xff" * 8
 ROUND_MS_MAX: Final = 60_000
-"""A purge assumes that a round's Accept follows its Prepare within this time (R35)."""
+"""Assumed maximum time between a Paxos round's Prepare and its Accept.
+
+After a promise, a tombstone's purge waits up to this long for the round to finish (R35).
+"""
 
 
 class InvariantViolation(Exception):
@@ -71,27 +74,36 @@ class Verdict(IntEnum):
     NACK = 2
     """The acceptor has promised a greater ballot."""
     UNSEEN = 3
-    """The Accept skipped the prepare, and would overwrite an eventual write that its proposer has not seen (R10)."""
+    """The Accept was rejected, because it would overwrite an eventual write that its proposer has not seen (R10).
+
+    This can happen only if the proposer skipped the prepare phase.
+    """
     SKEW = 4
     """The ballot's time is too far ahead of this replica's clock (R5)."""
     UNKNOWN = 5
     """The commit refers to a proposal that this replica does not hold (R12)."""
     FLOOR = 6
-    """The key may have been purged, and the commit's ballot is at or below the partition's purge floor (R12)."""
+    """The commit was rejected, because it could bring back a key that was deleted and purged (R12).
+
+    Its ballot is at or below the purge floor, the ballot up to which the replica has purged keys of the partition.
+    """
     SUPERSEDED = 7
     """The eventual write is older than the current state. It is acknowledged but not stored (R29)."""
     MISMATCH = 8
-    """A purge step found a state other than the expected tombstone."""
+    """A request to purge a tombstone was rejected, because the key is not in the state that the request expects."""
     TOO_EARLY = 9
-    """A purge step arrived too early."""
+    """A tombstone cannot be purged yet: its grace period is not over, or its ballot is too recent."""
     GONE = 10
-    """The tombstone that the request names has already been removed from this replica (R35)."""
+    """The tombstone to be purged has already been removed from this replica (R35)."""
     STALE = 11
-    """The eventual write is older than gc_grace, and may predate a purged delete (R37)."""
+    """The eventual write was rejected, because it is older than the tombstone retention time, gc_grace (R37).
+
+    It could bring back a key whose tombstone has been purged.
+    """
 
 
 class Register:
-    """The acceptor state of one key at one replica. Methods update `latest` and `promised`, and never do I/O."""
+    """The Paxos acceptor state of one key at one replica. Its methods change only memory, and never do I/O."""
 
     __slots__ = ("digest", "durable", "floor", "latest", "pins", "prepared_ms", "promised")
 
@@ -103,7 +115,7 @@ class Register:
         self.digest = b""
         """Cached result of `make_digest(durable)`, cleared whenever `durable` changes."""
         self.prepared_ms = 0
-        """When this replica last gave a promise while its tombstone was anchored, in Unix milliseconds."""
+        """When this replica last promised a ballot while the key's tombstone awaited its purge (Unix milliseconds)."""
         self.pins = 0
         """Number of this key's row writes that are not yet durable. The cache does not evict the register while there
         are any.
@@ -145,7 +157,7 @@ class Register:
         return Verdict.DONE
 
     def store_promise(self) -> None:
-        """Copy the promise into `latest`, so that the next row holds it (R11)."""
+        """Copy the in-memory promise into the state `latest`, so that the key's next disk write includes it (R11)."""
         state = self.latest
         assert self.promised >= state.promised, "the promise decreased"
         self.latest = KeyState(
@@ -156,15 +168,15 @@ class Register:
     def accept(
         self, ballot: Ballot, record: Record, base: Version, next_ballot: Ballot, horizon: bytes = NO_HORIZON
     ) -> Verdict:
-        """Accept `record` at `ballot`, and promise `next_ballot` (R10).
+        """Accept `record` at `ballot`, and promise `next_ballot`, so that the next round can skip its prepare (R10).
 
         After DONE or REPEAT, the caller must wait until the state is durable before it acknowledges.
 
         `base` is the version that the record was computed from if the prepare was skipped (R19), and otherwise empty.
 
-        `horizon` is the greatest timestamp, as bytes, to which `next_ballot` may jump. No prepare has checked that
-        ballot, so without the limit a coordinator whose clock is an hour ahead could block the key for all others (R5).
-        Such an Accept gets SKEW and changes nothing, because accepting it with a smaller promise would break R19.
+        `horizon` is an encoded timestamp that limits how far `next_ballot` may jump into the future. Without the limit,
+        a coordinator whose clock is an hour ahead could block the key for all others (R5). An Accept that exceeds it
+        gets SKEW and changes nothing: accepting it with a smaller promise would make skipping the prepare unsafe (R19).
         """
         state = self.latest
         if ballot in (state.accepted_ballot, state.committed_ballot):
@@ -196,10 +208,10 @@ class Register:
         return Verdict.REPEAT
 
     def commit(self, ballot: Ballot, record: Record) -> Verdict:
-        """Commit the chosen `ballot`, and drop the accepted record and the eventual write that it supersedes (R12).
+        """Store `record` as the value chosen at `ballot`, and drop any proposal or eventual write it supersedes (R12).
 
-        `record` may be NO_RECORD if this replica holds the proposal. A commit neither checks nor lowers the promise,
-        and need not be synced to disk.
+        `record` may be NO_RECORD if this replica has accepted the proposal at `ballot`. A commit neither checks nor
+        lowers the promise, and need not be synced to disk.
         """
         state = self.latest
         if ballot <= state.committed_ballot:
@@ -224,10 +236,10 @@ class Register:
         return Verdict.DONE
 
     def commit_settled(self, ballot: Ballot, record: Record, now_ms: int) -> Verdict:
-        """Commit a tombstone that another replica has settled (marked ready to purge), and settle it here too (R42).
+        """Commit a tombstone that another replica has marked as ready to purge, and mark it so here too (R42).
 
-        The key's overlay entry is kept even if its version is lower, because it may come from a replica that has
-        already removed the tombstone.
+        The key's eventual write is kept even if its version is lower than the tombstone's, because it may have been
+        made at a replica that has already removed the tombstone.
         """
         state, durable = self.latest, self.durable
         verdict = self.commit(ballot, record)
@@ -239,9 +251,10 @@ class Register:
         return Verdict.DONE
 
     def _may_be_purged(self) -> bool:
-        """Return whether the key may have been purged here.
+        """Return whether this replica may have removed the key's tombstone in a purge.
 
-        That is so if it has no committed record, and no accepted record at or below the purge floor.
+        It may have unless it holds a committed value, or a proposal at or below the ballot up to which it has purged
+        keys (`floor`).
         """
         state = self.latest
         return not state.committed_ballot and not NO_BALLOT < state.accepted_ballot <= self.floor
@@ -271,7 +284,7 @@ class Register:
     # -- Tombstone purge (R35). Each step applies only to the tombstone committed at exactly `ballot`.
 
     def anchor(self, ballot: Ballot, now_ms: int) -> Verdict:
-        """Purge step 1: record `now_ms` as the start of the tombstone's grace period.
+        """Start the grace period of the key's tombstone at `now_ms`. This is the first of the three purge steps.
 
         All N replicas must have accepted the tombstone at `ballot`, and this replica must have committed it.
         """
@@ -285,10 +298,11 @@ class Register:
         return Verdict.DONE
 
     def settle(self, ballot: Ballot, now_ms: int, grace_ms: int) -> Verdict:
-        """Purge step 2: mark the tombstone as ready to remove, if this replica ran step 1 at least `grace_ms` ago.
+        """Mark the key's tombstone as ready to remove, if its grace period of `grace_ms` is over.
 
-        A recent promise delays this step. Its round found the tombstone unsettled, and could accept it again after
-        another replica has removed it. The caller must wait until the state is durable before it acknowledges.
+        This is the second of the three purge steps; `anchor` started the grace period. A recent promise delays the
+        step, because that Paxos round could write the tombstone again after another replica has removed it. The caller
+        must wait until the state is durable before it acknowledges.
         """
         verdict = self._purgeable(ballot)
         if verdict is not Verdict.DONE:
@@ -306,14 +320,14 @@ class Register:
         return Verdict.DONE
 
     def remove(self, ballot: Ballot, horizon: Ballot) -> Verdict:
-        """Purge step 3: remove the tombstone after all N replicas have completed step 2 (`settle`).
+        """Remove the key's tombstone, after all N replicas have marked it ready (`settle`). This ends its purge.
 
-        The purge floor, which acts as the promise of all absent keys in the partition, rises to the greatest ballot
-        ever promised for the key, so that the promise outlives the row (R36, C11). The caller must make the floor
-        durable before the removal.
+        The key's promise must outlive its row (R36, C11). It is therefore merged into the *purge floor*, a ballot that
+        all absent keys of the partition count as having promised. The caller must make the floor durable before the
+        removal.
 
-        Return TOO_EARLY if the floor would exceed `horizon`: a floor from a clock that was ahead would block every new
-        key in the range.
+        Return TOO_EARLY if the floor would exceed `horizon`, because a floor from a clock that was ahead would block
+        every new key in the partition.
         """
         verdict = self._purgeable(ballot)
         if verdict is not Verdict.DONE:
@@ -324,9 +338,10 @@ class Register:
         return self._raise_floor(ballot, horizon)
 
     def forget_promise(self, horizon: Ballot) -> Verdict:
-        """Remove a key that holds nothing but a promise, and raise the purge floor to that promise (R6).
+        """Remove a key that holds nothing but a Paxos promise (R6).
 
-        The floor acts as the promise of all absent keys in the partition.
+        The promise is merged into the *purge floor*, a ballot that all absent keys of the partition count as having
+        promised. Return TOO_EARLY if the floor would exceed `horizon`.
         """
         if not self.is_absent or self.latest.overlay or self.pins:
             # mark: promise-row-in-use
@@ -374,10 +389,10 @@ class Register:
     # -- Visibility
 
     def on_removed(self) -> None:
-        """Record that the key's removal is durable.
+        """Record that the removal of the key's purged tombstone has reached the disk.
 
-        If the key has been recreated and those rows are not yet durable, the purged tombstone stays visible. Readers
-        treat it as an absent key (R38).
+        If the key has been written again and that write is not yet durable, readers still see the tombstone, and treat
+        it as an absent key (R38).
         """
         assert self.pins > 0, "no row write was pending"
         self.pins -= 1
@@ -386,10 +401,10 @@ class Register:
         self.digest = b""
 
     def on_durable(self, state: KeyState) -> None:
-        """Make `state` visible to readers once its row is durable, without undoing a later in-memory commit (R6).
+        """Make `state` visible to readers, because its disk write has completed (R6).
 
-        Increment `pins` for every row write, and call this once per write, in order. When no write is pending,
-        everything in `latest` is either durable or a commit.
+        A commit that arrived during the write stays visible. The caller must increment `pins` when it starts each
+        write, and call this once per write, in order.
         """
         assert self.pins > 0, "no row write was pending"
         self.pins -= 1
@@ -434,7 +449,7 @@ def _is_unseen(overlay: Entry, record: Record, base: Version) -> bool:
 
 
 def _at_purge_step(state: KeyState, overlay: Entry, settled: bool, anchored_ms: int) -> KeyState:
-    """Return a copy of `state` with the three fields that a purge step changes. This is faster than `_replace`."""
+    """Return a copy of `state` with new `overlay`, `settled` and `anchored_ms` fields, faster than `_replace` would."""
     return KeyState(
         state.promised, state.accepted_ballot, state.accepted, state.committed_ballot, state.committed, overlay,
         settled, anchored_ms,
@@ -477,9 +492,10 @@ def visible_body(state: KeyState) -> bytes:
 
 
 def exposed_body(state: KeyState) -> bytes:
-    """Return the key's visible body for a client, or empty bytes if it is a settled (ready to purge) tombstone (R38).
+    """Return the encoded value to show a client, or empty bytes for a tombstone that is ready to be purged (R38).
 
-    Other replicas may have removed that tombstone, and its version would outrank the writes that they took since.
+    That tombstone is hidden because other replicas may have removed it, and its version would outrank the writes that
+    they have accepted since.
     """
     body = visible_body(state)
     return b"" if state.settled and body == state.committed.body else body
@@ -493,12 +509,12 @@ _OVERLAY: Final = 4
 _SETTLED: Final = 8
 _FLOOR: Final = 16
 _ENTRY_SHIFT: Final = 5
-"""Bit position of the overlay entry's two flags within the digest's flag byte."""
+"""Bit position at which the flag byte of an encoded `Digest` holds the two flags of the key's eventual write."""
 _LOCKED: Final = 128
 
 
 class Digest(NamedTuple):
-    """A replica's state of a key without the values, for quorum reads: ballots, versions, flags, purge floor (R20)."""
+    """A replica's reply to a quorum read: the ballots, versions and flags of a key, without its values (R20)."""
 
     accepted_ballot: Ballot
     accepted_version: Version
@@ -542,23 +558,23 @@ def make_digest(state: KeyState, floor: Ballot) -> bytes:
 
 
 def digests_agree(local: bytes, other: bytes) -> bool:
-    """Return whether two replicas' digests show that the local record is current, for a read quorum of two (R20).
+    """Return whether two replicas' encoded digests prove the local value current, for a read quorum of two (R20).
 
-    This is the case if `local` has a committed record and nothing else, and `other` has the same greatest ballot with
-    no eventual write (overlay entry) and no purge floor. The check needs no parsing, because the greatest ballot comes
-    first in a digest. It is 4 times as fast as `FastRead`, and a property test checks that the two agree.
+    They do if `local` shows only a committed value, and `other` shows the same greatest ballot and nothing but accepted
+    or committed values. This shortcut compares the bytes without parsing them. It is 4 times as fast as the general
+    check in `FastRead`, and a property test checks that the two agree.
     """
     is_plain = 0 < other[0] <= _ACCEPTED | _COMMITTED
     return local[0] == _COMMITTED and is_plain and (other == local or other[1:29] == local[1:29])
 
 
 def digest_greatest(encoded: bytes) -> Ballot:
-    """Return the greatest ballot in an encoded digest. The digest must have passed `digests_agree`."""
+    """Return the greatest ballot in an encoded `Digest`, which must show an accepted or committed value."""
     return Ballot(encoded[1:29])
 
 
 def digest_is_committed(encoded: bytes) -> bool:
-    """Return whether an encoded digest has a committed record and nothing else."""
+    """Return whether an encoded `Digest` shows a committed value, and no proposal, eventual write, lock or purge."""
     return encoded[0] == _COMMITTED
 
 

@@ -59,7 +59,7 @@ class TxnStateMachine:
         self._attempt = attempt
         self.run = first_run(attempt)
         self.versions: list[Version] = [NO_VERSION] * keys
-        """Each key's new version, by position. Empty if it is unknown or the key was only checked."""
+        """The new version of each key in the transaction, in order; empty if it is unknown or the key is unchanged."""
         self.failure: tuple[int, Result] | None = None
         """The position of the key at which the transaction failed, and the result there; None if it has not failed."""
         self.refused_up_to = 0
@@ -67,7 +67,10 @@ class TxnStateMachine:
         self._ready: set[int] = set()
         self._is_prewriting = True
         self._is_sure = attempt == 1
-        """True while only this coordinator can commit the transaction, and none of its commits is in doubt."""
+        """True while this coordinator knows that the transaction has not committed, without asking its primary key.
+
+        That holds on the client's first attempt, until a commit request ends with an unknown outcome.
+        """
         self._is_in_doubt = False
         """True if a CommitPrimary that this coordinator sent may still be chosen."""
 

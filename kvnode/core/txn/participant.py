@@ -39,8 +39,10 @@ A fence keeps all runs up to its number from committing, so a fence at `RUN_MAX`
 """
 ATTEMPT_MAX: Final = (RUN_MAX >> _RESTART_BITS) - 1
 COMMIT_RECORDS_BYTES_MAX: Final = 256 * 1024
-"""Size limit for a key's commit records, which are copied into every Paxos value of the key. Above the limit, no
-further transaction can commit with this key as its primary.
+"""Size limit for the lists of secondary keys that committed transactions leave at their primary key.
+
+The lists are copied into every Paxos value of that key. Above the limit, no further transaction can commit with this
+key as its primary.
 """
 
 
@@ -60,7 +62,7 @@ def restarts(run: int) -> int:
 
 
 class Prewrite(ValueObject):
-    """Phase 1 of two-phase commit: check a secondary's precondition and lock it with an intent (R54)."""
+    """Phase 1 of two-phase commit at a secondary key: check its precondition, and lock it with its new value (R54)."""
 
     __slots__ = ("digest", "run", "since_ms", "txn_primary")
     __match_args__: ClassVar[tuple[str, ...]] = ("run", "since_ms", "digest", "txn_primary")
@@ -72,7 +74,11 @@ class Prewrite(ValueObject):
         self.txn_primary = txn_primary
 
     def do(self, key: WorkingState, operation: Operation) -> Result:
-        """Write the intent. Return APPLIED if it exists or was already applied, or CONFLICT if a precondition fails."""
+        """Lock the key for the transaction, and store its new value in the lock (the intent).
+
+        Return APPLIED on success or for a duplicate request, CONFLICT if a precondition fails, LOCKED if another
+        transaction holds the key, and NOT_APPLIED for any other rejection.
+        """
         table, intent = key.dedup_table, key.dedup_table.intent
         known = table.find(*operation.name)
         if known is not None:
@@ -117,20 +123,24 @@ class Prewrite(ValueObject):
 
 
 def _ready(key: WorkingState, operation: Operation, new_body: bytes) -> Result:
-    """Return the result of a successful prewrite: the key's body if it is only read, and otherwise its new version."""
+    """Return the result of locking a key for a transaction (a prewrite).
+
+    It holds the key's value if the transaction only reads the key, and otherwise the key's new version.
+    """
     return _locked_read(key) if _only_reads(operation) else Result(APPLIED, body_version(new_body))
 
 
 def _only_reads(operation: Operation) -> bool:
-    """Return whether a transaction only reads the key, which is a step without a change or a condition (R58)."""
+    """Return whether a transaction's `operation` only reads its key, without a write or a precondition (R58)."""
     step = operation.steps[0]
     return step.only_checks and step.check == CHECK_NONE and len(operation.steps) == 1
 
 
 def _locked_read(key: WorkingState) -> Result:
-    """Return APPLIED with the body of a key that a transaction has locked to read it.
+    """Return an APPLIED result with the current value of a key that a transaction has locked in order to read it.
 
-    An absent key yields a tombstone, because an empty body would tell the client that the value is no longer known.
+    An absent key is reported as a tombstone, because empty bytes would tell the client that the value is no longer
+    known.
     """
     return Result(APPLIED, key.body or body_pack(ABSENT_VERSION, 0, 0, TOMBSTONE))
 
@@ -163,12 +173,12 @@ class CommitPrimary(ValueObject):
         self.run = run
         self.since_ms = since_ms
         self.secondaries = secondaries
-        """Row keys of the secondaries, all of which have acknowledged the prewrite of this run (try)."""
+        """The storage keys of the transaction's other keys, all of which this try (`run`) has locked."""
 
     def do(self, key: WorkingState, operation: Operation) -> Result:
-        """Apply the primary key's mutation and add a commit record.
+        """Commit the transaction: write its primary key, and store the list of its other keys there.
 
-        Return FENCED instead if a status check has barred this run (try) of the transaction from committing.
+        Return FENCED instead if a status check (`CheckTxnStatus`) has already aborted this try of the transaction.
         """
         table, name = key.dedup_table, operation.name
         known = table.find(*name)
@@ -199,7 +209,7 @@ class CommitPrimary(ValueObject):
 
 
 def has_committed(table: dedup.DedupTable, name: TxnId) -> bool:
-    """Return whether a participant's deduplication table shows that the transaction `name` committed (R55)."""
+    """Return whether a key's deduplication table shows that the transaction with the id `name` committed (R55)."""
     known = table.find(*name)
     return name in table.commit_records or (known is not None and known.result not in (dedup.FENCED, dedup.REFUSED))
 
@@ -222,11 +232,11 @@ class CheckTxnStatus(ValueObject):
         """
 
     def do(self, key: WorkingState, operation: Operation) -> Result:
-        """Return APPLIED if the transaction committed, and otherwise FENCED.
+        """Return APPLIED if the transaction committed. Otherwise abort its tries up to `run`, and return FENCED.
 
-        If the result's `is_final` is set, FENCED means that the transaction never committed. Otherwise the outcome is
-        no longer on record. Intents can still be discarded then: there is no commit record, so no secondary has an
-        intent of a committed transaction.
+        FENCED with `is_final` means that the transaction never committed. Without `is_final`, its outcome has expired
+        from the deduplication table. Its locks can be discarded in both cases, because the primary key keeps a commit
+        record for as long as a committed transaction holds any lock.
         """
         table, name = key.dedup_table, operation.name
         known = table.find(*name)
@@ -282,7 +292,10 @@ class ResolveIntent(ValueObject):
         """If the transaction did not commit, the number of its last aborted run (try). A later run's intent is kept."""
 
     def do(self, key: WorkingState, operation: Operation) -> Result:
-        """Resolve the intent if it is present, and return APPLIED with the version that it wrote, if known."""
+        """Release the transaction's lock on the key, if it is there, and apply its write if the transaction committed.
+
+        Return APPLIED, with the version that the transaction wrote if that is known.
+        """
         table, intent = key.dedup_table, key.dedup_table.intent
         key.must_accept = True
         if intent is None or intent.name != operation.name:
@@ -303,7 +316,7 @@ class ResolveIntent(ValueObject):
 
 
 class DropCommitRecords(ValueObject):
-    """Drop commit records at a primary after all their secondaries have resolved their intents (R55)."""
+    """The last step of a transaction: drop its list of secondary keys at the primary, once all are unlocked (R55)."""
 
     __slots__ = ("names",)
     __match_args__: ClassVar[tuple[str, ...]] = ("names",)
