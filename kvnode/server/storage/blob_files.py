@@ -24,7 +24,7 @@ _HEADER: Final = _MAGIC + (1).to_bytes(4, "little") + bytes(22)
 _RECORD: Final = struct.Struct("<QQQII")
 _FOOTER_BYTES: Final = 32
 _STAND_IN_BYTES: Final = 1 << 30
-"""The apparent size of the sparse file that replaces a damaged blob file. No real blob file is as large."""
+"""Size of the sparse file that replaces a damaged RocksDB blob file. It exceeds that of any real blob file."""
 
 
 def is_intact(content: bytes) -> bool:
@@ -44,7 +44,11 @@ def is_intact(content: bytes) -> bool:
 
 
 def write_stand_in(path: Path, content: bytes) -> None:
-    """Create a blob file with a valid header and footer, in which all that is missing from `content` reads as zeros."""
+    """Write a substitute for a damaged RocksDB blob file to `path`, so that RocksDB can open it.
+
+    The substitute has a valid header, the surviving `content`, zeros for everything that is missing, and a valid
+    footer.
+    """
     with path.open("xb") as file:
         file.write(_HEADER + content[len(_HEADER) :])
         file.seek(max(len(content), _STAND_IN_BYTES))

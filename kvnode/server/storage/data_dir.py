@@ -11,8 +11,9 @@
 Invariants:
 - All JSON files are replaced atomically (write, sync, rename, sync the directory), so a crash leaves the old or the
   new file.
-- The incarnation on disk is at least that of every process that has served from the directory.
-- `progress.json` is never ahead of the database. Releases up to 0.3 ignore it, so after one of them it is behind.
+- The incarnation (start count) on disk is at least that of every process that has served from the directory.
+- The log position in `progress.json` is never ahead of the database. It falls behind if a release up to 0.3, which
+  ignores the file, runs on the directory.
 """
 
 from __future__ import annotations
@@ -55,8 +56,10 @@ HOSTS_FORMAT = 6
 which would look for keys on other nodes (R124), or use the settings of the cluster file (R120).
 """
 TAGS_FORMAT = 8
-"""Format of a directory whose node has had a store with hash tags, with or without a log. It locks out releases up to
-0.4, which would look for keys in other partitions (R163).
+"""Format number of a data directory whose node has had a store with the `hash_tags` setting.
+
+Releases up to 0.4 refuse to open it, because they would look for keys in other partitions (R163). The number is the
+same whether or not the write-ahead log is in use.
 """
 RESTORED_FORMAT = 9
 """Format of a directory that was built from a backup, with or without a log. It locks out releases up to 0.4, which
@@ -65,7 +68,10 @@ would serve an unfinished build, or vote with nodes that lack the backup (R147, 
 _LOGGED_FORMATS = {
     FORMAT: 4, CHANGED_FORMAT: 5, HOSTS_FORMAT: 7, TAGS_FORMAT: TAGS_FORMAT, RESTORED_FORMAT: RESTORED_FORMAT,
 }  # fmt: skip
-"""Maps each directory format to the one used while the log may hold rows, which old releases would ignore (R93)."""
+"""Maps each directory format number to the number that replaces it while the node's write-ahead log may hold rows.
+
+The other number locks out old releases, which would ignore that log (R93).
+"""
 _CLOSED_FORMATS = {logged: closed for closed, logged in _LOGGED_FORMATS.items()}
 NODE_ID_BITS = 64
 
@@ -82,8 +88,9 @@ class DirectoryIdentity:
     incarnation: int
     """How many times a node process has started on this directory, including the latest start (R1)."""
     since: int
-    """The first incarnation after the latest unclean shutdown. Earlier incarnations may have lost operations that they
-    had sent to other nodes (R85).
+    """The number (incarnation) of the node's first start after its latest unclean shutdown.
+
+    Earlier processes may have lost operations that they had already sent to other nodes (R85).
     """
     boot_id: str
     """The kernel boot id under which the last process ran; empty if it is unavailable."""
@@ -101,15 +108,15 @@ class DirectoryIdentity:
 
 @dataclass(frozen=True, slots=True)
 class LastRun:
-    """What a data directory says about the previous process, outside the database."""
+    """What the JSON files of a data directory record about the node's previous run, to check the database against."""
 
     has_rows: bool = False
-    """True if the database must exist (R44)."""
+    """True if an earlier run created the database, so that a missing database means data loss (R44)."""
     is_clean: bool = False
     may_have_lost: bool = False
     """True if the operator has accepted the loss of unsynced writes (R48)."""
     reached: Checkpoint = NO_CHECKPOINT
-    """A checkpoint that was durable in the database (R118)."""
+    """A position in the write-ahead log up to which the database is known to have stored all rows (R118)."""
 
 
 class DataDirectory:
@@ -135,10 +142,11 @@ class DataDirectory:
         boot_id: str | None = None,
         check: Callable[[Path, LastRun], None] = lambda rows_path, last: None,
     ) -> DataDirectory:
-        """Lock the directory, verify its identity, and durably increment its incarnation.
+        """Lock the directory, verify its identity, and durably increment its count of starts (incarnation).
 
-        `path` is created if necessary. `volatile` says whether any store has durability "os". `boot_id` defaults to the
-        kernel's. `check` is called with the engine's directory before anything is written, and may refuse the start.
+        `path` is created if necessary. `volatile` says whether any store acknowledges writes before they are synced.
+        `boot_id` defaults to the kernel's. `check` is called with the engine's directory before anything is written,
+        and may refuse the start.
 
         Raises StorageError, with the problem and the remedy, if the directory cannot be used. It is then unchanged.
         """
@@ -174,9 +182,9 @@ class DataDirectory:
         return cls(path, found, lock, may_have_lost=False)
 
     def begin_restore(self, random_bits: Callable[[int], int]) -> None:
-        """Empty the directory, and keep a node from starting on it until `finish_restore` (R148).
+        """Empty the directory for a restore from a backup, and block starts on it until `finish_restore` (R148).
 
-        The node gets a new id, because other nodes may have accepted the old one together with other rows.
+        The node gets a new id, because other nodes may know the old id as that of a node with other data.
         """
         self._replace(format=RESTORED_FORMAT, node_id=_new_id(random_bits), has_rows=False, clean=True)
         try:
@@ -229,7 +237,10 @@ class DataDirectory:
             _write(self.path, RING_FILE, fields)
 
     def save_progress(self, checkpoint: Checkpoint) -> None:
-        """Durably record that the database holds `checkpoint`. One other thread may call this."""
+        """Durably record in `progress.json` that the database holds all rows up to the log position `checkpoint`.
+
+        It may be called off the event loop, by one thread at a time.
+        """
         fields = dict(zip(_PROGRESS_FIELDS, checkpoint, strict=True))
         _write(self.path, PROGRESS_FILE, {"node_id": self.identity.node_id, **fields})
 
@@ -256,9 +267,9 @@ def read_ring(path: Path) -> dict[str, Any] | None:
 
 
 def restored_digest(path: Path) -> str:
-    """Return the digest that `finish_restore` recorded in the data directory `path`, or "" if there is none.
+    """Return the digest of the backup from which the data directory `path` was restored, or "" if it was not.
 
-    Raises StorageError if the directory's identity cannot be read.
+    The result is also "" for an unfinished restore. Raises StorageError if `identity.json` cannot be read.
     """
     found = read_identity(path)
     if found is None or found.format != RESTORED_FORMAT or not found.has_rows:
@@ -278,9 +289,10 @@ def last_run(path: Path) -> LastRun:
 
 
 def _last_run(path: Path, identity: DirectoryIdentity) -> LastRun:
-    """Return what a data directory's identity and `progress.json` record about the previous process.
+    """Return what a data directory's `identity` and `progress.json` record about the node's previous run.
 
-    Without an intact `progress.json` of this node, the result has no checkpoint, as for an older release.
+    If `progress.json` is missing, damaged or from another node, the result has no log position to check the database
+    against.
     """
     progress = _read_if_intact(path / PROGRESS_FILE) or {}
     is_own = progress.get("node_id") == identity.node_id
@@ -298,9 +310,10 @@ def cluster_served(path: Path) -> str | None:
 
 
 def served_without_hosts(path: Path) -> bool:
-    """Return whether the node of the data directory `path` has served, and never in a ring with host labels.
+    """Return whether the node of the data directory `path` has been a cluster member, but only with older placement.
 
-    Raises StorageError if the directory's identity cannot be read.
+    That means that it has never used a ring that spreads replicas by host, nor any other feature that release 0.3
+    cannot read. Raises StorageError if `identity.json` cannot be read.
     """
     found = read_identity(path)
     return found is not None and found.is_bound and _CLOSED_FORMATS.get(found.format, found.format) < HOSTS_FORMAT

@@ -82,7 +82,7 @@ class Database:
         return False
 
     def freeze(self, end: bytes) -> Callable[[bytes], Generator[Item, None, None]]:
-        """Return the rows with keys below `end` as they are now; see `snapshot.FrozenRows`."""
+        """Snapshot the rows with keys below `end`, and return a function that yields them from a given key on."""
         return partial(self._rows_from, self._cursor(end), end)
 
     def _cursor(self, end: bytes) -> RdictIter:

@@ -34,21 +34,27 @@ class Footprint(NamedTuple):
     """An engine's use of the disk, as measured within the last second."""
 
     rows_bytes: int = 0
-    """Size of the files that compaction rewrites: everything but the log."""
+    """Total size of the database's data files, without the write-ahead log."""
     dead_blob_bytes: int = 0
     """The part of `rows_bytes` that consists of large values to which no row refers any more."""
     has_old_blobs: bool = False
-    """Whether a compaction moves any large values. It takes the oldest quarter of their files, rounded down."""
+    """Whether a normal compaction would rewrite any blob files, in which RocksDB keeps large values.
+
+    It rewrites the oldest quarter of them, rounded down, and so none if there are fewer than four.
+    """
     usable_bytes: int = 0
-    """Free space, including the output of a running compaction."""
+    """Free disk space, counting the space that a running compaction takes temporarily as free."""
     reserve_bytes: int = 0
     """Free space below which writes are rejected (R68)."""
     compaction_bytes: int = 0
     """Free space that one compaction may need."""
     steps: int = 1
-    """Number of key ranges into which a compaction of all rows should be divided."""
+    """Number of key ranges into which a manual compaction of all rows should be split, so that each is short."""
     backlog_bytes_max: int = BACKLOG_BYTES_MAX
-    """The most bytes that may be queued for the disk. The disk's reserve has room for them. It never changes."""
+    """Maximum bytes of writes that may be queued for the disk.
+
+    The limit is constant, and the free space that the engine keeps in reserve has room for that many bytes.
+    """
 
 
 class RowReader(Protocol):
@@ -72,14 +78,17 @@ class Engine(Protocol):
 
     @property
     def writable(self) -> bool:
-        """False while free disk space is below the reserve.
+        """False while free disk space is below the minimum that the engine keeps in reserve.
 
         Callers may then only read, or make writes whose purpose is to free space.
         """
 
     @property
     def has_reserve(self) -> bool:
-        """False while the free space is down to what the engine needs for itself. Callers must not write."""
+        """Whether the disk still has room for the engine's own flushes and compactions.
+
+        If not, callers must write nothing, not even deletes.
+        """
 
     @property
     def syncs(self) -> int:
@@ -98,13 +107,16 @@ class Engine(Protocol):
         """Return the metadata value `name`, or None. Raises DamagedRow if it is corrupt."""
 
     def put_meta(self, name: str, value: bytes, *, sync: bool, callback: Callable[[], None] | None) -> None:
-        """Queue a metadata value for the next group commit, like `put`."""
+        """Queue the metadata value `name` for the next group commit, which is synced if any write sets `sync`."""
 
     def remove_meta(self, name: str, *, sync: bool, callback: Callable[[], None] | None) -> None:
-        """Queue the removal of the metadata value `name`, if it exists, like `remove`."""
+        """Queue the removal of the metadata value `name`, if it exists, for the next group commit."""
 
     def scan_meta(self, prefix: str) -> Generator[tuple[str, bytes], None, None]:
-        """Yield the metadata names that start with `prefix` and their values, in byte order, like `scan`."""
+        """Lazily yield the metadata names that start with `prefix` and their values, in byte order.
+
+        Close the generator if you do not exhaust it.
+        """
 
     def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[tuple[bytes, KeyState], None, None]:
         """Lazily yield the rows with start <= key < end, in key order or its reverse, from one snapshot.
@@ -139,8 +151,9 @@ class Engine(Protocol):
     def compact(self, start: bytes, end: bytes, callback: Callable[[], None], *, all_blobs: bool = False) -> None:
         """Free the space of replaced and removed rows from `start` to `end` in the background, then call `callback`.
 
-        Only one compaction may be requested at a time. `all_blobs` moves the large values of all files. It is allowed
-        only without `Footprint.has_old_blobs`, and pauses the event loop for a few file syncs.
+        Only one compaction may be requested at a time. `all_blobs` rewrites all files of large values instead of only
+        the oldest. It is allowed only while `Footprint.has_old_blobs` is false, and pauses the event loop for a few
+        file syncs.
         """
 
     async def close(self) -> None:

@@ -79,7 +79,7 @@ class GroupCommitter:
         self.backlog_bytes = 0
         """Total size of the rows whose group has not completed."""
         self.has_space = True
-        """False while free disk space is below the reserve. The engine updates it."""
+        """False while the disk is too full for normal writes. The storage engine updates it."""
         self.is_behind = False
         """True while the database cannot take rows as fast as they are logged (R94). The engine updates it."""
         self.completed_count = 0
@@ -87,7 +87,7 @@ class GroupCommitter:
         self.is_paused = False
         """True between `pause` and `resume`."""
         self._is_withheld = False
-        """True if the current group was written during the pause, and completes after it."""
+        """True if a batch of rows reached the disk after `pause`, so that its callbacks must wait for `resume`."""
         self._idle: asyncio.Future[None] | None = None
         """Resolved when no write is pending; `close` waits for it."""
         self._is_closed = False
@@ -163,7 +163,10 @@ class GroupCommitter:
             self._end_wait(self._idle)
 
     def pause(self) -> None:
-        """Complete no group until `resume`, as if the current sync took that long. Rows can still be added (R115)."""
+        """Hold back the callbacks of all writes until `resume`, as if the current disk sync took that long (R115).
+
+        Rows can still be added.
+        """
         self.is_paused = True
 
     def resume(self) -> None:

@@ -18,11 +18,17 @@ from kvnode.util import files
 
 SEGMENTS: Final = ("segment-0.wal", "segment-1.wal")
 WITNESS: Final = "synced.wal"
-"""A file with one record header, which proves that the last records were synced although no record follows them."""
+"""Name of a small file that records how far the write-ahead log has been synced.
+
+With it, recovery can tell damage to the log's last records from a write that a crash cut short.
+"""
 NAMES: Final = (*SEGMENTS, WITNESS)
 
 _DIRECT_BYTES_MAX: Final = 1 << 20
-"""Size of the aligned buffer that O_DIRECT needs. Larger writes take long enough to hide a second system call."""
+"""Size of the aligned buffer for O_DIRECT writes.
+
+A larger record uses a normal write and a sync, whose extra system call is negligible at that size.
+"""
 _ZEROS: Final = memoryview(bytes(_DIRECT_BYTES_MAX))
 
 

@@ -43,7 +43,10 @@ _CHECKPOINT: Final = struct.Struct(">QQQ")
 HEADER_BYTES: Final[int] = _FIELDS.size + _CRC.size
 _crc32c: Final = crc32c
 _KEEP_GIL: Final = 0
-"""By default, `crc32c` releases the GIL for 32 KiB or more. Getting it back takes longer than the checksum."""
+"""Argument that makes `crc32c` keep the GIL.
+
+By default it releases the GIL for 32 KiB or more, and getting it back takes longer than the checksum.
+"""
 
 Rows = dict[bytes, bytes | None]
 """Encoded rows by key. None removes the row."""
@@ -69,17 +72,20 @@ class Checkpoint(NamedTuple):
         return f"{f'record {self.sequence}' if self.sequence else 'the end'} of cycle {self.cycle}"
 
     def encode(self) -> bytes:
-        """Return the checkpoint as a row without its checksum."""
+        """Encode this log position for storage in the database. The caller appends the checksum."""
         return row_codec.meta_content(_CHECKPOINT.pack(*self))
 
     @classmethod
     def decode(cls, row: bytes | None) -> Checkpoint:
-        """Decode the stored row. A database without one has never had a log. Raises DamagedRow."""
+        """Decode the log position stored in the database. Raises DamagedRow.
+
+        A `row` of None means that the database has never had a log, and gives `NO_CHECKPOINT`.
+        """
         return cls(0, 0, 0) if row is None else cls(*_CHECKPOINT.unpack(row_codec.decode_meta(CHECKPOINT_KEY, row)))
 
 
 NO_CHECKPOINT: Final = Checkpoint(0, 0, 0)
-"""The checkpoint of a database that has never had a log."""
+"""Placeholder log position for a database that has never had a write-ahead log."""
 
 
 class Record(NamedTuple):
@@ -95,7 +101,7 @@ class Record(NamedTuple):
 
     @property
     def end(self) -> int:
-        """The offset of the first block after the record, or after its header if the payload is unusable."""
+        """The file offset of the next 4 KiB block after this record, or after its header if the payload is damaged."""
         return self.at + aligned(HEADER_BYTES + len(self.payload or b""))
 
 
@@ -105,7 +111,7 @@ def aligned(size: int, unit: int = BLOCK_BYTES) -> int:
 
 
 def encode_header(cycle: int, salt: int, sequence: int, synced: int, payload: bytes) -> bytes:
-    """Return the header of a record."""
+    """Return the encoded header of a write-ahead log record, with checksums for the header and for `payload`."""
     header = BytesWriter()
     header.write(_MAGIC)
     write_u64(header, cycle)
@@ -119,7 +125,10 @@ def encode_header(cycle: int, salt: int, sequence: int, synced: int, payload: by
 
 
 def unknown_format(data: bytes) -> bytes | None:
-    """Return the format of the first record in a file's content, if its header is intact and the format unknown."""
+    """Return the format tag of the log file `data` if this release does not support it, and otherwise None.
+
+    The tag is taken from the first record, whose header must be intact.
+    """
     fields, crc = data[: _FIELDS.size], data[_FIELDS.size : HEADER_BYTES]
     is_other = data.startswith(_FAMILY) and not data.startswith(_MAGIC) and crc == _CRC.pack(crc32c(fields))
     return data[: len(_MAGIC)] if is_other else None
@@ -139,7 +148,10 @@ def record_at(data: bytes, at: int) -> Record | None:
 
 
 def find_records(data: bytes, cycle: int, salt: int) -> Iterator[Record]:
-    """Yield the records of one cycle in a file's content, in file order, continuing after any damage."""
+    """Yield the records of the log file `data` that have the given `cycle` and `salt`, skipping any damage.
+
+    The two numbers identify the log records written since one start of the node.
+    """
     at = 0
     while at < len(data):
         record = record_at(data, at)

@@ -1,11 +1,13 @@
-"""Read the write-ahead log after a crash, and tell a torn tail from damage (R46, R93).
+"""Read the write-ahead log after a crash, and tell an interrupted last write from damage (R46, R93).
 
 A power failure can leave any mixture of old and new sectors in the records that were not yet synced. Recovery therefore
-replays records in sequence order from the checkpoint, and stops at the first one that is not intact. That record was
-unsynced, unless some header of the same cycle says otherwise. In that case the log is damaged.
+replays records in sequence order from the checkpoint, and stops at the first one that is not intact. Each record's
+header says how far the log was synced when the record was written. If any header shows that the bad record had been
+synced, the log is damaged. Otherwise that record was never durable, and is dropped.
 
-A log whose records are all unrecognizable has no such header. The record at a checkpoint is therefore synced before
-that checkpoint is recorded outside the database, and from then on it must be there (R118).
+A log that is wiped entirely has no header left to show the damage. The node therefore syncs the first record after a
+checkpoint, and only then notes the checkpoint in a separate file. From then on, a log without that record is
+damaged (R118).
 """
 
 from __future__ import annotations
@@ -28,23 +30,23 @@ from kvnode.server.storage.log_format import (
 
 @dataclass(slots=True)
 class _Contents:
-    """What the log's files hold of one cycle, from a checkpoint on."""
+    """What recovery found in the write-ahead log's files: the records of the node's last run, from a checkpoint on."""
 
     payloads: dict[int, memoryview] = field(default_factory=dict)
     """The intact records by sequence number."""
     places: dict[int, str] = field(default_factory=dict)
     """The file and offset of each record whose header is intact and whose payload is not."""
     is_recognized: bool = False
-    """True if any header of the cycle is intact."""
+    """True if at least one record header from the node's last run is intact."""
     synced: int = 0
     """The last sequence number that is known to have been durable."""
 
 
 def recover(folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint, manifest: str) -> Rows:
-    """Return the latest rows of the records from the database's `checkpoint` on.
+    """Replay the write-ahead log from `checkpoint`, where the database ends, and return each key's latest row.
 
-    `reached` is the checkpoint that was recorded outside the database, and `manifest` names the file to blame if the
-    database is behind. Raises DamagedRow if it is, or if a synced record is missing.
+    Raises DamagedRow if a synced record is missing, or if `checkpoint` is behind `reached`, a position that the
+    database is known to have reached earlier. `manifest` is the path of RocksDB's manifest, for the error message.
     """
     files = _read(folder)
     if checkpoint.precedes(reached):
@@ -83,10 +85,11 @@ def recover(folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint, mani
 
 
 def salvage(folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint) -> tuple[Rows, int, list[str]]:
-    """Return the latest rows of all intact records from `checkpoint` on, the number of lost records, and their files.
+    """Replay all intact records of a damaged write-ahead log from `checkpoint` on, skipping the others.
 
-    A missing segment counts as one record. If the checkpoint is older than the log, because its table file is damaged,
-    start at the log's oldest segment.
+    Return each key's latest row, the number of lost records, and the names of the files that held them. A missing log
+    file counts as one lost record. If the log is from a later run than `checkpoint`, because the database is damaged
+    too, the replay starts at the log's oldest record.
     """
     files = _read(folder)
     firsts = _first_records(files)

@@ -18,17 +18,23 @@ from kvnode.server.storage.log_files import NAMES, LogFolder
 from kvnode.server.storage.log_format import HEADER_BYTES, Checkpoint, Rows, aligned, encode_header, encode_payload
 
 _GROWTH_BYTES: Final = 256 * 1024
-"""A write that extends a segment is padded to a multiple of this size, which is room for 64 small records."""
+"""Step in which a log file grows: a write past its end is padded to a multiple of this, room for 64 small records."""
 
 
 class LogWriter:
-    """One cycle of the log. Its methods block and raise OSError, and only one thread may append at a time."""
+    """Appends records to the write-ahead log during one run of the node.
+
+    Its methods block and raise OSError, and only one thread may append at a time.
+    """
 
     def __init__(self, folder: LogFolder, start: Checkpoint, segment_bytes: int) -> None:
-        """Create or open the files, and sync them. Append nothing until `start` is durable in the database.
+        """Create or open the log's files, and sync them.
 
-        Records that a killed process left in the page cache must be durable before recovery stores their rows.
-        Otherwise a power failure could keep some of those rows and lose earlier ones.
+        The sync makes durable any records that a killed process left in the page cache, before recovery copies their
+        rows to the database. Otherwise a power failure could keep some of those rows and lose earlier ones.
+
+        `start` is the position of the first new record. The caller must store it durably in the database before
+        appending.
         """
         self.segment_bytes = segment_bytes
         self.used_bytes = 0
@@ -75,7 +81,10 @@ class LogWriter:
             self._synced = self._sequence - 1
 
     def switch_segment(self) -> None:
-        """Continue at the start of the other segment. The rows of its records must be durable in the database."""
+        """Switch to the other of the log's two files, and overwrite it from the start.
+
+        The rows that it holds must already be durable in the database.
+        """
         self.sync()
         self._segment, self._spare = self._spare, self._segment
         self.used_bytes = 0
@@ -83,14 +92,17 @@ class LogWriter:
             self._segment.truncate(usual_bytes)
 
     def write_witness(self) -> None:
-        """Record how far the log is synced, so that damage to its last records is not taken for a torn tail.
+        """Write to a separate file how far the log is synced, so that recovery can detect damage to the last records.
 
-        The witness needs no sync, because an older one is still true. It may be written during an append.
+        That file needs no sync, because an older content is still true. It may be written during an append.
         """
         self._witness.write(encode_header(self._cycle, self._salt, 0, self._synced, b""), b"", 0, HEADER_BYTES)
 
     def remove(self) -> None:
-        """Remove the files. The database must hold a durable checkpoint that says that the log is closed."""
+        """Delete the log's files.
+
+        The database must already hold all their rows, and durably record the log as closed.
+        """
         for name in NAMES:
             self._folder.remove(name)
         self._folder.sync()

@@ -1,14 +1,17 @@
-"""Rows in a write-ahead log in front of a database: group commits, checkpoints and recovery (R45, R93, R94, R118).
+"""Stores rows in a write-ahead log first, and moves them to RocksDB in the background (R45, R93, R94, R118).
 
-A group is one record of the log, and its rows stay in memory. When a segment is full, the log continues in the other
-one, and a *checkpoint* moves the full segment's rows to the database:
+Each group commit writes one log record, and its rows also stay in memory. The log alternates between two files, its
+*segments*. When one is full, the log continues in the other, and a *checkpoint* moves the full segment's rows to the
+database:
 
 1. The full segment is synced, so that the database never holds a row that a power failure could remove from the log.
 2. Its rows are written in key order, one short slice for each iteration of the event loop.
-3. The position of the new segment is written, and a thread flushes the database.
-4. That position is recorded outside the database. Now the full segment may be reused.
+3. The log position at which the new segment starts is written to the database, and a thread flushes the database.
+4. That position is also saved in a separate file, to detect a database that later loses data. Now the full segment may
+   be reused.
 
-If the current segment fills up before that, it grows by half. Then groups wait, which bounds memory and disk space.
+If the new segment fills up before the checkpoint ends, it may grow by half. After that, writes wait, which bounds
+memory and disk space.
 
 The files, the database, the threads and the timers come from outside, so that tests can run this module on a simulated
 disk and cut the power at every write.
@@ -34,33 +37,41 @@ from kvnode.server.storage.snapshot import FrozenRows
 from kvnode.server.storage.worker import Worker
 
 SEGMENT_ROWS_MAX: Final = 40_000
-"""A segment with this many distinct keys is full. Each takes about 150 bytes of memory besides its row, and a step
-of sorting them pauses the event loop for up to 8 ms.
+"""Number of distinct keys at which a write-ahead log file (segment) counts as full.
+
+Each key takes about 150 bytes of memory besides its row, and a step of sorting them pauses the event loop for up to
+8 ms.
 """
 SLICE_ROWS: Final = 256
 _SLICE_BYTES: Final = 512 * 1024
 """Maximum bytes that a checkpoint writes per event-loop iteration, which takes about half a millisecond."""
 _FEW_BYTES_MAX: Final = 64 * 1024
-"""`few_rows` gives up after this many bytes, which limits what its caller then reads for a second time."""
+"""Size at which `few_rows` gives up and returns None. It bounds what the caller's fallback scan reads again."""
 _OVERFLOW: Final = 1.5
 _RETRY_S: Final = 0.02
 _BEHIND_S: Final = 1.0
-"""How long a full segment may wait for the previous checkpoint before new writes are rejected as overloaded."""
+"""How long the log may be full, waiting for RocksDB to take earlier rows, before writes are rejected as overloaded."""
 _WITNESS_S: Final = 0.05
 _INLINE_BYTES_MAX: Final = 16 * 1024
-"""A smaller group that needs no sync is written on the event loop, because that costs less than a hand-off."""
+"""An unsynced group commit below this size is written on the event loop, which costs less than using a thread."""
 _BARRIER: Final = "checkpoint"
 """The name of a metadata value that never exists. Removing it forces a group commit without changing anything."""
 
 T = TypeVar("T")
 SaveProgress = Callable[[Checkpoint], None]
-"""A function that durably records a checkpoint outside the database. It blocks, and may be called on any thread."""
+"""A function that durably saves, in a file outside the database, the log position that the database has reached.
+
+It blocks, and may be called on any thread.
+"""
 
 
 def open_log(
     folder: LogFolder, database: Database, rows: Rows, start: Checkpoint, segment_bytes: int, save: SaveProgress
 ) -> LogWriter:
-    """Move the recovered `rows` to the database, and begin the next cycle at `start`. This blocks."""
+    """Store the `rows` recovered from the old log in the database, and open a new log at the position `start`.
+
+    This blocks.
+    """
     pending = PendingRows()
     pending.update(rows)
     # A corrupt witness would later suggest a sync, and an unreadable one cannot be overwritten in part.
@@ -78,7 +89,7 @@ def open_log(
 
 
 def _store(database: Database, pending: PendingRows, checkpoint: Checkpoint) -> None:
-    """Make the pending rows and then `checkpoint` durable in the database. This blocks."""
+    """Write the `pending` rows and then the log position `checkpoint` to the database, and flush it. This blocks."""
 
     def write(items: list[Item]) -> None:
         while not database.write(items):
@@ -96,7 +107,10 @@ def _item(checkpoint: Checkpoint) -> Item:
 
 
 class LoggedRows:
-    """Writes the groups of its `GroupCommitter` and reads rows. Use it only on the event loop's thread."""
+    """A row store that appends each group commit to a write-ahead log, and later moves the rows to RocksDB.
+
+    Use it only on the event loop's thread.
+    """
 
     def __init__(
         self,
@@ -108,35 +122,45 @@ class LoggedRows:
         fatal: Callable[[BaseException], None],
         save_progress: SaveProgress,
     ) -> None:
-        """Create the store. The thread `syncer` writes the log and `flusher` flushes, so a flush delays no commit."""
+        """Create the row store on `log` and `database`.
+
+        The thread `syncer` writes the log, and the thread `flusher` flushes the database, so that a flush delays no
+        commit.
+        """
         self.log = log
         self.groups = GroupCommitter(loop.call_soon, self._write, fatal)
         self.syncs = 0
         self.before_append: Callback = lambda: None
-        """Called on the syncer's thread before it writes a group."""
+        """A hook that the log-writing thread calls before it appends each group commit."""
         self.append_to_log: Callable[[Rows, bool], None] = log.append
         self.sync_log: Callback = log.sync
-        """Syncs the log. Fault injection replaces this callable, because a compiled `log` cannot be wrapped."""
+        """The function that syncs the log.
+
+        It is an attribute so that fault injection can replace it; the methods of the compiled `log` cannot be patched.
+        """
         self._database = database
         self._save_progress = save_progress
         self._loop = loop
         self._syncer = syncer
         self._flusher = flusher
         self._append_job = self._append, self._on_appended, self.groups.failed
-        """The arguments of `Worker.submit` for a group. Compiled code creates bound methods slowly."""
+        """The job and callbacks with which a worker thread appends to the log.
+
+        They are cached, because compiled code creates bound methods slowly.
+        """
         self._current = PendingRows()
         self._previous = PendingRows()
         """The rows of the previous log segment, until the running checkpoint has written all of them."""
         self._target: Checkpoint | None = None
-        """The position that the running checkpoint will store, or None if no checkpoint is running."""
+        """The log position up to which rows are being moved to the database, or None if no checkpoint is running."""
         self._group = Group()
-        """The group that is being written, or that waits for the running checkpoint."""
+        """The batch of rows that is being appended to the log, or that waits for room in the log."""
         self._is_waiting = False
         self._is_switching = False
         self._requests: list[Callback] = []
-        """The callbacks of `checkpoint` calls that wait for the next checkpoint."""
+        """Callbacks that wait for the next checkpoint (a move of logged rows to the database) to start and finish."""
         self._covered: list[Callback] = []
-        """The callbacks of `checkpoint` calls that wait for the running checkpoint."""
+        """Callbacks to run when the checkpoint in progress has moved its rows from the log to the database."""
         self._behind_timer: asyncio.TimerHandle | None = None
         self._is_witness_due = False
         self._is_stopped = False
@@ -216,7 +240,7 @@ class LoggedRows:
         return self._current.has(start, end) or self._previous.has(start, end) or self._database.has(start, end)
 
     def freeze(self, end: bytes) -> FrozenRows:
-        """Return the rows with keys below `end`, as they are now."""
+        """Snapshot the rows with keys below `end`, and return a function that yields them from a given key on."""
         stored, previous, current = self._database.freeze(end), self._previous.freeze(end), self._current.freeze(end)
         return lambda start: overlay(current(start), overlay(previous(start), stored(start)))
 
@@ -230,7 +254,10 @@ class LoggedRows:
         self.groups.remove_meta(_BARRIER, sync=False, callback=request)
 
     def stop(self) -> None:
-        """Start no more work. Call this when the groups are closed, and `finish` when both workers are idle."""
+        """Stop starting background work, as a step of the shutdown.
+
+        Call it after `groups` has been closed. Call `finish` once both worker threads are idle.
+        """
         self._is_stopped = True
 
     def finish(self) -> None:

@@ -1,4 +1,4 @@
-"""Read RocksDB's manifest, and write the variants of it that a salvage needs.
+"""Read RocksDB's manifest, and build substitute manifests for reading a damaged database.
 
 The manifest lists the live table and blob files, as a series of *edits* in the record format that `wal_check`
 describes. The file `CURRENT` names it. An edit is a series of tagged fields, whose integers are varints. This module
@@ -24,7 +24,7 @@ SEQUENCE_MAX: Final = 1 << 55
 _LOG_NUMBER, _NEXT_FILE, _LAST_SEQUENCE, _DELETED_TABLE, _NEW_TABLE, _NEW_BLOB_FILE = 2, 3, 4, 6, 103, 400
 _END_OF_TABLE, _OLDEST_BLOB_FILE, _EPOCH = 1, 4, 13
 _KEY_SUFFIX: Final = (1).to_bytes(8, "little")
-"""The type and sequence number with which RocksDB ends a key."""
+"""The 8 bytes that RocksDB appends to a key internally, here for sequence number 0 and the type "value"."""
 _CURRENT: Final = re.compile(rb"(MANIFEST-\d+)\n")
 
 

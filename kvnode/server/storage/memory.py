@@ -143,11 +143,11 @@ class MemoryEngine:
         return Footprint()
 
     def checkpoint(self, callback: Callback) -> None:
-        """Call `callback` soon, because there is no log."""
+        """Schedule `callback` immediately, because this engine has no write-ahead log whose rows must be moved."""
         self._call_soon(callback)
 
     def compact(self, start: bytes, end: bytes, callback: Callback, *, all_blobs: bool = False) -> None:
-        """Call `callback` soon, because replaced rows take no space."""
+        """Schedule `callback` immediately, because this engine has nothing to compact."""
         self._call_soon(callback)
 
     def crash(self, keep_unsynced: int = 0) -> MemoryDisk:

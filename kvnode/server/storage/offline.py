@@ -1,6 +1,7 @@
 """Read every intact row of a stopped node's database, without changing a byte of its directory (R91).
 
-The database is opened as a view (`views`). Before that, every file is read once, and damage is taken out of the view:
+RocksDB opens a *view*: a temporary directory with links to the database's files (`views`). Every file is first read
+once, and damaged ones are replaced in the view:
 
 | Damage | In the view |
 |---|---|
@@ -12,10 +13,10 @@ The database is opened as a view (`views`). Before that, every file is read once
 
 The intact records of the node's own log are read into memory, and take precedence over the database.
 
-An iterator stops at a corrupt block, and a sparse table's block can span many intact rows of the other tables. The
-reader therefore bisects for the next key at which an iterator works, and reads the range up to it without block
-checksums (`unverified`). If that fails too, it reads the range without the damaged table. No corrupt row gets through,
-because every row has its own checksum (R46).
+A RocksDB iterator stops at a corrupt block, although other table files may hold many intact rows in that block's key
+range. The reader therefore bisects for the next key at which an iterator works, and reads the range up to it without
+block checksums (`unverified`). If that fails too, it reads the range without the damaged table. No corrupt row gets
+through, because every row has its own checksum (R46).
 """
 
 from __future__ import annotations
@@ -45,7 +46,10 @@ from kvnode.server.storage.wal_check import numbered_files
 from kvnode.server.storage.wal_salvage import LogCopier
 
 _BISECT_BYTES = 64
-"""Precision of the search for the next readable key after a corrupt block, in bytes beyond a key's length."""
+"""Bytes of padding added to keys when bisecting for the next readable key after a corrupt block.
+
+It sets the precision.
+"""
 _TABLE = re.compile(r"\d+\.sst")
 _BLOB_FILE = re.compile(r"\d+\.blob")
 
@@ -98,9 +102,10 @@ class _Tables:
                     yield from _Tables(self.views, manifest, database).readable(rest, start, damage)
 
     def _damaged_value(self, stuck: Stuck, end: bytes, damage: Damage) -> Row | None:
-        """Return the next row without verifying it, if the error is in a blob file.
+        """Return the row at which an iterator got `stuck`, unverified, if the damage is in a blob file; otherwise None.
 
-        The seek reads only table blocks that a verified seek has just read, so it needs no child process.
+        An unverified read can crash RocksDB if a table block is corrupt. This one is safe without a child process,
+        because it reads only table blocks that have just passed their checksums.
         """
         error = seek_error(self.database, stuck.key, end)
         if error is None or _TABLE.search(error.reason):
@@ -116,7 +121,10 @@ class _Tables:
             return next(rows, None)
 
     def _unverified(self, start: bytes, end: bytes) -> Generator[Row, None, bytes]:
-        """Yield the rows of a range without block checksums. Return the lowest key that may not have been read."""
+        """Yield the rows with start <= key < end, without verifying RocksDB's block checksums.
+
+        Return `end` if the whole range was read, and otherwise the lowest key that may have been missed.
+        """
         with closing(unverified.read_range(self.database.path(), start, end)) as rows:
             while True:
                 try:
@@ -128,7 +136,10 @@ class _Tables:
                     start = max(start, key + b"\0")
 
     def _next_readable(self, stuck: bytes, end: bytes) -> bytes:
-        """Return a key after `stuck` at which a seek succeeds, as early as bisection finds one, or else `end`."""
+        """Bisect for the first key after the unreadable key `stuck` at which a seek succeeds.
+
+        Return it, or else `end`.
+        """
         width = max(len(stuck), len(end)) + _BISECT_BYTES
         low, limit = (int.from_bytes(key.ljust(width, b"\0")) for key in (stuck, end))
 
@@ -160,7 +171,10 @@ class OfflineRows:
     def scan(
         self, start: bytes = b"", end: bytes = row_codec.META_PREFIX
     ) -> Generator[tuple[bytes, KeyState], None, None]:
-        """Yield the intact rows with start <= key < end in strictly increasing order, with their deltas (R95)."""
+        """Yield the intact rows with start <= key < end in strictly increasing key order.
+
+        Changes that are stored separately from their rows (deltas) are applied (R95).
+        """
         deltas = {row_delta.key_of(name): delta for name, delta in self.scan_meta(row_delta.PREFIX)}
         for key, row in self._latest(start, end):
             try:
@@ -239,7 +253,10 @@ def _replace_damaged_files(views: Views, damage: Damage) -> None:
 
 
 def _choose_manifest(views: Views, last: LastRun, damage: Damage) -> tuple[Manifest, int]:
-    """Return a manifest of usable table files only, and the sequence number up to which they hold all writes."""
+    """Choose the manifest with which to read a possibly damaged database. It lists only usable table files.
+
+    Return it with the sequence number up to which those files hold all writes.
+    """
     usable = [name for name in views.names(".sst") if views.is_usable(name)]
     names = [file.name for file in sorted(views.rows.glob("MANIFEST-*"))]
     manifest: Manifest | None
@@ -265,10 +282,11 @@ def _choose_manifest(views: Views, last: LastRun, damage: Damage) -> tuple[Manif
 
 
 def _omits_only_leftovers(views: Views, manifest: Manifest, database: Rdict, last: LastRun) -> bool:
-    """Return whether the table files that `manifest` omits are unneeded. `database` was opened with that manifest.
+    """Return whether the table files that `manifest` does not list are mere leftovers, which must be ignored.
 
-    A crash leaves such files during a flush, a compaction or a backup, and they can bring back deleted rows. They are
-    unneeded if a node could start. If it could not, the cause may be another file, so the tables themselves decide.
+    A crash during a flush, a compaction or a backup leaves such files, and reading them could bring back deleted rows.
+    They are leftovers if the database passes the start-up check without them. If it fails, the cause may be another
+    file, so they are searched for writes that `database`, which was opened with `manifest`, lacks.
     """
     try:
         check_view(views, manifest, Limits(), last)
@@ -289,7 +307,7 @@ def _copy_rocksdb_logs(views: Views, flushed: int, damage: Damage) -> None:
 
 
 def _checkpoint(database: Rdict) -> Checkpoint:
-    """Return the database's checkpoint, or `NO_CHECKPOINT` if it is missing or unreadable."""
+    """Return the log position up to which `database` holds all rows, or `NO_CHECKPOINT` if missing or unreadable."""
     with suppress(DamagedRow), closing(read_range(database, CHECKPOINT_KEY, AFTER_ALL_KEYS)) as rows:
         for _, row in islice(rows, 1):
             return Checkpoint.decode(row)

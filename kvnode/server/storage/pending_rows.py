@@ -17,7 +17,7 @@ from kvnode.server.storage.snapshot import FrozenRows
 
 _UNSORTED_MAX: Final = 4096
 _INSERTED_MAX: Final = 128
-"""Up to this many new keys are inserted one by one, which is cheaper than a sort that compares all keys."""
+"""Up to this many new keys are inserted into the sorted key list one by one, which is cheaper than sorting it again."""
 _RUNS_MAX: Final = 32
 """If many new keys belong in more than this many places of the sorted list, the whole list is sorted again."""
 
@@ -50,13 +50,19 @@ class Snapshot:
 
 
 class PendingRows:
-    """Rows by key. They are first added with `update` and then skipped with `drop`; the two phases do not overlap."""
+    """The rows that are in the write-ahead log but not yet in RocksDB, by key.
+
+    Rows are first collected with `update`. Later, `first` and `drop` move them out in key order; no update may follow.
+    """
 
     def __init__(self) -> None:
         self.rows: Rows = {}
-        """The rows without their checksums. Callers must not modify it."""
+        """The encoded rows by key, without their checksums; None marks a removal. Callers must not modify it."""
         self._keys: list[bytes] = []
-        """The sorted keys, except for the latest additions to `rows`. The first `_dropped` are in the database."""
+        """The keys of `rows` in sorted order; the newest may still be missing.
+
+        The first `_dropped` keys have already been written to the database.
+        """
         self._dropped = 0
         self._snapshots: set[Snapshot] = set()
 
@@ -83,7 +89,10 @@ class PendingRows:
         return items
 
     def drop(self, count: int) -> None:
-        """Exclude from scans the `count` rows that `first` just returned. `rows` keeps them until it is freed."""
+        """Mark the `count` lowest remaining rows as written to the database, so that scans skip them.
+
+        They stay in `rows` for lookups by key.
+        """
         self._dropped += count
 
     def has(self, start: bytes, end: bytes) -> bool:

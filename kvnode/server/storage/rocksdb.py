@@ -36,14 +36,17 @@ from kvnode.server.storage.start_check import Recovery, check_rows
 from kvnode.server.storage.worker import Worker
 
 _SEGMENT_BYTES_MAX = 64 << 20
-"""Limits the time and memory that recovery needs, however large the write buffer is."""
+"""Maximum size of one write-ahead log file. It bounds the time and memory that recovery from a crash needs."""
 
 T = TypeVar("T")
 Scan = Generator[tuple[bytes, KeyState], None, None]
 
 
 def segment_bytes(limits: Limits) -> int:
-    """Return the size of a log segment: half a write buffer, so that one buffer holds even an overgrown segment."""
+    """Return the size of each of the two write-ahead log files: half of RocksDB's write buffer, up to a limit.
+
+    One write buffer can then hold all rows of a file, even if the file has grown by half.
+    """
     return min(limits.write_buffer_bytes // 2, _SEGMENT_BYTES_MAX)
 
 
@@ -118,12 +121,12 @@ class RocksEngine:
 
     @property
     def writable(self) -> bool:
-        """False while free disk space is below the reserve."""
+        """False while the disk is too full for normal writes. Writes that free space may still be allowed."""
         return self.space.writable
 
     @property
     def has_reserve(self) -> bool:
-        """False while the free space is down to what the engine needs for itself."""
+        """Whether the disk still has room for flushes and compactions. If not, even deletes must be rejected."""
         return self.space.has_reserve
 
     def free_bytes(self) -> int:
@@ -149,7 +152,10 @@ class RocksEngine:
         return self._track(self._rows.scan(start, min(end, row_codec.META_PREFIX), reverse, row_codec.decode))
 
     def scan_meta(self, prefix: str) -> Generator[tuple[str, bytes], None, None]:
-        """Yield the metadata names that start with `prefix` and their values, like `scan`."""
+        """Lazily yield the metadata names that start with `prefix` and their values, in byte order.
+
+        Close the generator if you do not exhaust it.
+        """
         start = row_codec.meta_key(prefix)
         end = start + b"\xff"  # Names are UTF-8, which never contains this byte.
         return self._track(_named(self._rows.scan(start, end, False, row_codec.decode_meta)))

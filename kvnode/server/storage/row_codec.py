@@ -39,7 +39,7 @@ is always smaller.
 
 _crc32c: Final = crc32c
 _JOINED_BYTES_MAX: Final = 4096
-"""Up to this size, joining a key and its row costs less than a second call of `crc32c`."""
+"""Up to this row size, key and row are concatenated and checksummed in one call, which is cheaper than two."""
 _HEAD: Final = struct.Struct(">BB5I")
 _CRC: Final = struct.Struct(">I")
 _HEAD_BYTES: Final = 22
@@ -61,7 +61,10 @@ def encode(key: bytes, state: KeyState) -> bytes:
 
 
 def encode_committed(key: bytes, ballot: Ballot, body: bytes) -> bytes:
-    """Encode the row of a key that has only a committed body. It equals `encode`'s result, but is built faster."""
+    """Encode the row of a key that has only the value `body`, committed at `ballot`.
+
+    It is a faster form of `encode`.
+    """
     unchecked = _HEAD.pack(ROW_FORMAT, _COMMITTED, 0, 0, len(body), 0, 0) + ballot + body
     return unchecked + _CRC.pack(_checksum(key, unchecked))
 

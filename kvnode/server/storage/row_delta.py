@@ -1,11 +1,12 @@
 """Row deltas: a key's new state, encoded without the values that its stored row already holds (R95).
 
 A replica that accepts a tombstone must keep the old value until the tombstone is committed. A delta records that step
-without writing the value again. It is a metadata value, and names its base row by a fingerprint, so a delta whose row
-has been replaced has no effect, whichever of the two a crash leaves behind.
+without writing the value again. It is stored separately from the row, as a metadata value, and contains the ballots of
+the row that it applies to. If a crash leaves a delta behind after its row was replaced, it therefore has no effect.
 
-A state has three bodies: the accepted one, the committed one and the overlay entry. For each, the delta holds either
-the whole body, or its header and the position of the base row's body that has the same content.
+A key's state has up to three values: the accepted one, the committed one and the latest eventual write. For each, the
+delta holds either the whole value, or its version and times with a reference to the row's value that has the same
+content.
 """
 
 from __future__ import annotations
@@ -19,9 +20,15 @@ from kvnode.core.model.record import ENTRY_BODY_AT, NO_RECORD, Entry, KeyState, 
 from kvnode.server.storage.row_codec import raise_damaged
 
 PREFIX: Final = "delta/"
-"""Name prefix of the metadata values that hold deltas. The row key follows in hexadecimal."""
+"""Name prefix of the metadata values that hold deltas (changes stored separately from their rows).
+
+The row's key follows in hexadecimal.
+"""
 SHARED_BYTES_MIN: Final = 512
-"""Smallest content that a delta refers to. A smaller one costs less to write again than a delta and its removal."""
+"""Minimum size of a value that a delta refers to instead of repeating it.
+
+Writing a smaller value again costs less than writing a delta and removing it later.
+"""
 
 _CONTENT_AT: Final = (BODY_HEADER_BYTES, BODY_HEADER_BYTES, ENTRY_BODY_AT + BODY_HEADER_BYTES)
 _INLINE: Final = -1
@@ -37,7 +44,7 @@ class _Delta(msgspec.Struct, array_like=True):
 
 
 def name_of(key: bytes) -> str:
-    """Return the name of the metadata value that holds the delta of the row `key`."""
+    """Return the metadata name under which the delta (a separately stored change) of the row `key` is kept."""
     return PREFIX + key.hex()
 
 
@@ -47,7 +54,10 @@ def key_of(name: str) -> bytes:
 
 
 def encode(base: KeyState, state: KeyState) -> bytes:
-    """Return the delta from `base` to `state`, or empty bytes if `state` has a new large value or no large value."""
+    """Encode `state` as a delta that refers to the large values of the stored row `base` instead of repeating them.
+
+    Return empty bytes if a delta does not help, because `state` has no large value, or one that `base` lacks.
+    """
     held = _contents(base)
     bodies: list[tuple[bytes, int]] = []
     for body, content, at in zip(_bodies(state), _contents(state), _CONTENT_AT, strict=True):
@@ -66,9 +76,10 @@ def encode(base: KeyState, state: KeyState) -> bytes:
 
 
 def apply(key: bytes, base: KeyState, encoded: bytes) -> KeyState:
-    """Return the state that a delta describes, or `base` itself if the delta was made for another row.
+    """Apply an encoded delta (a separately stored change) to the row `base`, and return the key's new state.
 
-    Raises DamagedRow if the delta is malformed.
+    Return `base` itself if the delta was made for another version of the row. Raises DamagedRow if the delta is
+    malformed.
     """
     try:
         delta = msgspec.msgpack.decode(encoded, type=_Delta)
@@ -100,5 +111,8 @@ def _contents(state: KeyState) -> list[bytes]:
 
 
 def _fingerprint(state: KeyState) -> list[bytes]:
-    """Return the fields that identify a row with a value. A ballot has one record, and a version has one entry."""
+    """Return the ballots and the eventual write's version, by which a delta identifies the row that it applies to.
+
+    They suffice, because each ballot and each version belongs to only one value.
+    """
     return [state.promised, state.accepted_ballot, state.committed_ballot, entry_version(state.overlay)]

@@ -17,7 +17,7 @@ _DAMAGE: Final = frozenset(
 """The errno values that mean unreadable data. Other errors, such as a missing permission, can be corrected."""
 _CHUNK_BYTES: Final = 1 << 20
 _PAGE_BYTES: Final = 4096
-"""The kernel reads whole pages, so no smaller read gets closer to a bad sector."""
+"""Size of the reads that are retried around a bad sector. Smaller ones would not help: the kernel reads whole pages."""
 
 
 def is_damage(error: OSError) -> bool:

@@ -18,7 +18,11 @@ from kvnode.server.storage.group_commit import GROUP_BYTES_MAX
 MIB: Final = 1 << 20
 _TABLE_BYTES_MAX: Final = 64 * MIB
 _TABLES_PER_COMPACTION: Final = 16
-"""A level is ten times as large as the one above, so a compaction normally reads one file and about eleven below it."""
+"""Maximum size of one compaction's input, in table files.
+
+Each RocksDB level is ten times as large as the one above, so a compaction normally reads one file and about eleven from
+the next level.
+"""
 _OTHER_FILES_BYTES: Final = 4 * MIB
 """Room for a new manifest, the options and RocksDB's own log messages."""
 
@@ -34,7 +38,7 @@ class Sizes:
 
     capacity_bytes: int
     buffer_bytes: int
-    """Size of a memtable, and of the two log segments together."""
+    """Size of one RocksDB memtable. The two files of the write-ahead log together have the same size."""
 
     @classmethod
     def of(cls, limits: Limits, path: Path) -> Sizes:
@@ -50,7 +54,10 @@ class Sizes:
 
     @property
     def compaction_bytes(self) -> int:
-        """Largest input of a compaction, except for one from level 0, which RocksDB cannot divide."""
+        """Maximum bytes that one compaction reads.
+
+        A compaction of level 0 may read more, because RocksDB cannot split it.
+        """
         return _TABLES_PER_COMPACTION * self.table_bytes
 
     @property
@@ -59,15 +66,18 @@ class Sizes:
         return max(2 * MIB, min(BACKLOG_BYTES_MAX, self.capacity_bytes // 32))
 
     def flush_needs(self, log_bytes: int) -> int:
-        """Return the space for the log to reach its largest size, and for all of its rows to be flushed.
+        """Return the free disk space needed for the write-ahead log to reach its largest size, and for flushing it all.
 
-        While RocksDB is behind, the log grows to one and a half times its normal size, plus the last group commit.
+        `log_bytes` is the log's current size. While RocksDB is behind, the log grows to one and a half times its normal
+        size, plus the last group commit.
         """
         largest_bytes = 3 * self.buffer_bytes // 2 + min(GROUP_BYTES_MAX, self.backlog_bytes)
         return max(0, largest_bytes - log_bytes) + largest_bytes + _OTHER_FILES_BYTES
 
     def compaction_needs(self, all_bytes: int, top_bytes: int, old_blob_bytes: int) -> int:
-        """Return the space for the output of the largest possible compaction. Only one runs at a time.
+        """Return the free disk space that the largest possible compaction needs for its output.
+
+        Only one runs at a time.
 
         Args:
             all_bytes: The size of all table files.
@@ -79,5 +89,8 @@ class Sizes:
 
     @property
     def margin_bytes(self) -> int:
-        """The part of the reserve for deletes, and for the writes that were admitted before the disk became full."""
+        """Free space to reserve beyond what flushes and compactions need.
+
+        It is for deletes, and for the writes that were already admitted when the disk became full.
+        """
         return self.backlog_bytes + self.buffer_bytes

@@ -1,7 +1,7 @@
 """A snapshot of an engine's rows, which can be read in pages and in any order while writes continue (R115).
 
-It holds the rows of all completed groups, and perhaps those of the group that is being written. Until it is closed, it
-keeps the files and the memory of those rows, also after they have been replaced.
+It includes all completed writes, and perhaps those of the group commit in progress. Until it is closed, its rows keep
+using disk space and memory, even if they have been overwritten.
 """
 
 from __future__ import annotations
@@ -12,9 +12,10 @@ from kvnode.core.model.record import KeyState
 from kvnode.server.storage import row_codec, row_delta
 
 FrozenRows = Callable[[bytes], Iterator[tuple[bytes, bytes | None]]]
-"""Yields a fixed set of encoded rows in key order, from a given key on. None stands for a removed row.
+"""A function that takes a start key, and yields a snapshot's (key, encoded row) pairs from there in key order.
 
-A call invalidates the iterator of the previous one. The rows are released with the last reference to the function.
+A row of None means that the key was removed. Each call invalidates the previous call's iterator. The snapshot is
+released with the last reference to the function.
 """
 
 
@@ -22,7 +23,11 @@ class Snapshot:
     """The key states that an engine held at one moment."""
 
     def __init__(self, rows: FrozenRows, deltas: Iterable[tuple[str, bytes]]) -> None:
-        """Wrap frozen `rows`. `deltas` are the stored row deltas (name and encoding) of the same moment."""
+        """Create a snapshot from `rows`, a function that yields the rows as they were at one moment.
+
+        `deltas` are the changes that were stored separately from those rows at that moment, as (metadata name,
+        encoding).
+        """
         self._rows: FrozenRows | None = rows
         self._deltas = {row_delta.key_of(name): encoded for name, encoded in deltas}
 

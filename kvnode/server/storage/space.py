@@ -1,13 +1,13 @@
-"""Disk space of the on-disk engine: the reserve, the sizes of its files, and manual compaction (R68, R95).
+"""Monitors the storage engine's free disk space and file sizes, and runs manual compactions (R68, R95).
 
 There are two thresholds of free space. The *working space* is what a flush and compaction may need; below it,
 nothing is written. The *reserve* is larger; below it, only writes that free space are accepted. Both follow
 the sizes of the files, which a thread measures periodically. The output of a running compaction counts as free space,
 because the working space provides for it.
 
-rocksdict releases the GIL in `compact_range`, which therefore runs on a thread without stalling the event loop. It
-keeps the GIL in `live_files`, which grows with the database and is not used, and in `set_options`, which syncs files
-and is used only at an operator's request.
+rocksdict releases the GIL in `compact_range`, which therefore runs on a thread without stalling the event loop. Two of
+its calls keep the GIL, and are avoided: `live_files`, whose cost grows with the database, is not used here, and
+`set_options`, which syncs files, is used only at an operator's request.
 """
 
 from __future__ import annotations
@@ -32,23 +32,27 @@ _MEASURE_S: Final = 1.0
 _MEASURE_TIGHT_S: Final = 0.1
 """Interval between measurements while the disk is nearly full."""
 _AMPLE_BYTES: Final = 1 << 30
-"""Space above the reserve that cannot be used up between two measurements. With less, each write checks the free space.
+"""Spare disk space above which writes skip the free-space check, because it lasts until the next periodic measurement.
 
-Each system call in the sync thread releases the GIL, and reacquiring it costs both threads about 20 us.
+The check is a system call, which releases the GIL. Reacquiring it costs the writing thread and the event loop about
+20 us each.
 """
 _UNLIMITED_BYTES: Final = 1 << 60
 """Stands for the free space of a file system that reports no size. There, only a failed write shows a full disk."""
 _TIGHT_BYTES: Final = 256 * MIB
 _SLICE_BYTES_MAX: Final = 256 * MIB
-"""Size of one step of a manual compaction. A node that stops waits for the current step."""
+"""Maximum bytes that one step of a manual compaction covers. This bounds a shutdown, which waits for the step."""
 
 
 class SpaceMonitor:
-    """Compares the free disk space with the reserve, and keeps `GroupCommitter.has_space` up to date."""
+    """Monitors the free disk space, and sets `GroupCommitter.has_space` to whether normal writes still fit."""
 
     def __init__(self, path: Path, limits: Limits, groups: GroupCommitter, database: Rdict) -> None:
         self.configured_bytes = limits.disk_reserve_bytes
-        """The setting `disk_reserve_bytes`: the minimum reserve. Half of it is the minimum kept for compaction."""
+        """The setting `disk_reserve_bytes`: the least free space at which normal writes are accepted.
+
+        Deletes may use up to half of it; the other half is kept for compaction.
+        """
         self.appears_full = False
         """Set by fault injection to reject writes although there is space."""
         self._path = path
@@ -59,7 +63,7 @@ class SpaceMonitor:
         self._unfinished_bytes = 0
         """Size of the table and blob files that are being written or deleted."""
         self._spare_bytes = 0
-        """Free space above the reserve at the last measurement."""
+        """By how much the free space exceeded `reserve_bytes`, the minimum for normal writes, when last measured."""
         self._footprint = Footprint()
         self._lock = threading.Lock()
         self._is_closed = threading.Event()
@@ -70,7 +74,7 @@ class SpaceMonitor:
 
     @property
     def reserve_bytes(self) -> int:
-        """The free space below which writes are rejected."""
+        """The free space below which writes are rejected, except those that free space."""
         return max(self.configured_bytes, self._needs_bytes + self._sizes.margin_bytes)
 
     @property
@@ -80,7 +84,7 @@ class SpaceMonitor:
 
     @property
     def writable(self) -> bool:
-        """False while free disk space is below the reserve.
+        """False while the disk is too full for normal writes.
 
         Space is checked during writes, and on every access while the value is False.
         """
@@ -91,7 +95,7 @@ class SpaceMonitor:
 
     @property
     def has_reserve(self) -> bool:
-        """False while free disk space is below the working space."""
+        """Whether the disk still has room for flushes and compactions. If not, even deletes must be rejected."""
         return self._groups.has_space or self._usable_bytes() >= self.working_bytes
 
     def check(self) -> None:
@@ -212,7 +216,7 @@ class SpaceMonitor:
             self._groups.has_space = False
 
     def _top_bytes(self) -> int:
-        """Return the size of level 0 and of the level into which it is merged, rounded up."""
+        """Return the size of RocksDB's level 0 and of the level that it is compacted into, each rounded up to MiB."""
         rows = (self._database.property_value("rocksdb.levelstats") or "").splitlines()[2:]
         top = (0, self._property("base-level"))
         return sum((int(size_mib) + 1) * MIB for level, _, size_mib in map(str.split, rows) if int(level) in top)

@@ -1,15 +1,18 @@
 """Check that a database and its logs are complete, before anything opens them for writing (R46, R47, R118).
 
-RocksDB takes a damaged end of its manifest for a torn write, opens an earlier state, and deletes the table files that
-this state does not list. Conversely, it refuses a manifest of which a power failure left a sector unwritten. The bytes
-alone cannot tell the two apart. The check therefore takes the manifest up to its first record that is not intact, opens
-that state in a read-only view, and accepts it if nothing is missing from it:
+RocksDB mishandles two faults in its manifest, the list of its table files. It mistakes a damaged end for an interrupted
+write, falls back to an earlier state, and deletes the newer table files. Conversely, it refuses to open after a
+harmless power failure that left one sector of the manifest unwritten.
 
-- Its table files exist.
-- Its checkpoint is at least the one that the node recorded outside the database.
+The two cases look alike, so this module opens the database read-only with the intact part of the manifest, and accepts
+that state if no data is missing from it:
+
+- All listed table files exist.
+- The database's position in the write-ahead log (its checkpoint) is not behind the one saved in `progress.json`.
 - The write-ahead log holds every synced record from that checkpoint on.
-- Without such a log, as after a clean stop or a run of release 0.1 or 0.2, either RocksDB's own log continues where the
-  manifest ends, or no unlisted table file holds newer writes. This covers the releases that record no checkpoint.
+- If the node left no log, as after a clean stop or a run of release 0.1 or 0.2, then either RocksDB's own log continues
+  where the manifest ends, or no unlisted table file holds newer writes. This covers the releases that record no
+  checkpoint.
 """
 
 from __future__ import annotations
@@ -37,18 +40,21 @@ from kvnode.util import files
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """The result of the check: what a start must do to bring the database up to date."""
+    """The result of checking a database at start-up: the logged rows to replay, and the files to repair."""
 
     log: LogFolder
     checkpoint: Checkpoint = NO_CHECKPOINT
     rows: Rows = field(default_factory=dict)
-    """The latest rows of the log's records from `checkpoint` on."""
+    """Each key's latest row among the write-ahead log records that the database does not hold yet."""
     manifest: Manifest | None = None
     torn_logs: dict[Path, int] = field(default_factory=dict)
     """The size to which RocksDB's newest log must be cut, if its tail is torn."""
 
     def prepare_database(self) -> None:
-        """Remove what RocksDB would reject although it does not need it. Raises OSError."""
+        """Repair harmless damage that would keep RocksDB from opening the database. Raises OSError.
+
+        This cuts torn ends off RocksDB's manifest and log, and deletes its IDENTITY file if that is unreadable.
+        """
         identity = self.log.path / "IDENTITY"  # RocksDB restores it from the manifest.
         if identity.exists() and not sectors.read(identity)[1]:
             identity.unlink()
@@ -80,7 +86,7 @@ def check_rows(path: Path, limits: Limits, last: LastRun) -> Recovery:
 
 
 def check_view(views: Views, manifest: Manifest, limits: Limits, last: LastRun) -> Recovery:
-    """Check that the database is complete in the state that `manifest` describes.
+    """Open the database read-only with `manifest`, check that no rows are missing, and return what to replay.
 
     Raises DamagedRow if rows may be missing, and StorageError or OSError for other failures.
     """

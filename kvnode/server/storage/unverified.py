@@ -19,7 +19,7 @@ from typing import Final
 from rocksdict import AccessType, Options, Rdict, ReadOptions
 
 _FILES_OPEN_MAX: Final = 64
-"""Table files kept open for each view, besides those that an iterator is reading."""
+"""Maximum number of table files that a read-only database keeps open, besides those that an iterator is reading."""
 _STALL_S: Final = 60
 """The child process ends if one row takes this long."""
 _SIZES: Final = struct.Struct(">II")
@@ -27,7 +27,7 @@ _SIZES: Final = struct.Struct(">II")
 
 
 def open_read_only(folder: str, options: Options | None = None) -> Rdict:
-    """Open the view in `folder`. Without `options`, a damaged table does not keep the others from being read."""
+    """Open the RocksDB database in `folder` read-only. With the default options, it opens despite damaged tables."""
     if options is None:
         options = Options(raw_mode=True)
         options.set_paranoid_checks(False)
@@ -37,7 +37,10 @@ def open_read_only(folder: str, options: Options | None = None) -> Rdict:
 
 
 def read_range(folder: str, start: bytes, end: bytes) -> Generator[tuple[bytes, bytes], None, bool]:
-    """Yield what seem to be the rows with start <= key < end of a view. Return whether `end` was reached."""
+    """Yield the rows with start <= key < end of the database in `folder`, without verifying block checksums.
+
+    A child process reads them, and they may be corrupt. Return whether it reached `end`.
+    """
     line = [sys.executable, "-P", __file__, folder, start.hex(), end.hex()]
     with TemporaryFile(dir=folder) as rows:
         child = subprocess.run(line, stdin=subprocess.DEVNULL, stdout=rows, stderr=subprocess.DEVNULL, check=False)

@@ -1,7 +1,7 @@
 """Open a database for reading, without changing a byte of its directory.
 
-Even a read-only open through rocksdict rewrites a file. A *view* is therefore a temporary directory with links to the
-table and blob files and a manifest, which need not be the stored one.
+Even a read-only open through rocksdict rewrites a file. RocksDB therefore opens a *view* instead: a temporary directory
+with symbolic links to the table and blob files. The view's manifest is the database's own, or a substitute.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Stuck(NamedTuple):
     """The key at which a database iterator stopped because of an error, and the reason."""
 
     key: bytes
-    """The lowest key that the iterator has not read."""
+    """The key at which the iterator failed: all lower keys of its range have been read."""
     reason: str
 
 
@@ -45,7 +45,10 @@ class Views:
         self.rows = rows
         self.scratch = scratch
         self.files = {file.name: file for suffix in (".sst", ".blob") for file in numbered_files(rows, suffix)}
-        """The path to which a view links each file name. Callers may add files or substitute copies in `scratch`."""
+        """The database's files by name, each with the path that is opened in its place.
+
+        Callers may add files, or substitute repaired copies that they keep in `scratch`.
+        """
 
     def names(self, suffix: str) -> list[str]:
         """Return the names of the files that end in `suffix`."""
@@ -55,9 +58,10 @@ class Views:
     def open(
         self, manifest: Manifest, options: Options | None = None, names: Iterable[str] | None = None
     ) -> Iterator[Rdict]:
-        """Open a view with `manifest`, and with the files `names` or else all.
+        """Open the database read-only, in a temporary directory with `manifest` and links to its files.
 
-        Without `options`, it opens even if table files are damaged. Raises StorageError and OSError.
+        `names` limits the files to link. With the default `options`, the database opens even if table files are
+        damaged. Raises StorageError and OSError.
         """
         with TemporaryDirectory(dir=self.scratch) as folder:
             for name in self.files if names is None else names:
@@ -78,7 +82,10 @@ class Views:
                 yield database
 
     def manifest_of(self, tables: Iterable[str], sequence: int = SEQUENCE_MAX) -> Manifest:
-        """Return a manifest of `tables` and of all blob files; see `Manifest.of_files`."""
+        """Build a RocksDB manifest that lists `tables` and all blob files.
+
+        Rows with a sequence number above `sequence` stay hidden.
+        """
         sizes = {name: self.files[name].stat().st_size for name in tables}
         return Manifest.of_files(self.rows, sizes, self.names(".blob"), sequence)
 
@@ -116,9 +123,10 @@ class Views:
         return [name for name in self.names(".sst") if name not in listed and self.is_usable(name)]
 
     def hides_rows(self, database: Rdict) -> bool:
-        """Return whether table files that the manifest of `database` does not list hold writes that it lacks.
+        """Return whether table files missing from the manifest of `database` hold writes that `database` lacks.
 
-        The leftovers of a compaction do not, because they hold no sequence number above the manifest's last one.
+        Files left over from a compaction do not count, because they hold no sequence number above the manifest's last
+        one.
         """
         if not (tables := self.unlisted(database)):
             return False

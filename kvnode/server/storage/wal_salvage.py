@@ -32,17 +32,20 @@ class LogCopier:
     """Copies the logs of one database. Pass them to `copy` oldest first."""
 
     def __init__(self, flushed: int) -> None:
-        """Create a copier. `flushed` is the manifest's last sequence number; the logs must hold all later writes."""
+        """Create a copier for RocksDB's logs, which should hold all writes after the sequence number `flushed`."""
         self._flushed = flushed
         self._lost = 0
         self._following = 0
         """The sequence number of the next batch, or 0 if it is unknown."""
         self._is_damaged = False
-        """True if damage follows the last intact batch. The next intact batch will show how many writes were lost."""
+        """True if a damaged region has been skipped since the last intact write batch.
+
+        The next intact batch's sequence number will show how many writes were lost.
+        """
 
     @property
     def lost(self) -> int:
-        """A lower bound on the number of writes that were left out. A torn tail is not a loss."""
+        """A lower bound on the number of writes lost to damage. A last write that a crash cut short does not count."""
         return self._lost + self._is_damaged
 
     def copy(self, log: bytes, copy: IO[bytes]) -> None:
@@ -62,10 +65,11 @@ class LogCopier:
 
 
 def torn_tail(folder: Path, *, may_have_lost: bool) -> dict[Path, int]:
-    """Return the newest log in `folder` with its intact size, if a power failure left a sector of it unwritten (R46).
+    """Return {path: intact size} for RocksDB's newest log in `folder` if a power failure tore its end, else {} (R46).
 
-    Such a sector reads as zeros, and RocksDB rejects it. These logs do not say what was synced, so the record counts as
-    torn only if no complete batch follows it, or if the operator has accepted the loss of unsynced writes (R48).
+    A sector that was never written reads as zeros, and RocksDB rejects the log. The log does not say what was synced,
+    so the zeros count as a torn end only if no complete write batch follows them, or if the operator has accepted the
+    loss of unsynced writes (`may_have_lost`, R48).
     """
     logs = [log for log in numbered_files(folder, ".log") if log.stat().st_size]
     if not logs:

@@ -15,7 +15,10 @@ from kvnode.server.storage.group_commit import Callback
 
 
 class Worker:
-    """Runs jobs on its own thread. Callers bound the queue by waiting for a job before they submit another like it."""
+    """Runs jobs in order on its own thread.
+
+    The queue has no limit, so a caller must wait for its job to finish before it submits another of the same kind.
+    """
 
     def __init__(self, name: str, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
