@@ -43,11 +43,11 @@ from kvnode.server.messages import Message, MessageError
 from kvnode.server.net.chunks import LARGE_BYTES, ChunkReceiver, ChunkSender
 
 WRITE_HIGH_WATER_BYTES: Final = 256 * 1024
-"""A link is full when its transport buffers more than this, which is room for one frame of `BATCH_BYTES` in flight."""
+"""Unsent bytes in a link's transport above which the link counts as full. One frame of `BATCH_BYTES` fits below it."""
 LINGER_S: Final = 1.0
-"""How long the peer of a closed link has to read the GOODBYE before the connection is reset."""
+"""How long a closed link waits for the peer to read the final GOODBYE message before it resets the connection."""
 SHORT_BYTES: Final = 4096
-"""Reads of up to this size are always decoded immediately, because they cost no more than a small request."""
+"""Received data up to this size is decoded at once instead of being queued. It costs no more than a small request."""
 PINGS_MAX: Final = 256
 """Maximum PINGs between two ticks. A healthy peer sends few, and each reply costs as much as a small request."""
 REASON_CHARACTERS_MAX: Final = 500
@@ -116,7 +116,10 @@ class PeerHandler(Protocol):
         """Handle the messages of one frame. Raises MessageError for malformed content, which closes the link."""
 
     def on_heartbeat(self, index: int, reply: m.HeartbeatReply) -> None:
-        """Handle a heartbeat reply from node `index`. `Dialer.delivered_ns` tells what the reply confirms."""
+        """Handle a heartbeat reply from node `index`.
+
+        The heartbeat may have overtaken large messages; `Dialer.delivered_ns` tells which messages have arrived.
+        """
 
     def on_unreachable(self, index: int) -> None:
         """Handle a failed or closed connection to node `index`. The dialer will retry."""
@@ -330,9 +333,10 @@ class SocketLink(asyncio.Protocol):
         self._outbox_bytes += sum(map(len, taken))
 
     def delivered_ns(self, replied_ns: int) -> int:
-        """Return the send time of the latest PING before which every message has arrived.
+        """Return a time such that the peer has received every message that was sent on this link before it.
 
-        `replied_ns` is the send time of a PING that was just answered, which may have overtaken a large message.
+        `replied_ns` is the send time of a PING that was just answered. The result is earlier than that if the PING may
+        have overtaken a large message.
         """
         chunks = self._chunks_out
         return min(replied_ns, chunks.pings_ns[0]) if chunks is not None and chunks.pings_ns else replied_ns
@@ -391,7 +395,7 @@ class SocketLink(asyncio.Protocol):
         return not self._has_received
 
     def wait(self, is_waiting: bool) -> None:
-        """Set whether this link has requests waiting in the fair queue, which pauses reading. Called by the owner."""
+        """Set whether this link has requests that wait their turn in the scheduler. Reading is paused while it has."""
         self.is_waiting = is_waiting
         self._update_reading()
 
@@ -494,7 +498,10 @@ class SocketLink(asyncio.Protocol):
             self._owner.on_buffered(self)
 
     def begins_small(self, data: bytes) -> bool:
-        """Return whether `data` starts with a frame under an eighth of its size, which suggests many small frames."""
+        """Guess whether the received `data` holds many small frames.
+
+        It is assumed to if it starts with a frame that takes less than an eighth of it.
+        """
         length = int.from_bytes(data[:HEADER_BYTES], "big")
         return length < len(data) // 8 and not self._decoder.is_mid_frame
 

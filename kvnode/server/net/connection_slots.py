@@ -129,7 +129,10 @@ class ConnectionSlots:
         )
 
     def _make_room(self, group: _Group) -> bool:
-        """Return whether `group` can take a main connection, after closing a silent one if necessary."""
+        """Return whether `group`, the connections that share a limit, has room for a client's main connection.
+
+        If it is full, make room by closing a main connection that has long been silent, if there is one.
+        """
         if len(group.main) < group.limit:
             return True
         if (silent := group.find_silent()) is not None:
@@ -137,7 +140,10 @@ class ConnectionSlots:
         return silent is not None
 
     def _close_extra(self, group: _Group) -> None:
-        """Close extra connections until the group is within its limit. Busy ones stay while there are spare slots."""
+        """Close clients' optional (extra) connections until `group` is within its connection limit.
+
+        One with a request in flight stays open unless the group exceeds the limit by more than `SPARE_CONNECTIONS`.
+        """
         while group.excess > 0:
             link = next((link for link in group.extra if link.is_idle), None)
             if link is None and group.excess <= SPARE_CONNECTIONS:

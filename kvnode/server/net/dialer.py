@@ -92,7 +92,10 @@ class _Peer:
         self.median_ms = 0.0
         """The median of `samples_ms`, which every tick needs."""
         self.rough_ms: deque[tuple[float, float]] = deque(maxlen=_SAMPLES)
-        """Pairs of (clock sample, error bound) from the slow heartbeat replies since the last fast one."""
+        """Imprecise samples of the peer's clock, as (offset, error bound), from heartbeats with a long round trip.
+
+        A precise sample clears them.
+        """
         self.rtt_ms: float | None = None
         self.attempt: asyncio.Task[None] | None = None
         self.connection: SocketLink | None = None
@@ -213,7 +216,10 @@ class Dialer:
         return self._peers[index].rtt_ms
 
     def delivered_ns(self, index: int, replied_ns: int) -> int:
-        """Return the time before which node `index` has received everything, given a PING that it just answered."""
+        """Return a time such that node `index` has received every message that was sent to it before that time.
+
+        `replied_ns` is the send time of a PING that the node has just answered.
+        """
         link = self.links[index]
         return replied_ns if link is None else link.delivered_ns(replied_ns)
 
@@ -323,7 +329,7 @@ class Dialer:
         return True
 
     def on_buffered(self, link: SocketLink) -> None:
-        """Do nothing, because links between nodes have their own buffer limits."""
+        """Do nothing. Only client links share a memory budget; each link between nodes has its own limit."""
 
     def on_writable(self, link: SocketLink) -> None:
         """Do nothing, because no work waits for an outbound link to become writable."""

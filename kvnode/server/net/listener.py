@@ -96,7 +96,7 @@ class Listener:
         self._buffers = BufferBudget(limits.clients_bytes_max)
         self.slots = ConnectionSlots(limits)
         self._unadmitted: dict[SocketLink, None] = {}
-        """The links that have a socket but no slot, because they are in their handshake or closing; oldest first."""
+        """The links that count against the limit on handshakes: those in their handshake or closing, oldest first."""
         self.connections = 0
         """Number of admitted links, from both clients and nodes."""
         self._dropped = 0
@@ -190,8 +190,8 @@ class Listener:
     def reply_to_ping(self, link: SocketLink, sent_ns: int) -> Message:
         """Return the reply to a PING.
 
-        A node gets this machine's clock, for measuring offsets (R4), and this node's state. A client gets the cluster
-        time (R24).
+        Another node gets this machine's raw clock, for measuring clock offsets (R4), and this node's epoch and load. A
+        client gets the time that the nodes have agreed on (R24).
         """
         clock = self._runtime.clock
         if link.kind == "node":
