@@ -1,6 +1,7 @@
-"""The replica's side of request batching: one reply for the items of a batch that had the usual outcome (R97).
+"""The replica's side of request batching: one reply acknowledges all requests of a batch that succeeded (R97).
 
-`kvnode.server.cluster.batching` describes the exchange.
+A request that needs another answer, such as a rejection, gets a separate message. `kvnode.server.cluster.batching`
+describes the exchange.
 """
 
 from __future__ import annotations
@@ -39,29 +40,32 @@ class BatchAcks:
         self._is_closed = False
 
     def next_item(self) -> int:
-        """Begin the next item, and return the request number for an ordinary reply to it."""
+        """Move on to the batch's next request, and return the number to use if that request needs a separate reply."""
         self._acks.append(None)
         return item_number(self._number, len(self._acks) - 1)
 
     def ack(self, ack: bytes) -> None:
-        """Acknowledge the current item."""
+        """Put `ack` into the batch's reply, as the acknowledgement of the request that is being handled."""
         self._acks[-1] = ack
 
     def await_row(self, register: Register) -> None:
-        """Delay the reply until the row with the register's latest state is durable.
+        """Delay the batch's reply until the latest state of `register` is on disk.
 
-        The caller must write that row with this object as its callback.
+        The caller must write that state, and pass this object as the write's callback.
         """
         self._registers.append(register)
         self._states.append(register.latest)
 
     def close(self) -> None:
-        """End the batch, and reply now if no row is pending."""
+        """Mark all requests of the batch as handled, and send the reply now unless it still waits for disk writes."""
         self._is_closed = True
         self._reply_if_durable()
 
     def __call__(self) -> None:
-        """Handle the completion of the next row. Rows complete in the order in which they were written."""
+        """Handle the completion of one of the batch's disk writes, and send the reply after the last.
+
+        Writes complete in the order in which they were submitted.
+        """
         self._registers[self._durable].on_durable(self._states[self._durable])
         self._durable += 1
         self._reply_if_durable()

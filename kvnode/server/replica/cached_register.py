@@ -15,11 +15,11 @@ MISSED: Final = Ballot(b"\xff" * BALLOT_BYTES)
 _ROW_OVERHEAD_BYTES: Final = 600
 """Memory overhead of one decoded row, measured with `sys.getsizeof` for an accepted and a committed record."""
 LARGE_ROW_BYTES: Final = _ROW_OVERHEAD_BYTES + SHARED_BYTES_MIN
-"""The register size from which a value may be large enough to write a delta instead of the whole row."""
+"""Minimum in-memory size of a key's state at which it can pay to write only a change instead of the whole row."""
 
 
 class CachedRegister(Register):
-    """A register with the cache's bookkeeping fields."""
+    """A key's Paxos state in the replica's cache, with the fields that eviction and write-back need."""
 
     __slots__ = ("dirty_s", "is_dirty", "is_listed", "is_used", "key", "needs_recovery", "size_bytes")
 
@@ -30,14 +30,15 @@ class CachedRegister(Register):
         self.is_dirty = False
         """True while the register has a commit that has not been written to disk."""
         self.is_listed = False
-        """True while the register is in the cache's list of those that may be dirty."""
+        """True while the key is in the cache's write-back list, because it may have a commit that is not on disk."""
         self.dirty_s = 0.0
-        """Monotonic time at which the register was listed as possibly having an unwritten commit."""
+        """Monotonic time at which the key joined the cache's write-back list, with a commit that was only in memory."""
         self.needs_recovery = key_state.accepted_ballot
         """Non-empty if this node may have missed a chosen value, and must ask other replicas for the key (R65).
 
-        It is MISSED, the ballot of a commit that the purge floor rejected, or that of the proposal that the row held
-        when it was loaded. That proposal may have been chosen and served before this node was killed.
+        It is the ballot in doubt, and a commit at or above it clears it. It is MISSED after an outage, the ballot of a
+        commit that was rejected because the key might have been purged, or the ballot of a proposal found on disk. That
+        proposal may have been chosen and served before this node was killed.
         """
         self.size_bytes = memory_bytes(key_state)
 

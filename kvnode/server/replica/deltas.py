@@ -1,10 +1,12 @@
-"""The row deltas that this replica has stored, and reads of rows with their deltas applied (R95).
+"""Keeps a replica's deltas: small changes that are stored beside a row, to avoid rewriting its large value (R95).
 
-`kvnode.server.storage.row_delta` defines the encoding. All deltas are also held in memory, so a read costs no second
-lookup. A delta normally lasts milliseconds, until the commit of its tombstone replaces the row.
+A typical delta records a proposed delete, and lasts milliseconds, until the committed tombstone replaces the row. All
+deltas are also held in memory, so a read costs no second lookup. `kvnode.server.storage.row_delta` defines the
+encoding.
 
-At most `_COUNT_MAX` deltas are held, over rows that a clean stop has room to write in full; older releases do not know
-deltas. Beyond that, the caller writes whole rows.
+A clean stop merges all deltas into their rows, because older releases cannot read deltas. The total size of those rows
+is therefore limited by the free disk space, and their number by `_COUNT_MAX`. Beyond either limit, the caller writes
+whole rows.
 """
 
 from __future__ import annotations
@@ -21,11 +23,14 @@ _COUNT_MAX: Final = 16_384
 _BYTES_MIN: Final = 4 << 20
 _BYTES_MAX: Final = 128 << 20
 _FREE_PART: Final = 4
-"""The free disk space divided by this limits the total size of the rows that have deltas."""
-_LINGER_S: Final = 10.0
-"""Age from which a delta may be merged into its row to make room for newer deltas.
+"""Rows that have a delta (a separately stored change) may total at most 1 / `_FREE_PART` of the free disk space.
 
-A delta lasts that long if its tombstone is waiting for a quorum, or if it holds a promise.
+A clean stop needs that room to rewrite them.
+"""
+_LINGER_S: Final = 10.0
+"""Age after which a delta (a separately stored change) may be merged into its row, to make room for new deltas.
+
+A delta gets that old only if it holds a promise, or a delete that is still waiting for a quorum.
 """
 
 
@@ -39,30 +44,30 @@ class _Held:
 
 
 class Deltas:
-    """Writes, applies and removes the deltas of one storage engine."""
+    """Writes, applies and removes deltas: small changes stored beside a row, to avoid rewriting its large value."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self.held: dict[bytes, _Held] = {
             row_delta.key_of(name): _Held(encoded, 0, 0.0) for name, encoded in engine.scan_meta(row_delta.PREFIX)
         }
-        """The deltas by row key, oldest first."""
+        """The changes that are stored separately from their rows (deltas), by row key, oldest first."""
         self.is_closed = False
-        """Set when the node stops. Messages that arrive while it drains must not leave new deltas."""
+        """True once the node is stopping. Later writes must store whole rows, so that no delta stays on disk."""
         self._row_bytes = 0
         self._row_bytes_max = _BYTES_MIN
         self._superseded: list[bytes] = []
         self._now_s = 0.0
 
     def apply(self, key: bytes, row: KeyState) -> KeyState:
-        """Return the stored state of a key, given its row. Raises DamagedRow."""
+        """Return `row` with the key's separately stored change (delta) applied, if it has one. Raises DamagedRow."""
         held = self.held.get(key)
         return row if held is None else row_delta.apply(key, row, held.encoded)
 
     def apply_all(
         self, rows: Generator[tuple[bytes, KeyState], None, None]
     ) -> Generator[tuple[bytes, KeyState], None, None]:
-        """Yield the rows of a scan with their deltas applied."""
+        """Yield the rows of a scan, each with its separately stored change (delta) applied, if it has one."""
         try:
             for key, row in rows:
                 yield key, self.apply(key, row)
@@ -70,14 +75,18 @@ class Deltas:
             rows.close()
 
     def is_current(self, key: bytes) -> bool:
-        """Return whether the key's delta applies to its row. After a crash, the row may be the newer of the two."""
+        """Return whether the key's delta (a separately stored change) was made for the row that is now on disk.
+
+        A crash can leave an old delta behind after the row was replaced.
+        """
         row = self._engine.load(key) or EMPTY_KEY_STATE
         return self.apply(key, row) is not row
 
     def encode(self, key: bytes, state: KeyState, row_bytes: int) -> bytes:
-        """Return the delta from the key's row to `state`, or empty bytes if the whole row must be written.
+        """Encode `state` as a delta, a change to the key's stored row that does not repeat its large value.
 
-        No write of the key's whole row may be in flight, because the delta refers to the row that is readable now.
+        Return empty bytes if the whole row must be written instead. The delta refers to the row that is readable now,
+        so no write of that row may be in flight.
         """
         is_full = len(self.held) >= _COUNT_MAX or self._row_bytes + row_bytes > self._row_bytes_max
         if self.is_closed or (is_full and self.held and key not in self.held):
@@ -85,15 +94,18 @@ class Deltas:
         return row_delta.encode(self._engine.load(key) or EMPTY_KEY_STATE, state)
 
     def put(self, key: bytes, encoded: bytes, row_bytes: int, sync: bool, callback: Callable[[], None]) -> None:
-        """Write a result of `encode`, after `supersede` has dropped the key's previous delta."""
+        """Write `encoded` to disk as the key's delta, a change that is stored separately from its row.
+
+        The caller must first drop any previous delta with `supersede`. `row_bytes` is the size of the whole row.
+        """
         self.held[key] = _Held(encoded, row_bytes, self._now_s)
         self._row_bytes += row_bytes
         self._engine.put_meta(row_delta.name_of(key), encoded, sync=sync, callback=callback)
 
     def supersede(self, key: bytes) -> None:
-        """Drop the key's delta, because the caller is about to replace or remove the row.
+        """Forget the key's delta (a separately stored change), because its row is about to be replaced or removed.
 
-        The stored copy is removed later, so that no crash keeps the removal and loses the new row.
+        The delta is deleted from disk only later. Otherwise a crash could lose both the delta and the new row.
         """
         held = self.held.pop(key, None)
         if held is not None:
@@ -101,14 +113,18 @@ class Deltas:
             self._superseded.append(key)
 
     def remove_superseded(self) -> None:
-        """Remove the stored deltas whose rows have been replaced."""
+        """Delete from disk the deltas (separately stored changes) whose rows have since been replaced."""
         for key in self._superseded:
             if key not in self.held:
                 self._engine.remove_meta(row_delta.name_of(key), sync=False, callback=None)
         self._superseded.clear()
 
     def tick(self, now_s: float) -> list[bytes]:
-        """Remove superseded deltas, and return the keys whose whole rows should be written to make room for more."""
+        """Delete obsolete deltas (separately stored changes), and return keys whose rows the caller should rewrite.
+
+        Those are a few keys with old deltas, if the deltas are near their limit. Rewriting them makes room for new
+        ones.
+        """
         self._now_s = now_s
         self.remove_superseded()
         if len(self.held) * 2 < _COUNT_MAX and self._row_bytes * 8 < _BYTES_MIN:

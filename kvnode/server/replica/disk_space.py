@@ -1,6 +1,6 @@
-"""Disk backpressure: determine whether the replica accepts all writes, only those that need no space, or none (R68).
+"""Disk backpressure: determine whether the replica accepts all writes, only deletes and the like, or none (R68).
 
-`kvnode.core.full_disk` decides which writes need no space.
+`kvnode.core.full_disk` decides which writes a nearly full disk still accepts.
 """
 
 from __future__ import annotations
@@ -13,7 +13,10 @@ from kvnode.core.model.record import KeyState, Record
 from kvnode.server.storage.engine import Engine
 
 _ROUNDS_MAX: Final = 4096
-"""Maximum number of remembered rounds that may use the disk's reserve. A forgotten round's Accept is rejected."""
+"""Maximum number of Paxos rounds that are remembered as allowed on a nearly full disk.
+
+Beyond it the oldest are forgotten, and their Accepts may be rejected.
+"""
 
 
 class DiskSpace:
@@ -47,21 +50,29 @@ class DiskSpace:
         return not self._is_too_slow and (engine.writable or engine.has_reserve)
 
     def admit_round(self, ballot: Ballot) -> None:
-        """Let the round with `ballot`, which only reads and deletes, use the reserve."""
+        """Allow the Paxos round with `ballot` to write to a nearly full disk, because it only reads and deletes."""
         if len(self._rounds) >= _ROUNDS_MAX:
             self._rounds = dict.fromkeys(list(self._rounds)[_ROUNDS_MAX // 2 :])
         self._rounds[ballot] = None
 
     def may_prepare(self, key_state: KeyState, ballot: Ballot, now_ms: int) -> bool:
-        """Return whether a nearly full disk accepts a Prepare: of an admitted round, a purge or a transaction's end."""
+        """Return whether a nearly full disk accepts a Paxos Prepare at `ballot`.
+
+        It does if the round only reads and deletes (`admit_round`), if the key is deleted or expired, or if the key has
+        a transaction to finish.
+        """
         return self.may_free and (ballot in self._rounds or full_disk.admits_prepare(key_state, now_ms))
 
     def may_accept(self, key_state: KeyState, ballot: Ballot, record: Record) -> bool:
-        """Return whether a nearly full disk accepts a proposal."""
+        """Return whether a nearly full disk accepts the Paxos proposal `record`.
+
+        It does if the round only reads and deletes (`admit_round`), or if the proposal deletes a stored key or finishes
+        a transaction.
+        """
         return self.may_free and (ballot in self._rounds or full_disk.admits_proposal(key_state, record))
 
     def may_delete(self, key_state: KeyState, body: bytes) -> bool:
-        """Return whether `body` deletes a stored key, and the disk accepts writes that free space."""
+        """Return whether `body` is a tombstone for a stored key, and the disk has room at least for deletes."""
         return self.may_free and full_disk.deletes_stored_key(key_state, body)
 
     def reason(self) -> str:

@@ -24,10 +24,11 @@ GAPS_MAX: Final = 32_768
 
 
 def is_deleted(state: KeyState) -> bool:
-    """Return whether a state shows no value and hides no write that a complete scan must look for (R71).
+    """Return whether a key is certainly deleted on this replica, so that scans may skip it (R71).
 
-    A proposal hides nothing if it repeats the visible tombstone, as the rounds of a purge do. Any other tombstone may
-    have replaced an acknowledged proposal. An expired value is not deleted, because that depends on a clock (R63).
+    It is not if it may hide an acknowledged write: in a transaction's lock, in an empty CRDT, or behind a pending
+    proposal. Even a proposed delete may have replaced an acknowledged proposal, unless it only repeats the visible
+    tombstone, as a purge does. An expired value does not count as deleted, because that depends on a clock (R63).
     """
     body = visible_body(state)
     if not body_is_absent(body) or (state.accepted_ballot and state.accepted.body != body):
@@ -53,7 +54,7 @@ class Gaps:
         self._on_resized(len(ranges) - before)
 
     def on_put(self, key: bytes, state: KeyState) -> None:
-        """Remove `key` from its tombstone-only range, unless the `state` about to be written is deleted too."""
+        """Before `state` is written, stop scans from skipping `key` as deleted, unless `state` is a tombstone too."""
         ranges = self.partitions.get(key[:2])
         if ranges is not None and ranges.end_of(key) and not is_deleted(state):
             self.exclude(key)

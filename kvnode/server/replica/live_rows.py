@@ -11,7 +11,7 @@ from kvnode.server.replica.gaps import is_deleted
 from kvnode.server.replica.register_cache import Registers
 
 RUN_MIN: Final = 8
-"""Number of consecutive tombstones from which one seek costs less than reading them."""
+"""Minimum number of consecutive tombstones for which seeking past them is cheaper than reading them."""
 _NO_GAPS: Final = RangeSet()
 
 
@@ -27,9 +27,10 @@ class LiveRows:
         self._found: list[tuple[bytes, bytes]] = []
 
     def rows(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState], None, None]:
-        """Yield the rows of one partition with start <= key < end, skipping known runs of tombstones.
+        """Yield the rows of one partition with start <= key < end, skipping known runs of consecutive tombstones.
 
-        The caller must still expect tombstones. One is yielded for each seek, so that it can limit the work.
+        Some tombstones are still yielded, including one before each skip, so that the caller can count and limit the
+        work.
         """
         gaps = self._registers.gaps.partitions.get(start[:2], _NO_GAPS)
         run_start, run_end, run_rows = start, start, 0
@@ -91,7 +92,10 @@ class LiveRows:
                 self._found.append((run_start, run_end))
 
     def record(self, start: bytes, rows: list[tuple[bytes, KeyState]]) -> int:
-        """Record the runs of tombstones in consecutive `rows` read from `start`. Return the number of tombstones."""
+        """Remember the runs of consecutive tombstones in `rows`, so that scans skip them. Return the tombstone count.
+
+        `rows` must be the unfiltered result of a scan that began at the key `start`.
+        """
         gaps, run_start, run_end, run_rows, deleted = _NO_GAPS, b"", b"", 0, 0
         for key, key_state in rows:
             is_gone = self._is_deleted(key, key_state)
@@ -108,7 +112,10 @@ class LiveRows:
         return deleted
 
     def finish(self) -> None:
-        """Save the runs of tombstones that the scan found, except for keys whose pending writes may hold a value."""
+        """Remember the runs of tombstones that this scan found, so that later scans skip them.
+
+        Keys with a pending write that may hold a value are left out.
+        """
         if not self._found:
             return
         registers = self._registers

@@ -8,14 +8,20 @@ from kvclient.wire.values import Ballot
 from kvnode.server.storage.engine import Engine
 
 _PREFIX: Final = "floor/"
-"""Name prefix of the metadata values; the partition number follows."""
+"""Name prefix of the metadata value that stores a partition's purge floor. The partition number follows."""
 
 
 def load_floors(engine: Engine) -> dict[bytes, Ballot]:
-    """Return the stored floors, by the two bytes with which a partition's row keys begin."""
+    """Load each partition's purge floor, the ballot that its absent keys count as having promised.
+
+    The result's keys are the partition numbers as two bytes.
+    """
     return {int(name[len(_PREFIX) :]).to_bytes(2, "big"): Ballot(floor) for name, floor in engine.scan_meta(_PREFIX)}
 
 
 def save_floor(engine: Engine, partition: bytes, floor: Ballot) -> None:
-    """Write a partition's floor. It is durable no later than the writes that follow it."""
+    """Write a partition's purge floor, the ballot that its absent keys count as having promised.
+
+    It becomes durable no later than the writes that follow it.
+    """
     engine.put_meta(f"{_PREFIX}{int.from_bytes(partition, 'big')}", floor, sync=True, callback=None)

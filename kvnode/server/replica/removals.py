@@ -1,10 +1,13 @@
-"""The keys that this replica has purged lately, by which it can take a record from below its purge floor (R145).
+"""Tracks the keys that this replica has recently purged, so that repair can safely give it old values (R145).
 
-A floor cannot tell a purged key from one that was never here. A replica that reads an unsettled record proves that the
-key is not purged anywhere at that moment (R35). The receiver therefore gives the sender a *mark* before that read, and
-takes the record unless it has removed the key since the mark.
+A replica normally rejects a value for an absent key if the value's ballot is at or below the *purge floor*, the highest
+ballot of the keys that it has purged. The floor cannot tell a purged key from one that never arrived.
 
-At most `KEYS_MAX` keys are held. Beyond that they are forgotten, and all earlier marks prove nothing.
+A value that another replica holds, and has not marked as ready to purge, was not purged anywhere when it was
+read (R35). The receiver therefore gives the sender a *mark*, its count of purged keys, before that read. It accepts the
+value unless it has purged the key since that mark.
+
+At most `KEYS_MAX` keys are remembered. Beyond that, all are forgotten, and earlier marks become invalid.
 """
 
 from __future__ import annotations
@@ -18,12 +21,12 @@ _COUNT_BITS: Final = 38
 class Removals:
     """Counts the keys that this process has purged, to tell whether a key was purged after a given count (*mark*).
 
-    The marks of a node's processes do not overlap.
+    The count starts from a higher base after each restart, so that marks from before it are never taken as valid.
     """
 
     def __init__(self, incarnation: int) -> None:
         self.mark = incarnation << _COUNT_BITS
-        """The number of the latest removal, which is always positive."""
+        """A counter that grows with every purged key. It is always positive."""
         self._oldest = self.mark
         self._numbers: dict[bytes, int] = {}
 
@@ -36,5 +39,5 @@ class Removals:
         self._numbers[key] = self.mark
 
     def has_spared(self, key: bytes, mark: int) -> bool:
-        """Return whether `key` has certainly not been purged since the removal counter had the value `mark`."""
+        """Return whether `key` has certainly not been purged since the count of purged keys was `mark`."""
         return self._oldest <= mark <= self.mark and self._numbers.get(key, 0) <= mark

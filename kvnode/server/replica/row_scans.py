@@ -1,4 +1,4 @@
-"""Reads ranges of rows without filling the register cache, in which a key's state may be newer than its row."""
+"""Range scans of a replica's rows on disk, which load no keys into the cache but respect its newer states."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from kvnode.server.replica.row_traits import held_bytes
 from kvnode.server.storage.engine import Engine
 
 _LISTED_BYTES_MAX: Final = 1 << 20
-"""Largest write backlog whose keys `unwritten` lists: at most about 5,000."""
+"""Maximum bytes of pending disk writes for which `unwritten` still lists the keys; about 5,000 keys at most."""
 _TESTS_MIN: Final = 8
 
 
 class RowScans:
-    """Scans of the rows on disk, corrected by the cached registers."""
+    """Scans ranges of rows on disk, and takes into account the newer states of keys that are in the cache."""
 
     def __init__(
         self,
@@ -33,7 +33,11 @@ class RowScans:
         arriving: dict[bytes, CachedRegister],
         load: Callable[[bytes], CachedRegister],
     ) -> None:
-        """Create the scanner. `load` moves a register from `arriving` to `cache`, which scans otherwise only read."""
+        """Create the scanner.
+
+        `arriving` holds new keys whose first disk write bypassed `cache` and is still pending. `load` moves one of them
+        into `cache`; that is the only change that a scan makes to the cache.
+        """
         self._engine = engine
         self._deltas = deltas
         self._cache = cache
@@ -43,9 +47,9 @@ class RowScans:
         """By partition, the keys that were committed before their first row reached the local disk."""
 
     def stored(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[tuple[bytes, KeyState], None, None]:
-        """Yield the stored rows with start <= key < end, with their deltas applied.
+        """Yield the rows on disk with start <= key < end, with any separately stored changes (deltas) applied.
 
-        If a row may not be durable yet, its key's register is in the cache when the row is yielded.
+        A row may not be durable yet. In that case its key is in the cache, where the caller can find the durable state.
         """
         scan = self._engine.scan(start, end, reverse)
         if self._arriving:
@@ -79,10 +83,10 @@ class RowScans:
         return bool(stored.accepted_ballot if register is None else register.needs_recovery)
 
     def may_hide(self, key: bytes, stored: KeyState) -> bool:
-        """Return whether a key may have an acknowledged write that its visible value does not reflect (R71).
+        """Return whether a key may have an acknowledged write that this replica does not show to readers (R71).
 
-        The write may be in a proposal, in a transaction intent, or among CRDT operations that cancel out on this
-        replica. `stored` is the key's row on disk.
+        The write may be in an uncommitted Paxos proposal, in a transaction's lock, or among CRDT operations that cancel
+        out on this replica. `stored` is the key's row on disk.
         """
         register = self._cache.get(key)
         key_state = stored if register is None else register.durable
@@ -91,9 +95,9 @@ class RowScans:
         return body_tag(key_state.overlay, ENTRY_BODY_AT) >= EMPTY_CRDT
 
     def visible(self, key: bytes, stored: KeyState, now_ms: int) -> bytes:
-        """Return the body that a reader sees for a key (R8), or empty bytes if the key is absent or expired.
+        """Return the encoded value that a reader sees for a key (R8), or empty bytes if the key is absent or expired.
 
-        `stored` is the key's row on disk. A cached register takes precedence, because it may be newer.
+        `stored` is the key's row on disk. The key's state in the cache takes precedence, because it may be newer.
         """
         register = self._cache.get(key)
         body = visible_body(stored if register is None else register.durable)
@@ -102,9 +106,10 @@ class RowScans:
         return body
 
     def occupied(self, prefixes: list[bytes], start: bytes, end: bytes) -> list[bytes]:
-        """Return the partition prefixes among `prefixes` that may have a name with start <= name < end.
+        """Return the partitions among `prefixes` that may hold a key from `start` up to `end`; a scan skips the rest.
 
-        A test costs about a third of the seek that it saves, so the tests end once most of them have found a row.
+        `start` and `end` do not include the partition prefix. Testing a partition costs about a third of scanning it,
+        so once most tests have found a row, the remaining partitions are returned untested.
         """
         found: list[bytes] = []
         for at, prefix in enumerate(prefixes):
@@ -115,10 +120,10 @@ class RowScans:
         return found
 
     def rows(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[tuple[bytes, KeyState], None, None]:
-        """Yield the rows of one partition with start <= key < end, like `Engine.scan`.
+        """Yield the rows of one partition with start <= key < end, in key order or its reverse.
 
-        A key that other replicas have committed before its first row reached the local disk is included with an empty
-        state. A client's scan, like its reads, therefore sees the keys that it has just written.
+        A new key that is committed but has not reached the local disk is included, with an empty state; its value is in
+        the cache. A client's scan therefore sees the keys that the client has just written.
         """
         scan = self.stored(start, end, reverse)
         rowless = self.rowless.get(start[:2])
@@ -126,9 +131,9 @@ class RowScans:
         return _with(scan, sorted(keys, reverse=reverse), reverse) if keys else scan
 
     def few_rows(self, start: bytes, end: bytes) -> list[tuple[bytes, KeyState]] | None:
-        """Return the rows with start <= key < end as a list, or None if the caller must scan them with `rows`.
+        """Return the rows with start <= key < end as a list, or None if the caller must use the slower `rows`.
 
-        The result is None unless the range is short and its stored rows need no correction.
+        The result is None if the range has many rows, or if pending writes or separately stored changes may affect it.
         """
         if self._arriving or self._deltas.held or start[:2] in self.rowless:
             return None
@@ -157,7 +162,7 @@ class RowScans:
         return rows, True
 
     def tick(self) -> None:
-        """Remove the keys whose rows have reached the disk from `rowless`. Rows are written in submission order."""
+        """Remove the keys whose writes have completed from `rowless`, the committed keys that are not on disk yet."""
         for partition, keys in list(self.rowless.items()):
             keys -= {key for key in keys if (register := self._cache.get(key)) is None or not register.pins}
             if not keys:

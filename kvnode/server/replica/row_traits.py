@@ -9,7 +9,10 @@ from kvnode.server.cluster.view import RING_PREFIX
 
 
 def is_plain(key: bytes, key_state: KeyState) -> bool:
-    """Return whether a key holds only values without an expiry, has no transaction state, and is no ring key."""
+    """Return whether a key holds an ordinary value that needs no background work.
+
+    It must have no tombstone, expiry time or transaction state, and must not be an internal key for membership changes.
+    """
     committed, overlay = key_state.committed, key_state.overlay
     if overlay and is_expiring(overlay, ENTRY_BODY_AT):
         return False
@@ -20,12 +23,12 @@ def is_plain(key: bytes, key_state: KeyState) -> bool:
 
 
 def is_expiring(body: bytes, at: int = 0) -> bool:
-    """Return whether the body at offset `at` is a tombstone, an empty CRDT or a value with an expiry time."""
+    """Return whether the encoded value at offset `at` is a tombstone or an empty CRDT, or has an expiry time."""
     return body_is_absent(body, at) or expiry_ms(body, at) > 0
 
 
 def held_bytes(key_state: KeyState) -> int:
-    """Return the payload size of a key's state: both records with their deduplication tables, and the overlay entry."""
+    """Return the total size of a key's accepted and committed values, deduplication tables, and eventual write."""
     accepted, committed = key_state.accepted, key_state.committed
     records_bytes = len(accepted.body) + len(accepted.dedup_table) + len(committed.body) + len(committed.dedup_table)
     return records_bytes + len(key_state.overlay)

@@ -1,10 +1,12 @@
-"""The replica's side of tombstone purging: anchor, settle and remove, each durable before it is acknowledged (R35).
+"""The replica's side of tombstone purging (R35).
 
-This module also removes rows that hold only a promise, and raises the partition's floor (the promise of all its absent
-keys) to cover it (R6). `repair.purge_steps` drives the steps, and `core.paxos.register` holds their rules.
+A purge has three steps, each durable before it is acknowledged. *Anchor* starts the tombstone's grace period, *settle*
+marks it as ready to remove, and *remove* deletes its row. `repair.purge_steps` drives the steps, and
+`core.paxos.register` holds their rules. The keys of a batch are independent, and share only their reply (R149).
 
-Anchoring and settling each write one row atomically. A removal writes the floor and then deletes the row, in log order
-(R36), so a crash leaves neither change, only the floor, or both. The keys of a batch share only their reply (R149).
+A removed key's Paxos promise must survive, so it is merged into the partition's *floor*, the ballot that all absent
+keys count as having promised. The floor is written before the row is deleted, so a crash cannot lose both (R36). Rows
+that hold nothing but a promise are removed in the same way (R6).
 """
 
 from __future__ import annotations
@@ -40,14 +42,14 @@ _OUTCOMES: Final = {
 }
 
 _STEP_BYTES: Final = 200
-"""Approximate cost of one purge step for the repair budget: one small row."""
+"""Bytes charged to the repair rate limit for one step of a tombstone's purge: about one small row."""
 _ACK: Final = struct.Struct(">BQ")
-"""The acknowledgement of an item of `PurgeBatch`: the outcome and the age, as in `PurgeReply`."""
+"""Layout of the reply for one key of a `PurgeBatch`: the outcome, and the milliseconds since its purge began."""
 ACK_BYTES: Final[int] = _ACK.size
 
 
 def parse_ack(ack: bytes) -> tuple[int, int]:
-    """Return the outcome and the age in an acknowledgement of `ACK_BYTES` bytes."""
+    """Decode the reply for one key of a `PurgeBatch`: its outcome, and the milliseconds since its purge began."""
     outcome, age_ms = _ACK.unpack(ack)
     return outcome, age_ms
 
@@ -76,7 +78,7 @@ class Tombstones:
         return {m.PurgeBatch: self.on_batch, m.Anchor: self.on_step, m.Settle: self.on_step, m.Remove: self.on_step}
 
     def on_batch(self, link: Link, batch: m.PurgeBatch) -> None:
-        """Perform one step for each key of a batch, and reply once all of their states are durable (R149)."""
+        """Perform one of the three purge steps on each tombstone of a batch, and reply once all are durable (R149)."""
         step, acks = batch.step, BatchAcks(link, batch.number)
         if not 0 <= step < len(m.PURGE_STEPS):
             raise m.MessageError(f"PurgeBatch has the unknown step {step}")
@@ -103,7 +105,7 @@ class Tombstones:
             acks.close()
 
     def on_step(self, link: Link, message: m.PurgeStep) -> None:
-        """Perform one step for one key, for a node of release 0.4."""
+        """Perform a purge step on a single tombstone. Only release 0.4 sends these; later ones send batches."""
         if not self._takes(link, message.number, message.epoch, [(message.key, message.ballot)]):
             return
         step, now_ms = m.PURGE_STEPS.index(type(message)), self._clock.wall_ms()
@@ -117,7 +119,10 @@ class Tombstones:
     def _perform(
         self, step: int, key: bytes, ballot: Ballot, now_ms: int, horizon: Ballot
     ) -> tuple[CachedRegister, Verdict]:
-        """Apply a step to the key's register. After DONE, the caller must write or remove the row."""
+        """Apply the purge step `step` to the key's tombstone in memory, and return the key's register and the result.
+
+        If the result is DONE, the caller must write or remove the row.
+        """
         register = self._registers.get(key)
         if step == m.PURGE_ANCHOR:
             # the commit discards any older proposal or eventual write that the tombstone supersedes
@@ -135,14 +140,14 @@ class Tombstones:
 
     @property
     def has_room(self) -> bool:
-        """Always true: `on_row` handles each row immediately."""
+        """Whether the background row scan may pass in more rows. Always true, because `on_row` queues nothing."""
         return True
 
     def on_row(self, key: bytes, key_state: KeyState) -> bool:
-        """Remove a row that holds only a promise older than gc_grace, and raise the purge floor to that promise (R6).
+        """Remove the key's row if it holds nothing but a Paxos promise older than the tombstone grace period (R6).
 
-        The floor acts as the promise of all absent keys. Without this cleanup, reads and deletes of keys that never
-        existed would fill the disk with such rows.
+        The promise is merged into the partition's purge floor, the ballot that all absent keys count as having
+        promised. Without this cleanup, reads and deletes of keys that never existed would fill the disk with such rows.
         """
         if not key_state.promised or key_state.accepted_ballot or key_state.committed_ballot or key_state.overlay:
             return False
@@ -171,7 +176,10 @@ class Tombstones:
         return self._acceptor.takes(link, number, epoch, frees_space=True)
 
     def _horizon(self, now_ms: int) -> Ballot:
-        """Return the greatest ballot to which a removal may raise a floor (R36)."""
+        """Return the greatest ballot that a purge may leave behind as the promise of all absent keys (R36).
+
+        It is `max_offset` ahead of `now_ms`. A later one would block new keys.
+        """
         return ballot_greatest_at(timestamp_from_ms(now_ms + self._view.max_offset_ms))
 
     def _remove(self, register: CachedRegister, on_durable: Callable[[], None]) -> None:

@@ -10,8 +10,8 @@ class Undecided:
     """The keys with a proposal that this node has accepted but does not know to be chosen.
 
     Maps each row key to the time of its latest Accept, in insertion order. Requests incur one dictionary operation per
-    Accept and one per commit. Beyond `keys_max` keys, new proposals are not tracked; the row walker finds
-    those that stay undecided.
+    Accept and one per commit. Beyond `keys_max` keys, new proposals are not tracked; the background scan of all rows
+    finds those that stay undecided.
     """
 
     __slots__ = ("_keys_max", "_since_s", "now_s", "overflowed")
@@ -28,7 +28,10 @@ class Undecided:
         return len(self._since_s)
 
     def __contains__(self, key: bytes) -> bool:
-        """Return whether the key has a recently accepted proposal. Keys that `hurry` added do not count."""
+        """Return whether the key has a recently accepted proposal.
+
+        Keys added as already overdue (`hurry`) do not count.
+        """
         return self._since_s.get(key, -inf) > -inf
 
     def note(self, key: bytes) -> None:
@@ -39,9 +42,10 @@ class Undecided:
             self.overflowed += 1
 
     def hurry(self, key: bytes) -> None:
-        """Add `key` as already overdue, so that its undecided proposal, which blocks other work, is resolved now.
+        """Track `key` as already overdue, so that its undecided proposal is resolved now.
 
-        Does nothing if the key is already tracked or the table is full.
+        Use this when other work waits for the proposal. Does nothing if the key is already tracked or the table is
+        full.
         """
         if key not in self._since_s and len(self._since_s) < self._keys_max:
             self._since_s[key] = -inf
@@ -52,7 +56,7 @@ class Undecided:
             del self._since_s[key]
 
     def oldest(self, before_s: float, count: int) -> list[bytes]:
-        """Examine the first `count` keys; remove and return those with a proposal accepted before `before_s`."""
+        """Of the first `count` tracked keys, remove and return those whose proposal was accepted before `before_s`."""
         if not self._since_s:
             return []
         first = list(islice(self._since_s.items(), count))

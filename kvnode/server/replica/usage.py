@@ -1,11 +1,12 @@
 """Counts the live keys, live bytes and tombstones of each store on this node (R133).
 
-The Merkle trees already read every row at startup and see every change, so they feed these counts: a partition is
-counted when its trees are built, and dropped with them when the ring changes. Nothing is stored on disk. An expired
-value counts as live until its tombstone is committed (R63), and a tombstone counts until it is ready to be purged.
+The Merkle trees already read every row at startup and see every change, so they feed these counts. A partition is
+counted when its trees are built, and its counts are dropped with its trees when the ring changes. Nothing is stored on
+disk. An expired value counts as live until its tombstone is committed (R63), and a tombstone counts until it is ready
+to be purged.
 
-Every declared store has its own counts. Each partition also has room for a limited number of undeclared stores, and
-counts any further ones together under `OTHERS`, until it is next built.
+Every *declared* store, one that the configuration lists, has its own counts. So do a limited number of other stores in
+each partition. Any further ones are counted together under `OTHERS`, until the partition is counted again.
 """
 
 from __future__ import annotations
@@ -18,9 +19,12 @@ if TYPE_CHECKING:
     from mypy_extensions import i64
 
 OTHERS: Final = ""
-"""The name under which undeclared stores are counted together. No store can have it."""
+"""The name under which stores that the configuration does not list are counted together. No store can have it."""
 UNDECLARED_MAX: Final = 65_536
-"""Maximum number of counts of undeclared stores, divided equally among the partitions. Each takes about 250 bytes."""
+"""Maximum number of separate counters for stores that the configuration does not list.
+
+They are divided equally among the partitions. Each takes about 250 bytes.
+"""
 
 
 class Usage(NamedTuple):
@@ -59,7 +63,7 @@ class PartitionUsage:
         self._view = view
         self._room = UNDECLARED_MAX // view.partitions
         self.copies = copies
-        """The replication factors of the stores that this node replicates in the partition."""
+        """The distinct replication factors of the stores for which this node is a replica of the partition."""
         self.stores: dict[bytes, Counts] = {}
         self.totals: dict[str, Counts] | None = None
         """The node's totals by store, or None until this partition is included in them."""
@@ -68,11 +72,15 @@ class PartitionUsage:
 
     @property
     def has_others(self) -> bool:
-        """Whether some undeclared stores are counted together."""
+        """Whether the partition has so many unconfigured stores that some of them share one counter."""
         return b"" in self.stores
 
     def on_change(self, key: bytes, old: i64, new: i64, grown_bytes: int) -> None:
-        """Count a change of a row key's `item_hash` from `old` to `new`, and of its `live_size` by `grown_bytes`."""
+        """Update the counts of live keys, bytes and tombstones after a change of `key`.
+
+        `old` and `new` are the key's Merkle tree hashes, which are 0 if it is absent, odd if it has a value, and even
+        for a tombstone. `grown_bytes` is the change of its size.
+        """
         keys = (new & 1) - (old & 1)
         self.counts(key).add(keys, grown_bytes, (1 if new else 0) - (1 if old else 0) - keys)
 
@@ -105,15 +113,18 @@ class StoreUsage:
         self._view = view
         self.partitions: list[PartitionUsage | None] = [None] * view.partitions
         self._totals: dict[str, Counts] = {}
-        """The sums over `partitions` for each declared store, and under `OTHERS` for all undeclared stores."""
+        """The counts summed over all partitions, by store. Stores that are not configured share `OTHERS`."""
         self._counted: dict[int, int] = {}
-        """Number of counted partitions, by replication factor."""
+        """For each replication factor, the number of partitions whose keys this node has finished counting."""
         self.evictions: dict[str, int] = {}
-        """Keys that this node has evicted since it started, by declared store and under `OTHERS`."""
+        """Number of keys that this node has evicted since it started, by store. Unconfigured stores share `OTHERS`."""
         self.on_epoch()
 
     def of(self, store: str) -> Usage:
-        """Return a store's usage in the counted partitions, in constant time if the store is declared."""
+        """Return a store's keys, bytes and tombstones on this node, in the partitions that have been counted so far.
+
+        This takes constant time for a store that the configuration lists.
+        """
         total = self._totals.get(store) if store else None
         if total is not None:
             return Usage(total.keys, total.live_bytes, total.tombstones)
@@ -121,10 +132,10 @@ class StoreUsage:
         return _sum([part.stores[name] for part in self.partitions if part is not None and name in part.stores])
 
     def share(self, store: str) -> float:
-        """Return the fraction of the cluster's partitions that `of` covers.
+        """Return the fraction of the cluster's partitions that this node's usage counts for `store` cover.
 
-        It grows from 0 while a node counts its rows, after a start or a ring change. If keys are spread evenly, this
-        node holds about that fraction of the store.
+        It grows from 0 while the node counts its rows, after a start or a ring change. If keys are spread evenly, the
+        counts are about that fraction of the whole store.
         """
         return self._counted.get(self._view.of_partition(store, 0).store.replicas, 0) / len(self.partitions)
 
@@ -146,7 +157,7 @@ class StoreUsage:
             self._include(new, 1)
 
     def on_epoch(self) -> None:
-        """Keep a total for each store that the current ring declares."""
+        """Rebuild the per-store totals if the cluster's new configuration has added or removed stores."""
         if self._totals.keys() == {OTHERS, *self._view.stores}:
             return
         self._totals = {name: Counts() for name in (OTHERS, *self._view.stores)}
