@@ -58,12 +58,15 @@ class ClusterClock:
         self._anchor_s = clock.monotonic_s()
         self._anchor_ms = float(clock.wall_ms())
         self._follows = True
-        """If false, the wall clock is ignored and time is extrapolated from `_anchor_ms` with the monotonic clock."""
+        """Whether the machine's wall clock is trusted.
+
+        If not, time is extrapolated from `_anchor_ms`, a last good value, with the monotonic clock.
+        """
         self._majority_s, self._majority_ms = self._anchor_s, float(majority_time_ms)
         self._from_ms = self._until_ms = 0
-        """Fast path: a wall clock reading in this range is returned without further checks."""
+        """The range of wall clock readings that can be returned as cluster time without checking for a jump."""
         self.ahead_ms = 0
-        """How far cluster time is ahead of the wall clocks because they were set back; 0 if it is not ahead."""
+        """How far cluster time, which never goes back, is ahead of wall clocks that were set back; normally 0."""
 
     def wall_ms(self) -> int:
         """Return the cluster time in milliseconds since the Unix epoch."""
@@ -124,12 +127,13 @@ class ClusterClock:
         self._evaluate()
 
     def _use_earliest(self, earliest_ms: int) -> None:
-        """Follow the clock that is furthest behind, if it lags by more than half the maximum allowed clock offset.
+        """Move cluster time back to the clock that is furthest behind, because no majority of the clocks agrees.
 
-        `earliest_ms` is that clock's offset from this node's time.
+        `earliest_ms` is that clock's offset from this node's time. Nothing changes unless it lags by more than half the
+        maximum allowed offset.
 
-        This requires a lower bound: a time that a majority of clocks is known to have reached. Without one, a machine
-        whose clock has no battery would set the time back to 1970.
+        Time never goes below the latest time that a majority of clocks is known to have reached. If no such time is
+        known, nothing changes, because a machine whose clock has no battery could set the time back to 1970.
         """
         now_s, now_ms = self.monotonic_s(), self.wall_ms()
         if earliest_ms < -self._near_ms and self._majority_ms and self._majority_at(now_s) < now_ms - 2 * self._near_ms:

@@ -36,9 +36,10 @@ def load_epoch(engine: RowReader) -> Epoch | None:
 
 
 def epoch_at_start(engine: RowReader, config: Config) -> Epoch | None:
-    """Return the epoch stored on disk, or None if there is none.
+    """Return the cluster membership (epoch) stored on disk, or None if there is none.
 
-    Only a restore stores the initial epoch. In that case, its node addresses are replaced by those in `config`.
+    A cluster's first epoch is on disk only after a restore from a backup. Its node addresses are then replaced by those
+    in `config`.
     """
     epoch = load_epoch(engine)
     if epoch is None or epoch.number != EPOCH:
@@ -65,10 +66,10 @@ class Epochs:
         enter: Callable[[Callable[[], None]], None],
         on_epoch: Callable[[], None],
     ) -> None:
-        """Start in the epoch of the peers' view.
+        """Start from the membership epoch that `peers.view` currently uses.
 
-        For each new ring, `on_nodes` is called as soon as the view has adopted it. `enter` then prepares this node for
-        the ring, and calls its argument, `on_epoch`, once the node may take part.
+        For each new ring, `on_nodes` is called as soon as the view has switched to it. Then `enter(on_epoch)` is
+        called. It must prepare this node for the ring, and call `on_epoch` once the node may take part.
         """
         self._peers = peers
         self._view = peers.view

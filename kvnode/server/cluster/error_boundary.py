@@ -1,12 +1,12 @@
 """Error boundary: determine whether an unexpected exception fails one request or stops the node.
 
-Client input can fail only its own request. The traceback is logged once for each kind of error. The request's
-`ErrorOwner` reports the outcome to the client (R21), because it knows whether anything was sent. The node stops if its
-own state may be corrupt. See docs/development/decisions/0007 for the reasoning.
+An exception caused by a client's input fails only that client's request. The traceback is logged once for each kind of
+error. The request's `ErrorOwner` reports the outcome to the client (R21), because it knows whether anything was sent.
+The node stops if its own state may be corrupt. See docs/development/decisions/0007 for the reasoning.
 
-Exceptions are caught only at the entry points of request work, each of which names the owner: admission
-(`coordinator.admission`), the resumption of an RPC (`rpc`), the start of a queued slow request
-(`coordinator.scheduling.backlog`, `coordinator.scan`), and the deadline check (`coordinator.strong.rounds`).
+Exceptions are caught only where work on a request starts or resumes: admission (`coordinator.admission`), the
+resumption of an RPC (`rpc`), the start of a queued slow request (`coordinator.scheduling.backlog`, `coordinator.scan`),
+and the deadline check (`coordinator.strong.rounds`).
 
 These exceptions still stop the node:
 

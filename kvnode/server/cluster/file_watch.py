@@ -23,9 +23,10 @@ class FileWatch:
     def __init__(
         self, started: Config, node_id: str, read: Callable[[], Config] | None, on_change: Callable[[], None]
     ) -> None:
-        """Begin with the file as it was when the node `node_id` started.
+        """Start watching the cluster file. `started` is the configuration with which the node `node_id` started.
 
-        `read` returns the file's content, as the same object while it is unchanged, or raises ConfigError.
+        `read` parses the file, or raises ConfigError; it must return the same object while the file is unchanged.
+        `on_change` is called after each change.
         """
         self.config = started
         self._read = read
@@ -59,7 +60,7 @@ class FileWatch:
             self._on_change()
 
     def stats(self) -> SettingsStatus:
-        """Return the STATUS fields for the settings that stay in this node's file."""
+        """Return the STATUS fields about this node's cluster file: its users, limits, and edits not yet in effect."""
         limits, defaults = self._started.limits, Limits()
         restart_keys = self._started.restart_keys(self.config, self._node_id)
         names = [field.name for field in fields(Limits)]

@@ -3,17 +3,17 @@
 Other nodes remember the highest generation that this node has reported, and reject a directory with a lower one (see
 `identity`). This detects a directory that was restored from a backup or a machine snapshot.
 
-The incarnation number detects a backup only if the node was restarted after the backup was taken. A copy taken while
-the process was running has the current incarnation, but lacks what was promised and acknowledged afterwards. The
-generation therefore grows with every write that must not be lost: each row written before a reply, and each promise
-ceiling.
+The node's start count (incarnation) detects a backup only if the node was restarted after the backup was taken. A copy
+taken while the process was running has the current incarnation, but lacks what was promised and acknowledged
+afterwards. The generation therefore grows with every write that must not be lost: each row written before a reply, and
+each raise of the stored bound on Paxos promises.
 
 - The first row after an idle second is written in the same group commit as the next generation. The row is not
   acknowledged before that generation is durable, and the other nodes receive the generation with the acknowledgement.
 - Under continuous writes the generation grows once a second.
 
 A restore goes undetected if the directory changed for less than `PERIOD_S` after the backup (plus one tick, one sync,
-one message and the other node's sync), or if no running node was notified of the lost incarnation.
+one message and the other node's sync), or if no running node learned of the changes that the restore lost.
 
 The generation is a counter and not a timestamp, because a timestamp stops advancing when the clocks do. The cluster
 time is stored alongside it (`on_put`).
@@ -48,7 +48,7 @@ class DirectoryGeneration:
     def __init__(
         self, engine: Engine, clock: Clock, *, on_put: Callable[[], None], on_raised: Callable[[int], None]
     ) -> None:
-        """Load the generation, the counter on disk by which other nodes detect a restored backup of this node.
+        """Load the generation, the counter on disk by which other nodes notice a restore from a backup.
 
         `on_put` is called when a new generation is written, so that related values can join the same group commit.
         `on_raised` is called with each new generation once it is durable.
@@ -60,7 +60,7 @@ class DirectoryGeneration:
         self.is_noted = False
         """True if data was written since the directory's change counter last grew, so `tick` must increment it."""
         self.commit_s = 0.0
-        """Seconds that the latest write of the directory's change counter took to reach the disk."""
+        """Seconds that the latest write of the generation counter took to sync. It serves as a disk latency sample."""
         self._engine = engine
         self._clock = clock
         self._on_put = on_put

@@ -1,10 +1,10 @@
 """Measures the delays from which `core.health` decides whether this node, or a peer, is degraded (R101).
 
-- The event loop's lag is the lateness of the node's tick.
-- The age of a disk write is counted in ticks without a completed group commit, so a lagging loop does not add to it.
-- Each peer is sent a `HealthProbe` once per slot, or once a second while this node is idle and nothing is slow. An
-  unanswered probe counts with its age, because a stalled peer reports nothing. The node's own network delay is the
-  delay in which a majority answers.
+- Event loop: how late the node's periodic timer (its tick) fires.
+- Disk: how long the current write has taken. It is counted in ticks, so a lagging loop does not add to it.
+- Network: the round trip of a `HealthProbe`, which each peer gets four times a second, or once a second while this node
+  is idle and nothing is slow. An unanswered probe counts with its age, because a stalled peer reports nothing. This
+  node's own network delay is the time within which a majority answers.
 
 Nothing is measured per request. The findings go into the `HealthTable`, which orders the replicas (R102).
 """
@@ -58,7 +58,7 @@ class HealthMonitor:
     def __init__(
         self, peers: Peers, engine: Engine, statistics: Statistics, clock: Clock, on_change: Callable[[], None]
     ) -> None:
-        """Create the monitor. `on_change` is called when this node's `peers.health.degraded` has changed."""
+        """Create the monitor. `on_change` is called when this node becomes degraded, recovers, or changes the cause."""
         self._peers = peers
         self._health = peers.health
         self._engine = engine
@@ -69,7 +69,7 @@ class HealthMonitor:
         self._slot = 0
         self._slot_ends_s = 0.0
         self._loop_s = self._sync_s = 0.0
-        """The longest event-loop lag, and the longest disk write, in the current sampling period."""
+        """The longest event-loop lag (`_loop_s`) and disk write (`_sync_s`) in the current sampling period."""
         self._completed = self._sync_ticks = self._activity = self._times_degraded = 0
 
     def handlers(self) -> dict[type[m.Message], Callable[[Any, Any], None]]:

@@ -124,7 +124,7 @@ class Peer:
         self.losses = 0
         """Number of times that the link to this node was lost."""
         self.refuses_until_s = 0.0
-        """Monotonic time until which the node is assumed to miss messages, because it rejected a message."""
+        """Monotonic time until which messages to the node are assumed to be lost, because it recently rejected one."""
         self.transfers_until_s = 0.0
         """Monotonic time until which a large message to or from the node counts as making progress."""
         self.load: Load | None = None
@@ -148,7 +148,7 @@ class Peers:
         self.lossy = 0
         """Bitmask of the nodes that may miss messages: suspected nodes, and nodes that recently rejected a message."""
         self.transferring = 0
-        """Bitmask of the nodes to or from which a large message has recently made progress."""
+        """Bitmask of the nodes with which a large message is being exchanged, judging by recent chunks."""
         self.health = NodeHealth()
         """The local node's assessment of its own health."""
         self.late_s = 0.0
@@ -269,7 +269,10 @@ class Peers:
     # -- status
 
     def is_cut_off(self) -> bool:
-        """Return whether this node lacks both a majority of the nodes and a quorum for some of its partitions."""
+        """Return whether this node is cut off from the cluster.
+
+        It is if it reaches no majority of the nodes, and also no quorum for at least one partition that it replicates.
+        """
         view, healthy = self.view, self.responsive
         if 2 * healthy.bit_count() > 1 + len(view.others):
             return False

@@ -1,9 +1,11 @@
-"""The promise ceiling: a durable bound below which Paxos promises need no disk sync (R11). Also issues ballots.
+"""The promise ceiling: a ballot time on disk, below which Paxos promises need no disk sync (R11).
 
 A promise at or below the ceiling is not written to disk, because after a restart every key is treated as having
-promised at least the ceiling. The ceiling lies half of `max_offset` ahead of the current time. Once half of that margin
-is used up, the next ballot that this node issues or promises raises it, in a group commit that is written anyway.
-`core.model.version` explains what makes ballots unique.
+promised at least the ceiling.
+
+The ceiling is set ahead of the current time, by half of the allowed clock offset (`max_offset`). It is raised when this
+node issues a ballot close to it or promises one above it, as part of a group commit that is written anyway. This module
+therefore also issues the node's ballots; `core.model.version` explains what makes them unique.
 """
 
 from __future__ import annotations
@@ -42,7 +44,10 @@ class Ceiling:
         self._renewing = False
 
     def ballot(self, seen: Ballot, now_ms: int) -> tuple[Ballot, Ballot]:
-        """Return a new ballot above `seen`, and its successor for the following round."""
+        """Return a new ballot above `seen`, and a second one just above it for the key's next round.
+
+        Acceptors promise the second when they accept the first, so that the next round can skip its prepare.
+        """
         if timestamp_to_ms(self.durable) - now_ms <= self._reserve_ms // 2:
             self.renew(now_ms)
         ballot = self._issuer.issue(timestamp_from_ms(now_ms), seen)
@@ -53,11 +58,11 @@ class Ceiling:
         return ballot_timestamp(ballot) <= self.durable
 
     def renew(self, now_ms: int) -> None:
-        """Raise the stored bound on promised ballots in the current group commit, so that new promises need no sync.
+        """Raise the bound on disk below which Paxos promises need no sync, as part of the current group commit.
 
         Does nothing if a raise is already in progress. `now_ms` is the time of a ballot that was just issued or
-        promised. The local clock alone is not used: if it were years ahead, every key would count as promised that far
-        after a restart.
+        promised. The new bound is based on the earlier of that time and the local clock: if either were years ahead,
+        every key would otherwise count as promised that far after a restart.
         """
         ceiling = timestamp_from_ms(min(now_ms, self._clock.wall_ms()) + self._reserve_ms)
         if self._renewing or ceiling <= self.durable:

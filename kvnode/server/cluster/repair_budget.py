@@ -28,7 +28,7 @@ Transfers thus keep a quarter of the time however slow the clients are, because 
 _WORK_S_MAX: Final = 0.01
 """Cap on the measured duration of one batch of a transfer. A longer one means that the process was paused."""
 _IDLE_SAMPLES_MAX: Final = 1
-"""A node with at most this many latency samples in a second, or about 15 requests, is idle."""
+"""A node counts as idle with at most this many latency samples in a second. One sample stands for about 15 requests."""
 _OBSERVE_S: Final = 0.25
 _OBSERVE_S_MAX: Final = 1.0
 """Maximum interval between two evaluations of client latency. With enough samples, they are more frequent."""
@@ -58,7 +58,10 @@ class RepairBudget:
         self._limits_bytes = limits.repair_bytes_per_s > 0
         self._limits_operations = limits.repair_operations_per_s > 0
         self.is_configured = self._limits_bytes or self._limits_operations
-        """Whether a repair rate is configured. It then also limits bulk transfers, which use small batches to match."""
+        """Whether the operator has set a repair rate.
+
+        If so, it also limits streaming, hints and anti-entropy, which then use small batches.
+        """
         self._rates = (limits.repair_bytes_per_s or BYTES_PER_S, limits.repair_operations_per_s or OPERATIONS_PER_S)
         self.budget = RateLimiter(self._rates[0], self._rates[1], self._clock.monotonic_s())
 
@@ -71,7 +74,7 @@ class RepairBudget:
         self.budget.charge(self._clock.monotonic_s(), size_bytes, operations)
 
     def charge_incoming(self, size_bytes: int, operations: int) -> float:
-        """Deduct the cost of received hints, and return how many seconds the sender should wait before sending more."""
+        """Count received hints against the repair rate limit, and return the seconds that their sender should pause."""
         self._received_s = self._clock.monotonic_s()
         self.charge_transfer(size_bytes, operations)
         return self.transfer_wait_s()
@@ -87,7 +90,10 @@ class RepairBudget:
         return True
 
     def charge_transfer(self, size_bytes: int, operations: int) -> None:
-        """Record the cost of a batch of streaming, hints or anti-entropy. Only a configured rate is charged."""
+        """Count a batch of streaming, hints or anti-entropy in the repair statistics.
+
+        It is deducted from the rate limit only if the operator has configured that limit.
+        """
         self.charge(size_bytes * self._limits_bytes, operations * self._limits_operations)
         self.budget.used_bytes += 0 if self._limits_bytes else size_bytes
         self.budget.used_operations += 0 if self._limits_operations else operations

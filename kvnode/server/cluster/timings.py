@@ -26,18 +26,24 @@ assert min(SLOT_S, LIMITS_S[SLOW_DISK], MISSED_READS_S) >= 2 * TICK_S, "these ar
 _ROUND_S: Final = 0.03
 """Time allowed for a Paxos round to finish after a replica has accepted its proposal, without the commit delay."""
 _COMMIT_DELAY_S_MAX: Final = 0.1
-"""The largest `commit_delay_s` at which an eventual write waits for a commit rather than query the replicas."""
+"""The longest `commit_delay_s` that an eventual write waits out, to learn whether a pending proposal was chosen.
+
+With a longer delay, the write asks the other replicas instead.
+"""
 
 
 def undecided_wait_s(limits: Limits) -> float:
-    """Return how long an eventual write waits for a proposal's commit before it queries the other replicas (R7)."""
+    """Return how long an eventual write waits for the commit of a pending Paxos proposal on its key (R7).
+
+    After that, it asks the other replicas whether the proposal was chosen.
+    """
     return _ROUND_S + (limits.commit_delay_s if limits.commit_delay_s <= _COMMIT_DELAY_S_MAX else 0.0)
 
 
 def undecided_query_s(limits: Limits) -> float:
     """Return the age at which a replica asks in the background whether a proposal that it accepted was chosen.
 
-    The notification usually arrives well before that, unless `resolve_after_s` asks for an earlier decision.
+    The coordinator's commit message normally arrives well before that. The setting `resolve_after_s` caps the result.
     """
     return min(limits.resolve_after_s, limits.commit_delay_s + 6 * _ROUND_S)
 
@@ -45,7 +51,7 @@ def undecided_query_s(limits: Limits) -> float:
 # -- recovery after a restart (R65)
 
 RECOVERY_QUERY_S: Final = 0.25
-"""How long a key's recovery waits for the remaining replicas' digests once a quorum has replied."""
+"""How long a restarted node that checks a key with the other replicas waits for all of them, if it has a quorum."""
 RECOVERY_S: Final = 1.0
 """How long a key's recovery waits for a quorum, and how long a watch or a peer's read waits for that recovery."""
 
@@ -55,12 +61,15 @@ assert RECOVERY_QUERY_S < RECOVERY_S / 2, "a silent replica must leave a waiting
 
 
 def freeze_s(limits: Limits) -> float:
-    """Return the shortest gap between two ticks that counts as an outage (R113). Peers suspect no node sooner."""
+    """Return the shortest pause of this process after which the node assumes that it has missed writes (R113).
+
+    Peers do not suspect a node that is silent for less.
+    """
     return TICK_S + max(1.0, limits.heartbeat_s)
 
 
 def reconnection_s(limits: Limits) -> float:
-    """Return the time within which a running node reconnects and reports its state."""
+    """Return the longest time that another running node needs to reconnect to this one and send a heartbeat."""
     return limits.reconnect_max_s + limits.heartbeat_s
 
 
@@ -72,20 +81,20 @@ def candidate_gone_s(limits: Limits) -> float:
 # -- transactions
 
 INTENT_GRACE_S: Final = 0.02
-"""How long a node that is blocked by an intent waits before it queries the transaction's primary key.
+"""How long an operation waits for a transaction's lock (intent) before it queries that transaction's status.
 
-The time doubles with each restart of the transaction. A query that reaches a node other than the coordinator aborts the
-current try. Without the doubling, a transaction that takes longer than this could be aborted repeatedly.
+The query aborts the transaction's current try, unless it reaches the transaction's own coordinator. The wait therefore
+doubles with each restart of the transaction. Otherwise a slow transaction could be aborted again and again.
 """
 INTENT_DOUBLINGS_MAX: Final = 5
 INTENT_WAIT_S: Final = 1.0
-"""Maximum time for which an eventual operation waits for a transaction's intent to be resolved."""
+"""Maximum time that an eventually consistent read or write waits for a transaction to release its lock on the key."""
 TXN_REPLY_S: Final = 0.5
 """Timeout after which a transaction step is sent again, to the next replica if the first is unhealthy (R102)."""
 TXN_STATUS_S: Final = 2.0
 """Total time allowed for querying a transaction's status."""
 TXN_LAST_QUERY_MS: Final = 1000
-"""How long after a transaction's deadline its status may still be queried at the primary."""
+"""How long after a transaction's deadline a node may still ask its primary key whether it committed."""
 
 assert INTENT_GRACE_S * 2**INTENT_DOUBLINGS_MAX < INTENT_WAIT_S, "an abandoned intent must be resolved within the wait"
 assert 2 * TXN_REPLY_S <= TXN_STATUS_S, "a query must be able to try a second replica"
@@ -100,7 +109,7 @@ HURRIED_REPORT_S: Final = 0.4
 FENCED_S: Final = 4.0
 """How long a change of a store's type waits for the nodes' reports before it unblocks the store's writes (R121)."""
 FENCE_ABANDONED_S: Final = 10.0
-"""Time after which any node lifts a store's write fence, because the node that raised it may have failed."""
+"""Time after which any node unblocks a store whose type was being changed, as the changing node may have failed."""
 RING_UPDATE_JITTER_S: Final = 1.0
 """The longest random delay before a client is sent a new ring or new store settings."""
 CLIENTS_FOLLOW_S: Final = 1.5

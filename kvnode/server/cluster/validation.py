@@ -99,10 +99,10 @@ def check_records(fields: list[bytes]) -> list[list[bytes]]:
 
 
 def promise_message(number: int, key_state: KeyState, floor: Ballot, before: Ballot) -> m.Promise:
-    """Build the Promise message that reports `key_state`.
+    """Build the Paxos Promise message that reports `key_state`.
 
-    `before` is the ballot that was promised before this request. `floor`, the partition's purge floor (the promise that
-    purged keys leave behind), is included only if the key is absent (R37).
+    `before` is the ballot that was promised before this request. `floor` is the ballot up to which the replica has
+    purged keys of the partition; it is included only if the key is absent (R37).
     """
     accepted, committed = key_state.accepted, key_state.committed
     return m.Promise(
@@ -121,18 +121,19 @@ def promise_message(number: int, key_state: KeyState, floor: Ballot, before: Bal
 
 
 def holds_only(key_state: KeyState, ballot: Ballot) -> bool:
-    """Return whether `key_state` holds the record committed at `ballot`, and no proposal or overlay entry (R97).
+    """Return whether `key_state` holds the value committed at `ballot`, and no proposal or eventual write (R97).
 
-    A settled tombstone does not qualify. A ballot has only one record (R18), so comparing the ballots suffices.
+    A tombstone that is ready to be purged does not qualify. A ballot has only one value (R18), so comparing the ballots
+    suffices.
     """
     is_plain = not (key_state.accepted_ballot or key_state.overlay or key_state.settled)
     return is_plain and key_state.committed_ballot == ballot
 
 
 def committed_only(key_state: KeyState) -> ReplicaState:
-    """Return the state of a replica that holds the committed record of `key_state`, if any, and nothing else.
+    """Return the promise contents of a replica that holds only the committed value of `key_state`, if there is one.
 
-    The purge floor is left out, because a round does not use it (R36).
+    The field `floor`, which describes purged keys, stays empty, because a Paxos round does not use it (R36).
     """
     ballot, record = key_state.committed_ballot, key_state.committed
     return ReplicaState(NO_BALLOT, NO_RECORD, ballot, record, NO_ENTRY, False, NO_BALLOT)

@@ -1,16 +1,17 @@
 """The cluster as one node sees it: the list of nodes, and the replicas of each key.
 
-A view uses one epoch at a time; `adopt` switches to the next. The `Placement` of a key lists its replicas and quorums
-in one epoch, and is immutable. An operation keeps the placement that it started with, and its messages carry that
-placement's epoch (R40).
+A view uses one epoch (a numbered membership) at a time; `adopt` switches to the next. The `Placement` of a key lists
+its replicas and quorums in one epoch, and is immutable. An operation keeps the placement that it started with, and its
+messages carry that placement's epoch (R40).
 
 A node is identified by its index in an append-only list, and a set of nodes is a bitmask. The placements of every store
 and partition are computed when an epoch begins, so routing a request costs one hash and two lookups. Stores that are
 not configured share the placements of "default". Store and key names are validated (length and UTF-8) during the
 lookup.
 
-A change of `hash_tags` moves the keys of an empty store to other partitions. A read, a watch or a hint may still hold
-a *stale* row key, with the earlier partition number. No node replicates it, so it gets no vote and no row (R163).
+A *row key* is a partition number, a store name and a key. Changing the `hash_tags` setting of an empty store assigns
+its keys to other partitions, but a read, a watch or a hint may still hold a row key with the old number. Such a *stale*
+row key has no replicas, so it gets no votes and is never stored (R163).
 
 The next ring is chosen by Paxos on a special key (`ring_key`), which is replicated on all nodes and exists only in its
 own epoch (R39). See also `core.membership` and `core.ring`.
@@ -39,16 +40,19 @@ from kvnode.server.metrics import StoreTraffic
 EPOCH: Final = 1
 """Number of a cluster's initial epoch."""
 RING_PREFIX: Final = b"\xff\xfe"
-"""Replaces the partition number in the row keys on which the next ring is chosen."""
+"""Prefix of the internal keys on which Paxos decides membership changes. Other keys have a partition number there."""
 _RINGS: Final = b"\0ring/"
 _DIGITS_MAX: Final = 18
 _name_digest: Final = xxh3_64_digest
-"""Hashes a name like the client's `name_hash`, but returns eight big-endian bytes, which compiled code reads faster."""
+"""The hash function that assigns a key to its partition.
+
+It equals the client's `name_hash`, but returns eight big-endian bytes, which compiled code reads faster.
+"""
 _STORE_FIELDS: Final = tuple(field.name for field in fields(StoreConfig) if field.name != "name")
 _CLIENT_FALLBACKS: Final = 2
-"""Number of fallback nodes per partition in the clients' routing table.
+"""Number of nodes beyond the replicas that the clients' routing table lists for each partition.
 
-A client may use any node, but with 160 nodes each node would send a client a full table of 800 KB.
+Any node can serve a client, but listing all of them would make the table 800 KB in a cluster of 160 nodes.
 """
 _LIMITS: Final = (
     "value_bytes_max", "timeout_s", "timeout_s_max", "link_requests_max", "scan_page_max", "max_offset_ms",
@@ -75,13 +79,11 @@ class Placement(NamedTuple):
     others: tuple[int, ...]
     """`owners` without the local node."""
     is_local: bool
-    """True if the local node is a replica that serves clients. A future replica is not one until the
-    change completes.
-    """
+    """True if the local node is a current replica. A node that is still joining the replica set does not count."""
     voters: Voters
     epoch: int
     traffic: StoreTraffic | None = None
-    """The request counters of the store, if it is declared."""
+    """The store's request counters, or None for a store that the configuration does not list."""
     is_crdt: bool = False
     """Whether the store holds CRDTs."""
 
@@ -90,10 +92,10 @@ class View:
     """The nodes of the cluster, and the placement of every store and partition in the current epoch."""
 
     def __init__(self, config: Config, local: int, epoch: Epoch | None = None, stores: Tables | None = None) -> None:
-        """Build the view of the node with index `local`.
+        """Build the view of the cluster for the node with index `local`.
 
-        Without `epoch`, use the initial epoch from the configuration. `stores` are the store settings to use
-        until an epoch has a record of them (R120); by default those of the configuration.
+        `epoch` is the membership to start from. `stores` are the store settings to use until the cluster has agreed on
+        some (R120). Both default to what `config` describes.
         """
         self.local = local
         self.local_bit = 1 << local
@@ -108,14 +110,17 @@ class View:
         self.traffic: dict[str, StoreTraffic] = {}
         self.fence = WriteFence()
         self.newly_strong_only: set[str] = set()
-        """Stores that have just become strong-only, and accept eventual writes until the clients know that (R120)."""
+        """Stores that were just changed to allow only strong operations (R120).
+
+        They still accept eventual writes until the clients have learned of the change.
+        """
         self.tagged: set[str] = set()
-        """The stores with hash tags (R162)."""
+        """The stores with the `hash_tags` setting, whose keys are partitioned by the part in braces (R162)."""
         self._retagged: set[bytes] = set()
         """The stores whose `hash_tags` has changed since this process started."""
         self._refuses_undeclared = config.undeclared_stores == "refuse"
         self.checks_names = False
-        """Whether the names in client requests must pass `check_name`."""
+        """Whether requests can be rejected because of their store, so that `check_name` must be called for each."""
         self.max_offset_ms = config.limits.max_offset_ms
         self.adopt(epoch or initial_epoch(config))
 
@@ -152,19 +157,22 @@ class View:
         undeclared = self.stores[DEFAULT_STORE].inherited_by(DEFAULT_STORE)
         self._default = [each._replace(store=undeclared, traffic=None) for each in self._tables[b"default"]]
         self._recent_store, self._recent_table = b"\0", self._default
-        """Cache of the last store looked up (its name and a zero byte) and its placements. Lookups usually repeat."""
+        """The store of the latest lookup (its name and a zero byte) and its placements, cached for the next lookup."""
         self._recent_has_tags = False
         self.ranges = [
             {store.replicas: self._tables[name.encode()][partition] for name, store in self.stores.items()}
             for partition in range(self.partitions)
         ]
-        """For each partition, the placement for each replication factor in use."""
+        """For each partition, a map from each replication factor in use to the partition's replicas and quorums."""
         self.voters = list(alike.values())
         """The distinct combinations of replicas and quorum sizes, over all stores and partitions."""
         self._rings = self._place_rings(epoch)
 
     def _adopt_stores(self, epoch: Epoch) -> None:
-        """Combine the store settings of `epoch`, or else this node's own, with the ring's quorum sizes."""
+        """Rebuild `self.stores` from the store settings and quorum sizes of `epoch`.
+
+        If the epoch has no store settings, this node's own are used.
+        """
         if epoch.stores.tables:
             self.store_tables = store_tables.with_defaults(epoch.stores.tables)
         self.fence.set_decided(epoch.stores.fenced)
@@ -182,17 +190,26 @@ class View:
         self.unsynced = {name.encode() for name, store in self.stores.items() if store.durability == "os"}
         """Names of the stores whose writes are acknowledged without a disk sync."""
         self.has_budgets: bool = any(store.bytes_max for store in self.stores.values())
-        """Whether any store has a budget. If not, requests skip that check (R130)."""
+        """Whether any store has a size limit (`bytes_max`). If not, requests skip the check of that limit (R130)."""
         self.grace_ms_min = 1000 * min(store.gc_grace_s for store in self.stores.values())
-        """The shortest gc_grace of any store. A write younger than this is never rejected as stale (R37)."""
+        """The shortest tombstone retention time (gc_grace) of any store.
+
+        An eventual write younger than this is never rejected for its age (R37).
+        """
 
     def use_own_stores(self, tables: Tables) -> None:
-        """Switch to other store settings within an epoch that has no record of them. The view must be active."""
+        """Use `tables`, the store settings of this node's own file, while the cluster has not agreed on any.
+
+        Call it only while `is_active` is true.
+        """
         self.store_tables = tables
         self.adopt(self.membership)
 
     def digest_with(self, tables: Tables) -> int:
-        """Return the placement digest that this view would have with the store types of `tables`."""
+        """Return the configuration hash that nodes compare in handshakes, computed with the store settings `tables`.
+
+        It covers the replica placement, quorum sizes, store types and hash tags.
+        """
         return self._placement_digest ^ types_digest(tables)
 
     @property
@@ -257,10 +274,11 @@ class View:
         return [table[partition] for table in self._tables.values()]
 
     def of_key(self, key: bytes) -> Placement:
-        """Return the placement of a row key. Raises BadName.
+        """Return the replicas and quorums of a row key (partition number, store and key). Raises BadName.
 
-        Each epoch has a key on which Paxos chooses the next ring. Such a key from another epoch gets a placement with
-        that epoch, so that every node rejects requests for it. A stale row key gets one without replicas.
+        A key whose partition number predates a change of its store's `hash_tags` gets no replicas. The internal key on
+        which Paxos chooses another epoch's next ring gets a placement with that epoch, so that every node rejects
+        requests for it.
         """
         if not key.startswith(RING_PREFIX):
             placement = self.of(key[2:])
@@ -274,9 +292,9 @@ class View:
         return self._rings if int(number) == self.epoch else self._rings._replace(epoch=int(number), is_local=False)
 
     def of(self, name: bytes) -> Placement:
-        """Return the placement of the name `store + 0x00 + key`. Raises BadName.
+        """Return the replicas and quorums of `name`, which is a store name, a zero byte and a key. Raises BadName.
 
-        The *recent store* is cached, because consecutive requests usually name the same store (decision 0006).
+        The last store is cached, because consecutive requests usually name the same one (decision 0006).
         """
         is_recent = name.startswith(self._recent_store)
         store_bytes = len(self._recent_store) - 1 if is_recent else _store_end(name, 0)
@@ -293,7 +311,11 @@ class View:
         return self._recent_table[u64_modulo(_name_digest(name), self.partitions)]
 
     def check_name(self, name: bytes) -> None:
-        """Raise StoreFenced if the name's store is fenced (R163), or BadName if it is undeclared and must not be."""
+        """Raise an error if the store in `name` (store, zero byte, key) accepts no requests.
+
+        That is StoreFenced while the store's type or `hash_tags` is changing (R163), and BadName if the store is not in
+        the configuration and the cluster refuses such stores.
+        """
         store = name.partition(b"\0")[0]
         if self.is_fenced(store.decode()):
             self.fence.check(name)
@@ -331,9 +353,10 @@ class View:
             return False
 
     def may_load(self, key: bytes) -> bool:
-        """Return whether a register may be loaded for `key`.
+        """Return whether the replica may load `key` into its cache.
 
-        It must be a valid row key, or one from before a change of its store's `hash_tags`, whose register stays empty.
+        It must be a valid row key, or one whose partition number predates a change of its store's `hash_tags`. Nothing
+        is ever stored under the latter.
         """
         return self.is_row_key(key) or (bool(self._retagged) and self._is_stale(key))
 
@@ -372,7 +395,7 @@ class _Layout:
         self.preference = [tuple(at for at in order if at >= 0) for order in self._orders]
 
     def owners(self, store: str, partition: int) -> tuple[tuple[int, ...], Quorums]:
-        """Return the live replicas of a partition in preference order, and the quorum sizes for them."""
+        """Return a partition's replicas that are not declared dead, in preference order, and their quorum sizes."""
         quorums = self.ring.quorums(store)
         order = self._orders[partition][: quorums.n]
         living = tuple(at for at in order if at >= 0)
@@ -405,7 +428,7 @@ def _bits(nodes: Iterable[int]) -> int:
 
 
 def ring_key(epoch: int) -> bytes:
-    """Return the row key on which Paxos chooses the ring that follows `epoch`."""
+    """Return the internal key on which the nodes run Paxos to agree on the membership that follows `epoch`."""
     return b"%b%b%d" % (RING_PREFIX, _RINGS, epoch)
 
 

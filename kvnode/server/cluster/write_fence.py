@@ -1,8 +1,8 @@
-"""The fence that keeps clients' writes out of a store while its type or `hash_tags` changes (R121).
+"""Blocks clients' writes to a store while its type or `hash_tags` setting changes (R121).
 
-A write is validated against the store's type once, when it is admitted, and may then be retried in later epochs. The
-fence therefore holds new writes back, and counts those that were admitted before it was raised. It counts the writes of
-all stores together, which costs no lookup.
+A write is checked against the store's type only once, when it is admitted, and may be retried long after. The change
+must therefore also wait for the writes that were admitted before the block, so this module counts them. It counts the
+writes of all stores together, which saves a lookup per write.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class OpenWrites:
 
 
 class WriteFence:
-    """The stores to which this node admits no writes, and the writes that it admitted earlier."""
+    """Blocks writes to stores whose type or `hash_tags` is changing, and counts earlier writes still in progress."""
 
     def __init__(self) -> None:
         self.stores: frozenset[bytes] = frozenset()
@@ -34,12 +34,15 @@ class WriteFence:
         self._earlier: list[OpenWrites] = []
 
     def set_decided(self, stores: Iterable[str]) -> None:
-        """Block writes to `stores`, which the current epoch lists as fenced."""
+        """Block writes to `stores`, because the cluster has begun to change their type or `hash_tags`."""
         self._decided = frozenset(store.encode() for store in stores)
         self._update()
 
     def set_wanted(self, stores: Iterable[str]) -> None:
-        """Block writes to `stores`, whose type this node's cluster file changes. A write could prevent that change."""
+        """Block writes to `stores`, because this node's cluster file asks to change their type or `hash_tags`.
+
+        Only an empty store can be changed, so a write could prevent that.
+        """
         self._wanted = frozenset(store.encode() for store in stores)
         self._update()
 
@@ -51,15 +54,15 @@ class WriteFence:
 
     @property
     def is_drained(self) -> bool:
-        """Whether all writes that were admitted before a store was last fenced have ended."""
+        """Whether all writes that were already in progress when a store was last blocked have ended."""
         return not any(writes.count for writes in self._earlier)
 
     def blocks(self, name: bytes) -> bool:
-        """Return whether the store of the wire name `name` is fenced."""
+        """Return whether writes are blocked for the store in `name`, which is a store name, a zero byte and a key."""
         return bool(self.stores) and name.partition(b"\0")[0] in self.stores
 
     def check(self, name: bytes) -> None:
-        """Raise StoreFenced if the store of the wire name `name` is fenced."""
+        """Raise StoreFenced if writes are blocked for the store in `name`, which is a store, a zero byte and a key."""
         if self.blocks(name):
             store = name.partition(b"\0")[0].decode()
             raise StoreFenced(
@@ -67,9 +70,9 @@ class WriteFence:
             )
 
     def admit(self, name: bytes) -> OpenWrites:
-        """Count a write to `name` as open, and return the counter, which the caller decrements when the write ends.
+        """Count a new write to `name` as in progress, and return the counter, which the caller decrements at its end.
 
-        Raises StoreFenced.
+        Raises StoreFenced if writes to the key's store are blocked.
         """
         if self.stores:
             self.check(name)
