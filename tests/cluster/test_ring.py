@@ -132,6 +132,8 @@ def test_a_cluster_grows_shrinks_and_restarts_with_its_current_members(filled: A
     assert (done.returncode, names(filled)) == (0, ["n1", "n2", "n3"])
     done = filled.kvnode("join", "n4", "--json")
     assert (done.returncode, json.loads(done.stdout)["done"], names(filled)) == (0, True, ["n1", "n2", "n3", "n4"])
+    transferred = json.loads(done.stdout)["transferred"]
+    assert 0 < transferred["keys"] < transferred["bytes"]
     assert filled.kvnode("leave", "n2").returncode == 0
     while any(node.id == "n2" for node in statefile.running(filled.directory).nodes):  # the node exits by itself
         time.sleep(0.1)

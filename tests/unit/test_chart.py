@@ -67,6 +67,16 @@ def test_a_stopping_gateway_keeps_serving_and_then_has_time_to_drain():
     assert 0 < int(pause_s) <= pod["terminationGracePeriodSeconds"] - 30
 
 
+def test_the_temporary_directory_of_the_image_is_a_writable_volume_of_each_node():
+    """The root file system is read-only, and `restore -` and `salvage` need temporary files."""
+    (directory,) = re.findall(r"^ENV TMPDIR=(\S+)$", (HERE / "Dockerfile").read_text(), re.MULTILINE)
+    *_, nodes = yaml.safe_load_all((HERE / "kubernetes.yaml").read_text())
+    (container,) = nodes["spec"]["template"]["spec"]["containers"]
+    assert directory in [mount["mountPath"] for mount in container["volumeMounts"] if not mount.get("readOnly")]
+    for service in yaml.safe_load((HERE / "compose.yaml").read_text())["services"].values():
+        assert any(volume.endswith(f":{directory}") for volume in service["volumes"])
+
+
 def test_the_scheduled_backup_requires_a_snapshot_and_may_only_back_up():
     job = yaml.safe_load((HERE / "kubernetes-backup.yaml").read_text())
     (container,) = job["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"]

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import json
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from kvclient.net.routing import Table
+from kvnode import config as configuration
 from kvnode.tools.admin import diagnosis
 from kvnode.tools.cli import status
+from kvnode.tools.cli.dashboard import DashboardBackend
 from kvnode.tools.cli.status import ClusterStatus
 
 MIB = 1 << 20
@@ -269,6 +272,16 @@ def test_zones_that_look_alike_are_named_and_count_as_one(typed: str) -> None:
     assert (stats["survives"]["zone"], stats["nodes"][1]["zone"]) == (False, typed)
     assert [json.dumps(typed) in problem and "look alike" in problem for problem in stats["problems"]] == [True]
     assert "zones: east (n1), " in found.text(wide=False)
+
+
+async def test_the_live_page_gets_the_zones_and_their_warning(tmp_path, monkeypatch) -> None:
+    backend = DashboardBackend(configuration.local(3, tmp_path))
+    backend._table = table()
+    backend._table.zones = {"n1": "east", "n2": "east ", "n3": "west"}
+    monkeypatch.setattr(backend, "_follow_ring", AsyncMock())
+    page = await backend.describe(None, [node | {"links": {}} for node in cluster()])
+    assert [node["zone"] for node in page["nodes"]] == ["east", "east ", "west"]
+    assert ["look alike" in problem for problem in page["problems"]] == [True]
 
 
 @pytest.mark.parametrize(
