@@ -12,13 +12,14 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
-from typing import IO
+from typing import IO, TypeVar
 
 from kvclient import AccessDenied, Item, Kv, QuorumUnreachable
 from kvclient.internal import Partitions
 from kvnode.tools.admin import output
-from kvnode.tools.bulk import archive, pacing, snapshot
+from kvnode.tools.bulk import archive, pacing, pipes, snapshot
 from kvnode.tools.bulk.archive import Summary, Tally, Writer
 from kvnode.tools.bulk.declare import current_settings
 from kvnode.tools.bulk.salvage_merge import split_key
@@ -28,6 +29,7 @@ from kvnode.util import destination
 
 RESTARTS_MAX = 2
 
+T = TypeVar("T")
 OnPage = Callable[[list[Item], list[bytes]], Awaitable[None]]
 """Callback that receives each page of items and their exported lines."""
 Pages = Callable[[int, pacing.Pacer], AsyncIterator[Items]]
@@ -58,6 +60,7 @@ class Backup:
         self._restarts_left = RESTARTS_MAX if can_restart else 0
         self._since = datetime.now(UTC)
         self._writer = Writer(file)
+        self._can_pause = pipes.can_pause(file)
         self._turn = asyncio.Lock()
 
     async def run(self, *, require_snapshot: bool) -> Summary:
@@ -86,7 +89,7 @@ class Backup:
     async def _write_scan(self, reason: NoSnapshot) -> Summary:
         with _needing_admin(reason):
             stores = await scan_all(self._kv, "backup", self._pace, self._write)
-        return self._end_without_snapshot(stores, reason)
+        return await self._end_without_snapshot(stores, reason)
 
     async def _write_snapshot(self, reader: _SnapshotReader) -> Summary:
         stores = await scan_all(self._kv, "backup", self._pace, self._write, reader.pages)
@@ -94,15 +97,21 @@ class Backup:
             await self._write(items, stores.setdefault(store, Tally(self._kv.store(store).type)).add(store, items))
         stores = dict(sorted(stores.items()))
         if reader.lost is not None:
-            return self._end_without_snapshot(stores, reader.lost)
+            return await self._end_without_snapshot(stores, reader.lost)
         instant = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=reader.snapshot.time_ms)
-        return self._writer.end(
-            self._since, datetime.now(UTC), stores, snapshot_at=instant, settings=current_settings(self._kv)
-        )
+        return await self._end(stores, instant)
 
-    def _end_without_snapshot(self, stores: dict[str, Tally], reason: NoSnapshot) -> Summary:
+    async def _end_without_snapshot(self, stores: dict[str, Tally], reason: NoSnapshot) -> Summary:
         output.notice(f"warning: this backup is not a snapshot ({reason}), and may contain part of a transaction")
-        return self._writer.end(self._since, datetime.now(UTC), stores, settings=current_settings(self._kv))
+        return await self._end(stores, None)
+
+    async def _end(self, stores: dict[str, Tally], snapshot_at: datetime | None) -> Summary:
+        until, settings = datetime.now(UTC), current_settings(self._kv)
+        summary = await self._output(
+            partial(self._writer.end, self._since, until, stores, snapshot_at=snapshot_at, settings=settings)
+        )
+        await self._output(self._file.flush)
+        return summary
 
     def _restart(self, reason: NoSnapshot) -> None:
         output.notice(f"starting over, because too few nodes still have the snapshot ({reason})")
@@ -112,11 +121,14 @@ class Backup:
         self._writer = Writer(self._file)
 
     async def _write(self, items: list[Item], exported: list[bytes]) -> None:
-        if self._file.seekable():
-            self._writer.add(items, exported)
-            return
-        async with self._turn:  # a full pipe must not block the event loop, or the other readers would time out
-            await asyncio.to_thread(self._writer.add, items, exported)
+        await self._output(partial(self._writer.add, items, exported))
+
+    async def _output(self, write: Callable[[], T]) -> T:
+        """Call `write`, which writes to the file. For a pipe, the calls run in a thread, one at a time."""
+        if not self._can_pause:
+            return write()
+        async with self._turn:
+            return await asyncio.to_thread(write)
 
 
 class _SnapshotReader:

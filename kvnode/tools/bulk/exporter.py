@@ -9,9 +9,10 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import IO, NamedTuple
@@ -22,6 +23,7 @@ from kvclient import ConfigError, Kv
 from kvclient.internal import Partitions
 from kvnode.tools.admin import output
 from kvnode.tools.bulk import jsonl
+from kvnode.tools.bulk.pipes import LineWriter, can_pause
 from kvnode.util import destination
 
 FORMAT = 2
@@ -30,8 +32,6 @@ RESUME_S = 600.0
 far apart in time.
 """
 STORES_NAMED_MAX = 10
-
-Write = Callable[[str], object]
 
 
 class ExportJob(NamedTuple):
@@ -105,7 +105,7 @@ async def export(kv: Kv, job: ExportJob) -> Exported:
     """
     path = job.output or destination.STANDARD
     if path == destination.STANDARD and output.is_terminal(sys.stdout):
-        return await _write(kv, job, output.echo, None, 0)
+        return await _write(kv, job, LineWriter(_echo_lines, is_threaded=True), None, 0)
     try:
         with destination.writing(path, "export", resumable_as=_identity(job)) as file:
             if destination.regular_file(path) is None:
@@ -113,21 +113,37 @@ async def export(kv: Kv, job: ExportJob) -> Exported:
             last, count = _truncate_to_last_line(file)
             if last is not None:
                 output.notice(f"resuming an interrupted export after {output.counted(count, 'line')}")
-            return await _write(kv, job, lambda line: file.write(line.encode() + b"\n"), last, count)
+            return await _write(kv, job, _line_writer(file), last, count)
     except ConfigError as error:
         if job.output is None and isinstance(error.__cause__, BrokenPipeError):  # as in `kvnode export | head`
             raise error.__cause__ from None
         raise
 
 
+def _echo_lines(lines: list[str]) -> None:
+    for line in lines:
+        output.echo(line)
+
+
+def _write_lines(file: IO[bytes], lines: list[str]) -> None:
+    file.write("\n".join([*lines, ""]).encode())
+    file.flush()
+
+
+def _line_writer(file: IO[bytes]) -> LineWriter:
+    return LineWriter(partial(_write_lines, file), is_threaded=can_pause(file))
+
+
 async def _to_stream(kv: Kv, job: ExportJob, stream: IO[bytes]) -> Exported:
+    writer = _line_writer(stream)
     try:
-        return await _write(kv, job, lambda line: stream.write(line.encode() + b"\n"), None, 0)
+        return await _write(kv, job, writer, None, 0)
     except BrokenPipeError:
         raise
     except BaseException as error:  # mark the output as incomplete
         with suppress(OSError):
-            stream.write(output.as_json({jsonl.INCOMPLETE: str(error) or "interrupted"}).encode() + b"\n")
+            await writer.add(output.as_json({jsonl.INCOMPLETE: str(error) or "interrupted"}))
+            await writer.flush()
         raise
 
 
@@ -156,7 +172,7 @@ def _truncate_to_last_line(file: IO[bytes]) -> tuple[jsonl.Line | None, int]:
     return jsonl.parse(last), count
 
 
-async def _write(kv: Kv, job: ExportJob, write: Write, last: jsonl.Line | None, count: int) -> Exported:
+async def _write(kv: Kv, job: ExportJob, writer: LineWriter, last: jsonl.Line | None, count: int) -> Exported:
     """Write the keys that sort after `last`, by store and key. `count` is the number of lines already written."""
     partitions = Partitions(kv)
     exported = Exported(before=count, outdated_nodes=partitions.outdated_nodes)
@@ -166,16 +182,19 @@ async def _write(kv: Kv, job: ExportJob, write: Write, last: jsonl.Line | None, 
     if last is not None:
         names = [name for name in names if name.encode() >= last.store.encode()]
     with output.progress("export", None, count) as advance:
-        for name in names:
-            after = last.key if last is not None and last.store in ("", name) else ""
-            explicit_expiry = not job.store or partitions.table.settings(name).ttl_s > 0
-            written = 0
-            async for item in kv.store(name).scan(job.prefix, after=after, complete=job.is_complete, internal=True):
-                text = jsonl.json_text(item)
-                exported.invalid_json += item.is_json and text is None
-                write(jsonl.dump(item, text, store="" if job.store else name, explicit_expiry=explicit_expiry))
-                written += 1
-                advance(exported.lines + written, "keys")
-            if written:
-                exported.stores[name] = written
+        async with writer:
+            for name in names:
+                after = last.key if last is not None and last.store in ("", name) else ""
+                explicit_expiry = not job.store or partitions.table.settings(name).ttl_s > 0
+                written = 0
+                async for item in kv.store(name).scan(job.prefix, after=after, complete=job.is_complete, internal=True):
+                    text = jsonl.json_text(item)
+                    exported.invalid_json += item.is_json and text is None
+                    await writer.add(
+                        jsonl.dump(item, text, store="" if job.store else name, explicit_expiry=explicit_expiry)
+                    )
+                    written += 1
+                    advance(exported.lines + written, "keys")
+                if written:
+                    exported.stores[name] = written
     return exported

@@ -65,6 +65,8 @@ class Input(NamedTuple):
     """The reasons why the source may have entries that the input lacks, although none is known to be missing."""
     gaps: Sequence[str] = ()
     """Messages that show that entries are missing. This and `doubts` can grow until `entries` is exhausted."""
+    can_pause: bool = False
+    """True if `entries` reads a pipe or a terminal, and so must not run on the event loop."""
 
     @property
     def unit(self) -> str:

@@ -26,7 +26,7 @@ from contextlib import asynccontextmanager, closing, contextmanager
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import IO, Any, NamedTuple
+from typing import IO, Any, NamedTuple, cast
 
 import uvloop
 import xxhash
@@ -48,10 +48,10 @@ from kvnode.tools.admin import error_text, output, probe
 from kvnode.tools.admin.advice import warn_if_unknown_store
 from kvnode.tools.admin.budget_notices import noting_evictions
 from kvnode.tools.admin.target import Target
-from kvnode.tools.bulk import checkpoint, exporter, formats, jsonl, redis_source, streams
+from kvnode.tools.bulk import checkpoint, exporter, formats, jsonl, pipes, redis_source, streams
 from kvnode.tools.bulk.checkpoint import Checkpoint, Source
 from kvnode.tools.bulk.formats import Input, ReadOptions
-from kvnode.tools.bulk.read_ahead import ReadAhead
+from kvnode.tools.bulk.read_ahead import ReadAhead, ThreadedReadAhead
 from kvnode.tools.bulk.streams import Entry
 
 TIMEOUT_S = 30.0
@@ -238,8 +238,7 @@ async def _import_redis(job: ImportJob, target: Target, redis: redis_source.Redi
 async def _import(job: ImportJob, target: Target, file: IO[bytes]) -> Report:
     if job.file == STDIN and job.progress is not None:
         raise InvalidRequest("--progress requires a FILE, because an import from stdin cannot be resumed")
-    async with _connected(job, target) as kv:
-        source = formats.read(file, job.file, job.reading, kv.value_bytes_max, output.notice)
+    async with _connected(job, target) as kv, _reading(job, file, kv.value_bytes_max) as source:
         output.notice(f"reading {'stdin' if job.file == STDIN else job.file} as {source.description}")
         with closing(await _open_checkpoint(job, target, file, source)) as progress:
             if not job.allows_other_stores:
@@ -256,9 +255,20 @@ async def _import(job: ImportJob, target: Target, file: IO[bytes]) -> Report:
             return report
 
 
+@asynccontextmanager
+async def _reading(job: ImportJob, file: IO[bytes], value_bytes_max: int) -> AsyncIterator[Input]:
+    """Detect the format of `file`, and yield it as an input. The end of the block interrupts the read of a pipe."""
+    if not pipes.can_pause(file):
+        yield formats.read(file, job.file, job.reading, value_bytes_max, output.notice)
+        return
+    with cast(IO[bytes], pipes.PipeReader(file.fileno())) as pipe:
+        source = await asyncio.to_thread(formats.read, pipe, job.file, job.reading, value_bytes_max, output.notice)
+        yield source._replace(can_pause=True)
+
+
 async def _open_checkpoint(job: ImportJob, target: Target, file: IO[bytes], found: Input) -> Checkpoint:
     """Return the checkpoint that an interrupted import of the same file left, or a new one."""
-    if job.file == STDIN or not file.seekable():
+    if job.file == STDIN or found.can_pause:
         return Checkpoint(None, Source("", 0, job.store, job.consistency, {}))
     digest, count = await asyncio.to_thread(_digest, file)
     # Other options would give the same file other entries.
@@ -322,9 +332,9 @@ class Importer:
         self._store = lru_cache(STORES_MAX)(partial(kv.store, consistency=job.consistency, timeout=job.timeout))
         self._checkpoint = progress
         self._is_strong = job.consistency == "strong"
-        self._ahead = ReadAhead(source.entries, job.concurrency)
+        self._ahead = (ThreadedReadAhead if source.can_pause else ReadAhead)(source.entries, job.concurrency)
         self._entries = source.entries if source.pending else self._ahead  # a network source reads ahead by itself
-        self._pending = source.pending
+        self._pending = self._ahead.pending if isinstance(self._ahead, ThreadedReadAhead) else source.pending
         self._doubts, self._gaps = source.doubts, source.gaps
         self._is_redis = source.format == "redis"
         self._last_read = progress.done
@@ -579,7 +589,9 @@ class Importer:
             else:
                 self.report.refused += 1
             self._failed_at = min(self._failed_at or entry.number, entry.number)
-        self._is_stopping = self._is_stopping or not keeps_going
+        if not keeps_going:
+            self._is_stopping = True
+            self._ahead.close()  # other workers may be waiting for a paused pipe
         record = "" if self.report.unit == "line" else f", record {entry.number}"
         self._report_problem(f"{entry.name or f'line {entry.line}{record}'}: {self._error_message(error)}")
 

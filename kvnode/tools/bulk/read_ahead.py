@@ -2,14 +2,15 @@
 
 The writes of a batch complete together. Without prefetching, the nodes would be idle while the next batch is parsed.
 
-The consumer sees the same entries and the same errors, in the same order, as it would without `ReadAhead`.
+The consumer sees the same entries and the same errors, in the same order, as it would without prefetching.
 """
 
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Awaitable, Iterator
 from functools import partial
 from typing import NoReturn
 
@@ -59,18 +60,85 @@ class ReadAhead(Iterator[Entry]):
             except Exception as error:  # includes StopIteration
                 self._error, self._is_reading = error, False
             else:
-                self._parse(entry)
+                parsed, size = _parse(entry)
+                self._ready.append((parsed, size))
+                self._bytes += size
 
-    def _parse(self, entry: Entry) -> None:
+
+class ThreadedReadAhead(Iterator[Entry]):
+    """Like `ReadAhead`, but for `entries` that may block, which a thread reads. Await `pending` before each entry."""
+
+    def __init__(self, entries: Iterator[Entry], count: int) -> None:
+        self._count = count
+        self._loop = asyncio.get_running_loop()
+        self._arrived = asyncio.Event()
+        self._room = threading.Condition()
+        """Guards the fields below, and wakes the thread when it may read on."""
+        self._ready: deque[tuple[Entry, int]] = deque()
+        self._bytes = 0
+        self._error: Exception | None = None
+        self._is_awaited = False
+        self._is_reading = True
+        self._loop.run_in_executor(None, self._read, entries)
+
+    def pending(self) -> Awaitable[object] | None:
+        """Return what to await before asking again, or None if the next entry or the end has arrived."""
+        with self._room:
+            if self._ready or not self._is_reading:
+                return None
+            self._is_awaited = True
+        self._arrived.clear()
+        return self._arrived.wait()
+
+    def __next__(self) -> Entry:
+        with self._room:
+            if self._ready:
+                entry, size = self._ready.popleft()
+                self._bytes -= size
+                self._room.notify()
+                return entry
+            assert not self._is_reading, "an entry was taken without waiting for it"
+            error, self._error = self._error, None
+        raise error or StopIteration
+
+    def close(self) -> None:
+        """Stop prefetching, and end the waits for `pending`. The caller must interrupt a blocked read of `entries`."""
+        with self._room:
+            self._is_reading = False
+            self._room.notify()
+        self._arrived.set()
+
+    def _read(self, entries: Iterator[Entry]) -> None:
         try:
-            line = entry.parse()
-        except Exception as error:
-            # The error may refer to text of any size, so it counts as the whole limit.
-            parsed, size = entry._replace(parse=partial(_raise, error)), BYTES_MAX
-        else:
-            parsed, size = Entry(entry.number, entry.line, lambda: line, entry.name), line.size if line else 0
-        self._ready.append((parsed, size))
-        self._bytes += size
+            while self._is_reading:
+                parsed, size = _parse(next(entries))
+                with self._room:
+                    self._ready.append((parsed, size))
+                    self._bytes += size
+                    self._wake_consumers()
+                    self._room.wait_for(self._has_room_or_is_closed)
+        except Exception as error:  # includes StopIteration
+            with self._room:
+                self._error, self._is_reading = error, False
+                self._wake_consumers()
+
+    def _has_room_or_is_closed(self) -> bool:
+        return not self._is_reading or (len(self._ready) < self._count and self._bytes < BYTES_MAX)
+
+    def _wake_consumers(self) -> None:
+        if self._is_awaited:
+            self._is_awaited = False
+            self._loop.call_soon_threadsafe(self._arrived.set)
+
+
+def _parse(entry: Entry) -> tuple[Entry, int]:
+    """Return an entry whose `parse` repeats the result of parsing `entry`, and the size of its value."""
+    try:
+        line = entry.parse()
+    except Exception as error:
+        # The error may refer to text of any size, so it counts as the whole limit.
+        return entry._replace(parse=partial(_raise, error)), BYTES_MAX
+    return Entry(entry.number, entry.line, lambda: line, entry.name), line.size if line else 0
 
 
 def _raise(error: Exception) -> NoReturn:

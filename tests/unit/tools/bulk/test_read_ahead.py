@@ -61,3 +61,14 @@ async def test_prefetching_stops_at_its_limits(count, size, is_closed, expected)
         ahead.close()
     await prefetching()
     assert parsed == expected
+
+
+@pytest.mark.parametrize(("count", "size"), [(1, 1), (64, read_ahead.BYTES_MAX)])
+async def test_a_thread_stops_prefetching_at_the_limits(count, size):
+    parsed = []
+    ahead = read_ahead.ThreadedReadAhead(source(parsed, bytes(size)), count)
+    while waiting := ahead.pending():
+        await waiting
+    ahead.close()
+    await asyncio.get_running_loop().shutdown_default_executor()
+    assert parsed == [1]

@@ -1,0 +1,88 @@
+"""Read and write pipes, FIFOs and terminals, whose other end may pause for any time.
+
+A wait for one of them must not block the event loop. The client would miss its replies and heartbeats, so writes in
+flight would end with unknown outcomes, and connections would be dropped. Such waits therefore take place in a thread.
+Regular files are read and written on the event loop, which is faster.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import io
+import os
+import select
+from collections.abc import Callable
+from typing import IO, Any
+
+BATCH_CHARS = 256 << 10
+"""`LineWriter` writes its lines once they have this many characters."""
+_CLOSE_CHECK_S = 0.1
+
+
+def can_pause(file: IO[Any]) -> bool:
+    """Return whether reading or writing `file` may wait for another process or for the user."""
+    return not file.seekable() or file.isatty()
+
+
+class PipeReader(io.RawIOBase):
+    """Reads a file descriptor in full chunks. `close` ends another thread's read, and leaves the descriptor open.
+
+    A read of an ordinary file object cannot be interrupted, so the process could not exit during a pause.
+    """
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self._has_ended = False
+        """A terminal reports the end of its input only once."""
+
+    def read(self, size: int = -1) -> bytes:
+        """Return `size` bytes, or fewer at the end of the input. Raises OSError, also if the reader is closed."""
+        assert size > 0
+        data = bytearray()
+        while len(data) < size and not self._has_ended:
+            if self.closed:
+                raise OSError(errno.ECANCELED, os.strerror(errno.ECANCELED))
+            if select.select([self._descriptor], [], [], _CLOSE_CHECK_S)[0]:
+                chunk = os.read(self._descriptor, size - len(data))
+                data += chunk
+                self._has_ended = not chunk
+        return bytes(data)
+
+
+class LineWriter:
+    """Collects lines and passes them to `write` in batches, in a thread if `is_threaded`.
+
+    The end of an `async with` block writes the remaining lines, also after an error.
+    """
+
+    def __init__(self, write: Callable[[list[str]], object], *, is_threaded: bool) -> None:
+        self._write = write
+        self._is_threaded = is_threaded
+        self._lines: list[str] = []
+        self._chars = 0
+        self._writing: asyncio.Future[object] | None = None
+
+    async def __aenter__(self) -> None:
+        pass
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.flush()
+
+    async def add(self, line: str) -> None:
+        """Add a line. If that completes a batch, wait until it is written."""
+        self._lines.append(line)
+        self._chars += len(line)
+        if self._chars >= BATCH_CHARS:
+            await self.flush()
+
+    async def flush(self) -> None:
+        """Write the collected lines. They follow the batch of a cancelled call, which its thread still completes."""
+        if self._writing is not None:
+            await asyncio.shield(self._writing)
+        lines, self._lines, self._chars = self._lines, [], 0
+        if not self._is_threaded:
+            self._write(lines)
+            return
+        self._writing = asyncio.get_running_loop().run_in_executor(None, self._write, lines)
+        await asyncio.shield(self._writing)
