@@ -149,8 +149,12 @@ def _ring_from_list(plain: list[Any]) -> RingRecord:
             f"a ring needs a node, 1 to 4096 partitions and a default store; got {len(ring_nodes)} nodes"
             f" and {partitions} partitions"
         )
-    if any(not sizes.intersect or not 1 <= sizes.n <= len(ring_nodes) for sizes in numbers.values()):
-        raise ValueError(f"quorums do not intersect, or there are more replicas than nodes: {numbers}")
+    for name, sizes in numbers.items():
+        if not sizes.intersect or not max(sizes.q1, sizes.q2) <= sizes.n <= len(ring_nodes):
+            raise ValueError(
+                f"store {name!r} has impossible quorums, {sizes}; expected q1 + q2 > n, q1 and q2 from 1 to n, and n"
+                f" at most the {len(ring_nodes)} nodes"
+            )
     return RingRecord(partitions, ring_nodes, numbers)
 
 

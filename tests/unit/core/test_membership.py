@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import product
 
 import pytest
 
@@ -121,3 +122,21 @@ def test_partition_counts_add_up_to_all_replicas() -> None:
 def test_a_malformed_ring_is_rejected(packed: bytes) -> None:
     with pytest.raises(ValueError, match="malformed ring: "):
         membership.unpack_ring(packed)
+
+
+@pytest.mark.parametrize("sizes", [(3, 0, 4), (3, 4, 0), (3, -1, 5), (3, 4, 2), (3, 2, 4), (3, 1, 2), (0, 1, 1)])
+def test_a_ring_with_impossible_quorums_is_rejected(sizes) -> None:
+    """R26."""
+    bad = epoch()._replace(ring=epoch().ring._replace(stores={"default": Quorums(*sizes)}))
+    with pytest.raises(ValueError, match="quorums"):
+        membership.unpack_ring(membership.pack_ring(bad.ring))
+    with pytest.raises(ValueError, match="quorums"):
+        membership.unpack(bad.pack())
+
+
+def test_all_quorums_that_a_cluster_file_allows_can_be_stored() -> None:
+    """Every release has accepted exactly these sizes (R26)."""
+    for n, q1, q2 in product(range(1, 8), repeat=3):
+        if max(q1, q2) <= n < q1 + q2:
+            stored = epoch(7)._replace(ring=epoch(7).ring._replace(stores={"default": Quorums(n, q1, q2)}))
+            assert membership.unpack(stored.pack()).ring == stored.ring
