@@ -73,9 +73,14 @@ class Tally(msgspec.Struct):
     """
 
     @property
+    def user_keys(self) -> int:
+        """The number of keys without the fencing token counter, which scans and counts hide as well."""
+        return self.keys - (self.lock_tokens is not None)
+
+    @property
     def permanent(self) -> int:
         """The number of keys in the digest: all except those with an expiry time and the fencing token counter."""
-        return self.keys - self.expiring - (self.lock_tokens is not None)
+        return self.user_keys - self.expiring
 
     def add(self, store: str, items: list[Item]) -> list[bytes]:
         """Add `items` to the counts and the digest, and return their lines in the format of `export --all`."""
@@ -117,7 +122,7 @@ class Summary(msgspec.Struct, omit_defaults=True):
 
     @property
     def keys(self) -> int:
-        """The total number of keys in all stores."""
+        """The total number of keys in all stores, including the fencing token counters. Each has one line."""
         return sum(tally.keys for tally in self.stores.values())
 
     def stats(self) -> dict[str, Any]:
@@ -125,9 +130,10 @@ class Summary(msgspec.Struct, omit_defaults=True):
         return {"keys": self.keys, **msgspec.to_builtins(self)}
 
     def describe_keys(self) -> str:
-        """Return the key counts as human-readable text."""
-        stores = exporter.format_store_counts({name: tally.keys for name, tally in self.stores.items() if tally.keys})
-        return f"{output.counted(self.keys, 'key')}{stores and f' ({stores})'}"
+        """Return the key counts as human-readable text, without the fencing token counters."""
+        counts = {name: tally.user_keys for name, tally in self.stores.items() if tally.user_keys}
+        stores = exporter.format_store_counts(counts)
+        return f"{output.counted(sum(counts.values()), 'key')}{stores and f' ({stores})'}"
 
     def describe(self) -> str:
         """Return the summary as one human-readable line."""

@@ -96,7 +96,7 @@ async def restore_part(
     except UnicodeEncodeError as error:
         raise InvalidRequest(f"the prefix is not valid Unicode: {part.prefix!r:.80}; keys are UTF-8") from error
     if part.store not in summary.stores:
-        stores = exporter.format_store_counts({name: tally.keys for name, tally in summary.stores.items()})
+        stores = exporter.format_store_counts({name: tally.user_keys for name, tally in summary.stores.items()})
         raise InvalidRequest(f"the backup has no store {part.store!r}; its stores and key counts are {stores}")
     tally = summary.stores[part.store]
     missing = declare.undeclared(kv, summary, [part.store])

@@ -184,3 +184,14 @@ async def test_a_store_type_mismatch_is_rejected_before_any_write(kv: kvclient.K
     with pytest.raises(InvalidRequest, match="'value' in the backup and 'counter' in this cluster"):
         await restored(new, file)
     assert not new.requests(m.Mutate)
+
+
+async def test_the_counters_that_a_restore_creates_are_not_reported_as_keys(
+    kv: kvclient.Kv, new: Any, file: Path
+) -> None:
+    await kv.put("k", 1, w=3)
+    before = await backup.take(kv, file, 1.0)
+    await restored(new, file)
+    after = await backup.take(await new.connect(), file, 1.0)
+    assert after.describe_keys() == before.describe_keys() == "1 key ('default' 1)"
+    assert after.stores["default"].keys == 2  # a restore of any release expects the number of lines here
