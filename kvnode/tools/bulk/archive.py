@@ -46,12 +46,13 @@ _FIRST_LINE = msgspec.json.encode({jsonl.BEGIN: FORMAT}) + b"\n"
 _LEVEL = 1
 """A fast gzip level, because compression shares one core with the rest of the backup."""
 _RATIO = 256
-"""The highest compression ratio of a written backup.
+"""The highest compression ratio of a backup that this module writes.
 
-The writer pads the file to stay within it, because ISA-L can exceed `archive_limits.RATIO_MAX`.
+The writer pads the file to stay within it. Otherwise the ISA-L compressor could exceed the ratio at which readers
+reject a file as a decompression bomb (`archive_limits.RATIO_MAX`).
 """
 _EMPTY_BLOCK = b"\0\0\0\xff\xff"
-"""A deflate block without content, which may follow a sync flush."""
+"""An empty deflate block, used as padding to lower a backup's compression ratio. It may follow a sync flush."""
 _SLICE_BYTES = 1 << 20
 _TOKEN_DIGITS_MAX = 18
 """Maximum digits of a store's fencing token counter. A longer one could overflow 64 bits when a restore raises it."""
@@ -65,7 +66,10 @@ class Tally(msgspec.Struct):
     expiring: int = 0
     """Number of keys with an expiry time. They are left out of the digest, which would otherwise change over time."""
     lock_tokens: int | None = None
-    """The store's fencing token counter, if it has one. It is left out of the digest because a restore increases it."""
+    """The value of the counter that issues fencing tokens for the store's locks, or None if there is none.
+
+    It is left out of the digest because a restore increases it.
+    """
     digest: str = "0" * 16
     """Sum modulo 2^64 of the XXH3-64 hashes of the keys' export lines, in hexadecimal.
 
@@ -114,10 +118,11 @@ class Summary(msgspec.Struct, omit_defaults=True):
     salvaged: bool = False
     """True if `kvnode salvage` wrote the backup."""
     snapshot_at: datetime | None = None
-    """If the backup is a snapshot, its instant in cluster time (R115)."""
+    """The instant whose data the backup holds, by the cluster's clock, or None if it is not a snapshot (R115)."""
     settings: dict[str, dict[str, bool | int | float | str]] = msgspec.field(default_factory=dict)
-    """The settings of each declared store, by the keys of the cluster file. Older backups have none, and salvaged ones
-    only `hash_tags`.
+    """The settings of each configured store, by store name and then by setting name as in cluster.toml.
+
+    Older backups have none, and those from `kvnode salvage` have only `hash_tags`.
     """
 
     @property
@@ -156,11 +161,11 @@ class Writer:
         self._gzip = _compressor(_LEVEL, wbits=16 + zlib.MAX_WBITS)
         self._checksum = hashlib.sha256()
         self._excess_bytes = 0
-        """By how much the content exceeds `_RATIO` times the size of the file."""
+        """Uncompressed bytes beyond what the maximum compression ratio allows so far. Padding offsets them."""
         self._write(_FIRST_LINE)
 
     def add(self, items: list[Item], exported: list[bytes]) -> None:
-        """Write the `exported` line of each item, extended with the item's creation time."""
+        """Write `items` to the backup. `exported` has their JSON lines, to which each item's creation time is added."""
         pairs, encode = zip(items, exported, strict=True), msgspec.json.encode
         self._write(b"".join([b'%b,"created_at":%b}\n' % (line[:-1], encode(item.created_at)) for item, line in pairs]))
 
@@ -203,7 +208,10 @@ class Writer:
 
 @contextmanager
 def writing(path: Path, command: str) -> Iterator[IO[bytes]]:
-    """Open the destination of a backup, like `destination.writing`, but reject a terminal. Raises ConfigError."""
+    """Open `path` for writing a backup. A regular file appears only if the block succeeds.
+
+    Raises ConfigError if the destination cannot be written or is a terminal.
+    """
     with destination.writing(path, command) as file:
         if file.isatty():
             raise ConfigError("a backup is binary and cannot be written to a terminal; name a file or use a pipe")

@@ -17,14 +17,17 @@ from kvclient.content import NESTING_MAX
 
 MIB = 1 << 20
 LINE_BYTES_MAX = 65 * MIB
-"""A 64 MiB value (the largest that a cluster can allow), and 1 MiB for the other fields."""
+"""Maximum length of a backup line: 64 MiB for the largest possible value, and 1 MiB for the other fields."""
 _ENCODED_BYTES_MAX = {b'"base64":': 87 * MIB, b'"json":': 129 * MIB}
-"""Maximum length of a backup line whose value is encoded, by the field that holds the value.
+"""Maximum length of a backup line that holds its value in the field "base64" or "json", by field.
 
 Base64 enlarges a value by a third, and a JSON string doubles it if every byte is escaped.
 """
 LINE_NESTING_MAX = NESTING_MAX + 3
-"""Maximum JSON nesting of a backup line: that of a value, plus the three levels that enclose a sibling's value."""
+"""Maximum JSON nesting depth of a backup line.
+
+It is the limit for a value plus three, for the line's object, its "siblings" array and one sibling's object.
+"""
 _NESTING_CHECKED_BYTES = MIB
 """Number of bytes at the start of each backup line whose JSON nesting depth is checked.
 
@@ -44,9 +47,9 @@ _INPUT_BYTES_MAX = 8 * _PIECE_BYTES
 This stops a stream of endless gzip headers or padding, which yields no output at all.
 """
 _SINGLE_BYTE_COST = 16
-"""Number of bytes that a one-byte read counts as against `_INPUT_BYTES_MAX`.
+"""A one-byte read of the compressed input counts as this many bytes against the limit `_INPUT_BYTES_MAX`.
 
-`gzip` reads file names and padding byte by byte, which is slow.
+`gzip` reads file names and padding byte by byte, which is slow, so a hostile file must reach the limit sooner.
 """
 _RECENT_LINES_MAX = 65_536
 """Number of backup lines whose hashes are kept to detect a duplicate line, a sign of a decompression bomb.
@@ -58,7 +61,7 @@ _STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 
 
 class _Input:
-    """The compressed input: it counts what is read, and optionally keeps a copy."""
+    """Wraps a compressed backup file to count and limit the bytes read, and optionally to copy them to another file."""
 
     def __init__(self, head: bytes, file: IO[bytes], copy: IO[bytes] | None) -> None:
         self._head, self._file, self._copy = head, file, copy

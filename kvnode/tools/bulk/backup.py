@@ -1,7 +1,8 @@
 """Take a backup by reading all partitions in parallel, from a snapshot if the cluster can take one (R115).
 
-Otherwise each partition is read with a complete scan (`kvclient.ops.scan`, R71). If too many nodes lose their snapshots
-on the way, a file is started over. A stream cannot be, so its remaining keys are scanned.
+Without a snapshot, each partition is scanned on enough replicas to see every write that a quorum has acknowledged
+(`kvclient.ops.scan`, R71). If too many nodes lose their snapshots during the backup, a backup to a file starts over. A
+backup to a pipe cannot, so it scans the remaining keys instead.
 
 `pacing` decides how many pages are read at once, and how fast.
 """
@@ -33,14 +34,16 @@ T = TypeVar("T")
 OnPage = Callable[[list[Item], list[bytes]], Awaitable[None]]
 """Callback that receives each page of items and their exported lines."""
 Pages = Callable[[int, pacing.Pacer], AsyncIterator[Items]]
-"""A function that yields the pages of a partition, of the size that the pacer asks for."""
+"""A function that takes a partition number and a `Pacer`, and yields that partition's items page by page."""
 
 
 async def take(kv: Kv, path: Path, pace: float | None, *, require_snapshot: bool = False) -> Summary:
-    """Write a backup to `path` and return its summary. See `scan_all` for `pace`.
+    """Write a backup to `path` and return its summary.
 
-    Raises ConfigError, any scan error, and with `require_snapshot` QuorumUnreachable if no snapshot is possible. A file
-    is then left unchanged, and a stream lacks its summary line.
+    `pace` is the fraction of the time spent reading; None adapts it to the cluster's load.
+
+    Raises ConfigError, any scan error, and with `require_snapshot` QuorumUnreachable if no snapshot is possible. After
+    an error, an existing file is unchanged, and output to a pipe lacks its final summary line.
     """
     with archive.writing(path, "backup") as file:
         backup = Backup(kv, file, pace, can_restart=destination.regular_file(path) is not None)
@@ -51,7 +54,7 @@ async def take(kv: Kv, path: Path, pace: float | None, *, require_snapshot: bool
 
 
 class Backup:
-    """One run of a backup into an empty file or a stream. With `can_restart`, the file may be truncated."""
+    """One run of a backup into an empty file or a pipe. With `can_restart`, it may empty the file and start over."""
 
     def __init__(self, kv: Kv, file: IO[bytes], pace: float | None, *, can_restart: bool) -> None:
         self._kv = kv
@@ -132,7 +135,10 @@ class Backup:
 
 
 class _SnapshotReader:
-    """Reads the items of a snapshot. If the snapshot is lost and `may_scan` is set, it scans the remaining keys."""
+    """Reads the items of a cluster snapshot.
+
+    If too many nodes lose the snapshot and `may_scan` is set, it reads the remaining keys from the live data.
+    """
 
     def __init__(self, kv: Kv, taken: ClusterSnapshot, *, may_scan: bool) -> None:
         self.snapshot = taken
@@ -142,7 +148,7 @@ class _SnapshotReader:
         self._merge = Merge(taken.time_ms, lambda store: taken.table.settings(store).replicas)
 
     async def pages(self, partition: int, pacer: pacing.Pacer) -> AsyncIterator[Items]:
-        """Yield the pages of a partition, without the keys of `locked_items`."""
+        """Yield a partition's items page by page. Keys locked by a transaction are left for `locked_items`."""
         prefix, replicas = partition.to_bytes(2, "big"), self.snapshot.replicas(partition)
         start = prefix
         try:
@@ -163,7 +169,7 @@ class _SnapshotReader:
                 yield {store: [item for item in found if prefix + f"{store}\0{item.key}".encode() >= start]}
 
     async def locked_items(self) -> Items:
-        """Return the keys that transactions had locked. Call it after all partitions have been read."""
+        """Return the items of the keys that transactions had locked. Call it after reading all partitions."""
         if self.lost is None:
             return self._merge.finish()
         items: Items = {}
@@ -187,10 +193,10 @@ def _needing_admin(reason: NoSnapshot) -> Iterator[None]:
 async def scan_all(
     kv: Kv, title: str, pace: float | None = 1.0, on_page: OnPage | None = None, pages: Pages | None = None
 ) -> dict[str, Tally]:
-    """Read every key, and return a tally for each store that is configured or has keys, by store name.
+    """Read every key, and return the key counts and digest of each store that is configured or has keys.
 
-    `pace` is that of `pacing.Pacer`. `pages` takes the place of the complete scan. Its errors and those of `on_page`
-    propagate.
+    `pace` is the fraction of the time spent reading; None adapts it to the cluster's load. `on_page` receives each
+    page. `pages`, if given, supplies each partition's pages in place of a scan. Errors of both callbacks propagate.
     """
     partitions, pacer = Partitions(kv), pacing.Pacer(kv, pace)
     table = partitions.table

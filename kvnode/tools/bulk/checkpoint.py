@@ -51,9 +51,9 @@ class Checkpoint:
         self.path = path
         self.source = source
         self.done = 0
-        """All lines up to and including this line number are done."""
+        """The number of the input line up to which every line has been imported or skipped."""
         self.bad = 0
-        """Number of lines up to `done` that were skipped as invalid."""
+        """Number of input lines that were skipped as invalid, among those that the checkpoint covers."""
         self.is_loaded = False
         """True if an interrupted run has left this checkpoint."""
         self.step = STEP

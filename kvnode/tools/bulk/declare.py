@@ -1,8 +1,8 @@
-"""Keep the store settings in a backup, and declare the stores that the target of a restore lacks (R90, R120).
+"""Save store settings in a backup, and add the stores that a cluster lacks when it is restored (R90, R120).
 
-A restore never changes a store that the target declares. A store that it declares gets the target's `replicas`, `q1`
-and `q2`, because those belong to the ring. It gets its budget last, so that no key is refused or evicted before the
-restore has verified it.
+To *declare* a store is to add its settings to the cluster. A restore never changes a store that is already declared. A
+new store gets the cluster's default `replicas`, `q1` and `q2`, because changing those means changing the ring. Its size
+limit is set last, so that no key is refused or evicted before the restore has verified it.
 """
 
 from __future__ import annotations
@@ -21,31 +21,31 @@ from kvnode.tools.admin.target import Target
 from kvnode.tools.bulk.archive import Summary
 
 _FOLLOW_S = 10.0
-"""How long to wait until the client has received the new settings."""
+"""Seconds to wait, after adding stores to the cluster, until the client has received their settings."""
 _POLL_S = 0.02
 _LISTED_MAX = 5
 
 
 def current_settings(kv: Kv) -> dict[str, dict[str, Any]]:
-    """Return the settings of each declared store, by the keys of the cluster file."""
+    """Return the settings of each configured store, by store name and then by setting name as in cluster.toml."""
     return store_tables.portable(store_tables.from_welcome(Partitions(kv).table.store_fields, with_ring=True))
 
 
 def cluster_tables(kv: Kv) -> Tables:
-    """Return the settings of each declared store, except for those that belong to the ring."""
+    """Return the settings of each configured store, without its replica count and quorum sizes."""
     return store_tables.from_welcome(Partitions(kv).table.store_fields)
 
 
 def undeclared(kv: Kv, summary: Summary, names: Iterable[str]) -> Tables:
-    """Return the settings of those backed-up stores in `names` that the running cluster still has to declare."""
+    """Return the backed-up settings of those stores in `names` that have to be added to the running cluster."""
     return missing_tables(cluster_tables(kv), summary, names)
 
 
 def missing_tables(declared: Tables, summary: Summary, names: Iterable[str]) -> Tables:
-    """Return the settings of those backed-up stores in `names` that are not in `declared` and have to be declared.
+    """Return settings for those of the backup's stores `names` that have to be added to a cluster.
 
-    An older or salvaged backup records only each store's type. Its CRDT stores get the other settings of the cluster's
-    "default".
+    `declared` holds the stores that the cluster already has. An older or salvaged backup records only each store's
+    type, so its CRDT stores get their other settings from the cluster's store "default".
     """
     found = {}
     for name in names:
@@ -66,13 +66,13 @@ def note_differences(declared: Tables, summary: Summary) -> None:
 
 
 async def declare(kv: Kv, target: Target, summary: Summary, tables: Tables, *, dry_run: bool = False) -> list[str]:
-    """Declare the stores of `tables`, wait until `kv` knows them, and return the names that the cluster has accepted.
+    """Add the stores in `tables` to the cluster, wait until `kv` knows them, and return the names that were added.
 
-    If the cluster or the user cannot declare stores at all, it only warns, unless a store with keys has a CRDT type or
-    hash tags, which cannot be set afterwards. It also only warns about empty stores of those kinds, which cannot be
-    declared while a node is down.
+    A refusal causes only a warning for an empty store with a CRDT type or hash tags, which cannot be added while a node
+    is down. It also causes only a warning for a plain store if this cluster or user cannot add stores at all.
 
-    Raises InvalidRequest for any other refusal, and NotConnected if no node replies.
+    Any other refusal raises InvalidRequest. That includes a store with keys and a CRDT type or hash tags, because those
+    cannot be set after the keys are written. Raises NotConnected if no node replies.
     """
     typed = [name for name, table in tables.items() if table["type"] != "value" or table.get("hash_tags")]
     needed = [name for name in typed if summary.stores[name].keys]
@@ -99,7 +99,7 @@ async def declare(kv: Kv, target: Target, summary: Summary, tables: Tables, *, d
 
 
 async def set_budgets(kv: Kv, target: Target, summary: Summary, names: Iterable[str]) -> None:
-    """Restore the backup's `bytes_max` and `when_full` for each store in `names` that has no budget.
+    """Restore the size limit (`bytes_max`, `when_full`) from the backup for each store in `names` that has none.
 
     If that fails, print a warning.
     """

@@ -1,10 +1,12 @@
-"""Convert the Redis entries of a Django cache to those of `kvclient.integrations.django`, without unpickling them.
+"""Convert a Django cache in Redis to the format of kvnode's Django cache backend, without unpickling anything.
 
 Django's Redis backend and django-redis both store an integer as its digits, and any other value as the output of their
-serializer. django-redis may then compress it. kvnode's backend reads pickles and JSON without any option, and accepts
-the same `serializer` option as Django's, but has none of the options of django-redis. The effects of those are
-recognized from the data, and undone. The serializer cannot be recognized with certainty: the byte "7" is the integer 7
-to one and 55 to another. It is guessed, with a notice, only if the user does not name it.
+serializer. kvnode's backend (`kvclient.integrations.django`) reads pickles and JSON by default, and accepts Django's
+`serializer` option. It lacks the options of django-redis, such as compression, so this module recognizes their effects
+in the data and undoes them.
+
+The serializer cannot be recognized with certainty: the byte "7" is the integer 7 in JSON, but 55 in msgpack. It is
+guessed, with a notice, only if the user does not name it.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ _DECOMPRESSORS: dict[bytes, tuple[str, str, tuple[int, ...]]] = {
     rb"\x04\x22\x4d\x18": ("lz4.frame", "LZ4FrameDecompressor", ()),
     rb"\x28\xb5\x2f\xfd": ("pyzstd", "ZstdDecompressor", ()),
 }
-"""For each compressor of django-redis: the start of its output, and a module, class and arguments that reverse it."""
+"""How to decompress each format of django-redis: pattern of its first bytes -> (module, class, arguments)."""
 _PICKLE = re.compile(rb"\x80[\x02-\x05].*\.", re.DOTALL)
 _HERD_MARKER = re.compile(
     rb"(\x80[\x04\x05]\x95.{8}\x8c\x18django_redis\.client\.herd\x94\x8c\x06Marker\x94)\x93\x94\)\x81\x94", re.DOTALL
@@ -55,9 +57,10 @@ def serializer_format(name: str) -> str:
 def convert(
     key: str, data: bytes, backend: str, bytes_max: int, note: Callable[[str], None], serializer: str | None = None
 ) -> tuple[str, bytes | RawJson]:
-    """Return the key and value for an entry of `backend`: "django" or "django-redis". Raises InvalidRequest.
+    """Convert a Django cache entry from Redis to a key and value for kvnode. Raises InvalidRequest.
 
-    `serializer` is a result of `serializer_format`, or None to guess the format of each value.
+    `backend` wrote the entry, and is "django" or "django-redis". `serializer` is "pickle", "json", "msgpack" or
+    "custom", or None to guess the format of each value.
     """
     key = fit_key(DJANGO_NAMESPACE + key)
     # django-redis never passes an integer to its serializer. As JSON, the nodes can increment it.
@@ -99,14 +102,17 @@ def _guessed(data: bytes, backend: str, note: Callable[[str], None]) -> bytes | 
 
 
 def _repickled(data: bytes, loads: Callable[[bytes], object]) -> bytes | None:
-    """Return a pickle of the value, or None if `loads` rejects it. Python's JSON also has NaN and Infinity."""
+    """Decode `data` with `loads` and return the result as a pickle, or None if it cannot be decoded.
+
+    A pickle can also hold NaN and Infinity, which Python's `json` writes although they are not valid JSON.
+    """
     with suppress(ValueError, RecursionError):
         return pickle.dumps(loads(data), 4)
     return None
 
 
 def _decompressed(data: bytes, bytes_max: int) -> bytes:
-    """Decompress a value. django-redis leaves short ones uncompressed."""
+    """Decompress a django-redis value, or return it unchanged if it is not compressed, as short values are not."""
     found = next((how for start, how in _DECOMPRESSORS.items() if re.match(start, data)), None)
     if found is None:
         return data
@@ -127,9 +133,10 @@ def _decompressed(data: bytes, bytes_max: int) -> bytes:
 
 
 def _without_herd_marker(data: bytes) -> bytes:
-    """Turn HerdClient's pickle of `(Marker(), value, timeout)` into a pickle of the value, by replacing opcodes.
+    """Remove the wrapper that django-redis's HerdClient puts around a value, without unpickling `data`.
 
-    The replacements keep the length and the number of memo entries, so frames and references remain valid.
+    The pickle of `(Marker(), value, timeout)` becomes a pickle of `value` by replacing opcodes. The replacements keep
+    the length and the number of memo entries, so the pickle's frames and back-references remain valid.
     """
     marker = _HERD_MARKER.match(data)
     if marker and data.endswith(pickle.TUPLE3 + pickle.MEMOIZE + pickle.STOP):

@@ -57,9 +57,9 @@ class Exported:
     invalid_json: int = 0
     """Number of values that were tagged as JSON but are invalid, and were therefore exported as bytes."""
     undecided: int = 0
-    """For an export without a quorum, the number of keys with a write that is not known to be committed."""
+    """For an export without a quorum, the number of keys whose latest write is omitted as possibly uncommitted."""
     outdated_nodes: list[str] = field(default_factory=list)
-    """The nodes that are too old to report keys with undecided writes."""
+    """The nodes that are too old to report which keys have a write that is not known to be committed."""
 
     @property
     def lines(self) -> int:
@@ -173,7 +173,10 @@ def _truncate_to_last_line(file: IO[bytes]) -> tuple[jsonl.Line | None, int]:
 
 
 async def _write(kv: Kv, job: ExportJob, writer: LineWriter, last: jsonl.Line | None, count: int) -> Exported:
-    """Write the keys that sort after `last`, by store and key. `count` is the number of lines already written."""
+    """Export the job's keys in order of store and key, and return the counts.
+
+    When resuming, `last` is the last line of the earlier run and `count` is the number of lines that it wrote.
+    """
     partitions = Partitions(kv)
     exported = Exported(before=count, outdated_nodes=partitions.outdated_nodes)
     names = [job.store] if job.store else await partitions.stores(complete=job.is_complete)

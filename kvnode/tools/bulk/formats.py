@@ -40,31 +40,31 @@ class ReadOptions(NamedTuple):
     format: str | None = None
     encoding: str | None = None
     kind: str | None = None
-    """The type of values that the format leaves untyped: "json", "text" or "bytes"."""
+    """How to store values that have no type in the input, such as CSV cells: "json", "text" or "bytes"."""
     columns: Columns = Columns()
     match: str | None = None
     """The pattern of the Redis keys to import."""
     convert: str | None = None
     """The Django cache backend that wrote the Redis keys: "django" or "django-redis"."""
     serializer: str | None = None
-    """The format in which that backend wrote the values: "pickle", "json", "msgpack" or "custom"."""
+    """The format in which a Django cache wrote its values to Redis: "pickle", "json", "msgpack" or "custom"."""
 
 
 class Input(NamedTuple):
-    """An input whose format is known."""
+    """The source of an import, opened as a stream of entries, with its format and any signs of missing data."""
 
     entries: Iterator[Entry]
     """The input's entries. Iteration raises InvalidRequest, which names the line, if the rest cannot be read."""
     format: str = "jsonl"
     description: str = ""
     is_plain: bool = True
-    """True if entries are numbered by the lines of the file itself, which was not decompressed or converted."""
+    """True if the file needed no decompression or re-encoding, so that line numbers refer to the file itself."""
     pending: Callable[[], Awaitable[object] | None] | None = None
-    """For a network input, a function that returns what to await before the next entry, or None if one is ready."""
+    """For Redis, a function to call before taking each entry. It returns an awaitable if a wait is needed."""
     doubts: Sequence[str] = ()
-    """The reasons why the source may have entries that the input lacks, although none is known to be missing."""
+    """Warnings that the source might have data that this input lacks, although nothing is known to be missing."""
     gaps: Sequence[str] = ()
-    """Messages that show that entries are missing. This and `doubts` can grow until `entries` is exhausted."""
+    """Messages about entries that are known to be missing. The list can grow until `entries` is exhausted."""
     can_pause: bool = False
     """True if `entries` reads a pipe or a terminal, and so must not run on the event loop."""
 
@@ -83,7 +83,10 @@ def backup_lines(file: IO[bytes], bytes_max: int) -> Input:
 
 
 def read(file: IO[bytes], name: str, options: ReadOptions, value_bytes_max: int, note: Callable[[str], None]) -> Input:
-    """Open an input. `note` is called once for each kind of data that is not imported. Raises InvalidRequest."""
+    """Detect the format of an import file, and return its entries as an `Input`. Raises InvalidRequest.
+
+    `note` is called with one message for each kind of data that is not imported.
+    """
     if options.match is not None or options.convert or options.serializer:
         raise InvalidRequest("--match, --convert and --serializer apply only to a Redis URL, not to a file")
     text, note = streams.open_text(file, options.encoding), cache(note)
@@ -147,7 +150,7 @@ def _detect(head: str, suffix: str, columns: Columns) -> str:
 
 
 def _detect_object(start: str, suffix: str) -> str:
-    """Tell apart the formats that begin with an object."""
+    """Return the format of a file that begins with a JSON object, given its first text and its file extension."""
     members, lines, is_followed = _members(start)
     if members.keys() <= {"header", "kvs", "count", "more"} and re.search(
         r'"(?:cluster_id|raft_term|revision|mod_revision)"', members.get("header", "") + members.get("kvs", "")
@@ -181,9 +184,9 @@ def _detect_object(start: str, suffix: str) -> str:
 
 
 def _members(start: str) -> tuple[dict[str, str], int, bool]:
-    """Inspect the object at the start of a text, which may be cut off or invalid.
+    """Inspect the JSON object at the beginning of `start`, which may be cut off or invalid.
 
-    Returns the text of its members by name, the number of lines that they span, and whether another object follows.
+    Return the text of its members by name, the number of lines that they span, and whether another object follows.
     """
     json, members = JsonStream(io.StringIO(start, newline=""), len(start)), {}
     with suppress(InvalidRequest):

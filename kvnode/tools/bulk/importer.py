@@ -6,9 +6,11 @@ A line that names a store goes to that store, and other lines go to the job's st
 time (to within milliseconds for siblings and other eventual writes). Lines that have already expired are skipped.
 
 Lines are read in file order, by `concurrency` workers that have about `BYTES_IN_FLIGHT_MAX` in flight at most. Lines
-with the same key are written one after another, so the last one wins. A write that fails with a transient error, such
-as a node dying, is retried until `timeout`, or for only `NO_QUORUM_RETRY_S` if there is definitely no quorum. A strong
-write that may have been applied keeps its operation id. The line then counts as rejected or unknown, and the import
+with the same key are written one after another, so the last one wins.
+
+A write that fails with a transient error, such as a node dying, is retried until `timeout`, or for only
+`NO_QUORUM_RETRY_S` if there is definitely no quorum. A strong write that may have been applied is retried with the same
+operation id, so it is not applied twice. If all attempts fail, the line counts as rejected or unknown, and the import
 stops unless `keep_going` is set. The checkpoint does not advance past that line, so the next run retries it.
 
 Strong writes of small values go to few coordinators (R175), so that they travel and are synced as one batch. The next
@@ -66,18 +68,18 @@ LINE_BYTES_MAX = 512 << 20
 DIGEST_BYTES_MAX = 32 << 20
 """Maximum bytes hashed to identify an input file. For a larger file, its size and modification time count too."""
 RESUMED_LINES_MIN = 1000
-"""Minimum number of finished lines for which an import that stops at an invalid line keeps its progress file."""
+"""An import that stops at an invalid line keeps its checkpoint file only if it has finished this many lines."""
 PROBLEMS_SHOWN_MAX = 20
 STORES_MAX = 1024
 """Number of store handles to cache, because a file may name any number of stores."""
 KEYS_REMEMBERED_MAX = 250_000
 """Maximum number of keys that an import remembers in order to count duplicates. Their hashes take about 20 MB."""
 SAMPLE_LINES = 1024
-"""Number of lines whose mean size decides whether the following writes are concentrated on few coordinators."""
+"""Number of initial lines whose mean value size decides whether an import sends its writes to only a few nodes."""
 SMALL_VALUE_BYTES = 2048
-"""The largest mean value size at which an import concentrates its writes on few coordinators.
+"""The largest mean value size at which an import sends its writes to only a few nodes, so that they form batches.
 
-Larger values gain little, and would all pass through one node's network.
+Larger values gain little from batching, and would all pass through one node's network interface.
 """
 EXPIRED = 0.0
 DONE, USAGE, REFUSED, UNKNOWN = 0, 2, 4, 5
@@ -103,7 +105,7 @@ class ImportJob(NamedTuple):
 
 @dataclass(slots=True)
 class Report:
-    """The result of an import. Each line is counted in exactly one category, apart from `repeated`."""
+    """The result of an import. Each line is counted in exactly one category; `repeated` is an additional count."""
 
     store: str
     stores: dict[str, int] = field(default_factory=dict)
@@ -116,13 +118,16 @@ class Report:
     refused: int = 0
     unknown: int = 0
     repeated: int = 0
-    """Number of lines, also counted in another category, that are known to have the key of an earlier line."""
+    """Number of lines known to repeat the key of an earlier line. They are also included in the other counts."""
     is_repeated_exact: bool = True
     seconds: float = 0.0
     is_complete: bool = False
     """True if every line was read, and was written or skipped."""
     doubts: list[str] = field(default_factory=list)
-    """The reasons why the input itself may lack keys. They leave `complete` true, as scripts of release 0.4 expect."""
+    """Warnings that the input itself might lack keys.
+
+    The import still counts as complete, as scripts written for release 0.4 expect.
+    """
     gaps: list[str] = field(default_factory=list)
     """Messages that show that keys are missing from the input itself."""
     is_cut_off: bool = False
@@ -341,10 +346,10 @@ class Importer:
         self._finished: dict[int, int] = {}
         """Lines that finished while an earlier line was still in flight, so the checkpoint does not cover them yet.
 
-        Maps the number of the preceding line to the number of the finished line.
+        Each finished line's number is stored under the number of the line before it, because numbers may have gaps.
         """
         self._remedy = ""
-        """What to do about the invalid entry at `_bad_at`."""
+        """The advice to show the user for the first invalid line, whose number is `_bad_at`."""
         self._failed_at = 0
         self._bad_at = 0
         self._turns: dict[tuple[str, str], list[asyncio.Future[None]]] = {}
@@ -517,8 +522,9 @@ class Importer:
     async def _try(self, store: Store, line: jsonl.Line, shared_id: OperationId | str | None, left_s: float) -> bool:
         """Make one attempt to write a line's values. Return False if the line has expired.
 
-        If an operation id is given, it is shared by all attempts for this line. It is a string only if it comes from a
-        failed attempt at a line without an expiry time.
+        `shared_id`, if given, is the operation id that all attempts for this line use, so that the write is applied
+        only once. It is a string only if it was taken from the error of an earlier attempt, for a line without an
+        expiry time.
         """
         for number, value in enumerate((*line.older, line.value)):
             operation_id = shared_id or self._kv.new_operation_id(timeout=left_s)
@@ -541,9 +547,10 @@ class Importer:
     async def _retry(
         self, operation: Callable[[float], Awaitable[Any]], began: float, failure: KvError | None = None
     ) -> Any:
-        """Retry `operation` until it succeeds or time runs out. Raises OutcomeUnknown if an attempt may have applied.
+        """Retry `operation` until it succeeds or the job's timeout, counted from `began`, has passed.
 
-        The time counts from `began`. If an attempt has already been made, `failure` is its error.
+        `failure` is the error of an attempt that the caller has already made, if any. On giving up, it raises
+        OutcomeUnknown if any attempt may have been applied, and otherwise the last error.
         """
         give_up = began + self._job.timeout
         unknown: KvError | None = None
@@ -563,7 +570,10 @@ class Importer:
     # -- recording the result of a line
 
     def _mark_done(self, previous: int, number: int) -> None:
-        """Mark the line after `previous` as done, and advance the checkpoint over all consecutive finished lines."""
+        """Mark line `number` as done, and advance the checkpoint over all consecutive finished lines.
+
+        `previous` is the number of the line that was read before it.
+        """
         progress = self._checkpoint
         if not self._failed_at or number < self._failed_at:
             self._finished[previous] = number
@@ -627,7 +637,7 @@ class Importer:
 def ttl_of(line: jsonl.Line, now_ms: int) -> Ttl | None:
     """Return the TTL that makes a value expire at the line's expiry time, or `EXPIRED` if that has passed.
 
-    Replicas measure a TTL from the time when the operation id was issued, so pass that time as `now_ms`.
+    Replicas count a TTL from the timestamp in the write's operation id, so pass that timestamp as `now_ms`.
     """
     if line.expires_ms is None:
         return None

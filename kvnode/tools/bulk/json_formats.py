@@ -47,7 +47,7 @@ class JsonReader:
         The list is complete once the file has been read.
         """
         self.advice = "; to import records with other fields, pass --key-column NAME"
-        """Appended to the error for an object that is not an entry."""
+        """A hint that is appended to the error for a JSON object that lacks the expected key and value fields."""
 
     def lines(self, parse: Callable[[bytes], Line] | None = None) -> Iterator[Entry]:
         """Yield an entry for each line of JSON Lines. `parse`, if given, replaces the default parser of a line."""
@@ -159,7 +159,10 @@ def _unindent(text: str) -> str:
 
 
 def _fields(raw: bytes, program: str, *layouts: set[str]) -> dict[str, Any]:
-    """Return an entry's fields by their names in lower case. The names must all be from one of `layouts`."""
+    """Parse one JSON entry exported by `program` (Consul or etcd), and return its fields by lower-case name.
+
+    Raises InvalidRequest unless it has a key, and all its field names are in one of the sets in `layouts`.
+    """
     given, _ = jsonl.parse_fields(raw)
     fields = {name.lower(): value for name, value in given.items()}
     if not any(known.issuperset(given) for known in layouts) or not isinstance(fields.get("key"), str):

@@ -25,7 +25,7 @@ class RecordParser:
         self._value_bytes_max = value_bytes_max
 
     def describe(self) -> str:
-        """Describe how the fields are stored."""
+        """Return a text for the user that says which fields of a record become the key and the value."""
         shape = "" if len(self._values) == 1 else "a JSON object of "
         fields = jsonl.field_names(self._values) if self._values else "the other fields"
         return f"JSON records, key from field {jsonl.field_names([self._key])}, value from {shape}{fields}"
@@ -55,7 +55,7 @@ class RecordParser:
 
 
 def _index(names: list[str], wanted: str) -> int:
-    """Return the position of a field. Letter case is ignored, as in a table, unless a name matches exactly."""
+    """Return the index of `wanted` in `names`, ignoring letter case unless there is an exact match."""
     fold = str if wanted in names else str.casefold
     found = [at for at, name in enumerate(names) if fold(name) == fold(wanted)]
     if len(found) != 1:

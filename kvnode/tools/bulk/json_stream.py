@@ -16,7 +16,7 @@ from kvclient.content import NESTING_MAX
 from kvnode.tools.bulk import streams
 
 _WRAPPER_BYTES_MAX = 16 << 10
-"""Room in an entry for the key, the store and the other fields beside the value."""
+"""Bytes that an imported JSON entry may use in addition to its value, for the key, the store and other fields."""
 _SIBLINGS_BYTES_MAX = 4 << 20
 _decoder = json.JSONDecoder(parse_int=len, parse_float=len)
 _NOT_SPACE = re.compile(r"[^ \t\r\n]")
@@ -36,10 +36,10 @@ def entry_bytes_max(value_bytes_max: int) -> int:
 
 
 def check_size(entry: str | bytes, value_bytes_max: int) -> None:
-    """Raise InvalidRequest if an entry's value is certainly too large, without parsing it.
+    """Raise InvalidRequest if the value in a JSON entry is certainly too large, without parsing the entry.
 
-    Parsing many small elements takes twenty times their size in memory. An entry may be larger than its value only if
-    the value is a single string that is escaped or in base64.
+    Parsing comes later because many small elements take twenty times their size in memory. An entry's text may exceed
+    the value limit only if the value is one string, which shrinks when its escapes or base64 are decoded.
     """
     bytes_max = max(value_bytes_max, _SIBLINGS_BYTES_MAX) + _WRAPPER_BYTES_MAX
     if len(entry) <= bytes_max:
@@ -61,7 +61,8 @@ def check_size(entry: str | bytes, value_bytes_max: int) -> None:
 def check_line_size(raw: bytes, value_bytes_max: int) -> None:
     """Raise InvalidRequest if the value in one line of JSON Lines is certainly too large, without parsing the line.
 
-    In addition to `check_size`, this measures the raw text of the "value" field, which is stored with its escapes.
+    The text of a "value" field is stored verbatim, so its length is checked exactly. `check_size` then estimates the
+    size for all other forms of a value.
     """
     if len(raw) > max(value_bytes_max, _SIBLINGS_BYTES_MAX) and (before := _BEFORE_VALUE.match(raw)):
         tail = raw[-_WRAPPER_BYTES_MAX:]
@@ -98,7 +99,7 @@ class _Outline:
         return chunk.replace('\\"', "")
 
     def feed(self, chunk: str) -> bool:
-        """Consume the next chunk, and return whether it closes a bracket that was opened before the first chunk.
+        """Scan the next chunk. Return whether it ends the array or object that began before the first chunk.
 
         Raises InvalidRequest if the nesting is too deep.
         """
@@ -124,7 +125,10 @@ def _too_deep() -> InvalidRequest:
 
 
 class JsonStream:
-    """A cursor over JSON text in `streams.VIEW`. Every method raises InvalidRequest, which names the line."""
+    """A cursor over a stream of JSON text, whose UTF-8 bytes are read as Latin-1 (one character per byte).
+
+    For invalid input, every method raises InvalidRequest with the line number.
+    """
 
     def __init__(self, stream: IO[str], value_bytes_max: int) -> None:
         self._stream = stream

@@ -35,7 +35,7 @@ from kvnode.tools.admin.output import as_json
 CONTENTS = ("value", "json", "base64")
 LINE_FIELDS = {"key", *CONTENTS, "siblings", "store", "expires_at", "created_at", "etag"}
 BEGIN, END = "backup", "end_of_backup"
-"""The only field of a backup's first line and of its last line, respectively."""
+"""The field names that mark a backup's header line (`BEGIN`) and its final summary line (`END`)."""
 INCOMPLETE = "incomplete"
 """The only field of the marker line that ends an interrupted export."""
 NEVER = 0
@@ -60,13 +60,13 @@ class Line(NamedTuple):
     store: str = ""
     """The store that the line names. Empty means the import's default store."""
     expires_ms: int | None = None
-    """Expiry time in milliseconds since 1970, or NEVER. None means the store's default TTL."""
+    """Expiry time in milliseconds since 1970, or the constant `NEVER`. None means the store's default TTL."""
     older: tuple[bytes | RawJson, ...] = ()
     """Older siblings of the value, oldest first."""
 
     @property
     def size(self) -> int:
-        """The total length of the values."""
+        """The length of the line's value, plus that of its older siblings (concurrent values) if it has any."""
         return len(self.value) + sum(map(len, self.older)) if self.older else len(self.value)
 
 
@@ -115,7 +115,10 @@ def parse_value_bytes(data: bytes, kind: str | None = None, bytes_max: int = VAL
 
 
 def parse_untyped(data: bytes, kind: str | None, bytes_max: int, note: Callable[[str], None]) -> Any:
-    """Convert an imported value that has no type, as `parse_value_bytes` does, and `note` what that changes."""
+    """Convert imported bytes to the value to store, as the type `kind`: "json", "text" or by default bytes.
+
+    `note` is called with a message if that changes the data, for example by removing a byte order mark.
+    """
     if kind == "json" and not data:  # an empty cell, or a folder in Consul
         note("some values are empty, and are stored as null")
         return RawJson("null")
@@ -139,9 +142,10 @@ def parse(raw: bytes) -> Line | None:
 
 
 def parse_usual(raw: bytes) -> Line | None:
-    """Parse a valid line that is laid out like those of an export or a backup and has no expiry time, in one pass.
+    """Parse an import line by a fast path, or return None if it needs the general parser.
 
-    Return None for any other line. This takes a fraction of the time of `parse_fields` and `parse_line`.
+    The fast path takes only valid lines in the exact layout of an export or a backup, without an expiry time. It takes
+    a fraction of the time of `parse_fields` and `parse_line`.
     """
     try:
         text = raw.decode()
@@ -158,7 +162,7 @@ def parse_usual(raw: bytes) -> Line | None:
 
 
 def parse_line(fields: dict[str, Any], text: str, advice: str = "") -> Line | None:
-    """Convert the result of `parse_fields` to a line, or to None for a backup's header or summary.
+    """Convert a JSON line, given as `fields` and `text`, to a `Line`, or to None for a backup's first or last line.
 
     `advice` is appended to the error for an object that has no key and value.
     """
@@ -189,7 +193,10 @@ def parse_fields(raw: bytes) -> tuple[dict[str, Any], str]:
 
 
 def _truncated_int(digits: str) -> int:
-    """Parse only the first digits of an integer, so that huge ones do not fail. Values are taken from the raw text."""
+    """Parse only the first 18 characters of a JSON integer, because Python refuses to convert very long ones.
+
+    Stored values are not affected, because they are copied from the original text.
+    """
     return int(digits[:18])
 
 
@@ -230,7 +237,7 @@ def _parse_siblings(fields: dict[str, Any], text: str) -> list[bytes | RawJson]:
 
 
 def parse_content(fields: dict[str, Any], text: str) -> bytes | RawJson:
-    """Return the value to store from whichever of `CONTENTS` is in `fields`. `text` is the fields' JSON source."""
+    """Return the value to store, from the field "value", "json" or "base64". `text` is the JSON source of `fields`."""
     if "value" in fields:
         return _raw_member(text, "value")
     if "json" in fields:
@@ -268,7 +275,10 @@ def _after_space(text: str, at: int) -> int:
 
 
 def parse_expiry(fields: dict[str, Any]) -> int | None:
-    """Return the field "expires_at" as `Line.expires_ms`. Raises InvalidRequest."""
+    """Return the field "expires_at" in milliseconds since 1970, `NEVER` if it is null, or None if it is missing.
+
+    Raises InvalidRequest if it is not a valid time.
+    """
     if "expires_at" not in fields:
         return None
     value = fields["expires_at"]
@@ -299,9 +309,10 @@ def dump(item: Item, text: RawJson | None, *, store: str = "", explicit_expiry: 
 
 
 def dump_all(store: str, items: list[Item]) -> list[bytes]:
-    """Format each item as an export line in UTF-8, with its store and an explicit expiry.
+    """Format each item as a UTF-8 line of an export, always including the fields "store" and "expires_at".
 
-    Most JSON values are copied without being converted to text. A property test keeps the result equal to `dump`'s.
+    This is a faster form of `dump` that copies most JSON values without decoding them. A property test checks that the
+    two give the same result.
     """
     head, lines = f'{{"store":{as_json(store)},"key":'.encode(), []
     for item in items:

@@ -1,11 +1,11 @@
-"""Read the pages of many partitions at once, without slowing down the cluster's other clients.
+"""Read many partitions concurrently, page by page, without slowing down the cluster's other clients.
 
-A *window* limits the pages in flight, as in TCP Vegas: it grows while a page takes little more than the round trip, and
-shrinks otherwise. Small partitions therefore share their round trips, while large values, a busy node or a slow file
-leave only a few pages in memory.
+A *window* limits the page requests in flight, as in TCP Vegas: it grows while a page takes little more than the network
+round trip, and shrinks otherwise. Many small partitions are therefore read at once, whereas with large values, a busy
+node or a slow output file only a few pages are in memory.
 
-With `--pace` below 100 the pages are small, and are read in waves with a pause after each. The pause grows with the
-time that its wave took beyond the round trip, so a busy cluster is read more slowly.
+With `--pace` below 100, pages are small and are requested in groups, with a pause after each group. The pause grows
+with the time that the group took beyond the round trip, so a busy cluster is read more slowly.
 """
 
 from __future__ import annotations
@@ -19,29 +19,35 @@ from kvclient.internal import Partitions
 
 PAGE_KEYS = 1000
 PACED_PAGE_KEYS = 64
-"""Keys per page below full pace. A node is blocked while it builds a page, here about as long as for one write."""
+"""Keys per page in a throttled backup.
+
+A node is blocked while it builds a page, and a page of this size takes about as long as one write.
+"""
 WINDOW_MAX = 64
 PAUSE_S_MAX = 1.0
-"""The longest pause between page requests. Time spent waiting for a dead node is no reason to pause for longer."""
-BUSY_PACE = 0.5
-"""The pace of an adaptive backup while the cluster has clients. It is the default of `kvnode backup --pace`."""
-BUSY_OPERATIONS_PER_S = 20
-"""The rate of operations in the whole cluster from which it counts as having clients."""
-_FULL_WINDOW_MIN = 3
-"""Minimum number of pages in flight at full pace, so that the nodes build pages while the command processes one."""
-_DELAY_S, _PACED_DELAY_S = 0.1, 0.01
-"""More pages are requested at once if a page takes at most this much longer than 1.5 round trips.
+"""The longest pause between the page requests of a throttled backup.
 
-The first value applies at full pace, and the second below it.
+A pause grows with the duration of the preceding requests, which can be very long if a node has died.
+"""
+BUSY_PACE = 0.5
+"""The fraction of its time that a backup spends reading by default, while other clients use the cluster."""
+BUSY_OPERATIONS_PER_S = 20
+"""Operations per second, in the whole cluster, at or above which a backup slows down for other clients."""
+_FULL_WINDOW_MIN = 3
+"""Minimum page requests in flight when not throttled, so that nodes build pages while the backup processes one."""
+_DELAY_S, _PACED_DELAY_S = 0.1, 0.01
+"""Allowed delay of a page, in seconds beyond 1.5 round trips. A slower page reduces the number of requests in flight.
+
+`_DELAY_S` applies at full speed, and `_PACED_DELAY_S` while the backup is throttled.
 """
 _OBSERVE_S, _FIRST_OBSERVE_S = 1.0, 0.1
 
 
 class Pacer:
-    """Runs the readers of one pass over the partitions."""
+    """Controls how many pages a scan of all partitions requests at once, and how long it pauses between them."""
 
     def __init__(self, kv: Kv, pace: float | None) -> None:
-        """`pace` is the fraction of the time spent reading, in (0, 1]. None adapts it to the clients' operations."""
+        """`pace` is the fraction of the time to spend reading, in (0, 1]. None adapts it to the cluster's load."""
         self._kv = kv
         self._is_adaptive = pace is None
         self._pace = BUSY_PACE if pace is None else pace
@@ -54,7 +60,7 @@ class Pacer:
         return PACED_PAGE_KEYS if self._pace < 1 else PAGE_KEYS
 
     async def run(self, readers: Iterable[AsyncIterator[object]]) -> None:
-        """Exhaust `readers`, each step of which reads and processes one page. The first error ends all of them."""
+        """Run all `readers` to their end, where one iteration reads and processes one page. An error stops them all."""
         try:
             async with asyncio.TaskGroup() as group:
                 observer = group.create_task(self._observe())
@@ -92,7 +98,7 @@ class Pacer:
         return max((link.clock.rtt_s for link in Partitions(self._kv).connections.values()), default=0.0)
 
     async def _observe(self) -> None:
-        """Adapt the pace until cancelled. It stays at `BUSY_PACE` unless the nodes' counters show an idle cluster."""
+        """Until cancelled, read at full speed while the cluster is idle, and otherwise throttle to `BUSY_PACE`."""
         before: dict[str, int] = {}
         before_s, wait_s = self._now_s(), _FIRST_OBSERVE_S
         while self._is_adaptive:
@@ -105,7 +111,7 @@ class Pacer:
             wait_s = _OBSERVE_S
 
     async def _operations(self) -> dict[str, int]:
-        """Return how many operations each reachable node has served. The backup's own pages count as scans."""
+        """Return each reachable node's count of served operations, excluding scans and thus the backup's own reads."""
         with suppress(KvError):
             return {
                 name: sum(count for kind, count in status["ops"].items() if kind != "scan")

@@ -21,7 +21,7 @@ BYTES_MAX = 256 << 10
 
 
 class ReadAhead(Iterator[Entry]):
-    """An iterator over `entries` that holds up to `count` parsed ones. Use it on an event loop."""
+    """An iterator over `entries` that reads and parses up to `count` of them in advance. It needs an event loop."""
 
     def __init__(self, entries: Iterator[Entry], count: int) -> None:
         self._entries = entries

@@ -1,10 +1,10 @@
-"""The connection of `kvnode import` to one Redis server process, and the reasons why it may not have all the data.
+"""The connection of `kvnode import` to one Redis server, with retries and checks for signs of missing data.
 
-A SCAN cursor is valid on any connection to the process that returned it, and means nothing to another process. Each
-round trip therefore ends with INFO, and its replies count only if the `run_id` is still the same. Commands only read,
-so a round trip that fails is repeated. If the server does not reveal its `run_id`, only the first connection is used.
+A SCAN cursor is valid only on the Redis process that returned it. Each batch of commands therefore ends with INFO, and
+the replies are used only if the server's `run_id` is still the same. All commands only read, so a batch that fails is
+repeated. If the server does not reveal its `run_id`, the import cannot continue on a new connection.
 
-The URL may contain a password, so no message quotes it: `RedisServer.name` is built from the other parts.
+The URL may contain a password, so messages use `RedisServer.name`, which omits it.
 """
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ class RedisServer:
             raise ConfigError(f"cannot connect to {self.name}: {self.describe(error, advice)}") from None
 
     def _on_connect(self, connection: Any) -> None:
-        """Count the connections, because redis-py replaces a closed one without an error."""
+        """Set up a new connection and count it, so that a silent reconnect by redis-py can be detected."""
         self._connections += 1
         connection.on_connect()
 
@@ -178,11 +178,11 @@ class RedisServer:
         return found
 
     def unreadable(self, problem: str) -> InvalidRequest:
-        """Return the error that ends the import."""
+        """Return the error that ends the import because `problem` prevents reading from this server."""
         return InvalidRequest(f"cannot read from {self.name}: {problem}")
 
     def describe(self, error: Exception, advice: str = "") -> str:
-        """Return an error's text without the password, followed by its cause if that is known, or else by `advice`."""
+        """Return an error's text with the password masked, followed by a known remedy or else by `advice`."""
         if isinstance(error, InvalidRequest | _Unavailable):
             return str(error)
         # Redis repeats the arguments of a command that it lacks.

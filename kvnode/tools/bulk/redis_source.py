@@ -40,7 +40,7 @@ _COMMANDS: dict[str, tuple[str, ...]] = {
     "set": ("SCARD", "SMEMBERS"),
     "zset": ("ZCARD", "ZRANGE", "0", "-1", "WITHSCORES"),
 }
-"""For each type, the command that returns its length, and the command and arguments that read it."""
+"""For each Redis type: the command that returns a value's length, then the command and arguments that read it."""
 
 
 @dataclass(slots=True)
@@ -86,7 +86,7 @@ class _Buffer:
         self._has_ended, self._reading = batch is None, None
 
     def entries(self) -> Iterator[Entry]:
-        """Yield the entries. The caller must wait for `pending` before it takes each one."""
+        """Yield the entries fetched from Redis. Before taking each, call `pending` and await any future it returns."""
         while self._entries:
             yield self._entries.popleft()
         if self._error:
@@ -94,7 +94,10 @@ class _Buffer:
 
 
 def is_url(name: str) -> bool:
-    """Return whether FILE is meant as a URL. A mistyped one counts, because it may contain a password too."""
+    """Return whether the source `name` given to `kvnode import` is meant as a URL rather than a file.
+
+    A mistyped URL counts too, because it may contain a password that a "file not found" error would print.
+    """
     return re.search(r"(?i)://|^rediss?:|:.*@.*:\d", name) is not None and not os.path.lexists(name)
 
 
@@ -102,9 +105,10 @@ class RedisSource:
     """One database of a Redis server."""
 
     def __init__(self, url: str, options: ReadOptions, note: Callable[[str], None], retry_s: float) -> None:
-        """Connect. `note` is called once for each kind of data that is not imported. Raises ConfigError.
+        """Connect to the Redis server at `url`. Raises ConfigError.
 
-        If the server fails later, it has `retry_s` to return.
+        `note` is called with one message for each kind of data that is not imported. If the server fails later, reads
+        are retried for `retry_s` seconds.
         """
         if options._replace(kind=None, match=None, convert=None, serializer=None) != ReadOptions():
             raise ConfigError("--format, --encoding, --quoting and the column options apply only to files; omit them")
@@ -137,7 +141,10 @@ class RedisSource:
         self._server.close()
 
     def read(self, value_bytes_max: int, now_ms: int) -> Input:
-        """Return the keys as an input. `now_ms` is the cluster's time, so that Redis's clock does not matter."""
+        """Return the keys and values of the Redis database as the input of an import.
+
+        Expiry times are computed from `now_ms`, the current time in the cluster, so Redis's clock does not matter.
+        """
         self._value_bytes_max = value_bytes_max
         self._offset_ms = now_ms - time.monotonic() * 1000
         options, buffer = self._options, _Buffer(self._batches(), self._server.cancel)
@@ -197,7 +204,7 @@ class RedisSource:
     def _inspect(
         self, keys: list[_Key], command: Callable[[_Key], tuple[Any, ...]], record: Callable[[_Key, Any], None]
     ) -> None:
-        """Send a command for each key that has no error so far, and `record` the replies."""
+        """Send `command(key)` to Redis for each key that has no error so far, and pass each reply to `record`."""
         keys = [key for key in keys if not key.error]
         for key, reply in zip(keys, self._run(map(command, keys)), strict=True):
             record(key, reply)

@@ -110,7 +110,10 @@ async def _open_checkpoint(kv: Kv, job: ImportJob, stores: list[str], source: So
 
 
 def progress_path(name: str, source: Source, tag: str = "") -> Path:
-    """Return the default checkpoint: next to a regular file, or for a pipe in the temporary directory."""
+    """Return the default path of the checkpoint file for restoring the backup `name`.
+
+    It is next to the backup if that is a regular file, and otherwise in the temporary directory.
+    """
     with suppress(OSError):
         if destination.regular_file(Path(name)) is None:
             return Path(gettempdir(), f"{os.geteuid()}-{source.digest[:16]}{tag}.kvnode-restore")
@@ -183,8 +186,8 @@ async def _compare(kv: Kv, expected: dict[str, Tally]) -> None:
 async def _compare_expiring(kv: Kv, file: IO[bytes], expected: dict[str, Tally], tolerance_s: float) -> None:
     """Raise InvalidRequest unless each key with an expiry time matches the backup or has expired.
 
-    The tolerance in seconds is the longest that a write may have taken, because the TTL of siblings starts when they
-    arrive.
+    Expiry times may differ by `tolerance_s`, the longest that a write may have taken, because the TTL of a key with
+    siblings (concurrent values) starts only when the write arrives.
     """
 
     async def compare(line: Line) -> None:

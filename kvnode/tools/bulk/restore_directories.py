@@ -39,7 +39,7 @@ from kvnode.util import files
 _STALL_S = 0.005
 """Pause before retrying a write that RocksDB has rejected because its flushes or compactions are behind."""
 _BUILD_S_MAX = 86_400
-"""How long systemd is asked to wait for the build, in place of its usual start timeout."""
+"""Seconds that systemd is asked to wait while a node restores its data directory, instead of its start timeout."""
 
 _log = logging.getLogger("kvnode")
 
@@ -47,8 +47,8 @@ _log = logging.getLogger("kvnode")
 def restore(config: Config, names: Sequence[str], backup: str) -> None:
     """Build the data directories of the nodes `names` from the file `backup`, or from stdin for "-".
 
-    If one of them was restored and has served, the file is not read and nothing changes. A directory that is missing
-    beside such a one has been lost, and the backup is outdated for it.
+    If any of these nodes was restored earlier and has served since, the file is not read and nothing changes. Even a
+    missing directory is then not rebuilt, because the cluster has moved on since the backup.
 
     Raises InvalidRequest or ConfigError if the backup does not fit, and StorageError if a directory has other data or
     cannot be written.
@@ -76,7 +76,7 @@ def restore(config: Config, names: Sequence[str], backup: str) -> None:
 
 
 def _is_used(path: Path) -> bool:
-    """Return whether the node of the directory `path` has served, or has stored anything for another node."""
+    """Return whether the node with the data directory `path` has ever served clients or stored data for a peer."""
     found = data_dir.read_identity(path)
     if found is None or found.is_bound or not found.has_rows:
         return found is not None and found.is_bound
@@ -112,7 +112,7 @@ def _build(config: Config, paths: dict[str, Path], state: RestoredState, file: I
 def _write_rows(
     config: Config, paths: dict[str, Path], state: RestoredState, file: IO[bytes], summary: Summary
 ) -> None:
-    """Create a database in each of `paths`, with the rows of the node of that name, and close it."""
+    """Write each node's share of the backup to a new database. `paths` maps node names to database directories."""
     with ExitStack() as stack, output.progress("restore", summary.keys) as advance:
         databases = {
             config.node_index(name): stack.enter_context(closing(Database(path, fit_to_disk(config.limits, path))))

@@ -1,9 +1,11 @@
-"""Restore one store of a backup, or the keys with a prefix, into a cluster that is in use (R117).
+"""Restore one store of a backup, or its keys with a given prefix, into a cluster that is in use (R117).
 
-Each key is read strongly, and then created on condition that it is still missing, so a client's write is kept, unless
-it is an eventual write that no quorum has yet. Every step is idempotent, and the checkpoint only saves time.
+Each key is read with strong consistency, and then created only if it is still missing. Clients' writes are therefore
+kept, except for an eventual write that has not reached a quorum yet. Every step is idempotent, so the checkpoint only
+saves time.
 
-Fencing tokens never go back (R81): the counter is only added to, and a lock is neither restored nor replaced.
+The fencing tokens of locks must never decrease (R81), so their counter is only ever increased, and locks themselves are
+neither restored nor replaced.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ _SKIPPED_AT_ONCE = 16
 
 
 class Part(NamedTuple):
-    """The keys to restore, and how."""
+    """The part of a backup to restore (a store and a key prefix), with the options to overwrite or to do a dry run."""
 
     store: str
     prefix: str = ""
@@ -86,7 +88,7 @@ class PartReport(NamedTuple):
 async def restore_part(
     kv: Kv, target: Target, job: ImportJob, file: IO[bytes], summary: Summary, part: Part
 ) -> PartReport:
-    """Restore a part of a file that has passed `archive.check`.
+    """Restore the store and key prefix that `part` selects from a backup that `archive.check` has verified.
 
     Raises InvalidRequest, before any write, if the prefix is invalid, or the backup lacks the store or has another type
     for it. Also raises ConfigError.
@@ -139,7 +141,7 @@ def _open_checkpoint(path: Path, source: Source) -> Checkpoint:
 
 
 class _PartRestorer(Importer):
-    """An importer that skips the lines of other keys, and compares each line with the key's current value."""
+    """An importer that restores only the selected store and prefix, and reads each key before it decides to write."""
 
     def __init__(
         self, job: ImportJob, kv: Kv, progress: Checkpoint, file: IO[bytes], part: Part, lock_tokens: int | None
@@ -148,7 +150,7 @@ class _PartRestorer(Importer):
         super().__init__(job, kv, progress, formats.Input(_without_earlier_others(entries, progress.done, part)))
         self.counts: Counter[str] = Counter()
         self.is_undeclared = False
-        """True in a dry run for a store that a real run would declare first. The cluster may refuse to read it."""
+        """True in a dry run if a real run would first add the store to the cluster. Reads of it may then fail."""
         self._part = part
         self._lock_tokens = lock_tokens
         self._is_resumed = progress.is_loaded
@@ -181,7 +183,7 @@ class _PartRestorer(Importer):
         self.counts[outcome] += 1
 
     async def _put_line(self, store: Store, line: Line, *, is_missing: bool) -> str:
-        """Write a line's values, and return the outcome for `counts`."""
+        """Write a backup line's values. Return what happened: "created", "replaced", "kept" or "expired"."""
         operation_id = self._kv.new_operation_id(timeout=self._job.timeout)
         if (ttl := ttl_of(line, operation_id.issued_at_ms)) == EXPIRED:
             return "expired"
@@ -200,7 +202,10 @@ class _PartRestorer(Importer):
         return "created" if is_missing else "replaced"
 
     async def _add_siblings(self, store: Store, line: Line, current: Item) -> bool:
-        """If `current` holds only the first of a line's siblings, add the others. Return whether it did."""
+        """Write the siblings (concurrent values) of `line` that `current` lacks, and return whether it did.
+
+        Nothing is written unless the siblings of `current` are exactly the first ones of `line`.
+        """
         values, held = restore.line_values(line), restore.item_values(current)
         if len(held) >= len(values) or held != values[: len(held)]:
             return False
@@ -211,7 +216,10 @@ class _PartRestorer(Importer):
         return True
 
     async def _raise_counter(self, store: Store, current: Item | None, saved: int) -> str:
-        """Raise a fencing token counter that is below the backup's, as a whole restore does. Return the outcome."""
+        """If the counter that issues fencing tokens is below its backed-up value `saved`, raise it well above that.
+
+        A full restore sets the same value. Return "created", "replaced" or "kept".
+        """
         count = 0 if current is None else current.value
         if current is not None and (type(count) is not int or count >= saved):
             return "kept"
@@ -233,7 +241,10 @@ class _PartRestorer(Importer):
 
 
 def _without_earlier_others(entries: Iterator[Entry], done: int, part: Part) -> Iterator[Entry]:
-    """Drop the entries up to line `done` that are outside `part`, so that they are not reported as restored earlier."""
+    """Yield `entries`, except those up to line `done` that are outside `part`.
+
+    A resumed restore would otherwise count them as restored by the earlier run.
+    """
     return (entry for entry in entries if entry.number > done or part.includes(entry.parse()))
 
 
@@ -243,7 +254,7 @@ class _Lock(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def _is_lock(value: bytes | str | None) -> bool:
-    """Return whether a value is JSON text in the form that the holder of a lock writes (R81)."""
+    """Return whether a value looks like a lock: a JSON object with a fencing token and a holder (R81)."""
     try:
         return isinstance(value, str) and msgspec.json.decode(str(value), type=_Lock) is not None
     except (msgspec.DecodeError, RecursionError):

@@ -1,8 +1,8 @@
 """Derive the state with which the nodes of a restored cluster start, from a backup and a cluster file (R146).
 
-A cluster in which every replica of a key holds the same committed record is in a legal state of Paxos, so no round is
-needed. This module reads no clock and draws no random number: nodes on different hosts must derive the same bytes.
-`restore_directories` writes the state to disk.
+Every replica of a key starts with the same committed value. That is a legal state of Paxos, so the nodes need not run
+consensus to restore it. This module reads no clock and draws no random number: nodes on different hosts must derive the
+same bytes. `restore_directories` writes the state to disk.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Entry(msgspec.Struct, gc=False):
     store: str
     key: str
     contents: list[bytes]
-    """The tagged value, or several siblings with the oldest first."""
+    """The key's value, or its siblings (concurrent values) oldest first. The first byte of each gives its type."""
     expires_ms: int
     created_ms: int
 
@@ -94,7 +94,7 @@ def parse(line: bytes) -> Entry | None:
 
 
 def merged_tables(config: Config, summary: Summary) -> Tables:
-    """Return the store settings of the cluster file, and those of the backup's stores that the file lacks.
+    """Return the settings of the stores in `config`, plus those of any other stores that the backup has.
 
     Raises InvalidRequest if a store has keys in the backup and another type in the file, and ConfigError if the
     backup's settings are not valid in this cluster.
@@ -123,27 +123,34 @@ def merged_tables(config: Config, summary: Summary) -> Tables:
 
 
 class RestoredState:
-    """The first epoch and the rows of a cluster that is restored from one backup."""
+    """The initial ring, store settings and database rows of a cluster that is built from a backup."""
 
     def __init__(self, config: Config, summary: Summary) -> None:
-        """Merge the settings and place the partitions. Raises InvalidRequest or ConfigError."""
+        """Compute the initial ring and store settings from `config` and the backup's `summary`.
+
+        Raises InvalidRequest or ConfigError if the two do not fit together.
+        """
         self._config = config
         self._summary = summary
         taken_at = summary.snapshot_at or summary.until
         self.time_ms = max(1, (taken_at.replace(tzinfo=taken_at.tzinfo or UTC) - _UNIX_EPOCH) // _MS)
-        """The backup's time. All ballots and versions lie just before it."""
+        """When the backup was taken, in Unix milliseconds. Restored ballots and versions are dated just before it."""
         self._timestamp = timestamp_from_ms(self.time_ms) - (1 << 15)
-        """The HLC timestamp of all restored rows.
+        """The hybrid logical clock timestamp of all restored rows.
 
-        It lies in the millisecond before the backup's time, at a counter value that no node reaches in practice.
+        It lies in the millisecond before the backup's time. Its logical counter is higher than any that a node reaches
+        in practice, so it differs from real timestamps.
         """
         self._issuer = int.from_bytes(hashlib.sha256(summary.sha256.encode()).digest()[:8], "big")
-        """A number from the backup's checksum that replaces the node id in ballots, so that they equal no node's."""
+        """The proposer id in restored ballots. It comes from the backup's checksum, so it is no real node's id."""
         self.epoch = self._first_epoch(merged_tables(config, summary))
         self._view = View(config, 0, self.epoch)
         compared = [summary, pack_ring(self.epoch.ring), self.epoch.stores.tables]
         self.digest = hashlib.sha256(msgspec.msgpack.encode(compared, order="sorted")).hexdigest()[:16]
-        """A hash of the backup, the placement and the store settings, which nodes compare with each other (R147)."""
+        """A hash of the backup, the ring and the store settings.
+
+        Nodes compare it to check that they were all restored in the same way (R147).
+        """
 
     def _first_epoch(self, tables: Tables) -> Epoch:
         added = {name: {store_record.DECLARED: EPOCH} for name in tables if name not in self._config.stores}
@@ -157,10 +164,11 @@ class RestoredState:
         return all(sizes.n == len(self._config.nodes) for sizes in self.epoch.ring.stores.values())
 
     def batches(self, file: IO[bytes]) -> Iterator[Batch]:
-        """Yield all rows, given the backup that has passed `archive.check`. A later row replaces an earlier one.
+        """Yield the database rows for the backup `file`, which `archive.check` must have verified.
 
-        Raises InvalidRequest for a line that the cluster cannot store. If the file does not match its summary, that
-        error comes only at the end, so the caller must not use the rows before.
+        A later row replaces an earlier one with the same key. Raises InvalidRequest for a line that the cluster cannot
+        store. A mismatch between the file and its summary is raised only at the end, so the caller must not put the
+        rows into use before the iteration has finished.
         """
         yield self._first_batch()
         checksum, counts, number = hashlib.sha256(), Counter[str](), 0
@@ -188,7 +196,10 @@ class RestoredState:
             raise InvalidRequest("the backup has changed while it was read, or its summary is wrong; use another copy")
 
     def _first_batch(self) -> Batch:
-        """Return the metadata, and the raised fencing token counter of every store of plain values (R90)."""
+        """Return the rows that come from no backup line: the nodes' metadata, and the fencing token counters.
+
+        Every non-CRDT store gets a counter above its backed-up value, so that no lock token is reused (R90).
+        """
         meta = {epochs.META: self.epoch.pack(), identity.RESTORED_META: self.digest.encode()}
         keys = {row_codec.meta_key(name): value for name, value in meta.items()}
         everyone = (1 << len(self._config.nodes)) - 1
@@ -201,7 +212,10 @@ class RestoredState:
         return batch
 
     def _add(self, batch: Batch, entry: Entry, number: int) -> None:
-        """Add the row of `entry`, whose line has `number`. Raises ValueError if the cluster cannot store it."""
+        """Add the database row for `entry`, from backup line `number`, to `batch`.
+
+        Raises ValueError if the cluster cannot store it.
+        """
         name, contents = f"{entry.store}\0{entry.key}".encode(), entry.contents
         placement = self._view.of(name)
         for content in contents:

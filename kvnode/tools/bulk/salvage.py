@@ -1,7 +1,7 @@
 """Write a backup from the data directories of stopped nodes (`kvnode salvage`, R91).
 
-The directories are merged in key order, so memory holds only the hinted writes and the transactions that were in
-progress. If there are such transactions, a second pass looks for their outcomes.
+The directories are merged in key order, so memory holds only the writes queued for hinted handoff and the transactions
+that were in progress. If there are such transactions, a second pass looks for their outcomes.
 """
 
 from __future__ import annotations
@@ -35,7 +35,10 @@ from kvnode.tools.bulk.salvage_merge import Doubt, Survivors, Transactions, spli
 TRANSACTIONS_SHOWN_MAX = 20
 KEYS_SHOWN_MAX = 5
 _DESCRIPTORS = 65_536
-"""The limit on open files that a salvage asks for. Without a manifest, all table files are opened at once."""
+"""The limit on open files that `kvnode salvage` requests.
+
+If a database has lost its RocksDB manifest, all its table files are opened at once.
+"""
 _TYPE_NAMES = {tag: name for name, tag in TYPES.items()}
 
 
@@ -51,7 +54,7 @@ class Salvaged:
     expired: int
     """Number of keys that were left out because they had expired by this machine's clock."""
     outdated: list[Path]
-    """The directories that may hold keys that were deleted long ago."""
+    """The data directories that are older than the others, and so may bring back keys that were deleted."""
 
     def stats(self) -> dict[str, Any]:
         """Return the result as a dictionary for `--json` output."""
@@ -74,7 +77,7 @@ class Salvaged:
         }
 
     def findings(self) -> list[str]:
-        """Return one human-readable line for each kind of uncertainty."""
+        """Return the report's lines on what may be wrong or missing, such as damaged rows or partial transactions."""
         lines = [
             f"{output.counted(self.unconfirmed, 'key')} not known to be committed",
             f"{output.counted(sum(damage.rows for damage in self.damage.values()), 'damaged row')} skipped",
@@ -164,7 +167,7 @@ def _keys(nodes: list[OfflineRows], hinted: dict[bytes, list[Entry]]) -> Iterato
 
 @dataclass(slots=True)
 class _Backup:
-    """The backup that is being written."""
+    """The backup that a salvage is writing, with its running counts of keys."""
 
     writer: Writer
     since: datetime = field(default_factory=lambda: datetime.now(UTC))

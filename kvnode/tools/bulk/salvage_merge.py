@@ -1,8 +1,10 @@
-"""Merge what the surviving replicas hold into one value for each key, without I/O (R91).
+"""Merge the data of the surviving replicas into one value for each key, for `kvnode salvage` (R91). No I/O.
 
-Each key is decided as a Paxos round would decide it if the survivors were a quorum, with the proposer's own rules
-(R15). A transaction is decided by those same records. If the primary's record contains the commit, that record is
-salvaged, so the intents are applied too. Otherwise the result would hold only part of the transaction.
+Each key gets the value that a Paxos proposer would select if the survivors were a quorum (R15).
+
+As in Percolator, a transaction leaves a provisional write (an intent) on its keys, and records its commit on one
+primary key. If the selected state of the primary key contains the commit, the intents are applied too, because the
+result would otherwise hold only part of the transaction.
 """
 
 from __future__ import annotations
@@ -25,18 +27,18 @@ from kvnode.core.txn.participant import has_committed
 _LAST_BALLOT = Ballot(b"\xff" * BALLOT_BYTES)
 """The highest possible ballot, used for the Paxos round that a salvage emulates.
 
-No round can follow it, so no stored eventual write can make that round appear stale.
+A real round gives up if it finds an eventual write based on a higher ballot. With this ballot, that cannot happen.
 """
 
 
 def split_key(row_key: bytes) -> tuple[str, str]:
-    """Return the store and the key of a row key. The store is empty for the cluster's own rows (R39)."""
+    """Split a storage key into (store, key). The store is empty for the cluster's internal keys (R39)."""
     store, _, key = row_key[2:].decode().partition("\0")
     return store, key
 
 
 class Survivors:
-    """The copies of one key: the states of its surviving replicas, and the hinted writes that other nodes hold."""
+    """All surviving copies of one key: its state on each replica, and writes queued for it by hinted handoff."""
 
     def __init__(self, states: Sequence[KeyState], hinted: Sequence[Entry] = ()) -> None:
         replicas = [
@@ -55,13 +57,13 @@ class Survivors:
 
     @property
     def is_confirmed(self) -> bool:
-        """False if the value selected from the surviving replicas is a proposal that none knows to be committed."""
+        """Whether the value that Paxos selects is known to be committed, and not merely accepted by some replica."""
         return version_is_absent(self.base.version) or any(each.body == self.base.body for each in self.committed)
 
     def body(self, *, applies_intent: bool = False) -> bytes:
         """Return the key's salvaged value: the value that Paxos selects, unless an eventual write supersedes it.
 
-        With `applies_intent`, the key's write intent takes the place of the selected value.
+        With `applies_intent`, the provisional write of a transaction (its intent) replaces the selected value.
         """
         base = Record(self.intent.body, b"") if applies_intent and self.intent and self.intent.body else self.base
         is_absent = self._is_settled or version_is_absent(base.version)
@@ -77,37 +79,40 @@ class Doubt(NamedTuple):
 
     name: TxnId
     is_committed: bool
-    """If False, the transaction's outcome is unknown and its intents were discarded."""
+    """Whether the transaction committed. If False, its outcome is unknown and its writes were discarded."""
     keys: list[bytes]
-    """The row keys that may lack the transaction's write."""
+    """The storage keys that may lack the transaction's write."""
 
 
 @dataclass(slots=True)
 class _Transaction:
     keys: set[bytes] = field(default_factory=set)
-    """The row keys that are known to take part."""
+    """The storage keys that are known to take part in the transaction."""
     locked: set[bytes] = field(default_factory=set)
-    """The keys whose salvaged state still holds a write intent of the transaction."""
+    """The keys that still hold a provisional write (an intent) of this transaction."""
     done: set[bytes] = field(default_factory=set)
-    """The keys whose salvaged state already reflects the transaction's outcome."""
+    """The keys whose salvaged state already includes this transaction's commit."""
     rewritten: set[bytes] = field(default_factory=set)
-    """The keys that the client wrote again after it had learned the outcome, which may have been an abort."""
+    """The keys that the same client wrote again after this transaction, which hides whether it committed there."""
     is_committed: bool = False
     is_confirmed: bool = False
-    """True if a committed record, and not only a proposal, shows the commit."""
+    """True if the commit appears in a state that Paxos is known to have chosen, not only in an accepted proposal."""
     is_aborted: bool = False
 
 
 class Transactions:
-    """The transactions that were in progress. Pass every key to `discover`, and then every key to `examine`."""
+    """Determines the outcomes of the transactions that were in progress when the nodes stopped.
+
+    Pass every key to `discover`, and then, in a second pass, every key to `examine`.
+    """
 
     def __init__(self) -> None:
         self._all: defaultdict[TxnId, _Transaction] = defaultdict(_Transaction)
         self._at_key: defaultdict[bytes, set[TxnId]] = defaultdict(set)
         self._undecided: defaultdict[bytes, set[TxnId]] = defaultdict(set)
-        """The transactions with an intent but no commit record, by the `series` of their operation id.
+        """The transactions with a provisional write but no known commit, by the client id (`series`) in their ids.
 
-        A key that is not known to be a participant may still show their outcome.
+        Any key that this client wrote may show their outcome, even if it is not known to take part in them.
         """
 
     def __bool__(self) -> bool:
@@ -120,7 +125,7 @@ class Transactions:
         return self._all[name]
 
     def discover(self, key: bytes, survivors: Survivors) -> None:
-        """Note the transactions that have an intent or a commit record at a key."""
+        """Record each transaction that has left a provisional write (an intent) or a commit record on `key`."""
         for record in survivors.committed:
             if (earlier := decode_txn_state(record.dedup_table).intent) is not None:
                 self._note(earlier.name, [key, earlier.txn_primary])
@@ -134,7 +139,10 @@ class Transactions:
             self._undecided.get(commit.series, set()).discard(name)
 
     def examine(self, key: bytes, survivors: Survivors) -> None:
-        """Note what a key's records show about the outcomes. Any participant can prove a commit."""
+        """Record what the copies of `key` show about the outcomes of the transactions found by `discover`.
+
+        Any key that takes part in a transaction can prove that it committed.
+        """
         for name, transaction, table in self._relevant(key, survivors.base):
             if has_committed(table, name):
                 transaction.is_committed = True
@@ -156,7 +164,10 @@ class Transactions:
             yield from ((name, self._all[name], table) for name in found)
 
     def resolve(self, survivors: Survivors, intent: Intent) -> tuple[bytes, bool]:
-        """Return the salvaged value of a key that holds `intent`, and whether that value is known to be committed."""
+        """Return the final value of a key with the provisional write `intent`, and whether it is surely committed.
+
+        The provisional write is applied only if its transaction committed.
+        """
         transaction = self._all[intent.name]
         if transaction.is_committed and intent.body:
             return survivors.body(applies_intent=True), transaction.is_confirmed

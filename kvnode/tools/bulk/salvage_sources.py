@@ -1,7 +1,7 @@
-"""Check that the directories of a salvage belong to one cluster, and find those that may be outdated (R91).
+"""Check that the data directories given to `kvnode salvage` are from one cluster, and find outdated ones (R91).
 
 Most clusters keep the default name, so the name alone proves nothing. Node ids are random, however, and every node
-stores the ids of the others (R1). Directories belong together if they are connected through ids that they share.
+stores the ids of the others (R1). Two directories belong together if they share an id, directly or through others.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from kvnode.util import destination
 
 
 class _Identity(msgspec.Struct):
-    """The fields of `data_dir.DirectoryIdentity` that tell directories apart."""
+    """The fields of a data directory's identity file that say which node wrote it, and during which start."""
 
     node_id: int
     incarnation: int
@@ -68,9 +68,10 @@ def check_node_ids(nodes: Mapping[Path, OfflineRows]) -> None:
 
 
 def outdated(directories: Iterable[Path]) -> list[Path]:
-    """Return the directories with an older ring than another directory, or an earlier start of the same node.
+    """Return the data directories that are older than another: they have an older ring, or are an older copy of a node.
 
-    A purge (R35) waits only for current members, so such a directory may hold keys whose tombstones are gone.
+    Tombstones are removed once all current members have them (R35), so an older directory may hold deleted keys whose
+    tombstones no longer exist anywhere.
     """
     epochs, starts, latest = {}, {}, dict[int, int]()
     for path in directories:
@@ -84,7 +85,7 @@ def outdated(directories: Iterable[Path]) -> list[Path]:
 
 
 def tagged_stores(directories: Iterable[Path]) -> list[str]:
-    """Return the stores that have hash tags in the latest ring of the directories (R162)."""
+    """Return the stores with the setting `hash_tags` (R162), according to the newest ring in `directories`."""
     rings = filter(None, map(data_dir.read_ring, directories))
     return list(max(rings, key=lambda ring: ring["epoch"], default={}).get("hash_tags", ()))
 
@@ -95,7 +96,7 @@ def _identity(path: Path) -> _Identity | None:
 
 
 def _known_ids(path: Path, rows: OfflineRows) -> set[int]:
-    """Return the node ids that a directory knows. The set is empty if damage may have hidden the other nodes."""
+    """Return the ids of all nodes recorded in a data directory, or none if damage may have hidden its peers' ids."""
     probe = rows.uncounted()
     ids = {ProcessIdentity(*msgpack.unpackb(value)).node_id for _, value in probe.scan_meta("binding/")}
     for name, value in probe.scan_meta("ring"):

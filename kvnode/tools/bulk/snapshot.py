@@ -1,12 +1,12 @@
 """Take a snapshot on enough nodes at one common instant, and read their rows (R115, R116).
 
-The command pauses all nodes, and resumes them once they have replied. A node *counts* if its reply arrived before the
-first node was resumed, and its pause had not reached its time limit when the command ended it. All such nodes were
-paused together, whatever their clocks show, so their rows are what a power failure at that instant could have left.
-`snapshot_merge` turns the rows into values.
+The backup command asks all nodes to pause, and resumes them once they have replied. A node's snapshot is used only if
+its reply arrived before the first node was resumed, and its pause had not timed out when the command ended it. Those
+nodes were all paused together, whatever their clocks show, so their rows are what a power failure at that instant could
+have left. `snapshot_merge` turns the rows into values.
 
-Every counted replica of a partition is read, so that an eventual write on one of them is included. A node that is slow
-or lost is left out while enough others remain: as many as a complete scan reads (R71).
+Every usable snapshot of a partition is read, so that an eventual write that reached only one replica is included. A
+slow or lost node is left out as long as the remaining replicas intersect every write quorum (R71).
 """
 
 from __future__ import annotations
@@ -22,25 +22,28 @@ from kvclient.wire import client_messages as m
 from kvclient.wire import codes
 
 PAUSES_MS = (70, 70, 70, 70, 200, m.SNAPSHOT_PAUSE_MS_MAX)
-"""The time limit of the pause in each attempt. The longer ones are for distant or overloaded nodes."""
+"""For each attempt to take a snapshot, how long nodes may stay paused. Later limits suit distant or busy nodes."""
 ATTEMPTS_FOR_ALL = 2
 """Number of snapshot attempts that require every healthy node to pause in time. Later ones need only a quorum."""
 RETRY_S = 0.2
 LATE_S = 1.0
-"""How long to wait for a page from the remaining replicas once enough have replied, and for nodes to resume."""
+"""Seconds to wait for slow replicas once enough others have sent a snapshot page.
+
+It also limits the wait for nodes to confirm that they have resumed after their pause.
+"""
 LATE_DEGRADED_S = 0.02
-"""How long to wait for a page from a degraded node once enough other replicas have replied (R101)."""
+"""Seconds to wait for a snapshot page from a node known to be slow (R101), once enough others have sent theirs."""
 CLOCK_AHEAD_MS = 1000
-"""A snapshot time that is further than this above the median of the nodes comes from a wrong clock."""
+"""A node's clock is taken to be wrong if its snapshot time is more than this far ahead of the nodes' median."""
 _REPORT_S = 3.0
 """How long a complete backup waits for the nodes to record it."""
 
 Replies = dict[str, "asyncio.Future[Reply]"]
-"""The pending or completed request to each node, by name."""
+"""The future of each node's reply to a snapshot request, by node name."""
 
 
 class NoSnapshot(Exception):
-    """Too few nodes can take or keep a snapshot. The message gives the reason for each of the others."""
+    """Too few nodes can take or keep a snapshot. The message says why each excluded node cannot."""
 
 
 @asynccontextmanager
@@ -74,24 +77,24 @@ async def report_complete(kv: Kv) -> bool:
 
 
 class ClusterSnapshot:
-    """The snapshots of the nodes from one attempt."""
+    """One attempt at a cluster-wide snapshot: it pauses the nodes together, and then reads their local snapshots."""
 
     def __init__(self, partitions: Partitions) -> None:
         self.table = table = partitions.table
         self.time_ms = 0
-        """The instant of the snapshot in cluster time."""
+        """The instant of the snapshot, in Unix milliseconds by the cluster's clock."""
         self.left_out: dict[str, str] = {}
-        """Why each node is excluded from the snapshot, or is read only if the others are too few, by node name."""
+        """By node name, the reason why a node is not read, or is read only when the others are too few."""
         self._links = {name: link for name, link in partitions.connections.items() if name in table.names}
         self._timeout_s = partitions.timeout_s
         self._loop = asyncio.get_running_loop()
         self._numbers: dict[str, int] = {}
         """The snapshot's id on each node that may hold one. After `take`, only the nodes that paused in time remain."""
         self._times_ms: dict[str, int] = {}
-        """When each node took its snapshot, in that node's cluster time."""
+        """When each node took its snapshot, by that node's estimate of the cluster's clock."""
         stores = [table.settings(name) for name in table.stores]
         self._quorums = {(each.replicas, each.replicas - min(each.q2, each.majority) + 1) for each in stores}
-        """Each replication factor in use, with the number of replicas that must be read."""
+        """A pair (replica count, replicas that must be read) for each distinct quorum configuration of the stores."""
         self._copies_max = max(copies for copies, _ in self._quorums)
         self._placements = {tuple(self.replicas(partition)) for partition in range(table.partitions)}
 
@@ -109,9 +112,9 @@ class ClusterSnapshot:
     # -- the pause
 
     async def take(self, pause_ms: int, *, needs_all: bool) -> bool:
-        """Pause and resume the nodes, and return whether enough of them were paused together.
+        """Pause the nodes so that each takes a snapshot, resume them, and return whether enough were paused together.
 
-        Raises AccessDenied. With `needs_all`, the result is also False if a healthy node was late.
+        With `needs_all`, the result is also False if a healthy node replied too late. Raises AccessDenied.
         """
         for name in self.table.names:
             link = self._links.get(name)
@@ -148,9 +151,9 @@ class ClusterSnapshot:
         return replies
 
     async def _resume(self, pausing: Replies) -> list[str]:
-        """Resume all nodes, and exclude those that were not paused throughout.
+        """End the nodes' pause, and exclude from the snapshot each node that did not stay paused until now.
 
-        Return the ones excluded for lateness.
+        `pausing` holds the replies to the pause requests. Return the nodes that were excluded for being too slow.
         """
         late = self._keep_paused(pausing)
         resuming = {name: self._send(name, m.KeepSnapshot(0, number, 1)) for name, number in self._numbers.items()}
@@ -159,7 +162,10 @@ class ClusterSnapshot:
         return late + self._keep_paused(resuming)
 
     def _keep_paused(self, replies: Replies) -> list[str]:
-        """Exclude each node whose reply is missing or shows no pause. Return those that were late and did not fail."""
+        """Exclude from the snapshot each node whose reply has not arrived, or does not confirm that it was paused.
+
+        Return the nodes that were merely too slow, as opposed to those that failed.
+        """
         late = []
         for name, future in replies.items():
             reply = future.result() if future.done() else EXPIRED
@@ -174,14 +180,17 @@ class ClusterSnapshot:
     # -- the lease
 
     async def renew(self) -> None:
-        """Renew the leases until cancelled, because a full pipe can delay the next read for any time."""
+        """Keep the nodes' snapshots from expiring, until cancelled.
+
+        Reads alone would not do that, because a full output pipe can delay the next read indefinitely.
+        """
         while True:
             await asyncio.sleep(m.SNAPSHOT_LEASE_S / 4)
             for name, number in self._numbers.items():
                 self._send(name, m.KeepSnapshot(0, number, 1))
 
     def close(self) -> None:
-        """Tell the nodes to end the pause and close their snapshots."""
+        """Tell the nodes to discard their snapshots, and to resume if they are still paused."""
         while self._numbers:
             name, number = self._numbers.popitem()
             self._send(name, m.KeepSnapshot(0, number, 0))
@@ -189,7 +198,7 @@ class ClusterSnapshot:
     # -- reading
 
     async def read(self, partition: int, start: bytes, limit: int) -> dict[str, m.SnapshotPage]:
-        """Read a page of a partition, starting at the row key `start`, from enough replicas. Return it by node name.
+        """Read up to `limit` rows of a partition from the key `start` on. Return each replica's page by node name.
 
         Raises NoSnapshot or AccessDenied.
         """
@@ -221,7 +230,10 @@ class ClusterSnapshot:
         return pages
 
     async def _wait_for_pages(self, replicas: list[str], earlier: Collection[str], replies: Replies) -> None:
-        """Wait until enough replicas have sent a page, counting the `earlier` ones, and then briefly for the rest."""
+        """Wait until enough replicas have sent a page, and then briefly for the remaining `replies`.
+
+        `earlier` names the replicas that have already sent this page; they count towards the required number.
+        """
         began_s = self._loop.time()
         while pending := {name: future for name, future in replies.items() if not future.done()}:
             read = [name for name in replies if name not in pending and type(replies[name].result()) is m.SnapshotPage]
@@ -238,7 +250,10 @@ class ClusterSnapshot:
         return all(self._covers(replicas, nodes) for replicas in self._placements)
 
     def _covers(self, replicas: Sequence[str], nodes: Collection[str]) -> bool:
-        """Return whether `nodes` intersect every accept quorum and every majority of `replicas`, in every store."""
+        """Return whether reading `nodes` is enough for a partition with these `replicas`.
+
+        In every store, they must intersect every Paxos accept quorum and every majority.
+        """
         return all(sum(name in nodes for name in replicas[:copies]) >= needed for copies, needed in self._quorums)
 
     def _send(self, name: str, request: ClientRequest) -> asyncio.Future[Reply]:
@@ -249,7 +264,10 @@ class ClusterSnapshot:
         return unsent
 
     def _drop(self, name: str, reply: Reply) -> None:
-        """Stop using a node because of `reply`, and close its snapshot. Raises AccessDenied."""
+        """Exclude a node from the snapshot, record `reply` as the reason, and tell the node to discard its snapshot.
+
+        Raises AccessDenied if the reply says that the user lacks permission.
+        """
         if isinstance(reply, m.Failed) and reply.code == codes.DENIED:
             raise AccessDenied(reply.text)
         if (number := self._numbers.pop(name, None)) is not None:
@@ -262,8 +280,8 @@ class ClusterSnapshot:
 def _instant_ms(times_ms: list[int]) -> int:
     """Return the latest of the nodes' snapshot times, ignoring clocks that are far ahead.
 
-    A node that is cut off from its peers cannot correct its clock (R4), and its time would drop keys that have not
-    expired. Of two times that disagree, the earlier one is safe, because a restore skips expired keys.
+    A node that is cut off from its peers cannot correct its clock (R4), and a time in the future would make the backup
+    omit keys as expired. A time that is too early is harmless, because a restore skips expired keys.
     """
     limit_ms = median_low(times_ms) + CLOCK_AHEAD_MS
     return max(time_ms for time_ms in times_ms if time_ms <= limit_ms)

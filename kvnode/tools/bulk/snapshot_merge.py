@@ -1,12 +1,12 @@
 """Merge the pages of the nodes' snapshots into the values that the cluster held, without I/O (R116).
 
-Each key is decided on its own, as in a salvage. Enough replicas are read, so the selected record is the last one that
-was chosen, or a proposal that builds on it. That holds for any such set of replicas, so the set may change from page to
-page.
+Each key gets the value that a Paxos proposer would select from the replicas' rows. The replicas that are read intersect
+every write quorum, so that value is the last chosen one, or a proposal that builds on it. This holds for any such set
+of replicas, so the set may change from page to page.
 
-A key with an intent is kept until all others have been read. Its intent is applied if the selected record of the
-transaction's primary has the commit record, which is dropped only when no intent is left (R55). Memory therefore grows
-only with the transactions that were in progress.
+A key with a transaction's provisional write (an intent) is held back until all other keys have been read. The write is
+applied if the transaction's primary key has a commit record, which is kept as long as any intent remains (R55). Memory
+therefore grows only with the transactions that were in progress.
 """
 
 from __future__ import annotations
@@ -24,24 +24,25 @@ from kvnode.core.model.record import NO_RECORD, Entry, KeyState, Record, entry_b
 from kvnode.tools.bulk.salvage_merge import Survivors, Transactions, split_key
 
 Items = dict[str, list[Item]]
-"""Items by store."""
+"""A list of items (keys with their values) for each store name."""
 
 
 class Merge:
-    """The merge of one snapshot. Pass all pages to `add`, and then call `finish`."""
+    """Merges the replicas' rows of one snapshot into one value per key. Pass all pages to `add`, then call `finish`."""
 
     def __init__(self, time_ms: int, copies: Callable[[str], int]) -> None:
-        """`time_ms` decides what has expired, and `copies` returns a store's replication factor."""
+        """Keys that have expired by `time_ms` are left out. `copies` returns the replica count of a store."""
         self._time_ms = time_ms
         self._copies = copies
         self._transactions = Transactions()
         self.locked: dict[bytes, tuple[Survivors, Intent]] = {}
-        """The keys that `add` has held back because they have an intent, by row key."""
+        """The keys held back until `finish` because they have a transaction's provisional write, by storage key."""
 
     def add(self, replicas: Sequence[str], pages: Mapping[str, SnapshotPage]) -> tuple[Items, bytes | None]:
-        """Merge pages that begin at the same key, as far as all of them reach. `replicas` is in preference order.
+        """Merge one page from each replica, up to the last key that all pages cover.
 
-        Return the items, and the row key at which the next pages begin, or None at the end of the partition.
+        The pages must begin at the same key, and `replicas` is the partition's preference list. Return the merged
+        items, and the storage key at which the next pages begin, or None at the end of the partition.
         """
         last = min((page.rows[-1][0] for page in pages.values() if page.more), default=None)
         first, *others = [page.rows for page in pages.values()]
@@ -53,13 +54,16 @@ class Merge:
         return self._items(bodies), None if last is None else last + b"\0"
 
     def finish(self) -> Items:
-        """Resolve the transactions, and return the items of the keys that were held back because of an intent."""
+        """Return the items of the keys that transactions had locked, with the writes of committed ones applied."""
         return self._items((key, self._transactions.resolve(*held)[0]) for key, held in self.locked.items())
 
     def _by_key(
         self, replicas: Sequence[str], pages: Mapping[str, SnapshotPage], last: bytes | None
     ) -> dict[bytes, list[SnapshotRow]]:
-        """Return the distinct rows of each key up to `last`, ignoring those from the key's former replicas."""
+        """Group the distinct rows in `pages` by key, up to the key `last`.
+
+        A row is ignored if it comes from a node that is no longer a replica of its key.
+        """
         found: defaultdict[bytes, list[SnapshotRow]] = defaultdict(list)
         for name, page in pages.items():
             place = replicas.index(name)
@@ -81,9 +85,9 @@ class Merge:
         return self._merged(key, [row])
 
     def _merged(self, key: bytes, rows: Iterable[SnapshotRow]) -> bytes:
-        """Merge a key's rows into its encoded value.
+        """Merge the replicas' rows for `key`, and return its encoded value.
 
-        A key with an intent is saved in `locked`, and gives empty bytes.
+        If the key has a transaction's provisional write, save it in `locked` for later and return empty bytes.
         """
         survivors = Survivors([_state(row) for row in rows])
         self._transactions.discover(key, survivors)

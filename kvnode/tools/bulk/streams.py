@@ -1,7 +1,8 @@
 """Turn an input file into bounded pieces of UTF-8: decompress it, convert its encoding and split it into lines.
 
 The readers of all formats see the UTF-8 bytes as Latin-1 text, one character per byte. Lengths are then byte counts,
-and invalid UTF-8 is reported by the entry that contains it. `VIEW` is the codec that converts between the two.
+and invalid UTF-8 causes an error only when the entry that contains it is parsed. `VIEW` is the codec that converts
+between the two.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ class Entry(NamedTuple):
     """One key and value of an input, not yet parsed."""
 
     number: int
-    """Position for resuming, which increases from entry to entry. In line-based formats it equals `line`."""
+    """The entry's position in the input, from which an import can resume. In line-based formats it equals `line`."""
     line: int
     parse: Callable[[], Line | None]
     """Parses the entry, and returns None if there is nothing to write.
@@ -58,14 +59,14 @@ class Entry(NamedTuple):
     It raises InvalidRequest for an invalid entry; later entries can still be read.
     """
     name: str = ""
-    """What messages call the entry, if the input has no lines."""
+    """The name of the entry in error messages, for an input without line numbers, such as a Redis database."""
 
 
 class Text(NamedTuple):
-    """An opened input."""
+    """An import file opened as text, after decompression and conversion of its encoding."""
 
     head: str
-    """The first `CHUNK_BYTES` or more, for detecting the format."""
+    """The start of the text, for detecting its format: at least `CHUNK_BYTES`, unless the file is shorter."""
     stream: IO[str]
     """The whole input, including `head`."""
     layers: list[str]
@@ -98,7 +99,10 @@ def open_text(file: IO[bytes], encoding: str | None = None) -> Text:
 
 
 def with_longer_head(text: Text, size: int) -> Text:
-    """Return a replacement for the unread input `text`, whose `head` has `size` bytes unless the input is shorter."""
+    """Return `text` with its preview `head` extended to `size` bytes, or to the end of a shorter input.
+
+    `text.stream` must not have been read yet, and the result replaces `text`.
+    """
     chunks = (chunk.encode(VIEW) for chunk in iter(partial(text.stream.read, CHUNK_BYTES), ""))
     return _as_text(*_peek(chunks, size), text.layers)
 

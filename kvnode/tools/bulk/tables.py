@@ -41,7 +41,10 @@ class Columns(NamedTuple):
     values: tuple[str, ...] = ()
     has_header: bool = True
     quoting: str | None = None
-    """Whether cells may be in quotes ("csv") or not ("none"). None means "csv", unless the table is ambiguous."""
+    """"csv" if quotes may enclose cells, or "none" if they are ordinary characters.
+
+    None acts as "csv", but reports a file in which the choice makes a difference.
+    """
 
     @property
     def csv_quoting(self) -> Any:
@@ -50,12 +53,12 @@ class Columns(NamedTuple):
 
 
 class Header(NamedTuple):
-    """The layout of a table."""
+    """The header of a CSV or TSV file: its delimiter, its column names and its position in the file."""
 
     delimiter: str
     names: list[str]
     line: int
-    """The last line before the data."""
+    """The number of the header's last line. The data rows follow it."""
     has_title: bool = False
     is_padded: bool = False
     """Whether a space follows each delimiter, as in a file typed by hand."""
@@ -105,7 +108,10 @@ def find_header(head: str, delimiters: str, columns: Columns) -> Header:
 
 
 def _first_rows(head: str, delimiter: str, columns: Columns, *, skips_hint: bool) -> Iterator[Header]:
-    """Yield a candidate header for each of the first non-empty rows. Invalid UTF-8 in names becomes surrogates."""
+    """Yield each of the first non-empty rows of `head` as a possible header.
+
+    `skips_hint` skips a first line such as Excel's "sep=;". Invalid UTF-8 in names is kept as surrogate escapes.
+    """
     csv.field_size_limit(max(csv.field_size_limit(), HEADER_BYTES_MAX))
     text = io.StringIO(head[:HEADER_BYTES_MAX], newline="")
     reader = csv.reader(text, delimiter=delimiter, quoting=columns.csv_quoting)
@@ -121,7 +127,7 @@ def _first_rows(head: str, delimiter: str, columns: Columns, *, skips_hint: bool
 
 
 def _checked(header: Header) -> Header:
-    """Return `header` if it is whole, within the limits and UTF-8. Raises InvalidRequest."""
+    """Return `header`, or raise InvalidRequest if it is too long, has too many columns or is not valid UTF-8."""
     try:
         if len(header.names) > COLUMNS_MAX:
             raise InvalidRequest(f"the row has more than {COLUMNS_MAX:,} columns")
@@ -143,7 +149,10 @@ class TableReader:
     def __init__(
         self, header: Header, columns: Columns, value_bytes_max: int, kind: str | None, note: Callable[[str], None]
     ) -> None:
-        """`kind` is the type of the cells, and `note` reports what is not imported. Raises InvalidRequest."""
+        """Prepare to read the rows below `header`. Raises InvalidRequest if the key or value columns are unclear.
+
+        `kind` says how to store cells ("json", "text" or "bytes"). `note` is called with warnings for the user.
+        """
         self._header = header
         self._value_bytes_max = value_bytes_max
         self._row_bytes_max = 2 * value_bytes_max + streams.CHUNK_BYTES  # a quote in a cell is doubled
@@ -179,7 +188,7 @@ class TableReader:
             raise InvalidRequest("--as bytes needs a single value column; choose one with --value-column NAME")
 
     def describe(self) -> str:
-        """Describe how the columns are stored."""
+        """Return a text for the user that says which columns become the key and the value."""
         kind = "bytes" if self._kind == "base64" else self._kind
         shape = "a JSON object of " if len(self._values) > 1 else ""
         text = f"key from column {self._names([self._key])}, value from {shape}{self._names(self._values)} as {kind}"
@@ -246,10 +255,11 @@ class TableReader:
             raise InvalidRequest(f"line {self._row_line}: the row has more than {COLUMNS_MAX:,} columns")
 
     def _check_quotes(self, line: str, number: int, *, joins_rows: bool) -> None:
-        """Report a line that would be read differently if quotes were ordinary characters.
+        """Warn, or raise InvalidRequest, if `line` would be read differently with quotes as ordinary characters.
 
-        Many programs write TSV without quoting, whereas quoting is part of CSV. `joins_rows` says that several lines of
-        the current row have a key and enough cells to be rows themselves, and that one has a delimiter within quotes.
+        Many programs write TSV without quoting, so a quote there may be data. `joins_rows` means that a quoted cell
+        seems to swallow other rows: several of its lines have a key and enough cells, and one has a delimiter within
+        the quotes. That is an error in TSV, and only a warning in CSV, where quoting is standard.
         """
         is_tsv = self._header.delimiter == "\t"
         if joins_rows and is_tsv:
