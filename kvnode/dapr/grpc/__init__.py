@@ -1,1 +1,1 @@
-"""Dapr's state API over gRPC."""
+"""Dapr's state, lock and configuration APIs over gRPC."""

@@ -1,1 +1,1 @@
-"""Dapr's state API over HTTP, and the gateway's web dashboard (the live page)."""
+"""Dapr's state, lock and configuration APIs over HTTP, and the gateway's web dashboard (the live page)."""
