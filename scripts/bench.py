@@ -22,6 +22,9 @@ COMMANDS = {
     "compare": ("comparison", "Compare kvnode with etcd, NATS and Redis."),
     "workloads": ("workloads", "Measure the throughput and latency of each kind of request."),
     "large": ("large", "Time the operations that move or read a whole data set."),
+    "memory": ("memory", "Measure the memory and speed of a full store."),
+    "backup": ("backup_cost", "Measure backup and restore, and the latency during a backup."),
+    "restarts": ("restarts", "Compare restarts and gets with few and with many keys."),
     "overload": ("overload", "Offer ten times the sustainable load."),
     "fairness": ("busy_neighbour", "Measure one user's reads beside another's flood of writes."),
     "many-clients": ("client_crowd", "Measure thousands of clients, idle and during a restart."),
@@ -32,6 +35,7 @@ COMMANDS = {
     "django": ("django_cache", "Compare Django's cache on kvnode and on Redis."),
     "backends": ("frameworks", "Measure Celery chords, and a site during an outage."),
     "gateway": ("gateway", "Compare HTTP and gRPC with kvclient and echo servers."),
+    "live-page": ("live_page", "Measure the CPU time of the gateway's live page."),
     "degraded": ("degraded", "Impair one node of kvnode, and the leader of etcd."),
     "degraded-soak": ("degraded_soak", "Count the degraded reports of healthy nodes at full load."),
     "healing": ("repair", "Measure the speed and cost of replica repair."),
@@ -48,11 +52,9 @@ COMMANDS = {
 """For each command, its module in `scripts/benchmarks` and its summary."""
 FLAGS = (
     "overload", "transactions", "prefix-watch", "prefix-calls", "django", "backends", "gateway", "degraded",
-    "degraded-soak", "healing", "membership", "space", "parts",
+    "degraded-soak", "healing", "membership", "space", "parts", "memory",
 )  # fmt: skip
 """The commands that releases have also accepted as flags, such as `--django`."""
-MEMORY = ("large", "--keys", "1000000", "--only", "requests")
-"""What the released command `memory` stands for."""
 
 
 def _module(command: str) -> ModuleType:
@@ -107,8 +109,6 @@ def _constant(positional: Option) -> Option:
 
 def parse(words: Sequence[str]) -> argparse.Namespace:
     """Parse and validate the command line."""
-    if "--memory" in words or "memory" in words[:1]:
-        words = [*MEMORY, *(word.replace("--memory-keys", "--keys") for word in words if word.lstrip("-") != "memory")]
     if {"-h", "--help"} & set(words) and words[0] not in COMMANDS:
         words = ["--help"]
     elif not words or words[0].startswith("-"):

@@ -122,7 +122,7 @@ class Cluster(BenchCluster):
     async def command(self, *words: str) -> tuple[float, float]:
         """Run a kvnode command, and return its seconds and the CPU seconds of the command and the nodes."""
         before = self.nodes_cpu_s()
-        wall_s, command_s = await asyncio.to_thread(_kvnode, *words, "--data-dir", str(self.directory))
+        wall_s, command_s = await asyncio.to_thread(run_kvnode, *words, "--data-dir", str(self.directory))
         return wall_s, command_s + sum(used_s - before.get(pid, 0.0) for pid, used_s in self.nodes_cpu_s().items())
 
     async def lose_disk(self) -> None:
@@ -131,7 +131,7 @@ class Cluster(BenchCluster):
         await asyncio.to_thread(shutil.rmtree, self.directory / "n3")
 
 
-def _kvnode(*words: str) -> tuple[float, float]:
+def run_kvnode(*words: str) -> tuple[float, float]:
     """Run a kvnode command, and return its wall and CPU seconds."""
     began_s, command = time.perf_counter(), [sys.executable, "-P", "-m", "kvnode", *words]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
@@ -145,7 +145,7 @@ def _kvnode(*words: str) -> tuple[float, float]:
 
 
 @contextmanager
-def _up(*options: str) -> Iterator[psutil.Process]:
+def up(*options: str) -> Iterator[psutil.Process]:
     """Run `kvnode up` in the foreground, and yield its process once it has listed the nodes as serving."""
     command = [sys.executable, "-P", "-m", "kvnode", "up", "--no-gateway", "--owner", str(os.getpid()), *options]
     with (
@@ -216,7 +216,7 @@ class Run:
         large_files.write_backup(backup, self._keys, self._value_bytes, config.partitions)
         async with AsyncExitStack() as stack:
             began_s = time.perf_counter()
-            supervisor = stack.enter_context(_up("--config", str(file), "--restore", str(backup)))
+            supervisor = stack.enter_context(up("--config", str(file), "--restore", str(backup)))
             served_s, used_s = time.perf_counter(), sum(map(cpu_s, (supervisor, *supervisor.children())))
             self._note_rate("Restore three nodes, until they serve", self._keys, served_s - began_s, used_s)
             backup.unlink()

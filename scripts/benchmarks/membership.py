@@ -161,13 +161,15 @@ def _client_stats(load: PhasedLoop) -> Stats:
         return {phase: of(load.latencies_s(phase, "strong")) for phase in PHASES}
 
     p99_ms = each(lambda took_s: round(quantile_ms(took_s, 0.99), 1))
+    slowest_s = each(lambda took_s: round(max(took_s, default=0.0), 3))
     return {
         "requests": each(len),
         "failed": {phase: load.failed(phase) for phase in PHASES},
         "p50_ms": each(lambda took_s: round(quantile_ms(took_s, 0.5), 1)),
         "p99_ms": p99_ms,
         "p99_rises": round(p99_ms["during"] / max(p99_ms["before"], 0.001), 2),
-        "slowest_request_s": each(lambda took_s: round(max(took_s, default=0.0), 3)),
+        "slowest_request_s": slowest_s,
+        "longest_without_success_s": slowest_s,  # the name in releases 0.2 to 0.4
         "busy_percent": {phase: round(load.busy[phase]) for phase in PHASES},
     }
 

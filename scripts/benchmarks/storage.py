@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Another name for `scripts/bench.py storage`."""
+"""Another name for `scripts/bench.py restarts`."""
 
 import os
 import sys
@@ -7,4 +7,4 @@ from pathlib import Path
 
 if __name__ == "__main__":
     bench = Path(__file__).resolve().parents[1] / "bench.py"
-    os.execl(sys.executable, sys.executable, bench, "storage", *sys.argv[1:])
+    os.execl(sys.executable, sys.executable, bench, "restarts", *sys.argv[1:])

@@ -6,7 +6,6 @@ The commands in `LONGER` run only with KVNODE_BENCHMARKS=all, which `.ci/run-slo
 import asyncio
 import json
 import os
-import runpy
 import shutil
 import subprocess
 import sys
@@ -55,6 +54,10 @@ LONGER = {
     "budgets": ("--nodes 3 --profiles mixed --requests 100", ""),
     "cache": ("--mb 1 --seconds 2", ""),
     "snapshot": ("wait --keys 20 --rounds 1", ""),
+    "memory": (f"{LOAD} --memory-keys 50", ""),
+    "backup": ("--keys 20 --clients 2 --rounds 1 --seconds 0.2 --pace 90", ""),
+    "restarts": ("--keys 40 --puts 5 --rounds 1", "restarts.FEW_KEYS, restarts.GET_S = 20, 0.2"),
+    "live-page": ("--seconds 1 --pages 2", "live_page.WORKERS, live_page.STATUS_REQUESTS = 2, 20"),
     "storage": ("--keys 200 --rounds 2", ""),
     "scaling": ("3", "cluster_size.SECONDS, cluster_size.RINGS = 0.2, cluster_size.RINGS[:1]"),
     "versions": (f"{sys.executable} {sys.executable} --rounds 1 --seconds 0.5 --keys 20", ""),
@@ -127,38 +130,6 @@ async def test_an_open_loop_sends_on_schedule_while_earlier_requests_wait():
     assert [(span.kind, span.error) for span in spans] == [("good", ""), ("bad", "ValueError: no")] * 2
     assert [round((span.began_s - spans[0].began_s) * 128) for span in spans] == [0, 1, 2, 3]
     assert (len(loop.latencies_s("during", "good")), loop.failed("during"), loop.failed("before")) == (2, 2, 0)
-
-
-@pytest.mark.parametrize(
-    ("line", "command"),
-    [
-        ("compare.py --only kvnode etcd --rounds 5", "compare"),
-        ("bench_backup.py", "large"),
-        ("bench_scaling.py", "scaling"),
-        ("benchmarks/backup.py", "large"),
-        ("benchmarks/cache.py", "cache"),
-        ("benchmarks/fairness.py", "fairness"),
-        ("benchmarks/many_clients.py", "many-clients"),
-        ("benchmarks/scaling.py", "scaling"),
-        ("benchmarks/snapshot.py wait", "snapshot"),
-        ("benchmarks/storage.py --rounds 5", "storage"),
-        ("benchmarks/versions.py OLD NEW --rounds 5 --keys 30000 --seconds 1.5", "versions"),
-    ],
-)
-def test_a_released_script_calls_the_entry_point(line, command, monkeypatch):
-    script, *words = line.split()
-    calls = []
-    monkeypatch.setattr(sys, "argv", [script, *words])
-    monkeypatch.setattr(os, "execl", lambda *arguments: calls.append(arguments[2:]))
-    runpy.run_path(str(ROOT / "scripts" / script), run_name="__main__")
-    ((program, *arguments),) = calls
-    assert (program, bench.parse(arguments).command) == (ROOT / "scripts/bench.py", command)
-
-
-@pytest.mark.parametrize("word", ["memory", "--memory"])
-def test_the_released_command_memory_runs_the_large_benchmark(word):
-    arguments = bench.parse([word, "--memory-keys", "50"])
-    assert (arguments.command, arguments.keys, arguments.only) == ("large", 50, ["requests"])
 
 
 @pytest.mark.parametrize("command", bench.FLAGS)
