@@ -30,8 +30,9 @@ def test_demo_rejects_arguments() -> None:
 @pytest.mark.slow
 def test_compare_reports_every_measurement_of_a_store() -> None:
     small = ["--rounds", "1", "--seconds", "0.5", "--keys", "10", "--concurrency", "4"]
-    command = [sys.executable, SCRIPTS / "compare.py", "--only", "floor", "kvnode", *small, "--json"]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    program = "from scripts.benchmarks import load; load.WARM_UP_S = 0.05; from scripts import bench; bench.main()"
+    command = [sys.executable, "-c", program, "compare", "--only", "floor", "kvnode", *small, "--json"]
+    done = subprocess.run(command, cwd=SCRIPTS.parent, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     stores = json.loads(done.stdout)["stores"]
     assert stores["floor"]["rounds"].keys() == compare.MEASURES.keys()

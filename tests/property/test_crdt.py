@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -75,12 +74,13 @@ def test_different_states_with_equal_operation_counts_have_different_versions() 
     assert body_version(one) != body_version(other)
 
 
-@pytest.mark.slow
 def test_a_counter_over_its_size_limit_can_be_deleted() -> None:
     """R89: offsetting the other actors' subtotals takes space, and a rejected expiry would crash the node."""
-    body = b""
-    for writer in range(1, 2500):
-        body = apply_op(body, CrdtOp(TAG_COUNTER, ADD, 1, bytes_max=1 << 20), Origin(writer, writer, writer << 16))
+    add = CrdtOp(TAG_COUNTER, ADD, 1)
+    bodies = [apply_op(b"", add, Origin(writer, writer, writer << 16)) for writer in range(1, 2500)]
+    while len(bodies) > 1:  # in pairs, because adding one writer at a time takes quadratic time
+        bodies.append(join(bodies.pop(0), bodies.pop(0)))
+    (body,) = bodies
     assert len(body) > DELETES[TAG_COUNTER].bytes_max
     assert body_is_absent(apply_op(body, DELETES[TAG_COUNTER], Origin(0, 0, 1 << 40)))
 
