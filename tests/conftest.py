@@ -40,9 +40,13 @@ def _is_quick(config: pytest.Config) -> bool:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Set the number of examples for property tests that do not set their own, and record outcomes for CI."""
+    """Set the number of examples for property tests that do not set their own.
+
+    In CI, also record the outcomes and list the slowest tests.
+    """
     if (outcomes := os.environ.pop(skips.VARIABLE, "")) and not hasattr(config, "workerinput"):
         config.pluginmanager.register(skips.Recorder(Path(outcomes)))
+        config.option.durations = config.option.durations or 25
     if config.option.fast:
         if config.option.all or config.option.rest:
             raise pytest.UsageError("--fast selects a part of the quick suite: omit it, or omit --all and --rest")
