@@ -17,7 +17,7 @@ from world_time import WorldTimers
 from kvnode.server import messages as m
 from scripts.harness.simulator.notation import Notation, unbatched
 
-_PERIODIC = (m.HealthProbe, m.HealthReply, m.GenerationUpdate, m.PendingHints, m.Progress, m.ProgressReply)
+_PERIODIC = (m.HealthProbe, m.HealthReply, m.GenerationUpdate, m.Progress, m.ProgressReply)
 """The messages that nodes exchange whatever the clients do. Transcripts omit them."""
 
 

@@ -39,6 +39,8 @@ MIN_VERSION_PEER: Final = 6
 """The oldest version with which a node links: that of release 0.3 (R137)."""
 MIN_VERSION_CATCH_UP: Final = 7
 """First version in which nodes answer `BacklogQuery` (R113)."""
+MIN_VERSION_START_QUERY: Final = 8
+"""First version in which nodes send `BacklogQuery` after a start, and do not wait for `PendingHints` (R113)."""
 MIN_VERSION_BUDGETS: Final = 8
 """First version in which nodes exchange `BudgetReport` (R157)."""
 MIN_VERSION_TRANSFER: Final = 8
@@ -377,15 +379,16 @@ class Digests(Message, tag=49):
 
 
 class PendingHints(Message, tag=50):
-    """Announces how many hints the sender still has queued for the receiver (R32, R65). No reply."""
+    """The number of the sender's hints for the receiver (R113). It is exchanged only with release 0.4. No reply."""
 
     hints: int
 
 
 class BacklogQuery(Message, tag=140):
-    """Asks for the writes that the sender has missed in an outage (R113). Reply: `BacklogReport`."""
+    """Asks for the writes that the sender has missed (R113). Reply: `BacklogReport`."""
 
     outage: int
+    """The number of outages that the sender has had since its start."""
 
 
 class BacklogReport(Message, tag=141):

@@ -72,7 +72,7 @@ class BackgroundTasks:
         self._acceptor = acceptor
         self.trees = Trees(config, view, registers, engine, budget, usage)
         self.responder = Responder(rpcs, self.trees, acceptor, registers, budget, runtime, limits)
-        self.anti_entropy = AntiEntropy(rpcs, self.trees, self.responder, hints, recovery, clock, limits)
+        self.anti_entropy = AntiEntropy(rpcs, self.trees, self.responder, hints, clock, limits)
         self.resolver = Resolver(view, registers, strong, recovery, budget, runtime, limits)
         self.walker = RowWalker(registers, runtime.rng, limits.scan_pause_s, clock.monotonic_s())
         self.purge = Purge(rpcs, engine, registers, self.walker, strong, budget, usage, runtime, limits)

@@ -219,8 +219,6 @@ class Node:
             max(ceiling.restart_promise, view.membership.base),
             identity.incarnation,
         )
-        if identity.incarnation > 1:
-            registers.behind = sum(1 << index for index in view.others)
 
         self.hints = hints = Hints(rpcs, registers, engine, disk, budget, runtime, limits)
         self.commits = commits = Commits(peers, registers, hints, budget, runtime.timers, limits)
@@ -248,8 +246,9 @@ class Node:
         )  # fmt: skip
         registers.special_listeners.append(self.epochs.on_change)
         self.catch_up = CatchUp(
-            peers, registers, hints, self.background.anti_entropy, clock, limits, self.health.on_catching_up
-        )
+            peers, registers, hints, self.background.anti_entropy, recovery, clock, limits, self.health.on_catching_up,
+            is_restarted=identity.incarnation > 1,
+        )  # fmt: skip
 
         since = writer_id(identity.node_id, since or identity.incarnation)
         self.crdts = crdts = CrdtWrites(rpcs, registers, disk, hlc, since, strong, recovery, replication, runtime)
@@ -298,7 +297,6 @@ class Node:
             m.BatchReply: self.rpcs.batcher.on_batch_reply,
             m.UnknownBallot: self.commits.on_unknown_ballot,
             m.Refused: self.hints.on_refused,
-            m.PendingHints: lambda link, message: self.recovery.on_pending_hints(link.index, message.hints),
             m.GenerationUpdate: self._on_generation,
             m.Ring: self.epochs.on_ring,
         }

@@ -1,11 +1,15 @@
-"""Catching up after an outage: a node that was cut off or frozen is used last until it has what it missed (R113).
+"""Catching up: how a node that was down, cut off or frozen learns that it has the writes that it missed (R113).
 
-The node asks each peer for its *backlog*, the hints that the peer holds for it, until it reports none. If the peer
-has dropped hints, the node also waits for anti-entropy with it. Meanwhile it reports itself as degraded, and checks
-each key with the other replicas before an eventual operation uses it, as after a restart (R65).
+The node asks each peer for its *backlog*, the hints that the peer holds for it, until the peer reports none. If the
+peer has dropped hints, the node also waits for anti-entropy with it. While any peer is awaited, the node checks each
+key with the other replicas before an eventual operation uses it (R65).
 
-A peer is no longer awaited once its backlog has not shrunk for `reconnect_max_s + heartbeat_s`. That covers a peer that
-is dead or too old to answer, and hints that cannot be delivered, such as those of a key that is written all the time.
+The cause decides only when the node gives up on a peer:
+
+- After a start, it awaits the peer for as long as the two are connected.
+- After an outage, it also reports itself as degraded, which must end. It therefore gives up once the backlog has not
+  shrunk for `reconnect_max_s + heartbeat_s`. That covers a dead peer, and hints that cannot be delivered, such as those
+  of a key that is written all the time.
 """
 
 from __future__ import annotations
@@ -19,6 +23,7 @@ from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link, Peers
 from kvnode.server.cluster.timings import freeze_s, reconnection_s
 from kvnode.server.coordinator.hints.handoff import Hints
+from kvnode.server.coordinator.strong.recovery import Recovery
 from kvnode.server.repair.anti_entropy.initiator import AntiEntropy
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Clock
@@ -27,8 +32,8 @@ COMPARISON_S_MAX: Final = 600.0
 """How long the node waits for anti-entropy with a peer that has dropped hints."""
 
 
-class _Awaited:
-    """A peer that may still have writes that this node missed."""
+class _Progress:
+    """How far a peer has come with the writes that this node missed in an outage."""
 
     def __init__(self, now_s: float) -> None:
         self.least = inf
@@ -39,7 +44,7 @@ class _Awaited:
 
 
 class CatchUp:
-    """Notices that this node has had an outage, and follows the delivery of the writes that it missed."""
+    """Notices outages, and follows the delivery of the writes that this node missed in them or before its start."""
 
     def __init__(
         self,
@@ -47,29 +52,38 @@ class CatchUp:
         registers: Registers,
         hints: Hints,
         anti_entropy: AntiEntropy,
+        recovery: Recovery,
         clock: Clock,
         limits: Limits,
         on_change: Callable[[bool], None],
+        *,
+        is_restarted: bool,
     ) -> None:
-        """Create the component. `on_change` is told whether the node is catching up whenever that may have changed."""
+        """Create the component. `on_change` is told whether an outage makes the node degraded, when that may change."""
         self._peers = peers
         self._registers = registers
         self._hints = hints
         self._anti_entropy = anti_entropy
+        self._recovery = recovery
         self._monotonic_s = clock.monotonic_s
         self._on_change = on_change
         self._freeze_s = freeze_s(limits)
         self._reconnection_s = reconnection_s(limits)
-        self._awaited: dict[int, _Awaited] = {}
+        self._after_start = set(peers.view.others if is_restarted else ())
+        self._after_outage: dict[int, _Progress] = {}
+        """The peers that are awaited for each cause. A peer may be awaited for both."""
         self._outage = 0
-        """The number of this node's latest outage, which distinguishes the peers' reports on it from older ones."""
+        """The number of this node's latest outage, or 0 before the first. Reports on older outages are ignored."""
         self._since_s = 0.0
         self._frozen_after_s = inf
         self._had_quorum = self._is_cut_off = False
+        self._notified: dict[int, int] = {}
+        """For each node of release 0.4, how often its link had been lost when it last got `PendingHints`."""
+        self._mark_keys()
 
     def handlers(self) -> dict[type[m.Message], Callable[[Any, Any], None]]:
         """Return the handlers for backlog queries and reports, by message type."""
-        return {m.BacklogQuery: self._on_query, m.BacklogReport: self._on_report}
+        return {m.BacklogQuery: self._on_query, m.BacklogReport: self._on_report, m.PendingHints: self._on_pending}
 
     def check_for_freeze(self) -> None:
         """Begin to catch up if the process has just been paused. Call this before serving requests."""
@@ -83,65 +97,101 @@ class CatchUp:
         """Detect the loss and return of the quorum, and query the peers' backlogs. Call it after `Peers.tick`."""
         self.check_for_freeze()
         self._frozen_after_s = now_s + self._freeze_s
+        self._notify_release_0_4()
         if self._peers.is_cut_off():
-            self._is_cut_off = self._had_quorum  # before its first quorum, R65 protects the node
-            self._awaited.clear()
-            self._registers.await_backlog(0)  # no quorum could confirm a key
-            return
-        self._had_quorum = True
-        if self._is_cut_off:
-            self._is_cut_off = False
-            self._begin(now_s)
-        elif self._awaited:
-            for index, awaited in list(self._awaited.items()):
-                self._follow(index, awaited, now_s)
+            self._is_cut_off = self._had_quorum  # before its first quorum, the node catches up because of its start
+            self._after_outage.clear()  # no quorum could confirm a key
+        else:
+            self._had_quorum = True
+            if self._is_cut_off:
+                self._is_cut_off = False
+                self._begin(now_s)
+                return
+        if self._registers.awaited:
+            self._after_start = {index for index in self._after_start if self._is_awaited_after_start(index)}
+            for index, progress in list(self._after_outage.items()):
+                if not self._is_awaited_after_outage(index, progress, now_s):
+                    del self._after_outage[index]
             self._publish()
+            self._ask()
 
     def _begin(self, now_s: float) -> None:
         self._had_quorum = True
         self._outage += 1
         self._since_s = now_s
-        self._awaited = {index: _Awaited(now_s) for index in self._peers.view.others}
-        self._registers.await_backlog(0)  # the keys that were confirmed after an earlier outage are in doubt again
+        self._after_outage = {index: _Progress(now_s) for index in self._peers.view.others}
+        self._registers.await_backlog(0)  # the keys that were confirmed earlier are in doubt again
         self._publish()
-        for index in self._awaited:
-            self._ask(index)
+        self._ask()
 
-    def _follow(self, index: int, awaited: _Awaited, now_s: float) -> None:
+    def _is_awaited_after_start(self, index: int) -> bool:
+        if self._anti_entropy.is_partner(index) and self._anti_entropy.has_compared(index, -inf):
+            return False
+        return self._recovery.is_starting or self._peers.up >> index & 1 == 1
+
+    def _is_awaited_after_outage(self, index: int, progress: _Progress, now_s: float) -> bool:
         is_reachable = self._peers.responsive >> index & 1
-        is_comparing = awaited.has_dropped and not self._anti_entropy.has_compared(index, self._since_s)
+        is_comparing = progress.has_dropped and not self._anti_entropy.has_compared(index, self._since_s)
         if is_reachable and is_comparing and now_s < self._since_s + COMPARISON_S_MAX:
-            awaited.progress_s = now_s
-        elif not awaited.least or now_s > awaited.progress_s + self._reconnection_s:
-            del self._awaited[index]
-        else:
-            self._ask(index)
+            progress.progress_s = now_s
+            return True
+        return progress.least > 0 and now_s <= progress.progress_s + self._reconnection_s
 
-    def _ask(self, index: int) -> None:
-        peer = self._peers.nodes[index]
-        if peer.link is not None and peer.version >= m.MIN_VERSION_CATCH_UP:
-            peer.link.send(m.BacklogQuery(self._outage))
+    def _mark_keys(self) -> None:
+        self._registers.await_backlog(sum([1 << index for index in self._after_start.union(self._after_outage)]))
 
     def _publish(self) -> None:
-        self._registers.await_backlog(sum([1 << index for index in self._awaited]))
-        self._on_change(bool(self._awaited))
+        self._mark_keys()
+        if not self._is_cut_off:  # the node must not appear healthy before it reports its lack of a quorum
+            self._on_change(bool(self._after_outage))
+
+    # -- messages
+
+    def _ask(self) -> None:
+        for index, peer in enumerate(self._peers.nodes):
+            if (
+                self._registers.awaited >> index & 1
+                and peer.link is not None
+                and peer.version >= m.MIN_VERSION_CATCH_UP
+            ):
+                peer.link.send(m.BacklogQuery(self._outage))
 
     def _on_query(self, link: Link, query: m.BacklogQuery) -> None:
         """Reply to a `BacklogQuery` on this node's outbound link, so that the reply follows the writes sent there."""
         own = self._peers.nodes[link.index].link
         if own is not None:
             hints, has_dropped = self._hints.backlog(link.index)
+            # Without hints, every start would otherwise delay scans and eviction until anti-entropy has run.
+            has_dropped = has_dropped or (query.outage > 0 and not self._hints.is_on)
             own.send(m.BacklogReport(query.outage, hints, int(has_dropped)))
 
     def _on_report(self, link: Link, report: m.BacklogReport) -> None:
-        awaited = self._awaited.get(link.index)
-        if awaited is None or report.outage != self._outage:
+        index = link.index
+        if report.outage != self._outage or not self._registers.awaited >> index & 1:
             return
-        if report.has_dropped and not awaited.has_dropped:
-            awaited.has_dropped = True
-            self._anti_entropy.catch_up()
-        if 0 <= report.hints < awaited.least:
-            awaited.least, awaited.progress_s = float(report.hints), self._monotonic_s()
-        if not awaited.least and not awaited.has_dropped:
-            del self._awaited[link.index]
-            self._publish()
+        if not report.hints and not (report.has_dropped and self._anti_entropy.is_partner(index)):
+            self._after_start.discard(index)
+        if (progress := self._after_outage.get(index)) is not None:
+            if report.has_dropped and not progress.has_dropped:
+                progress.has_dropped = True
+                self._anti_entropy.catch_up()  # a start needs no such call: new links begin anti-entropy
+            if 0 <= report.hints < progress.least:
+                progress.least, progress.progress_s = float(report.hints), self._monotonic_s()
+            if not progress.least and not progress.has_dropped:
+                del self._after_outage[index]
+        self._publish()
+
+    # -- nodes of release 0.4
+
+    def _notify_release_0_4(self) -> None:
+        """Report an empty backlog once on each link to a node of release 0.4, which sends no query after its start."""
+        for index, peer in enumerate(self._peers.nodes):
+            if peer.version >= m.MIN_VERSION_START_QUERY or self._notified.get(index) == peer.losses:
+                continue
+            if peer.link is not None and self._hints.backlog(index) == (0, False) and peer.link.send(m.PendingHints(0)):
+                self._notified[index] = peer.losses
+
+    def _on_pending(self, link: Link, pending: m.PendingHints) -> None:
+        """Handle the report of a node of release 0.4. If that stores no hints, only this report ends the wait."""
+        if not pending.hints:
+            self._after_start.discard(link.index)

@@ -138,14 +138,8 @@ class Registers:
         """Change listeners that are skipped if the key is left with a plain value; see `is_plain` (R98)."""
         self.floors = load_floors(engine)
         """The purge floor of each partition that has one (R36), including floors that are still being written."""
-        self.behind = 0
-        """Bitmask of the nodes that may still hold hints for writes that this node missed before it started."""
         self.awaited = 0
-        """Bitmask of the nodes that may hold writes that this node missed while it was cut off or frozen (R113).
-
-        It is separate from `behind` because they end differently: losing the quorum clears this one, but must not end
-        the recovery after a restart, and scans wait only for `behind`.
-        """
+        """Bitmask of the nodes that may hold writes that this node missed while down, cut off or frozen (R113)."""
         self.has_missed = False
         """True if this node has rejected or dropped an update that the other nodes will not resend on their own."""
         self.undecided = Undecided(limits.undecided_max)
@@ -217,7 +211,7 @@ class Registers:
 
     def _admit(self, register: CachedRegister) -> CachedRegister:
         key = register.key
-        if self.behind or self.awaited:
+        if self.awaited:
             register.needs_recovery = MISSED
         self._total_bytes += register.size_bytes
         self._evict()  # before inserting the new register, which the caller is about to use
@@ -371,7 +365,7 @@ class Registers:
         if awaited and not before:
             for register in self._cache.values():
                 register.needs_recovery = MISSED
-        elif before and not awaited and not self.behind:
+        elif before and not awaited:
             for register in self._cache.values():
                 if register.needs_recovery == MISSED:
                     register.needs_recovery = register.latest.accepted_ballot

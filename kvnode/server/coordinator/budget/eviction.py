@@ -125,7 +125,7 @@ class Evictor:
 
     def _is_behind(self) -> bool:
         """Return whether this node may have missed deletes or evictions, and so overestimates the store (R159)."""
-        return self.gauge.state == m.BUDGET_BEHIND or bool(self._registers.behind or self._registers.awaited)
+        return self.gauge.state == m.BUDGET_BEHIND or bool(self._registers.awaited)
 
     def evict(self) -> bool:
         """Start evicting this node's share of the bytes over budget. Return False if it has no key left to evict."""

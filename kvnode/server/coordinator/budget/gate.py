@@ -100,7 +100,7 @@ class Budgets:
         """Apply changed store settings, report the stores' sizes, and evict from those that are over their budgets."""
         self._follow_settings()
         if self._budgets:
-            is_behind, is_cut_off = bool(self._registers.behind or self._registers.awaited), self._peers.is_cut_off()
+            is_behind, is_cut_off = bool(self._registers.awaited), self._peers.is_cut_off()
             for budget in self._budgets.values():
                 budget.tick(now_s, is_behind=is_behind, is_cut_off=is_cut_off)
 

@@ -331,7 +331,7 @@ class Eventual:
     def try_local_read(self, request: Request, key: bytes, seen: Version) -> str:
         """Serve a session read locally and return "", or return the reason why it needs a strong read (R49)."""
         key_state = self._registers.get(key).durable
-        if self._registers.behind or self._registers.awaited:
+        if self._registers.awaited:
             return "it is still receiving the writes that it missed while it was down"
         if not (reason := local_read_obstacle(key_state, seen, self._clock.wall_ms())):
             self._reply(request, key_state.committed.body, self._local_only, ())

@@ -114,11 +114,6 @@ class Hints:
         Hints that carry the mark may deliver records from below the target's purge floors (R145).
         """
         self._available = 0
-        self._reported: dict[int, tuple[int, bool]] = {}
-        """For each node, the state at the last PendingHints report to it.
-
-        The state is the number of times that its link had been lost, and whether any hints were pending.
-        """
         if self.is_on:
             self._rows.begin_loading()
 
@@ -193,8 +188,6 @@ class Hints:
         peers = self._peers
         if not self.is_on:
             self.unacked.keys.clear()
-            self._available = peers.up
-            self._report_pending()
             return
         self._rows.load(self.queues, self._registers.is_row_key, self._redirect)
         missing = peers.lossy & ~self._lossy
@@ -223,29 +216,12 @@ class Hints:
                 self._delivering.add(target)
                 rpc = self._rpcs.begin()
                 rpc.run(self._deliver(rpc, target))
-        self._report_pending()
-
-    def _report_pending(self) -> None:
-        """Report to each available node whether hints are pending for it, once per link and whenever that changes.
-
-        Until all nodes have reported that none are pending, a restarted node checks each key with the other replicas
-        before using it (R65).
-        """
-        if self._rows.is_loading:
-            return
-        for target, queue in self.queues.by_node.items():
-            peer = self._peers.nodes[target]
-            report, link = (peer.losses, queue.missing > 0), peer.link
-            if link is None or not self._available >> target & 1 or self._reported.get(target) == report:
-                continue
-            if link.send(m.PendingHints(queue.missing)):
-                self._reported[target] = report
 
     def backlog(self, target: int) -> tuple[int, bool]:
         """Return the number of hints for node `target`, or -1 if more may follow, and whether any were lost (R113)."""
         queue = self.queues.by_node.get(target)
         if queue is None or not self.is_on:
-            return 0, not self.is_on
+            return 0, False
         is_known = self._peers.nodes[target].losses == self._losses[target] and not self._rows.is_loading
         return len(queue) if is_known and self._available >> target & 1 else -1, queue.missing > len(queue)
 

@@ -6,9 +6,8 @@ is loaded, until the other replicas' digests or a commit notification reveal the
 reads or builds on the key before that. All keys requested in one event-loop iteration are queried together, hundreds
 per message. If the digests prove nothing (see `core.paxos.quorum_read`), a Paxos round decides.
 
-A node that was down has also missed writes, which the other nodes replay from their hints. Until each of them has
-reported that no hints are pending, every key needs recovery on first use, and scans wait. Keys also need recovery while
-the node catches up after it was cut off or frozen (`repair.catch_up`).
+A node that was down, cut off or frozen has also missed writes, which the other nodes replay from their hints. Until it
+has caught up (`repair.catch_up`), every key needs recovery on first use, and the scans of a starting node wait.
 
 Recovery needs a quorum. For `STARTUP_GRACE_S` after startup a node expects the others to come up, and a request for a
 key with an undecided proposal waits for up to 90% of its timeout. Other requests, and all requests after that period,
@@ -122,7 +121,7 @@ class Recovery:
 
     def when_caught_up(self, deadline_s: float, callback: Callable[[], None]) -> None:
         """Call `callback` once all hints for this node have arrived, or `deadline_s` or the grace period has passed."""
-        if self._registers.behind and self.is_starting:
+        if self._registers.awaited and self.is_starting:
             self._catching_up.append((deadline_s, callback))
         else:
             callback()
@@ -161,7 +160,7 @@ class Recovery:
         while True:
             if is_quorum:
                 rpc.until_s = min(rpc.until_s, sent_s + RECOVERY_QUERY_S)
-                may_have_hints = rpc.pending & (self._registers.behind | self._registers.awaited)
+                may_have_hints = rpc.pending & self._registers.awaited
                 self._evaluate(left, lacking, replies, placement.voters, may_have_hints)
             if not left or not outstanding:
                 break
@@ -276,17 +275,10 @@ class Recovery:
         for _, callback in self._waiting.pop(key):
             callback(is_known)
 
-    def on_pending_hints(self, index: int, count: int) -> None:
-        """Handle a report from node `index` that it has `count` hints left to deliver to this node."""
-        if not count:
-            self._registers.behind &= ~(1 << index)
-
     # -- periodic work
 
     def tick(self, now_s: float) -> None:
-        """Stop expecting hints from nodes that are down, release expired waiters, and retry queries."""
-        if self._registers.behind and not self.is_starting:
-            self._registers.behind &= self._peers.up
+        """Release expired waiters, and retry queries."""
         catching_up, self._catching_up = self._catching_up, []
         for deadline_s, callback in catching_up:
             if now_s < deadline_s:

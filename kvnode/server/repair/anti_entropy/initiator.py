@@ -32,7 +32,6 @@ from kvnode.core.merkle import BITS_MAX, LEVELS, children, comparison_levels, it
 from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import RpcTable, Steps, Waiting, sleep
 from kvnode.server.coordinator.hints.handoff import Hints
-from kvnode.server.coordinator.strong.recovery import Recovery
 from kvnode.server.repair.anti_entropy import codec
 from kvnode.server.repair.anti_entropy.responder import Delivery, Responder
 from kvnode.server.repair.anti_entropy.trees import Trees
@@ -81,7 +80,6 @@ class AntiEntropy:
         trees: Trees,
         responder: Responder,
         hints: Hints,
-        recovery: Recovery,
         clock: Clock,
         limits: Limits,
     ) -> None:
@@ -92,7 +90,6 @@ class AntiEntropy:
         self._trees = trees
         self._responder = responder
         self._hints = hints
-        self._recovery = recovery
         self._clock = clock
         self._rebuild_s = limits.tree_rebuild_s
         self._every_s = limits.repair_interval_s
@@ -155,6 +152,10 @@ class AntiEntropy:
         for partner in self._partners.values():
             if partner.due_s > now_s + RECONNECT_DELAY_S:  # a disk that fills repeatedly must not keep postponing it
                 partner.soon(now_s)
+
+    def is_partner(self, index: int) -> bool:
+        """Return whether this node has shared a range with node `index` since its start."""
+        return index in self._partners
 
     def has_compared(self, index: int, since_s: float) -> bool:
         """Return whether a session with node `index` has ended since `since_s`, or the two share no range."""
@@ -245,7 +246,6 @@ class AntiEntropy:
             if not store:
                 partner.on_compared(now_s)
                 self._hints.on_compared(index)
-                self._recovery.on_pending_hints(index, 0)
         elif not manual.is_running:
             partner.on_failure(now_s)
         elif manual.may_retry(index) and self._peers.up >> index & 1:
@@ -258,7 +258,7 @@ class AntiEntropy:
     def _until_equal(self, delivery: Delivery, ranges: list[Range], store: str, manual: ManualRepair) -> Waiting[bool]:
         """Repair `ranges` until they match or no progress is made. Returns False if the peer is silent or not ready."""
         partner = self._partners[delivery.index]
-        has_dropped = self._hints.is_on and self._hints.backlog(delivery.index)[1]
+        has_dropped = self._hints.backlog(delivery.index)[1]
         is_thorough = manual.is_running or partner.is_thorough_due or has_dropped
         for attempt in range(_ROUNDS_MAX):
             differing = yield from self._differing(delivery, ranges)

@@ -1,7 +1,7 @@
 """Mutants in which a node does not recover after a fault has ended.
 
 A node must accept writes again once its clock is correct or its disk works (R4, R29). After a restart it must return at
-least what it returned before (R65).
+least what it returned before (R65), and the writes that it missed (R113).
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from typing import Any
 
 from kvclient.wire.values import NO_BALLOT
 from kvnode.server.cluster.cluster_time import ClusterClock
+from kvnode.server.repair.catch_up import CatchUp
 from kvnode.server.replica.cached_register import CachedRegister
 from kvnode.server.replica.disk_space import DiskSpace
 from scripts.harness.simulator.patching import Patcher
@@ -49,3 +50,18 @@ def restart_skips_key_recovery(patch: Patcher) -> None:
         self.needs_recovery = NO_BALLOT
 
     patch.setattr(CachedRegister, "__init__", mutated)
+
+
+def restart_awaits_no_backlog(patch: Patcher) -> None:
+    make = CatchUp.__init__
+    patch.setattr(CatchUp, "__init__", lambda *arguments, is_restarted: make(*arguments, is_restarted=False))
+
+
+def outage_ends_the_wait_of_a_restart(patch: Patcher) -> None:
+    begin = CatchUp._begin
+
+    def mutated(catch_up: CatchUp, now_s: float) -> None:
+        catch_up._after_start.clear()
+        begin(catch_up, now_s)
+
+    patch.setattr(CatchUp, "_begin", mutated)

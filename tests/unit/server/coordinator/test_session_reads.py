@@ -104,9 +104,8 @@ def test_a_restarted_replica_serves_locally_again_once_its_hints_are_delivered()
     """R65: until then, a session read could return older data than an eventual read."""
     world, a, _, _ = trio(old=b"v")
     restart_all(world)
-    world.hosts[a].node.registers.behind = 2
     assert "missed" in session_get(world, a).reply.explanation["session"]
-    world.hosts[a].node.registers.behind = 0
+    settle(world)
     assert "session" not in session_get(world, a).reply.explanation
 
 

@@ -540,9 +540,9 @@ def test_after_hints_expired_a_restarted_node_recovers_keys_until_anti_entropy_r
     assert pending(world, a) == 0
     world.restart(c)
     world.run(1.0)
-    assert world.hosts[c].node.registers.behind & 1 << a
+    assert world.hosts[c].node.registers.awaited & 1 << a
     assert read_local(world, c) == b"new"
     world.hosts[a].node.hints.on_compared(c)
-    world.hosts[c].node.recovery.on_pending_hints(b, 0)
+    world.hosts[b].node.hints.on_compared(c)
     world.run(1.0)
-    assert not world.hosts[c].node.registers.behind
+    assert not world.hosts[c].node.registers.awaited

@@ -1,0 +1,92 @@
+"""A restarted node checks its keys with the other replicas until its peers report an empty backlog (R113)."""
+
+from __future__ import annotations
+
+import pytest
+from schedule import Case, both_ways, catch, claim, isolated, read_local, settle, watch, write
+from world import World
+
+from kvnode.config import Limits
+from kvnode.server import messages as m
+from scripts.harness.simulator.mutants import recovery
+
+RELEASE_0_4 = 7
+
+
+def missed_write(**limits) -> tuple[World, int, int]:
+    """Return a world, the coordinator of a write, and a replica that is down and has missed that write."""
+    world = World(3, limits=Limits(**limits))
+    a, _, c = world.owners("k")
+    write(world, b"old", a, w=3)
+    world.crash(c)
+    write(world, b"new", a)
+    return world, a, c
+
+
+def a_restarted_node_waits_however_long_its_hints_take() -> None:
+    world, _, c = missed_write()
+    catch(world, m.Hints, m.TreeRoots)
+    world.restart(c)
+    world.run(20.0)
+    claim(read_local(world, c) == b"new", "a restarted node serves an old value")
+
+
+def an_outage_does_not_shorten_the_wait_of_a_restart() -> None:
+    world, _, c = missed_write()
+    catch(world, m.Hints, m.TreeRoots)
+    world.restart(c)
+    settle(world)
+    with isolated(world, c):
+        settle(world)
+    world.run(20.0)
+    assert not world.hosts[c].node.peers.health.degraded
+    claim(read_local(world, c) == b"new", "a restarted node serves an old value")
+
+
+CASES = [
+    Case("R113", a_restarted_node_waits_however_long_its_hints_take, recovery.restart_awaits_no_backlog),
+    Case("R113", an_outage_does_not_shorten_the_wait_of_a_restart, recovery.outage_ends_the_wait_of_a_restart),
+]
+
+test_the_scenario_passes, test_the_scenario_fails_with_its_mutant = both_ways(CASES)
+
+
+@pytest.mark.parametrize("limits", [{}, {"hint_bytes_max": 0}])
+def test_a_restarted_node_is_not_degraded_and_stops_asking_once_no_backlog_is_left(limits) -> None:
+    world, _, c = missed_write(**limits)
+    unasked = watch(world, m.PendingHints, m.TreeRoots)
+    world.restart(c)
+    node = world.hosts[c].node
+    assert node.registers.awaited != 0
+    assert not node.peers.health.degraded
+    settle(world, 0.5)
+    queries = watch(world, m.BacklogQuery)
+    settle(world)
+    assert not node.registers.awaited
+    assert not queries
+    assert not unasked
+
+
+def test_a_node_of_release_0_4_is_told_once_on_each_link_that_its_backlog_is_empty() -> None:
+    world, a, c = missed_write()
+    for _ in range(2):
+        hints, sent = catch(world, m.Hints, m.EARLIER_SHAPES[m.Hints]), watch(world, m.PendingHints)
+        world.restart(c)
+        world.hosts[a].node.peers.nodes[c].version = RELEASE_0_4
+        settle(world, 1.0)
+        assert not sent
+        hints.release()
+        settle(world, 1.0)
+        assert sent == [(a, c, m.PendingHints(0))]
+        world.crash(c)
+        write(world, b"newer", a)
+
+
+def test_the_report_of_a_node_of_release_0_4_ends_the_wait_only_if_it_is_zero() -> None:
+    world, a, c = missed_write()
+    catch(world, m.BacklogReport, source=a)
+    world.restart(c)
+    for hints, awaited in ((1, 1 << a), (0, 0)):
+        world.post(a, c, m.PendingHints(hints))
+        settle(world)
+        assert world.hosts[c].node.registers.awaited == awaited
