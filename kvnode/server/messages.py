@@ -187,18 +187,17 @@ class UnseenOverlay(Message, tag=35):
 
 
 class Commit(Message, tag=36):
-    """Notification that a ballot is chosen (R12). There is a reply only if the receiver cannot apply it."""
+    """A chosen record (R12). Only release 0.4 sends it, in place of `Records` without a request id."""
 
     epoch: int
     key: bytes
     ballot: Ballot
     body: bytes
-    """The chosen value, or empty if the receiver should already have it."""
     dedup_table: bytes
 
 
 class UnknownBallot(Message, tag=37):
-    """The receiver of a `Commit` lacks the value of that ballot; the sender must resend the commit with it (R12)."""
+    """The receiver of a commit notification lacks the record of that ballot, which the sender must send (R12)."""
 
     key: bytes
     ballot: Ballot
@@ -250,10 +249,7 @@ class Entry(Message, tag=42):
 
 
 class Repair(Message, tag=64):
-    """Replicate an eventual write that is taken from a replica's stored state.
-
-    Unlike an `Entry`, it is never rejected as too old (R37).
-    """
+    """A stored eventual write. Only release 0.4 sends it, in place of `Records` without a request id."""
 
     number: int
     epoch: int
@@ -666,6 +662,7 @@ class Records(Message, tag=85):
     """Records on which two replicas differ, each to be applied by R12 and R29. Reply: `RecordsReply`."""
 
     number: int
+    """The request id, or 0 in a read repair, which gets no reply (R176)."""
     epoch: int
     fields: Annotated[list[bytes], Meta(max_length=RECORDS_MAX * RECORD_FIELDS)]
     settled: bytes = b""

@@ -24,7 +24,7 @@ def data_that_is_streamed_again_is_not_dropped() -> None:
     The joining node receives all data again while it is still returning an eventual write from the first attempt.
     """
     world, a, b, c, d = four()
-    catch(world, *STREAMING, m.Hints, m.Commit, target=b)
+    catch(world, *STREAMING, m.Hints, target=b)
     with isolated(world, b):
         put(world, b"new", a)
         settle(world)

@@ -138,7 +138,7 @@ def a_read_proves_what_it_returns() -> None:
     world, a, b, c = trio(old=b"old")
     propose_and_die(world, c, lambda: world.put("k", b"undecided", c))
     catch(world, source=c, target=b)
-    catch(world, m.Commit, m.Accept, optional=True)
+    catch(world, m.Records, m.Accept, optional=True)
     catch(world, m.Read, m.ReadBatch, m.BatchReply, source=b, optional=True)
     call = world.get("k", c)
     world.run(0.5)

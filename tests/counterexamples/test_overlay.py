@@ -189,7 +189,7 @@ def a_token_is_confirmed_before_it_is_a_base() -> None:
     The client then writes at a replica that never received the proposal, so only its token refers to that write.
     """
     world, a, b, c = trio(old=b"old")
-    catch(world, m.Commits, m.Commit, source=a, optional=True)
+    catch(world, m.Commits, m.Records, source=a, optional=True)
     catch(world, m.Accept, source=a, target=b)
     token = parse_etag(put(world, b"strong", a).etag)
     world.crash(a)

@@ -12,7 +12,7 @@ from world import World, name_of
 
 from kvnode.server import messages as m
 from kvnode.server.repair.anti_entropy.responder import Delivery
-from scripts.harness.simulator.mutants import purge, rounds
+from scripts.harness.simulator.mutants import purge, repair, rounds
 
 pytestmark = pytest.mark.slow
 
@@ -240,12 +240,12 @@ def a_tombstone_is_kept_while_a_retry_may_arrive() -> None:
 
 
 def a_floor_outlives_a_crash() -> None:
-    """R36: a hint delivers an old record to a replica that has purged the key and restarted since."""
+    """R36: a read repair delivers an old record to a replica that has purged the key and restarted since."""
     world, a, b, _c = purge_world(deleted=False)
     old = world.register(b, "k").latest
     delete_and_purge(world, a)
     restart_all(world)
-    world.post(b, a, m.Commit(1, world.row_key("k"), old.committed_ballot, *old.committed))
+    world.post(b, a, m.Records(0, 1, [world.row_key("k"), old.committed_ballot, *old.committed, b""]))
     world.run(3.0)
     stays_deleted(world, a, b)
 
@@ -255,7 +255,7 @@ def read_repair_skips_a_settled_tombstone() -> None:
     world, a, b, c, removals = purge_world_at_step(m.Remove)
     removals.release(target=c)
     world.run()
-    sent = catch(world, m.Commit, m.PrepareBatch, optional=True)
+    sent = catch(world, m.Records, m.PrepareBatch, optional=True)
     for at in (a, b, c):
         world.get("k", at, strong=False, r=3)
         claim(world.read("k", at) is None, "a deleted value came back")
@@ -298,6 +298,7 @@ CASES = [
     Case("R23, R24, R34", a_tombstone_is_kept_while_a_retry_may_arrive, purge.purge_drops_live_dedup_table),
     Case("R36", a_floor_outlives_a_crash, purge.restart_loses_floors_and_promises),
     Case("R36", a_floor_outlives_a_crash, rounds.floors_are_ignored),
+    Case("R176", a_floor_outlives_a_crash, repair.read_repair_ignores_the_floor),
     Case("R12, R36", a_floor_outlives_a_crash, purge.commit_ignores_floor),
     Case("R38", read_repair_skips_a_settled_tombstone, purge.read_repair_spreads_settled_tombstones),
 ]

@@ -55,7 +55,7 @@ def a_create_survives_the_removal_at_its_coordinator() -> None:
 def a_put_builds_on_a_record_below_the_floor() -> None:
     """C18, for a replica that missed the record, and whose floor has risen since by the purge of another key."""
     world, a, _b, c = purge_world(put_first=False, deleted=False)
-    catch(world, m.Accept, m.Commit, m.Commits, m.Hints, target=c)
+    catch(world, m.Accept, m.Records, m.Commits, m.Hints, target=c)
     created = put(world, b"first", a)
     settle(world)
     world.register(c, "k").floor = world.register(a, "k").promise
@@ -117,7 +117,7 @@ def a_settled_replica_stores_a_put_on_the_recreated_key() -> None:
     """R8, R29: the put is based on a folded write that the settled replica has missed, and is below its tombstone."""
     world, a, b, c = half_removed()
     first = write(world, b"first", c, w=3)
-    missed = catch(world, m.Accept, m.Commit, m.Commits, m.Hints, target=a)
+    missed = catch(world, m.Accept, m.Records, m.Commits, m.Hints, target=a)
     assert world.read("k", c) == b"first"
     catch(world, m.Entry, target=b)
     write(world, b"second", c, w=2, token=first.reply.payload)

@@ -74,7 +74,7 @@ def a_new_replica_streams_from_enough_old_replicas() -> None:
         put(world, b"new", a)
         settle(world)
     for source in (a, c):
-        catch(world, *STREAMING, m.Hints, m.Commit, source=source)
+        catch(world, *STREAMING, m.Hints, source=source)
     world.exchange(c, d, a, b, c, d)
     world.end()
     with isolated(world, a):
@@ -93,7 +93,7 @@ def a_replacement_receives_an_abandoned_value() -> None:
         replies.stop()
         world.restart(a)
     for source in (a, b):
-        catch(world, *STREAMING, m.Hints, m.Commit, source=source, optional=True)
+        catch(world, *STREAMING, m.Hints, source=source, optional=True)
     world.exchange(a, d, a, b, c, d)
     world.end()
     with isolated(world, a, b):
@@ -134,7 +134,7 @@ def existing_replicas_receive_streamed_data_too() -> None:
     with isolated(world, c):
         put(world, b"new", a)
         settle(world)
-    catch(world, *STREAMING, m.Hints, m.Commit, target=c)
+    catch(world, *STREAMING, m.Hints, target=c)
     before = world.membership
     ring = before.ring._replace(stores={"default": Quorums(3, 1, 3)})
     world.adopt(membership.begin_change(before, ring, {}), a, b, c)
@@ -207,7 +207,7 @@ def streamed_data_counts_only_once_it_is_durable() -> None:
     with isolated(world, b):
         put(world, b"new", a, key)
         settle(world)
-    catch(world, *STREAMING, m.Hints, m.Commit, target=b)
+    catch(world, *STREAMING, m.Hints, target=b)
     catch(world, *STREAMING, m.Hints, source=c)
     late = catch(world, *STREAMING, source=a, target=d)
     world.exchange(c, d, a, b, c, d)
@@ -263,7 +263,7 @@ def an_old_floor_does_not_reject_streamed_data() -> None:
     """
     world, a, b, c, d = four(store=StoreConfig("default", replicas=3, gc_grace_s=60))
     other = neighbour(world)
-    catch(world, *STREAMING, m.Hints, m.Commit, target=b)
+    catch(world, *STREAMING, m.Hints, target=b)
     catch(world, m.BelowFloor, optional=True)
     with isolated(world, b):
         put(world, b"new", a)

@@ -49,6 +49,8 @@ def _key_of(message: m.Message) -> bytes | None:
     """Return the key of a message about one key, or None."""
     if isinstance(message, m.PrepareBatch | m.ReadBatch) and len(message.items) == 1:
         return message.items[0][0]
+    if isinstance(message, m.Records) and len(message.fields) == m.RECORD_FIELDS:
+        return message.fields[0]  # a read that passed its key's repair would cause another one
     return getattr(message, "key", None)
 
 

@@ -14,6 +14,7 @@ from kvnode.core.acl import User
 from kvnode.server import messages as m
 from kvnode.server.cluster.epochs import Epochs
 from kvnode.server.cluster.identity import Identities
+from kvnode.server.cluster.peers import Link
 from kvnode.server.cluster.repair_budget import RepairBudget
 from kvnode.server.cluster.rpc import RpcTable
 from kvnode.server.coordinator.hints.handoff import Hints
@@ -95,7 +96,14 @@ class BackgroundTasks:
             **self.streaming.handlers(),  # it passes on the messages that it shares with the responder
             **self.store_changes.handlers(),
             m.BelowFloor: self.resolver.on_below_floor,
+            m.Records: self._on_records,
         }
+
+    def _on_records(self, link: Link, message: m.Records) -> None:
+        if message.number:
+            self.streaming.on_records(link, message)
+        else:
+            self._acceptor.on_read_repair(link, message)
 
     def on_epoch(self) -> None:
         """Adapt anti-entropy and streaming to a new ring."""

@@ -128,7 +128,7 @@ class Streaming:
 
     def handlers(self) -> dict[type[m.Message], Any]:
         """Return the handlers of this component, by message type."""
-        return {m.PartitionStreamed: self.on_handed, m.CheckCommits: self.on_check, m.Records: self.on_records}
+        return {m.PartitionStreamed: self.on_handed, m.CheckCommits: self.on_check}
 
     def start(self) -> None:
         """Resume the streaming or cleanup that a previous process left unfinished."""

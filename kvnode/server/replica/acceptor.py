@@ -145,7 +145,7 @@ class Acceptor:
             m.ReadBatch: self.on_read_batch,
             m.ReadMany: self.on_read_many,
             m.Entry: self.on_entry,
-            m.Repair: self.on_entry,
+            m.Repair: self.on_repair,
             m.Hints: self.on_hints,
         }
 
@@ -284,24 +284,31 @@ class Acceptor:
             self.reply_when_durable(register, link, m.Accepted(number, NO_ENTRY))
 
     def on_commit(self, link: Link, commit: m.Commit) -> None:
-        """Handle Commit: record that a ballot was chosen, without a sync, and reply only if that fails (R12).
+        """Handle the committed record of a read repair by release 0.4."""
+        fields = [commit.key, commit.ballot, commit.body, commit.dedup_table, NO_ENTRY]
+        self.on_read_repair(link, m.Records(0, commit.epoch, fields))
 
-        A Commit that carries a record is a repair that no sender waits for. It is dropped while the disk is
-        write-stalled, unless it deletes a key, and the node catches up once the disk accepts writes again.
+    def on_repair(self, link: Link, repair: m.Repair) -> None:
+        """Handle the eventual write of a read repair by release 0.4."""
+        self.on_read_repair(link, m.Records(0, repair.epoch, [repair.key, NO_BALLOT, b"", b"", repair.entry]))
+
+    def on_read_repair(self, link: Link, message: m.Records) -> None:
+        """Apply records that no sender waits for, and reply only if one is below the purge floor (R12, R176).
+
+        A write-stalled disk takes only their deletes, and the node catches up once the disk accepts writes again.
         """
-        key, ballot, body, dedup_table = commit.key, commit.ballot, commit.body, commit.dedup_table
-        check_ballot(key, ballot)
-        if commit.epoch != self._view.epoch:
-            # mark: commit-from-other-epoch
+        records = check_records(message.fields)
+        if message.epoch != self._view.epoch:
+            # mark: repair-from-other-epoch
             return
-        if body and self.disk.is_write_stalled and not self._may_delete(key, body):
-            # mark: commit-dropped-by-stalled-disk
-            self._registers.has_missed = True
-            return
-        if body:
-            check_record(ballot, body, dedup_table)
-        record = Record(body, dedup_table) if body else NO_RECORD
-        self._commit(link, key, ballot, record)
+        if self.disk.is_write_stalled:
+            parts = [[*record[:-1], NO_ENTRY] for record in records if record[1]]
+            parts += [[record[0], NO_BALLOT, b"", b"", record[-1]] for record in records if record[-1]]
+            records = [part for part in parts if self._is_delete(part)]
+            if len(records) < len(parts):
+                # mark: repair-dropped-by-stalled-disk
+                self._registers.has_missed = True
+        self.take(link, records, m.NO_MARK, is_hint=False)
 
     def on_commits(self, link: Link, message: m.Commits) -> None:
         """Handle a batch of commit notifications for records that this replica should have accepted (R12)."""
@@ -364,13 +371,13 @@ class Acceptor:
         digests = [make_digest(registers.durable(key), registers.floors.get(key[:2], NO_BALLOT)) for key in keys]
         link.send(m.Digests(read.number, digests))
 
-    def on_entry(self, link: Link, message: m.Entry | m.Repair) -> None:
+    def on_entry(self, link: Link, message: m.Entry) -> None:
         """Handle an eventual write: store it if it is newer, and acknowledge once the result is durable (R29, R30)."""
         number, epoch, key, entry = message.number, message.epoch, message.key, Entry(message.entry)
         if not self.takes_entries(link, number, epoch, [key], [entry]):
             return
         register = self._registers.get(key)
-        verdict = self._take_entry(register, entry, self._clock.wall_ms(), type(message) is m.Entry)
+        verdict = self._take_entry(register, entry, self._clock.wall_ms())
         if verdict is Verdict.STALE:
             # mark: entry-stale
             text = "the write is older than gc_grace, and the key may have been purged"
@@ -390,7 +397,7 @@ class Acceptor:
         now_ms, outcomes, is_writing = self._clock.wall_ms(), bytearray(len(keys)), False
         for at, key in enumerate(keys):
             register = self._registers.get(key)
-            verdict = self._take_entry(register, Entry(entries[at]), now_ms, True)
+            verdict = self._take_entry(register, Entry(entries[at]), now_ms)
             if verdict is Verdict.STALE:
                 # mark: batched-entry-stale
                 outcomes[at] = m.ENTRY_STALE
@@ -407,12 +414,12 @@ class Acceptor:
             else:
                 link.send(reply)
 
-    def _take_entry(self, register: CachedRegister, entry: Entry, now_ms: int, has_age_limit: bool) -> Verdict:
+    def _take_entry(self, register: CachedRegister, entry: Entry, now_ms: int) -> Verdict:
         """Validate an eventual write and apply it to the register, unless it is too old (R29, R37)."""
         check_entry(entry)
         timestamp = entry_timestamp(entry)
         self._hlc.observe(timestamp, now_ms)
-        is_late = has_age_limit and now_ms - timestamp_to_ms(timestamp) > self._view.grace_ms_min
+        is_late = now_ms - timestamp_to_ms(timestamp) > self._view.grace_ms_min
         if is_late and self._is_stale(register.key, register, entry_version(entry), now_ms):
             self.stale += 1
             return Verdict.STALE

@@ -178,6 +178,8 @@ class AimedCheck:
         keys = [message.key] if hasattr(message, "key") else None
         if isinstance(message, m.PrepareBatch | m.AcceptBatch | m.PurgeBatch):
             keys = [item[0] for item in message.items]
+        if isinstance(message, m.Records) and not message.number:
+            keys = []  # a read repair is no step of a transfer
         for waiter in self._waiters[step]:
             if not waiter.arrived.done() and (keys is None or any(key[2:] == waiter.name for key in keys)):
                 waiter.skips -= 1

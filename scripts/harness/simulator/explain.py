@@ -141,6 +141,9 @@ class _Timeline:
                 if key[2:] == self._name:
                     self.add("message", f"{source} > {target}", f"commit {self._notation.ballot(ballot)}")
             return
+        if isinstance(message, m.Records) and not message.number and message.fields[0][2:] == self._name:
+            self.add("message", f"{source} > {target}", self._notation.message(message))
+            return
         if isinstance(message, m.PrepareBatch | m.AcceptBatch | m.ReadBatch | m.BatchReply):
             for item in unbatched(message):
                 self._on_message(source, target, item)

@@ -129,7 +129,6 @@ _FORMATTERS: Final[dict[type[m.Message], Callable[[Notation, Any], str]]] = {
         f"with overlay {notation._body(message.overlay[1:])}" if message.overlay else ""
     ),
     m.Nack: lambda notation, message: notation.ballot(message.promised),
-    m.Commit: lambda notation, message: f"{notation.ballot(message.ballot)} {notation._body(message.body)}",
     m.Commits: lambda notation, message: ", ".join(map(notation.ballot, message.commits[1::2])),
     m.Hints: Notation._records,
     m.Records: Notation._records,
@@ -137,7 +136,6 @@ _FORMATTERS: Final[dict[type[m.Message], Callable[[Notation, Any], str]]] = {
     m.Read: lambda notation, message: "full state" if message.what else "digest",
     m.Digest: Notation._digest,
     m.Entry: lambda notation, message: notation._body(message.entry[1:]),
-    m.Repair: lambda notation, message: notation._body(message.entry[1:]),
     m.Entries: lambda notation, message: ", ".join(notation._body(entry[1:]) for entry in message.entries),
     m.EntriesReply: lambda notation, message: "as a stand-in" if message.is_standing_in else "",
     m.Written: lambda notation, message: "superseded" if message.superseded else "",

@@ -14,7 +14,7 @@ from typing import Final
 
 from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.config import Limits
-from kvnode.core.model.record import Record
+from kvnode.core.model.record import NO_RECORD, Record
 from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link, Peers
 from kvnode.server.cluster.repair_budget import RepairBudget
@@ -75,14 +75,13 @@ class Commits:
         Returns whether the repair was sent. If the repair budget is spent or the link is full, the replica is left to a
         later read or to background repair.
         """
-        link = self._peers.nodes[index].link
+        peer = self._peers.nodes[index]
         size_bytes = len(key) + len(record.body) + len(record.dedup_table) + len(overlay)
-        if link is None or not self._budget.take(size_bytes):
+        if peer.link is None or not self._budget.take(size_bytes):
             return False
-        is_sent = not ballot or link.send(
-            m.Commit(self._peers.view.epoch, key, ballot, record.body, record.dedup_table)
-        )
-        return is_sent and (not overlay or link.send(m.Repair(0, self._peers.view.epoch, key, overlay)))
+        committed = record if ballot else NO_RECORD
+        fields = [key, ballot, committed.body, committed.dedup_table, overlay]
+        return peer.link.send(m.shaped(m.Records(0, self._peers.view.epoch, fields), peer.version))
 
     def on_unknown_ballot(self, link: Link, unknown: m.UnknownBallot) -> None:
         """Send the committed record to a replica that was notified of a ballot that it does not hold (R12).

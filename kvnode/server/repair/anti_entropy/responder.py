@@ -123,7 +123,6 @@ class Responder:
             m.TreeRoots: self.on_roots,
             m.TreeNodes: self.on_nodes,
             m.TreeKeys: self.on_list,
-            m.Records: self.on_records,
             m.CheckCommits: self.on_check_commits,
         }
 

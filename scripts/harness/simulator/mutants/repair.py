@@ -6,8 +6,10 @@ from typing import Any
 
 from kvnode.core.merkle import item_hash
 from kvnode.core.model.record import NO_ENTRY, KeyState
+from kvnode.server import messages as m
+from kvnode.server.cluster.validation import check_records
 from kvnode.server.repair.anti_entropy import codec, initiator, responder, trees
-from kvnode.server.replica.acceptor import make_repair_record
+from kvnode.server.replica.acceptor import Acceptor, make_repair_record
 from scripts.harness.simulator.patching import Patcher
 
 
@@ -59,3 +61,12 @@ def merkle_tree_misses_commits(patch: Patcher) -> None:
             on_change(self, key, before, after)
 
     patch.setattr(trees.Trees, "on_change", mutated)
+
+
+def read_repair_ignores_the_floor(patch: Patcher) -> None:
+    """A replica takes a read repair as if it carried the replica's current mark."""
+
+    def mutated(acceptor: Acceptor, link: Any, message: m.Records) -> None:
+        acceptor.take(link, check_records(message.fields), acceptor._registers.removals.mark, is_hint=False)
+
+    patch.setattr(Acceptor, "on_read_repair", mutated)

@@ -89,12 +89,12 @@ def test_a_strong_read_uses_a_round_if_the_ring_changes_before_its_second_try() 
     assert finished(world, read).value == b"new"
 
 
-@pytest.mark.reaches("commit-from-other-epoch")
+@pytest.mark.reaches("repair-from-other-epoch")
 def test_a_repair_from_the_previous_ring_changes_nothing() -> None:
     world, a, b, c, d = four()
     with isolated(world, b):
         put(world, b"new", a)
-    repairs = catch(world, m.Commit, target=b)
+    repairs = catch(world, m.Records, target=b)
     assert world.read("k", a, r=3) == b"new"
     world.exchange(c, d, b)
     repairs.release()

@@ -95,7 +95,7 @@ def test_a_proposal_in_a_gap_is_listed_for_a_complete_scan() -> None:
     """R71"""
     world = queue(is_strong=True)
     scanned(world)
-    catch(world, m.Commit, m.Commits, m.Hints, optional=True)
+    catch(world, m.Records, m.Commits, m.Hints, optional=True)
     applied(world, world.put(JOBS[7], b"v", 1))
     assert scanned(world, options=m.SCAN_UNDECIDED) == [JOBS[7], "job/next"]
 
@@ -105,7 +105,7 @@ def test_replicas_disagree_about_a_key_whose_delete_one_of_them_missed() -> None
     world = queue()
     applied(world, world.put(JOBS[7], b"old", 0))
     settle(world)
-    catch(world, m.Commit, m.Commits, m.Hints, m.Accept, m.AcceptBatch, target=2, optional=True)
+    catch(world, m.Records, m.Commits, m.Hints, m.Accept, m.AcceptBatch, target=2, optional=True)
     with isolated(world, 2):
         applied(world, world.delete(JOBS[7], 0))
         settle(world)

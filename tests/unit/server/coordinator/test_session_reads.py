@@ -33,7 +33,7 @@ def test_a_replica_that_is_behind_the_session_reads_strongly() -> None:
     The writer's session sees the write; another session may see the old value.
     """
     world, a, b, _ = trio(old=b"old")
-    notifications = catch(world, m.Commits, m.Commit, optional=True)
+    notifications = catch(world, m.Commits, m.Records, optional=True)
     version = put(world, b"new", a).reply.version
     assert session_get(world, b).value == b"old"
     reply = session_get(world, b, version)
@@ -75,7 +75,7 @@ def test_only_a_chosen_record_without_an_overlay_is_served_locally(
 
 def test_a_session_that_saw_a_delete_does_not_read_the_old_value() -> None:
     world, a, b, _ = trio(old=b"old")
-    notifications = catch(world, m.Commits, m.Commit, optional=True)
+    notifications = catch(world, m.Commits, m.Records, optional=True)
     delete(world, a)
     tombstone = body_version(session_get(world, a).reply.body)
     assert tombstone

@@ -73,7 +73,7 @@ def test_no_repair_sends_a_settled_tombstone() -> None:
     ballot = world.register(a, "k").latest.committed_ballot
     removals.release(target=c)
     world.run()
-    repairs = watch(world, m.Commit)
+    repairs = watch(world, m.Records)
     assert world.read("k", a, r=3) is None
     world.post(c, a, m.UnknownBallot(world.row_key("k"), ballot))
     world.run()

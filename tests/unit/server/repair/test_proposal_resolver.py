@@ -107,7 +107,7 @@ def test_only_the_first_replica_in_the_preference_list_runs_a_round() -> None:
 def test_chosen_proposal_is_committed_quickly_without_a_round() -> None:
     """R65: an acknowledged write whose coordinator failed is visible once the replicas have queried each other."""
     world, a, b, c = trio(old=b"old")
-    marks = catch(world, m.Commits, m.Commit, source=b)
+    marks = catch(world, m.Commits, m.Records, source=b)
     put(world, b"new", b)
     world.run(0.5)
     world.hosts[b].node.commits._pending.clear()

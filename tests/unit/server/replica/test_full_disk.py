@@ -12,7 +12,7 @@ from kvnode.server.storage import row_codec, row_delta
 from kvnode.server.storage.engine import Footprint
 
 VALUE = bytes(range(256)) * 40
-COMMITS = (m.Commit, m.Commits, m.Hints)
+COMMITS = (m.Records, m.Commits, m.Hints)
 
 
 def fill(world: World, *indexes: int) -> None:

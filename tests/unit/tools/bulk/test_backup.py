@@ -85,7 +85,7 @@ async def test_a_backup_includes_writes_that_one_replica_missed(
 async def test_a_backup_includes_a_chosen_write_whose_commit_was_lost(
     cluster: Any, kv: kvclient.Kv, file: Path
 ) -> None:
-    catch(cluster.world, m.Commit, m.Commits, m.Hints)
+    catch(cluster.world, m.Records, m.Commits, m.Hints)
     for key in "abcdefghijkl":
         await kv.store(key).put(key, b"v", consistency="strong")
     await cluster.nodes[0].stop()

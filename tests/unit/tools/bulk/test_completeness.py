@@ -48,7 +48,7 @@ async def test_an_export_without_a_quorum_counts_the_undecided_keys(
     job = exporter.ExportJob("", "", tmp_path / "out", "test", is_complete=False)
     await kv.put("decided", 1, w=3)
     assert not (await exporter.export(kv, job)).warnings()
-    catch(cluster.world, m.Commit, m.Commits, m.Hints)
+    catch(cluster.world, m.Records, m.Commits, m.Hints)
     cluster.everywhere(lambda message: cluster.answer(message, 1))
     for store in ("default", "young"):
         await kv.store(store).put("undecided", 1, consistency="strong")

@@ -36,7 +36,7 @@ from kvnode.tools.bulk.salvage import Salvaged, salvage
 from kvnode.tools.bulk.salvage_merge import Survivors, Transactions
 from kvnode.tools.cli.app import cli
 
-COMMITS = (m.Commit, m.Commits, m.Hints)
+COMMITS = (m.Records, m.Commits, m.Hints)
 
 
 def open_directory(path: Path, cluster: str = "test") -> DataDirectory:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from schedule import catch, isolated, put, settle, trio
+from schedule import catch, isolated, put, settle, trio, watch, write
 from world import WorldLink
 
 from kvnode.config import Limits
@@ -74,7 +74,7 @@ def test_an_unknown_ballot_is_repaired_with_the_latest_record() -> None:
 @pytest.mark.reaches("unknown-ballot-hinted")
 def test_a_repair_becomes_a_hint_while_the_repair_budget_is_spent() -> None:
     world, a, _, c = trio()
-    lost, records = catch(world, m.Accept, target=c), catch(world, m.Commit)
+    lost, records = catch(world, m.Accept, target=c), catch(world, m.Records)
     put(world, b"v", a)
     lost.stop()
     world.hosts[a].node.budget.configure(Limits(repair_bytes_per_s=BYTES_PER_S))  # so that the hint waits too
@@ -96,10 +96,51 @@ def test_a_repair_that_a_full_link_drops_becomes_a_hint() -> None:
     link = world.hosts[a].node.peers.nodes[c].link
     assert link is not None
     send = link.send
-    link.send = lambda message: type(message) is not m.Commit and send(message)  # type: ignore[method-assign]
+    link.send = lambda message: type(message) is not m.Records and send(message)  # type: ignore[method-assign]
     world.run(1.0)
     settle(world)
     assert world.register(c, "k").latest.committed.content == b"\0v"
+
+
+def lagging() -> tuple[World, int, int]:
+    """Return a world without hints, a replica with a record and an entry of "k", and a replica that lacks both."""
+    world = World(3, limits=Limits(hint_bytes_max=0))
+    a, _, c = world.owners("k")
+    lost = catch(world, m.Accept, m.Commits, m.Entry, target=c)
+    put(world, b"strong", a)
+    write(world, b"eventual", a)
+    settle(world)
+    lost.stop()
+    return world, a, c
+
+
+def holds_the_same(world: World, one: int, other: int) -> bool:
+    first, second = (world.register(index, "k").durable for index in (one, other))
+    return (first.committed, first.overlay) == (second.committed, second.overlay)
+
+
+@pytest.mark.parametrize(("version", "kind"), [(m.VERSION, m.Records), (7, m.EARLIER_SHAPES[m.Records])])
+def test_read_repair_sends_record_and_entry_in_one_message_without_a_reply(version, kind) -> None:
+    """R176."""
+    world, a, c = lagging()
+    world.hosts[a].node.peers.nodes[c].version = version
+    sent = watch(world, kind, m.RecordsReply, m.Commit, m.Repair)
+    assert world.read("k", a, strong=False, r=3) == b"eventual"
+    settle(world)
+    assert [type(message) for *_, message in sent] == [kind]
+    assert holds_the_same(world, a, c)
+
+
+def test_the_read_repair_of_release_0_4_is_applied_and_its_reply_to_ours_is_ignored() -> None:
+    """R176."""
+    world, a, c = lagging()
+    key, state = world.row_key("k"), world.register(a, "k").durable
+    assert not holds_the_same(world, a, c)
+    world.post(a, c, m.Commit(1, key, state.committed_ballot, *state.committed))
+    world.post(a, c, m.Repair(0, 1, key, state.overlay))
+    world.post(a, c, m.RecordsReply(0, 1))
+    settle(world)
+    assert holds_the_same(world, a, c)
 
 
 def test_notifications_for_an_unreachable_node_do_not_stay_pending() -> None:

@@ -90,7 +90,7 @@ def test_a_read_completes_if_a_replica_goes_silent_during_the_fetch() -> None:
     with isolated(world, c):
         put(world, b"v", a)
         settle(world)
-    catch(world, m.Hints, m.Commit, target=c, optional=True)  # only the read may bring c the record
+    catch(world, m.Hints, m.Records, target=c, optional=True)  # only the read may bring c the record
     catch(world, m.BatchReply, source=a, target=c, optional=True)  # a's digest, if a is queried
     catch(world, m.Read, source=c, target=b)
     catch(world, m.Promise, source=a, target=c)
@@ -133,7 +133,7 @@ def test_a_read_repairs_the_lagging_replicas_that_it_queried() -> None:
 def test_a_read_that_proves_a_proposal_chosen_commits_it_locally() -> None:
     """P2: two replicas accepted it, so it is chosen, although its coordinator sent no commit notification."""
     world, a, b, _c = trio(old=b"old")
-    catch(world, m.Commits, m.Commit, source=a, optional=True)
+    catch(world, m.Commits, m.Records, source=a, optional=True)
     put(world, b"new", a)
     world.crash(a)
     assert world.register(b, "k").latest.accepted_ballot
@@ -145,7 +145,7 @@ def test_a_read_that_proves_a_proposal_chosen_commits_it_locally() -> None:
 def test_a_read_resends_a_missed_commit_notification(r: int) -> None:
     """R20: otherwise the replica would serve the older value to eventual reads indefinitely."""
     world, a, b, c = trio(old=b"old")
-    lost = catch(world, m.Commits, m.Commit, target=c)
+    lost = catch(world, m.Commits, m.Records, target=c)
     put(world, b"new", a)
     settle(world)
     lost.stop()

@@ -87,7 +87,7 @@ def test_an_eventual_write_after_a_crash_is_not_undone(stamped: bool) -> None:
 def test_an_eventual_write_is_not_undone_after_the_previous_coordinator_crashed() -> None:
     """The other replicas accepted the record but got no commit notification, so they query each other."""
     world, a, b, c = trio(old=b"older")
-    catch(world, m.Commits, m.Commit, source=a, optional=True)
+    catch(world, m.Commits, m.Records, source=a, optional=True)
     put(world, b"old", a)
     world.crash(a)
     assert finished(world, world.write("k", b"new", b)).kind is m.Applied

@@ -46,7 +46,7 @@ def test_a_coordinator_that_missed_an_intent_finds_it_in_its_round() -> None:
     world = World()
     primary, secondary = key_at(world, 0), key_at(world, 1)
     catch(world, m.ResolveIntent)
-    missed = catch(world, m.Accept, m.Commit, m.Commits, source=1, target=2)
+    missed = catch(world, m.Accept, m.Records, m.Commits, source=1, target=2)
     assert finished(world, world.transact({primary: b"1", secondary: b"1"})).kind is m.Committed
     missed.stop()
     call = finished(world, world.put(secondary, b"2", 2, create=True))

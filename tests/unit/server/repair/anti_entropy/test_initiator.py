@@ -167,7 +167,7 @@ def test_replicas_converge_after_random_message_loss(seed: int) -> None:
     """Runs strong and eventual writes and deletes while entries, commit notifications and records are dropped."""
     world = repairing_world(seed=seed)
     rng = random.Random(seed)
-    lossy = {m.Entry, m.Commit, m.Commits, m.Accept}
+    lossy = {m.Entry, m.Records, m.Commits, m.Accept}
     world.on_post = lambda source, target, message: type(message) not in lossy or rng.random() < 0.6
     for _ in range(120):
         key, at = f"k{rng.randrange(25)}", rng.randrange(3)
@@ -534,11 +534,11 @@ def test_coordinator_with_a_full_disk_later_fetches_its_own_writes(at: int) -> N
 
 
 @pytest.mark.parametrize("at", [0, 1, 2])
-@pytest.mark.reaches("commit-dropped-by-stalled-disk")
+@pytest.mark.reaches("repair-dropped-by-stalled-disk")
 def test_record_dropped_on_a_full_disk_is_fetched_once_there_is_space(at: int) -> None:
     world = repairing_world(replace(LIMITS, repair_interval_s=1e6))
     world.run(5.0)
-    lost, records = catch(world, m.Accept, target=at), catch(world, m.Commit, target=at)
+    lost, records = catch(world, m.Accept, target=at), catch(world, m.Records, target=at)
     call = world.put("k", b"v", (at + 1) % 3)
     world.run(1.0)
     assert call.kind is m.Applied
