@@ -35,10 +35,8 @@ from kvclient.wire.client_messages import (
 )
 from kvclient.wire.values import Ballot, Version
 
-MIN_VERSION_PEER: Final = 6
-"""The oldest version with which a node links: that of release 0.3 (R137)."""
-MIN_VERSION_CATCH_UP: Final = 7
-"""First version in which nodes answer `BacklogQuery` (R113)."""
+MIN_VERSION_PEER: Final = 7
+"""The oldest version with which a node links: that of release 0.4 (R137)."""
 MIN_VERSION_START_QUERY: Final = 8
 """First version in which nodes send `BacklogQuery` after a start, and do not wait for `PendingHints` (R113)."""
 MIN_VERSION_BUDGETS: Final = 8
@@ -104,25 +102,15 @@ class ChunkAck(Message, tag=124):
 
 # -- between replicas; every request carries the membership epoch (R40)
 
-READ_DIGEST, READ_STATE, READ_RECOVERED = 0, 1, 2
-"""Values of `Read.what`.
-
-READ_DIGEST requests the key's digest, and READ_STATE its full state. READ_RECOVERED also requests the full state, but
-only after a restarted replica has recovered the key (R65).
-"""
-
-
-class Prepare(Message, tag=30):
-    """Paxos phase 1. Reply: `Promise` or `Nack`."""
-
-    number: int
-    epoch: int
-    key: bytes
-    ballot: Ballot
+READ_STATE, READ_RECOVERED = 1, 2
+"""Values of `Read.what`. With READ_RECOVERED, a restarted replica first recovers the key (R65)."""
 
 
 class PrepareInReserve(Message, tag=100):
-    """Paxos phase 1 for a round of only reads and deletes, which may use the reserve of a full disk (R68)."""
+    """Paxos phase 1 for a round of only reads and deletes, which may use the reserve of a full disk (R68).
+
+    Reply: `Promise` or `Nack`.
+    """
 
     number: int
     epoch: int
@@ -131,7 +119,7 @@ class PrepareInReserve(Message, tag=100):
 
 
 class Promise(Message, tag=31):
-    """The reply to `Prepare`, or to a full `Read`: the replica's durable state of the key, and its previous promise."""
+    """The reply to a prepare or a `Read`: the replica's durable state of the key, and its previous promise."""
 
     number: int
     accepted_ballot: Ballot
@@ -222,7 +210,7 @@ class Refused(Message, tag=39):
 
 
 class Read(Message, tag=40):
-    """Read a replica's state of a key. Reply: `Digest` or `Promise`."""
+    """Read a replica's state of a key. Reply: `Promise`."""
 
     number: int
     epoch: int
@@ -232,7 +220,7 @@ class Read(Message, tag=40):
 
 
 class Digest(Message, tag=41):
-    """The reply to a digest `Read`: the key's state without its value. See `kvnode.core.paxos.register`."""
+    """The reply to a `CheckCommits` that has a digest in place of its list (R143)."""
 
     number: int
     digest: bytes
@@ -360,7 +348,7 @@ class GenerationUpdate(Message, tag=47):
 
 
 class ReadMany(Message, tag=48):
-    """Read the digests of several keys. Reply: `Digests`."""
+    """Like `ReadBatch`; only release 0.4 sends it. Reply: `Digests`."""
 
     number: int
     epoch: int
@@ -368,7 +356,7 @@ class ReadMany(Message, tag=48):
 
 
 class Digests(Message, tag=49):
-    """The reply to `ReadMany`: one digest per key, encoded as in `Digest`."""
+    """The reply to `ReadMany`: one digest per key."""
 
     number: int
     digests: Annotated[list[bytes], Meta(max_length=READ_MANY_MAX)]
@@ -401,7 +389,7 @@ class BacklogReport(Message, tag=141):
 
 
 class PrepareBatch(Message, tag=104):
-    """`Prepare` for several keys. Reply: `BatchReply`.
+    """Paxos phase 1 for one or more keys. Reply: `BatchReply`, and a `Promise` or `Nack` for any other item.
 
     An item is the key, the ballot, and the sender's committed ballot of the key. An acknowledgement is empty. It stands
     for a `Promise` that reports the record committed at that ballot, or no record if it is empty, and nothing else.
@@ -427,7 +415,7 @@ class AcceptBatch(Message, tag=105):
 
 
 class ReadBatch(Message, tag=106):
-    """A digest `Read` for several keys. Reply: `BatchReply`, whose acknowledgements are the digests."""
+    """Read the digests of keys, their states without the values. Reply: `BatchReply`, which acknowledges with them."""
 
     number: int
     epoch: int
@@ -741,7 +729,7 @@ class ProgressReply(Message, tag=93):
 
 
 BETWEEN_NODES: Final[Kinds] = (
-    Prepare, Promise, Accept, Accepted, Nack, UnseenOverlay, Commit, UnknownBallot, BelowFloor, Refused, Read, Digest,
+    Promise, Accept, Accepted, Nack, UnseenOverlay, Commit, UnknownBallot, BelowFloor, Refused, Read, Digest,
     Entry, Repair, Written, Forward, ForwardReply, Commits, GenerationUpdate, ReadMany, Digests, PendingHints, Anchor,
     Settle, Remove, PurgeReply, Hints, HintsReply, TreeRoots, TreeDiff, TreeNodes, TreeKeys, TreeKeysReply, Records,
     RecordsReply, CheckCommits, CheckCommitsReply, Ring, PartitionStreamed, Progress, ProgressReply, Prewrite,
@@ -752,6 +740,9 @@ BETWEEN_NODES: Final[Kinds] = (
     PrepareInReserve, PurgeBatch,
 )  # fmt: skip
 """Message types that nodes exchange. Client requests and replies travel only inside `Forward` and `ForwardReply`."""
+
+ONLY_WITH_RELEASE_0_4: Final[Kinds] = (Commit, Repair, ReadMany, Digests, PendingHints, *PURGE_STEPS, PurgeReply)
+"""The types of `BETWEEN_NODES` that nodes of this release never send to each other."""
 
 EARLIER_SHAPES: Final[dict[type[Message], type[Any]]] = {
     kind: defstruct(

@@ -167,7 +167,7 @@ def a_complete_scan_fails_after_a_missed_change() -> None:
         claim(finished(world, _scan(world, c)).kind is m.Failed, "a backup lacks an acknowledged write")
 
 
-@pytest.mark.reaches("scan-waits-for-ring", "recovery-query-from-other-epoch")
+@pytest.mark.reaches("scan-waits-for-ring", "read-batch-from-other-epoch")
 def test_a_complete_scan_waits_for_replicas_that_are_about_to_adopt_its_ring() -> None:
     world, a, b, c, d = four()
     catch(world, m.Ring, optional=True)

@@ -71,15 +71,14 @@ async def test_an_existing_cluster_keeps_its_placement_until_it_is_applied(world
 
 
 @inside(upgraded)
-async def test_the_first_labels_wait_for_a_node_that_is_old_or_down(world):
+async def test_the_first_labels_wait_for_a_node_that_is_down(world):
     await world.serving()
     await asyncio.sleep(1)
     async with kvclient.connect(world.addresses) as kv:
-        world.host("n3").node.peers.nodes[0].version = 6
         await world.stop(3)
         await asyncio.sleep(1)
         reply = await change(kv, "apply")
-        assert "start or upgrade n1 and n4 first" in reply["refused"]
+        assert "start or upgrade n4 first" in reply["refused"]
         assert reply["is_unchanged"], "`kvnode apply` must still change the store settings"
 
 
@@ -94,11 +93,14 @@ async def test_a_node_that_starts_for_the_first_time_follows_the_existing_placem
 
 @inside(lambda: SimWorld(1, SHARED, spares=1))
 async def test_a_ring_with_labels_rejects_a_candidate_that_cannot_read_them(world):
+    """Only a node of release 0.4 links with such a candidate, and reports it."""
     for index in range(5):
         world.start(index)
-    spare = world.hosts[4].node
-    hello = spare.hello()
-    spare.hello = lambda: {**hello, "version": 6}
+    for host in world.hosts[:4]:
+        identities = host.node.identities
+        identities.candidates = lambda found=identities.candidates: [
+            (each._replace(reads_hosts=False), silent_s) for each, silent_s in found()
+        ]
     await world.serving(0, 1, 2, 3)
     await asyncio.sleep(1)
     async with kvclient.connect(world.addresses) as kv:

@@ -60,10 +60,6 @@ MIN_VERSION_TAGS: Final = 8
 """First version in which nodes and clients place keys by their hash tags (R162)."""
 MIN_VERSION_STORES: Final = 7
 """First version in which nodes accept `StoreQuery`, and can read an epoch with store settings (R120)."""
-MIN_VERSION_HOSTS: Final = 7
-"""First version in which nodes can read a ring with host labels (R124)."""
-MIN_VERSION_ZONES: Final = 7
-"""First version in which nodes accept `Contended`."""
 MIN_VERSION_HEALTH: Final = 6
 """First version in which clients accept `HealthUpdate`."""
 MIN_VERSION_CANCEL_WATCH: Final = 6

@@ -136,7 +136,11 @@ class Batch:
 class Batcher:
     """Groups the requests of `KeyRpc` objects into batches, and routes the replies back."""
 
-    def __init__(self, peers: Peers, errors: ErrorBoundary, runtime: Runtime) -> None:
+    def __init__(
+        self, peers: Peers, errors: ErrorBoundary, runtime: Runtime, on_rpc_reply: Callable[[Link, m.BatchReply], None]
+    ) -> None:
+        """`on_rpc_reply` gets the replies to batches that an `Rpc` has sent under its own number."""
+        self._on_rpc_reply = on_rpc_reply
         self._peers = peers
         self._errors = errors
         self._wall_ms, self._monotonic_s = runtime.clock.wall_ms, runtime.clock.monotonic_s
@@ -259,6 +263,8 @@ class Batcher:
         slot = -reply.number >> _SLOT_BITS
         batch, acks = self._open.get(slot), reply.acks
         if batch is None or batch.index != link.index or self.is_stopped:
+            if reply.number > 0:
+                self._on_rpc_reply(link, reply)
             return
         if len(acks) != len(batch.rpcs):
             raise m.MessageError(f"BatchReply has {len(acks)} entries for a batch of {len(batch.rpcs)} requests")

@@ -30,11 +30,10 @@ from kvclient.wire.client_messages import MIN_VERSION_TAGS
 from kvnode.config import Config
 from kvnode.core.membership import Candidate
 from kvnode.core.ring import RingNode
-from kvnode.core.store_record import NO_RECORD
 from kvnode.server.cluster.generation import DirectoryGeneration
 from kvnode.server.cluster.timings import candidate_gone_s
 from kvnode.server.cluster.view import EPOCH, View
-from kvnode.server.messages import MIN_VERSION_HOSTS, MIN_VERSION_PEER, MIN_VERSION_STORES
+from kvnode.server.messages import MIN_VERSION_PEER
 from kvnode.server.storage.engine import Engine
 from kvnode.server.storage.errors import REPLACE_NODE_ADVICE
 
@@ -218,13 +217,8 @@ class Identities:
         if _version(fields) < MIN_VERSION_PEER:
             # Not IDENTITY_REJECTED, which would let one new node stop all the old ones.
             return codes.PROTOCOL_ERROR, (
-                f"{name} runs a release older than 0.3, which cannot share a cluster with 0.4 or later; upgrade every"
-                " node to 0.3 first, or stop all nodes and upgrade them together (docs/how-to/upgrade.md)"
-            )
-        if _version(fields) < MIN_VERSION_STORES and self._view.membership.stores != NO_RECORD:
-            return codes.IDENTITY_REJECTED, (
-                f"{name} runs a release that cannot read the store settings that this cluster has decided; upgrade it"
-                " to 0.4 or later"
+                f"{name} runs a release older than 0.4, which cannot share a cluster with 0.5; upgrade every node to"
+                " 0.4 first, release by release, or stop all nodes and upgrade them together (docs/how-to/upgrade.md)"
             )
         if _version(fields) < MIN_VERSION_TAGS and (refusal := self._check_without_tags(name)) is not None:
             return refusal
@@ -296,7 +290,7 @@ class Identities:
         if len(self._candidates) >= _CANDIDATES_MAX:
             del self._candidates[next(iter(self._candidates))]
         node = RingNode(name, zone, float(weight), fields["node_id"])
-        self._candidates[name] = Candidate(node, (host, port), _version(fields) >= MIN_VERSION_HOSTS), self._now_s
+        self._candidates[name] = Candidate(node, (host, port)), self._now_s
 
     def candidates(self) -> list[tuple[Candidate, float]]:
         """Return the nodes that recently tried to join, each with the seconds since its last attempt."""

@@ -306,7 +306,7 @@ class RpcTable:
     def __init__(self, peers: Peers, runtime: Runtime) -> None:
         self.peers = peers
         self.errors = ErrorBoundary()
-        self.batcher = Batcher(peers, self.errors, runtime)
+        self.batcher = Batcher(peers, self.errors, runtime, self.on_reply)
         """Sends the requests that travel in batches. Their request numbers are negative."""
         self.open: dict[int, Rpc] = {}
         """Open RPCs by request number, which each request and its replies carry."""
@@ -325,7 +325,7 @@ class RpcTable:
         else:
             self._timers.call_soon(resume)
 
-    def on_reply(self, link: Link, reply: ReplyMessage) -> None:
+    def on_reply(self, link: Link, reply: ReplyMessage | m.BatchReply) -> None:
         """Validate a reply and deliver it to the RPC that sent the request. A reply to a finished RPC is dropped."""
         number = reply.number
         if number < 0:

@@ -82,7 +82,7 @@ class Contention:
         zone = self.clients.get(link, "") if index < 0 else self._zone_of(index)
         if zone != self._keys[key][1]:
             self.mark(key, zone)
-        is_peer = index >= 0 and index != peers.view.local and peers.nodes[index].version >= m.MIN_VERSION_ZONES
+        is_peer = index >= 0 and index != peers.view.local
         if link in self.clients or is_peer:
             link.send(m.Contended(key[2:]))
 

@@ -49,7 +49,7 @@ _ELSEWHERE: Final = "some of these partitions have moved to other nodes; retry t
 
 An empty page would wrongly say that they have no keys.
 """
-_NO_KEYS: Final[list[bytes]] = []
+_NO_KEYS: Final[list[tuple[bytes]]] = []
 SEEKS: Final = 16
 """Seeks per event-loop iteration when listing stores."""
 ROWS: Final = 64
@@ -134,11 +134,11 @@ class Scans:
             lacking = set(alike)
             agreeing, outstanding, is_changing = view.local_bit, len(others), False
             rpc.epoch = view.membership.number
-            rpc.send(others, until_s, m.ReadMany, _NO_KEYS)  # only nodes in this epoch reply (R40)
+            rpc.send(others, until_s, m.ReadBatch, _NO_KEYS)  # only nodes in this epoch reply (R40)
             while (lacking := {voters for voters in lacking if not voters.can_scan(agreeing)}) and outstanding:
                 index, reply = yield NEXT_REPLY
                 outstanding -= 1
-                if isinstance(reply, m.Digests):
+                if isinstance(reply, m.BatchReply):
                     agreeing |= 1 << index
                 is_changing = is_changing or rpc.has_moved(reply)
             if not lacking and view.is_active and not view.is_fenced(scan.store):

@@ -43,7 +43,7 @@ from kvnode.server.runtime import Timers
 from kvnode.server.storage.engine import Engine
 
 _VOTES: Final[m.Kinds] = (
-    m.Prepare, m.Accept, m.Read, m.ReadMany, m.Anchor, m.Settle, m.Remove, m.Prewrite, m.CheckTxnStatus,
+    m.Accept, m.Read, m.ReadMany, m.Anchor, m.Settle, m.Remove, m.Prewrite, m.CheckTxnStatus,
     m.ResolveIntent, m.PrepareBatch, m.AcceptBatch, m.ReadBatch, m.PrepareInReserve, m.PurgeBatch,
 )  # fmt: skip
 """Message types that count as votes. A node must not handle them if its data directory may have lost state."""

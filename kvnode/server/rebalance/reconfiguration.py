@@ -217,10 +217,10 @@ class Reconfiguration:
         return membership.begin_apply(epoch, target, waiting, may_spread=not unready)
 
     def _unready_for_hosts(self, epoch: Epoch) -> list[str]:
-        """Return the names of the live members that are too old to read host labels, or are not connected."""
+        """Return the names of the live members that are not connected, and so may be too old to read host labels."""
         alive = {node.id for node in epoch.ring.nodes if node.node_id not in epoch.dead}
         peers = [self._peers.nodes[index] for index in self._view.others if self._view.names[index] in alive]
-        return [peer.name for peer in peers if peer.link is None or peer.version < m.MIN_VERSION_HOSTS]
+        return [peer.name for peer in peers if peer.link is None]
 
     def _addresses(self, epoch: Epoch) -> dict[str, tuple[str, int]]:
         """Return the node addresses in `epoch`, with this node's replaced by the one that it announces now."""

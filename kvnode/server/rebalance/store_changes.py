@@ -138,11 +138,11 @@ class StoreChanges:
 
     def _gather(self, rpc: Rpc, stores: list[str]) -> Waiting[Reports]:
         """Return the reports on `stores` of this node and of the peers that reply, by node name."""
-        view, nodes = self._view, self._peers.nodes
+        view = self._view
         until_s = self._clock.monotonic_s() + (
             HURRIED_REPORT_S if self._peers.health_table.avoided and not stores else REPORT_S
         )
-        others = tuple(index for index in view.others if nodes[index].version >= m.MIN_VERSION_STORES)
+        others = tuple(view.others)
         reports: Reports = {}
         rpc.send(others, until_s, _query, stores)
         for _ in others:

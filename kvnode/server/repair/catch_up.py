@@ -149,11 +149,7 @@ class CatchUp:
 
     def _ask(self) -> None:
         for index, peer in enumerate(self._peers.nodes):
-            if (
-                self._registers.awaited >> index & 1
-                and peer.link is not None
-                and peer.version >= m.MIN_VERSION_CATCH_UP
-            ):
+            if self._registers.awaited >> index & 1 and peer.link is not None:
                 peer.link.send(m.BacklogQuery(self._outage))
 
     def _on_query(self, link: Link, query: m.BacklogQuery) -> None:

@@ -33,7 +33,7 @@ from kvnode.core.model.version import (
     is_body,
     version_timestamp,
 )
-from kvnode.core.paxos.register import Register, Verdict, make_digest, remaining_overlay
+from kvnode.core.paxos.register import Register, Verdict, remaining_overlay
 from kvnode.server import messages as m
 from kvnode.server.cluster.generation import DirectoryGeneration
 from kvnode.server.cluster.peers import Link
@@ -134,7 +134,6 @@ class Acceptor:
     def handlers(self) -> dict[type[Message], Any]:
         """Return the replica's handlers, by message type."""
         return {
-            m.Prepare: self.on_prepare,
             m.PrepareInReserve: self.on_prepare_in_reserve,
             m.PrepareBatch: self.on_prepare_batch,
             m.Accept: self.on_accept,
@@ -150,10 +149,6 @@ class Acceptor:
         }
 
     # -- Paxos
-
-    def on_prepare(self, link: Link, prepare: m.Prepare) -> None:
-        """Handle Prepare for one key, which only release 0.3 sends."""
-        self._prepare(link, prepare.number, prepare.epoch, prepare.key, prepare.ballot, self._clock.wall_ms())
 
     def on_prepare_in_reserve(self, link: Link, prepare: m.PrepareInReserve) -> None:
         """Handle Prepare for a round that only reads and deletes, and so may use a full disk's reserve (R68)."""
@@ -334,16 +329,14 @@ class Acceptor:
     # -- reads and the overlay
 
     def on_read(self, link: Link, read: m.Read) -> None:
-        """Handle Read: reply with the last durable state, in full or as a digest, without a sync (R6, R20)."""
+        """Handle Read: reply with the last durable state, without a sync (R6, R20)."""
         number, epoch, key, what = read.number, read.epoch, read.key, read.what
         if epoch != self._view.epoch or len(key) < KEY_BYTES_MIN:
             # mark: read-from-other-epoch
             self.refuse(link, number, epoch)
             return
         register = self._registers.get(key)
-        if what == m.READ_DIGEST:
-            link.send(m.Digest(number, register.digest or self._registers.digest(register)))
-        elif what == m.READ_RECOVERED and register.needs_recovery:
+        if what == m.READ_RECOVERED and register.needs_recovery:
             # mark: read-waits-for-recovery
             again = partial(self.on_read, link, m.Read(number, epoch, key, m.READ_STATE))
             self._learn(key, self._clock.monotonic_s() + RECOVERY_S, again)
@@ -351,7 +344,7 @@ class Acceptor:
             link.send(promise_message(number, register.durable, register.floor, register.promise))
 
     def on_read_batch(self, link: Link, batch: m.ReadBatch) -> None:
-        """Handle a digest Read for each key of a batch (R20, R97)."""
+        """Reply with the digest of each key's last durable state (R20, R65, R97)."""
         if batch.epoch != self._view.epoch:
             # mark: read-batch-from-other-epoch
             self.refuse(link, batch.number, batch.epoch)
@@ -360,16 +353,11 @@ class Acceptor:
         link.send(_BATCH_REPLY(batch.number, [registers.digest_for_peer(key) for (key,) in batch.items]))
 
     def on_read_many(self, link: Link, read: m.ReadMany) -> None:
-        """Handle ReadMany: reply with the digests of many keys, without loading them into the cache (R20, R65)."""
+        """Reply to a node of release 0.4 like `on_read_batch`."""
         if read.epoch != self._view.epoch:
-            # mark: recovery-query-from-other-epoch
             self.refuse(link, read.number, read.epoch)
-            return
-        registers, keys = self._registers, read.keys
-        if not all(map(registers.is_row_key, keys)):
-            raise m.MessageError("invalid row key in ReadMany")
-        digests = [make_digest(registers.durable(key), registers.floors.get(key[:2], NO_BALLOT)) for key in keys]
-        link.send(m.Digests(read.number, digests))
+        else:
+            link.send(m.Digests(read.number, [self._registers.digest_for_peer(key) for key in read.keys]))
 
     def on_entry(self, link: Link, message: m.Entry) -> None:
         """Handle an eventual write: store it if it is newer, and acknowledge once the result is durable (R29, R30)."""

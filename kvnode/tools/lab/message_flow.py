@@ -34,7 +34,7 @@ DEFAULT_KINDS: m.Kinds = (
 )
 """The request types drawn by default. Heartbeats, timestamps, commits and repair traffic would clutter the diagram."""
 _REPLIES: m.Kinds = (
-    *m.CLIENT_REPLIES, m.Promise, m.Accepted, m.Nack, m.UnseenOverlay, m.Refused, m.Digest, m.Digests, m.Written,
+    *m.CLIENT_REPLIES, m.Promise, m.Accepted, m.Nack, m.UnseenOverlay, m.Refused, m.Digest, m.Written,
     m.ForwardReply, m.PurgeReply, m.HintsReply, m.TreeDiff, m.TreeKeysReply, m.RecordsReply, m.CheckCommitsReply,
     m.ProgressReply, m.EntriesReply, m.BatchReply,
 )  # fmt: skip

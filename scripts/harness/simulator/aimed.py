@@ -40,7 +40,7 @@ class Protocol(NamedTuple):
 
 
 STEPS: Final[dict[str, Kinds]] = {
-    "prepare": (m.Prepare, m.PrepareBatch),
+    "prepare": (m.PrepareBatch,),
     "accept": (m.Accept, m.AcceptBatch),
     "anchor": (m.Anchor,),
     "settle": (m.Settle,),

@@ -102,6 +102,21 @@ class Notation:
         return f"{value} {self._version(body_version(body))}"
 
 
+class Prepare(NamedTuple):
+    """An item of a `PrepareBatch`."""
+
+    number: int
+    key: bytes
+    ballot: bytes
+
+
+class Read(NamedTuple):
+    """An item of a `ReadBatch`."""
+
+    number: int
+    key: bytes
+
+
 class Acknowledged(NamedTuple):
     """An empty entry of a `BatchReply`."""
 
@@ -112,17 +127,17 @@ def unbatched(batch: m.PrepareBatch | m.AcceptBatch | m.ReadBatch | m.BatchReply
     """Return a message for each item of a batch."""
     number = partial(item_number, batch.number)
     if isinstance(batch, m.PrepareBatch):
-        return [m.Prepare(number(at), batch.epoch, key, ballot) for at, (key, ballot, _) in enumerate(batch.items)]
+        return [Prepare(number(at), key, ballot) for at, (key, ballot, _) in enumerate(batch.items)]
     if isinstance(batch, m.AcceptBatch):
         return [m.Accept(number(at), batch.epoch, *item) for at, item in enumerate(batch.items)]
     if isinstance(batch, m.ReadBatch):
-        return [m.Read(number(at), batch.epoch, key, m.READ_DIGEST) for at, (key,) in enumerate(batch.items)]
+        return [Read(number(at), key) for at, (key,) in enumerate(batch.items)]
     acks = [(number(at), ack) for at, ack in enumerate(batch.acks) if ack is not None]
     return [m.Digest(*each) if each[1] else Acknowledged(each[0]) for each in acks]
 
 
-_FORMATTERS: Final[dict[type[m.Message], Callable[[Notation, Any], str]]] = {
-    m.Prepare: lambda notation, message: notation.ballot(message.ballot),
+_FORMATTERS: Final[dict[type, Callable[[Notation, Any], str]]] = {
+    Prepare: lambda notation, message: notation.ballot(message.ballot),
     m.Promise: Notation._promise,
     m.Accept: Notation._accept,
     m.Accepted: lambda notation, message: (
@@ -133,7 +148,8 @@ _FORMATTERS: Final[dict[type[m.Message], Callable[[Notation, Any], str]]] = {
     m.Hints: Notation._records,
     m.Records: Notation._records,
     m.UnknownBallot: lambda notation, message: notation.ballot(message.ballot),
-    m.Read: lambda notation, message: "full state" if message.what else "digest",
+    m.Read: lambda notation, message: "full state",
+    Read: lambda notation, message: "digest",
     m.Digest: Notation._digest,
     m.Entry: lambda notation, message: notation._body(message.entry[1:]),
     m.Entries: lambda notation, message: ", ".join(notation._body(entry[1:]) for entry in message.entries),

@@ -129,19 +129,20 @@ def _observe_votes(host: SimHost, oracle: Oracle) -> None:
         oracle.on_accepted(replica, key, ballot, Record(body, dedup_table))
         oracle.on_promised(replica, key, next_ballot)
 
-    def observe(one: type[m.Message], many: type[m.Message], yes: type[m.Message], on_yes: Callable[..., None]) -> None:
-        handle_one, handle_many = table[one], table[many]
-        table[one] = lambda link, message: handle_one(
+    def observe_one(kind: type[m.Message], yes: type[m.Message], on_yes: Callable[..., None]) -> None:
+        handle = table[kind]
+        table[kind] = lambda link, message: handle(
             WitnessedLink(link, yes, lambda reply: on_yes(*astuple(message)[2:])), message
         )
-        table[many] = lambda link, batch: handle_many(_WitnessedBatch(link, batch, yes, on_yes), batch)
 
-    observe(m.Prepare, m.PrepareBatch, m.Promise, promised)
-    in_reserve = table[m.PrepareInReserve]
-    table[m.PrepareInReserve] = lambda link, message: in_reserve(
-        WitnessedLink(link, m.Promise, lambda reply: promised(message.key, message.ballot)), message
-    )
-    observe(m.Accept, m.AcceptBatch, m.Accepted, accepted)
+    def observe_batch(kind: type[m.Message], yes: type[m.Message], on_yes: Callable[..., None]) -> None:
+        handle = table[kind]
+        table[kind] = lambda link, batch: handle(_WitnessedBatch(link, batch, yes, on_yes), batch)
+
+    observe_one(m.PrepareInReserve, m.Promise, promised)
+    observe_batch(m.PrepareBatch, m.Promise, promised)
+    observe_one(m.Accept, m.Accepted, accepted)
+    observe_batch(m.AcceptBatch, m.Accepted, accepted)
 
 
 def _observe_entries(host: SimHost, oracle: Oracle) -> None:

@@ -58,11 +58,8 @@ class DigestRead(KeyRpc):
         self._count()
 
     def on_reply(self, index: int, reply: m.Message | NoReply) -> None:
-        """Handle a digest that came alone, a rejection or a missing reply."""
-        if isinstance(reply, m.Digest):
-            self.on_ack(index, reply.digest)
-        else:
-            self._count()
+        """Handle a rejection or a missing reply."""
+        self._count()
 
     def _count(self) -> None:
         voters = self.placement.voters

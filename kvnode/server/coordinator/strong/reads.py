@@ -193,9 +193,7 @@ class StrongReads:
             self._hedged.pop(rpc, None)
 
     def on_event(self, reading: Reading, index: int, reply: m.Message | NoReply) -> Found:
-        """Handle a digest, a full state, a hedge timer, a rejection or a missing reply."""
-        if isinstance(reply, m.Digest):
-            return self.on_digest(reading, index, reply.digest)
+        """Handle a full state, a hedge timer, a rejection or a missing reply."""
         if isinstance(reply, m.Promise):
             return self._on_state(reading, parse_promise(reply))
         if reply is _SLOW:

@@ -145,9 +145,9 @@ class Recovery:
             placement = self._peers.view.of_key(key)
             alike.setdefault(placement.voters, (placement, []))[1].append(key)
         for placement, group in alike.values():
-            for start in range(0, len(group), m.READ_MANY_MAX):
+            for start in range(0, len(group), m.BATCH_ITEMS_MAX):
                 rpc = self._rpcs.begin()
-                rpc.run(self._query(rpc, placement, group[start : start + m.READ_MANY_MAX]))
+                rpc.run(self._query(rpc, placement, group[start : start + m.BATCH_ITEMS_MAX]))
 
     def _query(self, rpc: Rpc, placement: Placement, keys: list[bytes]) -> Steps:
         """Read the digests of `keys` from the other replicas, and re-evaluate the unresolved keys after each reply."""
@@ -155,7 +155,7 @@ class Recovery:
         lacking: set[bytes] = set()
         replies: dict[int, list[Digest]] = {}
         sent_s, outstanding, responders = self._clock.monotonic_s(), len(placement.others), self._peers.view.local_bit
-        rpc.send(placement.others, sent_s + RECOVERY_S, m.ReadMany, keys)
+        rpc.send(placement.others, sent_s + RECOVERY_S, m.ReadBatch, [(key,) for key in keys])
         is_quorum = placement.voters.can_read(responders)
         while True:
             if is_quorum:
@@ -166,7 +166,7 @@ class Recovery:
                 break
             index, reply = yield NEXT_REPLY
             outstanding -= 1
-            if isinstance(reply, m.Digests) and (digests := _parse_digests(rpc, reply, len(keys))):
+            if isinstance(reply, m.BatchReply) and (digests := _parse_digests(rpc, reply, len(keys))):
                 replies[index] = digests
                 responders |= 1 << index
                 is_quorum = placement.voters.can_read(responders)
@@ -297,12 +297,13 @@ class Recovery:
             self._send_queries()
 
 
-def _parse_digests(rpc: Rpc, reply: m.Digests, count: int) -> list[Digest]:
+def _parse_digests(rpc: Rpc, reply: m.BatchReply, count: int) -> list[Digest]:
     """Parse a reply with `count` digests. If it is malformed, set the RPC's protocol error and return an empty list."""
     try:
-        if len(reply.digests) == count:
-            return [digest_parse(encoded) for encoded in reply.digests]
-        rpc.protocol_error = m.MessageError(f"expected {count} digests, got {len(reply.digests)}")
+        digests = [digest_parse(ack) for ack in reply.acks if ack is not None]
+        if len(digests) == len(reply.acks) == count:
+            return digests
+        rpc.protocol_error = m.MessageError(f"expected {count} digests, got {len(digests)}")
     except ValueError as error:
         rpc.protocol_error = m.MessageError(f"malformed digest: {error}")
     return []

@@ -34,7 +34,7 @@ def old_ring_promises_are_lost(patch: Patcher) -> None:
 def replicas_accept_any_epoch(patch: Patcher) -> None:
     """A replica treats every message as if it carried the current epoch."""
     batches = ("on_prepare_batch", "on_accept_batch", "on_read_batch")
-    for name in ("on_prepare", "on_accept", "on_read", "on_read_repair", "on_commits", "on_read_many", *batches):
+    for name in ("on_accept", "on_read", "on_read_repair", "on_commits", *batches):
         patch.setattr(Acceptor, name, _with_current_epoch(getattr(Acceptor, name)))
     takes = Acceptor.takes
 

@@ -89,6 +89,11 @@ def test_a_node_of_release_0_4_gets_and_sends_no_field_that_has_a_default(kind: 
     assert received(earlier) == kind(*earlier[1:])
 
 
+def test_nodes_and_clients_of_this_release_exchange_at_most_100_kinds_of_message() -> None:
+    """R177. A new feature extends or replaces a kind."""
+    assert len(set(KINDS) - set(m.ONLY_WITH_RELEASE_0_4)) <= 100
+
+
 def framed(batch: Any) -> bytes:
     payload: bytes = msgpack.packb(batch)
     return len(payload).to_bytes(4, "big") + payload

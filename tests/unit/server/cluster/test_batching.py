@@ -9,13 +9,13 @@ import pytest
 from schedule import catch, watch
 from world import SERIES, Call, World, name_of
 
-from kvnode.core.model.version import ballot_make
+from kvclient.wire import codes
 from kvnode.server import messages as m
 from kvnode.server.cluster.batching import BATCH_BYTES_MAX
 
 KEYS = [f"k{number}" for number in range(12)]
 BATCHES = (m.PrepareBatch, m.AcceptBatch, m.ReadBatch)
-SINGLES = (m.Prepare, m.Accept, m.Read)
+SINGLES = (m.Accept, m.Read)
 _sequences = itertools.count(1 << 40)
 
 
@@ -78,15 +78,16 @@ def test_a_lone_prepare_or_read_is_sent_as_a_batch() -> None:
     assert {type(message) for *_, message in sent} == {m.PrepareBatch, m.Accept, m.ReadBatch}
 
 
-def test_the_single_messages_of_release_0_3_are_answered() -> None:
+def test_the_digest_query_of_release_0_4_is_answered_like_a_batch() -> None:
     world = warm()
-    key, epoch = world.row_key(KEYS[0]), world.hosts[0].node.view.epoch
-    ballot = ballot_make((world.now_ms() + 1) << 16, 9, 1, 1)
-    replies = watch(world, m.Digest, m.Promise)
-    world.post(1, 0, m.Read(7, epoch, key, m.READ_DIGEST))
-    world.post(1, 0, m.Prepare(8, epoch, key, ballot))
-    world.run(0.1)
-    assert [(type(reply), reply.number) for *_, reply in replies] == [(m.Digest, 7), (m.Promise, 8)]
+    keys, replies = [world.row_key(key) for key in KEYS[:3]], watch(world, m.Digests, m.BatchReply, m.Refused)
+    for query in (m.ReadMany(7, 1, keys), m.ReadBatch(8, 1, [(key,) for key in keys]), m.ReadMany(9, 2, keys)):
+        world.post(1, 0, query)
+    world.run()
+    digests, batch, refused = (reply for *_, reply in replies)
+    assert digests == m.Digests(7, batch.acks)
+    assert len(batch.acks) == len(keys)
+    assert (refused.number, refused.code) == (9, codes.STALE_EPOCH)
 
 
 def test_a_promise_is_spelled_out_only_if_the_coordinator_lacks_its_record() -> None:

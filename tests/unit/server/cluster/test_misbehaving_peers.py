@@ -36,7 +36,8 @@ NO_ROW_KEYS = {
 def messages_for(key: bytes) -> list[m.Message]:
     """Return one message of each replica-to-replica type that names `key`."""
     return [
-        m.Prepare(1, EPOCH, key, BALLOT),
+        m.PrepareBatch(-256, EPOCH, [(key, BALLOT, NO_BALLOT)]),
+        m.ReadBatch(1, EPOCH, [(key,)]),
         m.Accept(1, EPOCH, key, BALLOT, BODY, b"", b"", FOLLOWING, b""),
         m.Commit(EPOCH, key, BALLOT, BODY, b""),
         m.Commits(EPOCH, [key, BALLOT]),
@@ -72,7 +73,7 @@ def test_an_invalid_row_key_is_never_stored(key: bytes) -> None:
     start_anti_entropy(world)
     before = set(world.hosts[0].engine.disk.rows)
     taken = {type(message) for message in messages_for(key) if send(world, message)}
-    assert taken <= {m.Records}, "its sender may have the ring of another configuration"
+    assert taken <= {m.Records, m.Commit, m.Repair}, "its sender may have the ring of another configuration"
     world.run(100.0)
     added = set(world.hosts[0].engine.disk.rows) - before
     assert not [row for row in added if not row.startswith(b"\xff\xff")]

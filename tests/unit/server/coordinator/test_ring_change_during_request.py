@@ -46,7 +46,7 @@ def test_an_eventual_read_that_waited_is_not_answered_from_a_dropped_copy() -> N
     put(world, b"v", former, key)
     settle(world)
     world.register(former, key).needs_recovery = MISSED
-    queries = catch(world, m.ReadMany, source=former)
+    queries = catch(world, m.ReadBatch, source=former)
     read = world.get(key, former, strong=False)
     world.run()
     world.finish_change(*range(4))
@@ -58,7 +58,7 @@ def test_an_eventual_read_that_waited_is_not_answered_from_a_dropped_copy() -> N
 def test_a_counter_add_that_waited_is_not_applied_at_a_former_replica() -> None:
     world, key, former, _ = joining(store=StoreConfig("default", type="counter", replicas=3))
     world.register(former, key).needs_recovery = MISSED
-    queries = catch(world, m.ReadMany, source=former)
+    queries = catch(world, m.ReadBatch, source=former)
     add = world.request(former, m.Merge, name_of(key), 1, 5000, m.ADD, b"\x011", 0, b"")
     world.run()
     world.finish_change(*range(4))

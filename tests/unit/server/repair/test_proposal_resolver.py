@@ -54,7 +54,7 @@ def test_proposal_counts_as_undecided_while_its_outcome_is_queried() -> None:
     world.run()
     world.crash(c)
     accepts.stop()
-    questions = catch(world, m.ReadMany)
+    questions = catch(world, m.ReadBatch)
     for _ in range(40):
         assert undecided(world) == [b]
         assert proposals(world, b)["undecided"] == 1
@@ -69,7 +69,7 @@ def test_a_replica_that_loses_the_key_during_its_query_leaves_the_proposal_to_th
     world.run(2.0)
     catch(world, m.Accept, source=a, target=b)
     catch(world, m.Accept, source=a, target=d)
-    replies = catch(world, m.Digests, target=c)
+    replies = catch(world, m.BatchReply, target=c)
     world.put("k", b"half", a)
     world.run(0.4)
     assert replies.messages

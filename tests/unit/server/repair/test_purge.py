@@ -369,7 +369,7 @@ def test_row_with_only_a_promise_is_replaced_by_the_floor() -> None:
     """
     world, a, b, _c = purge_world(deleted=False, put_first=False)
     ballot = ballot_make((world.now_ms(a) + 480) << 16, 9, 1, 1)
-    world.post(b, a, m.Prepare(5, 1, world.row_key("k"), ballot))
+    world.post(b, a, m.PrepareBatch(-256, 1, [(world.row_key("k"), ballot, b"")]))
     world.run()
     fill(world, a, has_reserve=False)
     world.run(2 * GRACE_S)

@@ -16,7 +16,7 @@ from kvnode.tools.lab.narrator import ClaimError, Narrator
 
 def test_message_is_drawn_once_and_crossed_out_unless_it_arrived(tmp_path: Path) -> None:
     trace, nodes = tmp_path / "trace", ["n1", "n2", "n3"]
-    read, digest = m.Read(7, 1, b"k", m.READ_DIGEST), m.Digest(7, b"")
+    read, digest = m.ReadBatch(-256, 1, [(b"k",)]), m.BatchReply(-256, [b"digest"])
     trace.touch()
     for source, target, has_arrived, messages in (
         ("n3", "n2", True, [read]),  # sent before the recording started

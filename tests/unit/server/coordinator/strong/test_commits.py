@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 from schedule import catch, isolated, put, settle, trio, watch, write
-from world import WorldLink
+from world import World, WorldLink
 
 from kvnode.config import Limits
 from kvnode.server import messages as m

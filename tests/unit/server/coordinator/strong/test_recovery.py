@@ -96,11 +96,11 @@ def test_an_eventual_write_is_not_undone_after_the_previous_coordinator_crashed(
 
 def test_hundreds_of_keys_are_recovered_in_one_query_per_replica() -> None:
     world = many_killed()
-    queries, others = watch(world, m.ReadMany), watch(world, m.Read, m.ReadBatch, m.PrepareBatch, m.Accept)
+    queries, others = watch(world, m.ReadBatch), watch(world, m.Read, m.PrepareBatch, m.Accept)
     calls = [world.get(key, 0, strong=False) for key in KEYS]
     world.run()
     assert [call.value for call in calls] == [b"v"] * len(KEYS)
-    assert len(queries) == 4, "two messages of up to 256 keys to each of two replicas"
+    assert len(queries) == 4, "two messages of up to 255 keys to each of two replicas"
     assert not others
 
 
@@ -108,7 +108,7 @@ def test_a_recovered_key_is_not_queried_again() -> None:
     world, a, b, c = trio(old=b"v")
     killed(world, a, b, c)
     read_local(world, a)
-    queries = watch(world, m.ReadMany)
+    queries = watch(world, m.ReadBatch)
     assert read_local(world, a) == b"v"
     assert not queries
 
@@ -123,7 +123,7 @@ def test_commits_reach_the_disk_of_an_idle_node() -> None:
         world.hosts[index].engine.disk.lose(len(world.hosts[index].engine.disk.unsynced))
     killed(world, a, b, c)
     world.run(0.2)  # all nodes report that no hints are pending
-    queries = watch(world, m.ReadMany)
+    queries = watch(world, m.ReadBatch)
     assert [read_local(world, index) for index in (a, b, c)] == [b"v"] * 3
     assert not queries
 
@@ -255,7 +255,7 @@ def test_a_restarted_node_stops_querying_once_its_hints_are_delivered() -> None:
     world.run(3.0)
     page = call.reply
     assert len(page.rows) == len(KEYS)
-    queries = watch(world, m.ReadMany)
+    queries = watch(world, m.ReadBatch)
     assert {read_local(world, a, key) for key in KEYS} == {b"v"}
     assert not queries
 
