@@ -101,7 +101,8 @@ def test_only_the_first_replica_in_the_preference_list_runs_a_round() -> None:
     asked = watch(world, m.PrepareBatch, m.Read, m.ReadBatch)
     world.run(10.0)
     assert undecided(world) == [e]
-    assert {source for source, _, _ in asked} == {a}
+    # the queries of a recovery have positive numbers, and any replica sends those
+    assert {source for source, _, message in asked if message.number < 0} == {a}
 
 
 def test_chosen_proposal_is_committed_quickly_without_a_round() -> None:

@@ -213,7 +213,10 @@ def test_a_clock_far_ahead_affects_only_its_own_coordinator() -> None:
     catch(world, m.Accept, source=c)
     world.put("k", b"contention", c)
     world.run()
+    world.hold(c, b)  # so that b meets the promise of a first
     call = world.put("k", b"new", b)
+    world.run(0.02)
+    world.release(c, b)
     world.run(1.0)
     assert call.kind is m.Applied
 
