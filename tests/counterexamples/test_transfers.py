@@ -133,7 +133,7 @@ def a_batch_that_was_read_for_another_sender_is_still_decided() -> None:
     propose_and_die(world, a, lambda: world.put("k", b"proposed", a))
     proposed = world.register(a, "k").durable.accepted_ballot
     world.cut(a, d)
-    rounds = catch(world, m.Prepare, m.PrepareBatch, source=a, optional=True)
+    rounds = catch(world, m.PrepareBatch, source=a, optional=True)
     world.exchange(c, d, a, b, c, d)
     batches, partition = world.hosts[a].node.background.streaming._batches, world.row_key("k")[:2]
     batches.remember(partition, None, batches.read(partition, None))

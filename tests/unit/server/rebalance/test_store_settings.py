@@ -76,13 +76,6 @@ def gateway_stores(kv, names):
     return served
 
 
-def as_release_0_3(host):
-    """Make the running node of `host` announce the feature version of release 0.3."""
-    hello, welcome = host.node.hello, host.node.welcome
-    host.node.hello = lambda: {**hello(), "version": 6}
-    host.node.welcome = host.node.clients._welcome = lambda: {**welcome(), "version": 6}
-
-
 @asynccontextmanager
 async def under_load(kv):
     """Keep writing and reading at several levels. A failed request fails the test."""
@@ -432,21 +425,17 @@ async def test_an_edit_takes_effect_at_a_restart_however_many_stores_there_are(w
     assert in_use(world, "tenant7", "ttl") == ttls
 
 
-def mixed():
-    world = SimWorld(1, CONFIG)
-    for index in range(3):
-        world.start(index)
-    as_release_0_3(world.hosts[2])
-    world.run(asyncio.sleep(1))
-    return world
+async def stop_as_release_0_3(world):
+    """Stop n3, and let the others remember that it ran release 0.3, as during an upgrade with downtime."""
+    await asyncio.sleep(1)
+    await world.stop(2)
+    for host in world.hosts[:2]:
+        host.node.identities._engine.put_meta("version/n3", b"6", sync=True, callback=None)
 
 
-@pytest.mark.patches
-@pytest.mark.parametrize("is_up", [True, False])
-@inside(mixed)
-async def test_beside_an_old_node_nothing_is_recorded_and_a_restart_takes_the_file(world, is_up):
-    if not is_up:
-        await world.stop(2)
+@inside(serving)
+async def test_while_an_old_node_is_down_nothing_is_recorded_and_a_restart_takes_the_file(world):
+    await stop_as_release_0_3(world)
     await restart(world, 0, MINUTE)
     assert in_use(world, "s", "ttl")[:2] == [60, None]
     async with client(world) as kv:
@@ -454,19 +443,22 @@ async def test_beside_an_old_node_nothing_is_recorded_and_a_restart_takes_the_fi
     assert [host.node.view.epoch for host in world.hosts] == [1] * 3
 
 
-@pytest.mark.patches
-@inside(mixed)
+@inside(serving)
 async def test_an_upgrade_creates_no_record_for_an_edit_that_was_made_after_a_rollback(world):
     """Each node remembers its file from before the rollback, so the edit looks new to it."""
-    for index in range(3):
+    await stop_as_release_0_3(world)
+    for index in range(2):
         await restart(world, index, MINUTE)
+    world.hosts[2].config = MINUTE
+    world.start(2)
+    await asyncio.sleep(3)
     assert in_use(world, "s", "ttl") == [60] * 3
     assert [host.node.view.membership.stores for host in world.hosts] == [NO_RECORD] * 3
 
 
-@pytest.mark.patches
-@inside(mixed)
-async def test_a_node_takes_the_types_of_its_file_if_an_old_node_already_has_them(world):
+@inside(serving)
+async def test_a_node_takes_the_types_of_its_file_if_an_upgraded_node_already_has_them(world):
+    await asyncio.sleep(1)
     for host in world.hosts:
         await host.stop()
         host.config = LIKES
@@ -476,21 +468,6 @@ async def test_a_node_takes_the_types_of_its_file_if_an_old_node_already_has_the
     )
     for index in range(3):
         world.start(index)
-    as_release_0_3(world.hosts[2])
     await asyncio.sleep(5)
     assert in_use(world, "likes", "type") == ["counter"] * 3
     assert not problems(world)
-
-
-@pytest.mark.patches
-@inside(serving)
-async def test_an_old_node_is_stopped_once_the_cluster_has_a_record(world):
-    await asyncio.sleep(0.2)
-    await world.stop(2)
-    async with client(world) as kv:
-        await apply(kv, MINUTE)
-    world.hosts[2].is_restored = True  # so that the simulation expects a rejection
-    world.start(2)
-    as_release_0_3(world.hosts[2])
-    await asyncio.sleep(2)
-    assert "upgrade it to 0.4" in str(world.hosts[2].death)

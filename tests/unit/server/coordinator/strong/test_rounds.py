@@ -436,7 +436,7 @@ def test_the_backoff_ends_before_the_deadline_once_the_competitor_has_committed(
 def test_a_deadline_alone_does_not_end_the_backoff() -> None:
     """R18: on slow disks, coordinators would preempt each other as their deadlines approach."""
     world, call, _ = preempt_slow_round()
-    prepares = watch(world, m.Prepare)
+    prepares = watch(world, m.PrepareBatch)
     world.run(0.8)
     assert not prepares
     assert call.outcome == "unknown"

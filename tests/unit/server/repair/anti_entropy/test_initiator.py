@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from reaping import purge_world_at_step, start_anti_entropy, trees_are_right
@@ -438,6 +439,7 @@ def killed(world: World, keys: int, value_bytes: int) -> list[int]:
     world.crash(2)
     world.restart(2)
     world.hosts[2].node.background.anti_entropy.start()
+    world.hosts[2].node.background.walker = Mock()  # the row walker could find the proposals before a session does
     assert len(differing(world, keys)) == keys, "a commit was on disk"
     return [host.node.background.responder.sent_bytes for host in world.hosts[:2]]
 
@@ -454,8 +456,7 @@ def test_killed_node_gets_only_commit_notifications_for_accepted_records() -> No
     sent = [host.node.background.responder.sent_bytes for host in world.hosts[:2]]
     assert sum(sent) - sum(before) < 60_000, "records of 200,000 bytes"
     marked = sum(host.node.background.responder.commits_sent for host in world.hosts)
-    assert marked == world.hosts[2].node.background.responder.repaired
-    assert marked > 100, "the killed node's resolver committed most records first"
+    assert marked == world.hosts[2].node.background.responder.repaired == 200
     assert trees_are_right(world)
     world.invariants()
 
@@ -498,7 +499,7 @@ def test_overlay_entry_is_sent_together_with_its_record() -> None:
 def test_malformed_reply_to_commit_notifications_ends_the_session(numbers: bytes) -> None:
     """This includes a reply that repeats a record's number, which would put many copies of it in one message."""
     world = repairing_world()
-    killed(world, 200, 10)  # The node's resolver would commit a few records before a session begins.
+    killed(world, 200, 10)
 
     def distort(source: int, target: int, message: Any) -> bool:
         assert type(message) is not m.Records or len(message.fields) <= 5 * 64
