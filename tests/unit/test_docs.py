@@ -52,6 +52,10 @@ def test_every_link_points_to_an_existing_file_and_heading(page: Path) -> None:
     assert find_dead_links(page) == []
 
 
+def test_no_page_has_the_markers_of_a_merge_conflict() -> None:
+    assert not [page for page in PAGES if re.search(r"^(<{7}|>{7}) ", page.read_text("utf-8"), re.MULTILINE)]
+
+
 def test_a_dead_link_is_found(tmp_path: Path) -> None:
     (page := tmp_path / "a.md").write_text("# Is `it` well?\n[a](#is-it-well) [b](a.md#ill) ![c](c.svg) `[d](code)`")
     assert find_dead_links(page) == ["a.md#ill", "c.svg"]
