@@ -1,1 +1,1 @@
-"""State that the client keeps between calls: session versions and the read cache."""
+"""State that the client keeps between calls: observed versions, cached reads, held locks and incomplete writes."""

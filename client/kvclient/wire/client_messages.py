@@ -7,10 +7,11 @@ empty value and is never nil.
 Conventions:
 
 - `number` is the sender's request id. The reply repeats it, so replies may arrive in any order.
-- `name` is the wire name, `store + 0x00 + key` in UTF-8. `key` is a row key: a 2-byte partition, then the wire name.
+- `name` is the store-qualified key, or *wire name*: `store + 0x00 + key` in UTF-8. `key` is the key in a node's
+  storage, or *row key*: a 2-byte partition, then the wire name.
 - Times are in milliseconds. Deadlines and issue times are in server time, which clients learn from `Welcome`.
 - Flags are integers, 0 or 1.
-- The layouts of ballots, versions, bodies and entries are in `values`.
+- The byte layouts of ballots, versions and values are in the module `values`.
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ from kvclient.wire.values import Ballot, Version
 
 PROTOCOL_VERSION: Final = 1
 VERSION: Final = 8
-"""The feature version within the protocol, sent by nodes in `Welcome` (1 if absent) and by clients in `Hello`.
+"""The feature version: a number that says which optional parts of the protocol a node or a client supports.
 
-Version 2 adds ADD, `Watch`, `Merge` and `SessionGet`; 3 adds membership changes, which clients learn from a further
-`Welcome`; 4 adds ATOMIC; 5 adds SCAN_UNDECIDED; 6 (release 0.3), 7 (0.4) and 8 (0.5) add the features that the
-`MIN_VERSION_*` constants name.
+Nodes send it in `Welcome` (1 if absent), and clients in `Hello`. Version 2 adds ADD, `Watch`, `Merge` and `SessionGet`;
+3 adds membership changes, which clients learn from a further `Welcome`; 4 adds ATOMIC; 5 adds SCAN_UNDECIDED; 6
+(release 0.3), 7 (0.4) and 8 (0.5) add the features that the `MIN_VERSION_*` constants name.
 """
 
 MIN_VERSION_MEMBERSHIP: Final = 3
@@ -49,7 +50,7 @@ MIN_VERSION_SPACE: Final = 6
 MIN_VERSION_EXPIRY: Final = 6
 """First version in which nodes accept TOUCH, PUT_KEEP_TTL, CHECK_PRESENT and an ADD with a maximum (R106)."""
 MIN_VERSION_LOCKED_READS: Final = 7
-"""First version in which a transaction returns the keys that it only locks (R58)."""
+"""First version in which a transaction can read keys under locks and return their values (R58)."""
 MIN_VERSION_NO_VALUES: Final = 6
 """First version in which nodes support GET_HEADER, SCAN_HEADERS, SCAN_TIMESTAMPS and SCAN_COUNT (R107)."""
 MIN_VERSION_USAGE: Final = 7
@@ -59,7 +60,7 @@ MIN_VERSION_RANGES: Final = 8
 MIN_VERSION_TAGS: Final = 8
 """First version in which nodes and clients place keys by their hash tags (R162)."""
 MIN_VERSION_STORES: Final = 7
-"""First version in which nodes accept `StoreQuery`, and can read an epoch with store settings (R120)."""
+"""First version in which nodes accept `StoreQuery`, and store settings in a membership epoch (R120)."""
 MIN_VERSION_HEALTH: Final = 6
 """First version in which clients accept `HealthUpdate`."""
 MIN_VERSION_CANCEL_WATCH: Final = 6
@@ -86,9 +87,9 @@ class Hello(Message, tag=0):
 
 
 PURPOSE_EXTRA: Final = "extra"
-"""The `purpose` in the `Hello` of a connection that its client can do without (R128)."""
+"""The `purpose` in the `Hello` of an optional extra connection, which a node short of room may refuse (R128)."""
 PURPOSE_OPERATOR: Final = "operator"
-"""The `purpose` in the `Hello` of an administrative command, which a node admits even at its limit (R128)."""
+"""The `purpose` in the `Hello` of an admin command, which a node admits even at its connection limit (R128)."""
 
 
 class Welcome(Message, tag=1):
@@ -141,9 +142,10 @@ class HealthUpdate(Message, tag=120):
 
 
 class Contended(Message, tag=165):
-    """Several coordinators compete for a key, so its requests should go to its primary (R127). No reply.
+    """Reports that several coordinators compete for a key, whose requests should go to its first replica (R127).
 
-    A node sends it before a reply, to a client whose `Hello` has a `zone` or to the coordinator of a transaction.
+    A node sends it before a reply, to a client whose `Hello` has a `zone` or to the coordinator of a transaction. It
+    gets no reply.
     """
 
     name: bytes
@@ -175,10 +177,9 @@ REMOVE: Final = 4
 ATOMIC: Final = 5
 KEEP: Final = 6
 TOUCH: Final = 7
+"""The write action that changes only the expiry of an existing key (R106)."""
 PUT_KEEP_TTL: Final = 8
-"""TOUCH changes only the expiry of an existing value. PUT_KEEP_TTL changes only the value of an existing key, and uses
-its TTL only if it creates the key (R106).
-"""
+"""The write action that replaces a key's value but keeps its expiry. Its TTL applies only to a new key (R106)."""
 CHECK_NONE: Final = 0
 CHECK_ETAG: Final = 1
 CHECK_ABSENT: Final = 2
@@ -188,35 +189,48 @@ GET_EXPLAIN: Final = 1
 GET_HEADER: Final = 2
 """A flag in a read's `explain` field that asks for the value's version, times and type, but no data (R107)."""
 SCAN_VALUES, SCAN_COMPLETE, SCAN_STEPS = 1, 2, 4
-"""Scan options.
+"""Bit flags for a scan's `options`.
 
-SCAN_VALUES includes the bodies. SCAN_COMPLETE fails instead of returning possibly stale rows if a restarted node cannot
-recover its state (R65). SCAN_STEPS lets a page end without any key and return only a cursor (MORE_AFTER_CURSOR).
+- SCAN_VALUES returns each key's encoded value.
+- SCAN_COMPLETE makes the scan fail, instead of returning possibly stale rows, if a restarted node cannot recover its
+  state from the other replicas (R65).
+- SCAN_STEPS lets a page have no results and only report how far the scan got (MORE_AFTER_CURSOR).
 """
 SCAN_UNDECIDED: Final = 8
-"""Scan option: if a key may have a newer value that is still undecided, return the key with an empty body (R71).
+"""Scan option: return an empty value for a key with a Paxos proposal that is not known to be chosen (R71).
 
-A listing of stores then also includes the stores of such keys.
+Such a key may have a newer value than the replica shows. A listing of stores then also includes the stores of such
+keys.
 """
 SCAN_HEADERS: Final = 64
-"""Scan option: with SCAN_VALUES, cut each body off after its content tag (R107)."""
+"""Scan option, with SCAN_VALUES: return only each value's version, times and type, without its data (R107)."""
 SCAN_TIMESTAMPS: Final = 256
-"""Scan option, instead of SCAN_VALUES: give each key a timestamp as in `TimestampReply`, or an empty body (R107)."""
-SCAN_SIZES: Final = 512
-"""Scan option, with SCAN_VALUES: replace each body with the key's live size (R133), as 4 big-endian bytes."""
-SCAN_MARKS: Final = 1024
-"""Scan option, with SCAN_VALUES or SCAN_COUNT: put UNDECIDED_MARK before the visible body of an undecided key (R140).
+"""Scan option, instead of SCAN_VALUES: return with each key a timestamp for an eventual write of it (R107).
 
-The visible body is empty if the key is absent. This overrides SCAN_UNDECIDED. Nodes before release 0.5 ignore it.
+This saves a later write its `GetTimestamp` request. The node may return empty bytes instead.
+"""
+SCAN_SIZES: Final = 512
+"""Scan option, with SCAN_VALUES: return each key's size in place of its value, as 4 big-endian bytes.
+
+The size covers the store's name, the key and its current value (R133).
+"""
+SCAN_MARKS: Final = 1024
+"""Scan option, with SCAN_VALUES or SCAN_COUNT: mark the keys that have a write still in progress (R140).
+
+Such a key is returned with UNDECIDED_MARK before its current encoded value, which is empty if the key is absent. This
+overrides SCAN_UNDECIDED. Nodes before release 0.5 ignore it.
 """
 SCAN_REVERSE: Final = 2048
 """Scan option: list the keys in descending order, so that the next page has the last key as `before` (R161)."""
 UNDECIDED_MARK: Final = b"\xff" * 16
-"""The prefix of an undecided key's body in a scan. No real body starts with it, because no ballot is that high."""
-SCAN_COUNT: Final = 128
-"""Scan option: count the keys of one partition after the other, and reply with `Counted` (R107).
+"""The bytes that precede a value in a scan's result if the key has a write still in progress.
 
-`after` then applies only to the first partition.
+An encoded value starts with a ballot, and no ballot is this high, so the mark is unambiguous.
+"""
+SCAN_COUNT: Final = 128
+"""Scan option: count the keys instead of listing them, and reply with `Counted` (R107).
+
+The partitions are counted one after another, so the scan's `after` applies only to the first.
 """
 
 
@@ -250,17 +264,21 @@ class Mutate(Message, tag=11):
     issued_at_ms: int
     deadline_ms: int
     action: int
-    """One of the actions from PUT to PUT_KEEP_TTL. KEEP, which only checks a condition, occurs only in steps."""
+    """The kind of write, such as PUT, DELETE or ADD.
+
+    KEEP, which only checks a condition, is valid only inside a transaction.
+    """
     check: int
     """One of the CHECK_* conditions."""
     etag: str
     content: bytes
     """The value or operand, depending on `action`.
 
-    - ADD: the operand (see `integers`); for a CRDT, as in `Merge`.
-    - TRANSACT: the steps as msgpack, `[[action, check, etag, content, ttl_ms], ...]`.
-    - ATOMIC: `[since_ms, [[name, first_incomplete, steps], ...]]`. `since_ms` is the time of the caller's first try (0:
-      this operation). There is one entry per key, starting with `name`, and `steps` is encoded as for TRANSACT.
+    - ADD: the amount and its bounds (see `integers`); for a CRDT, the amount or elements as a JSON value.
+    - TRANSACT (one key): the transaction's steps as msgpack, `[[action, check, etag, content, ttl_ms], ...]`.
+    - ATOMIC (several keys): `[since_ms, [[name, first_incomplete, steps], ...]]`. `since_ms` is the time of the
+      caller's first try (0: this operation). There is one entry per key, starting with `name`, and `steps` is encoded
+      as for TRANSACT.
     """
     ttl_ms: int
     """Time to live; 0 means no expiry."""
@@ -295,7 +313,10 @@ class GetTimestamp(Message, tag=13):
 
 
 class ShortScan(Message, tag=14):
-    """The part of a `Scan` that every node accepts. It is decoded as a `Scan` with the default of each other field."""
+    """A `Scan` request without the newer fields, for older nodes.
+
+    A newer node decodes it as a `Scan` whose other fields have their defaults.
+    """
 
     number: int
     store: str
@@ -317,10 +338,17 @@ class Scan(ShortScan, tag=14):
     before: str = ""
     """Exclusive upper bound of the keys, or "" for none."""
     epoch: int = 0
-    """The ring epoch in which the client reads a quorum, or 0. A node in that epoch need not confirm it (R164)."""
+    """The client's membership epoch if it scans a single partition, or 0.
+
+    In a quorum scan, a node that is in the same epoch can then skip confirming with its peers that the epoch is current
+    (R164).
+    """
 
     def for_version(self, version: int) -> ShortScan:
-        """Return this request for a node with feature version `version`, which must support its range and order."""
+        """Return this request in the form that a node with the feature version `version` accepts.
+
+        For an older node the newer fields are dropped, so the caller must not use `before` or a reverse order.
+        """
         if version >= MIN_VERSION_RANGES:
             return self
         return ShortScan(self.number, self.store, self.prefix, self.partitions, self.after, self.limit, self.options)
@@ -379,22 +407,25 @@ class TakeSnapshot(Message, tag=145):
 
     number: int
     epoch: int
-    """The client's ring. A node with another ring refuses."""
+    """The membership epoch that the client knows. A node in another epoch refuses the request."""
     pause_ms: int
-    """The time after which the node ends the pause by itself."""
+    """The longest time for which the node pauses its writes, if no `KeepSnapshot` resumes them sooner."""
 
 
 class KeepSnapshot(Message, tag=146):
-    """End the pause of a snapshot, and renew its lease or close it. Reply: `SnapshotReply`."""
+    """Resume the writes that `TakeSnapshot` paused, and keep the snapshot open or close it. Reply: `SnapshotReply`."""
 
     number: int
     snapshot: int
     keep: int
-    """1 to renew the lease, 0 to close the snapshot, or BACKUP_COMPLETE."""
+    """1 keeps the snapshot open for another `SNAPSHOT_LEASE_S`, and 0 closes it.
+
+    BACKUP_COMPLETE instead tells the node that a backup has finished.
+    """
 
 
 BACKUP_COMPLETE: Final = 2
-"""Makes `KeepSnapshot` report that a backup is complete, which needs no open snapshot (R153)."""
+"""The value of `KeepSnapshot.keep` that tells a node that a backup has finished; it needs no open snapshot (R153)."""
 
 
 class ReadSnapshot(Message, tag=147):
@@ -446,14 +477,20 @@ class ChangeMembership(Message, tag=9):
 
     number: int
     what: str
-    """The action: "join", "leave", "replace", "apply", "abort" or one of the *_STORES. Empty queries the state."""
+    """The action: "join", "leave", "replace", "apply", "abort", SET_STORES or DECLARE_STORES.
+
+    An empty string only queries the state.
+    """
     node: str
     by: str
     """For "replace", the node that replaces `node`."""
     options: int
-    """Bitwise OR of CHANGE_* flags, and of a condition (see CHANGE_IF_EPOCH_SHIFT)."""
+    """Bitwise OR of CHANGE_* flags. The bits from CHANGE_IF_EPOCH_SHIFT up can name an epoch that must be current."""
     ring: bytes
-    """For "apply", the target nodes and replication factors. For *_STORES, the stores' tables as msgpack."""
+    """For "apply", the target nodes and replication factors.
+
+    For SET_STORES and DECLARE_STORES, the settings of the stores as msgpack.
+    """
 
 
 SET_STORES, DECLARE_STORES = "stores", "declare"
@@ -465,7 +502,10 @@ CHANGE_DRY_RUN only reports the plan. CHANGE_DEAD declares the node permanently 
 if writes may be lost.
 """
 CHANGE_IF_EPOCH_SHIFT: Final = 16
-"""The bit position in `ChangeMembership.options` of the epoch that the change requires; 0 allows any (R155)."""
+"""The lowest bit of the field in `ChangeMembership.options` that makes a change conditional (R155).
+
+The field holds the membership epoch that must be current, or 0 for any.
+"""
 
 
 class Watch(Message, tag=29):
@@ -485,7 +525,7 @@ class WatchPrefix(Message, tag=135):
     name: bytes
     """The store, a zero byte, and the prefix of the keys."""
     epoch: int
-    """The client's ring. A node with another ring refuses a new subscription."""
+    """The membership epoch that the client knows. A node in another epoch refuses a new subscription."""
     subscription: int
     """The id from an earlier reply on this connection, or 0 to subscribe."""
     timeout_ms: int
@@ -493,14 +533,15 @@ class WatchPrefix(Message, tag=135):
 
 
 class ReadVersions(Message, tag=137):
-    """Read this replica's versions of keys under a watched prefix (R108). Reply: `ChangedKeys`.
+    """Read this replica's versions of some keys under a watched prefix (R108). Reply: `ChangedKeys`.
 
-    The reply omits the keys that may have an undecided write, and all keys unless the node's ring is `epoch`.
+    The reply omits each key that may have a write still in progress. It omits all keys if the node's membership epoch
+    is not `epoch`.
     """
 
     number: int
     name: bytes
-    """The store, a zero byte, and a prefix of all the keys."""
+    """The store's name, a zero byte, and the watched prefix, with which all of `keys` start."""
     epoch: int
     keys: Annotated[list[str], Meta(max_length=READ_MANY_MAX)]
 
@@ -534,13 +575,23 @@ class Applied(Message, tag=21):
 
     number: int
     payload: bytes
-    """The write's result: the new version, the version with the sum of an ADD, or a CRDT's new body."""
+    """The write's result.
+
+    Usually it is the new version. After an integer ADD, the version also carries the sum. After a CRDT operation, it is
+    the key's whole encoded value.
+    """
     detail: int
-    """For an eventual write, 1 if it was superseded. For an ADD or a PUT_KEEP_TTL, the key's expiry in ms."""
+    """For an eventual write, 1 if a newer value has already replaced it.
+
+    For an ADD or a PUT_KEEP_TTL, the key's expiry time in ms.
+    """
 
     @property
     def version(self) -> Version:
-        """The new version, unless the write was an ADD or changed a CRDT; empty if nothing changed."""
+        """The key's new version; empty if nothing changed.
+
+        Do not use it after an ADD or a CRDT operation, whose replies have another form.
+        """
         return Version(self.payload)
 
     @property
@@ -603,7 +654,8 @@ class Committed(Message, tag=27):
     versions: list[Version]
     """The new version of each key in request order; empty for a key that was only checked, or if it is no longer known.
 
-    For a key whose only step is KEEP without a condition, it is the whole body that the key had at the commit (R58).
+    For a key that the transaction only reads (an unconditional KEEP), the entry is instead the key's whole encoded
+    value at the commit (R58).
     """
 
 
@@ -624,7 +676,7 @@ class Page(Message, tag=26):
     rows: list[tuple[str, bytes]]
     """Pairs of key and body (version, times and value). The body is empty unless values were requested."""
     more: int
-    """NO_MORE, MORE or MORE_AFTER_CURSOR."""
+    """Whether the scan has further pages: NO_MORE, MORE, or MORE_AFTER_CURSOR if the last row only marks a position."""
 
 
 class SnapshotReply(Message, tag=148):
@@ -634,13 +686,15 @@ class SnapshotReply(Message, tag=148):
     time_ms: int
     """When the node took the snapshot."""
     is_paused: int
-    """1 if the pause had not ended before this request."""
+    """1 if the node's writes were still paused for the snapshot when this request arrived."""
 
 
 SnapshotRow = tuple[bytes, Ballot, bytes, bytes, bytes, int]
-"""A row key, the greatest ballot with its body and deduplication table, the overlay entry, and the flag `settled`.
+"""One key's state on one replica, as a backup reads it.
 
-The table is empty unless it has transaction state.
+The fields are the storage key; the highest accepted or committed Paxos ballot; the encoded value at that ballot; its
+table of operation outcomes, which is empty unless it has transaction state; the key's latest eventual write; and 1 if
+the value is a tombstone that all replicas know to be final.
 """
 
 
@@ -661,11 +715,14 @@ class Counted(Message, tag=130):
     finished: int
     """How many of the requested partitions, from the first on, have been counted to their end."""
     after: str
-    """The last key that was examined in the next partition, or "" if there is none."""
+    """The last key examined in the first unfinished partition, after which the count continues; "" if there is none."""
 
 
 class CountedInPart(Counted, tag=131):
-    """A `Counted` that leaves undecided keys to the client. Only a `Scan` with SCAN_MARKS gets this reply (R140)."""
+    """A count that leaves out the keys with a write in progress, and lists them for the client to check (R140).
+
+    Only a `Scan` with SCAN_MARKS gets this reply.
+    """
 
     undecided: list[tuple[str, bytes]]
     """The keys left out of the count because a write is in progress, each with UNDECIDED_MARK and its last version."""
