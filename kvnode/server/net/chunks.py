@@ -34,7 +34,8 @@ _IN_ORDER: Final = frozenset[type[m.Message]](
 )  # fmt: skip
 """Message types that must not overtake a large message that is waiting to be sent.
 
-They refer to earlier messages for several keys, report that those were sent, or are purge steps.
+Each depends on earlier messages having arrived: it refers to them, reports that they were sent, or is a step in purging
+a tombstone.
 """
 _ARRAY_OF_ONE: Final = b"\x91"
 _read: Final = m.reader(tuple(kind for kind in m.BETWEEN_NODES if kind not in (m.Chunk, m.ChunkAck)))
@@ -60,7 +61,10 @@ class ChunkSender:
     def __init__(self) -> None:
         self.waiting_bytes = 0
         self.pings_ns: deque[int] = deque()
-        """For each message whose last chunk is unacknowledged, the send time of the last PING before it."""
+        """For each large message that is not fully acknowledged, the send time of the last PING before it was queued.
+
+        A reply to a later PING, which may have overtaken the message, does not prove that the message arrived.
+        """
         self.stalled_s = 0.0
         """For how long chunks have been outstanding without any being acknowledged. The link advances this time."""
         self._waiting: deque[_Waiting] = deque()
