@@ -1,9 +1,9 @@
-"""The replica's message handlers: the Paxos acceptor and the eventual-write overlay for every key on this node.
+"""The replica's message handlers: the Paxos acceptor, and the receiver of reads, eventual writes and hints.
 
-Each handler updates one register without blocking (see `core.paxos.register`), and replies on the link that the request
-came from: immediately if nothing had to be written, and otherwise once the row's group commit is durable (R6, R45).
-Requests for another epoch, and writes to a full disk, are rejected before they reach the register. The local
-coordinator uses a `LoopbackLink` and is served like any other.
+Each handler updates a key's in-memory state, its *register*, without blocking (see `core.paxos.register`), and replies
+on the link that the request came from: immediately if nothing had to be written, and otherwise once the row's group
+commit is durable (R6, R45). Requests from another membership epoch, and writes to a full disk, are rejected before they
+reach the register. The local coordinator uses a `LoopbackLink` and is served like any other.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ Learn = Callable[[bytes, float, Callable[[], None]], None]
 It takes the row key, a monotonic deadline and a callback, which it calls when it finishes or at the deadline.
 """
 Reply = m.Promise | m.Accepted | m.Written | m.HintsReply | m.PurgeReply | m.CheckCommitsReply | m.RecordsReply
-"""The replies that are sent only after a write is durable."""
+"""The message types that a replica may send as a reply only after the request's write has reached the disk."""
 
 _DONE: Final = Verdict.DONE
 _NACK: Final = Verdict.NACK
@@ -125,11 +125,14 @@ class Acceptor:
         self._learn = learn
         self._max_offset_ms = hlc.max_offset_ms
         self._horizon = b""
-        """The current time plus `max_offset`, as an encoded HLC timestamp. Recomputed when an Accept exceeds it."""
+        """The latest timestamp that an Accept may ask this replica to promise: the current time plus `max_offset`.
+
+        It is cached in encoded form, and recomputed when an Accept exceeds it.
+        """
         self.superseded = 0
-        """Number of eventual writes that were already superseded when they arrived (decision 0002)."""
+        """Number of eventual writes that arrived when this replica already had a newer value (decision 0002)."""
         self.stale = 0
-        """Number of eventual writes that were rejected as older than gc_grace (R37)."""
+        """Number of eventual writes rejected for being older than the tombstone retention time, gc_grace (R37)."""
 
     def handlers(self) -> dict[type[Message], Any]:
         """Return the replica's handlers, by message type."""
@@ -151,7 +154,7 @@ class Acceptor:
     # -- Paxos
 
     def on_prepare_in_reserve(self, link: Link, prepare: m.PrepareInReserve) -> None:
-        """Handle Prepare for a round that only reads and deletes, and so may use a full disk's reserve (R68)."""
+        """Handle a Paxos Prepare whose round only reads and deletes, and so may run on a nearly full disk (R68)."""
         check_ballot(prepare.key, prepare.ballot)
         self.disk.admit_round(prepare.ballot)
         self._prepare(link, prepare.number, prepare.epoch, prepare.key, prepare.ballot, self._clock.wall_ms())
@@ -174,10 +177,12 @@ class Acceptor:
         acks: BatchAcks | None = None,
         known: Ballot = NO_BALLOT,
     ) -> None:
-        """Promise the ballot and reply with the durable state (R9).
+        """Handle a Paxos Prepare: promise `ballot`, and reply with the key's durable state (R9).
 
-        A promise needs no sync if it is below the promise ceiling, an upper bound on promises that is on disk (R11).
-        In a batch, an acknowledgement replaces a reply that would report only the sender's committed ballot, `known`.
+        The promise needs no disk sync if it is below the upper bound on promises that this node keeps on disk (R11).
+
+        In a batch, `known` is the ballot of the value that the sender already has. If this replica holds only that
+        value, it adds a short acknowledgement to `acks` instead of sending the state.
         """
         check_ballot(key, ballot)
         if epoch != self._view.epoch or (
@@ -231,9 +236,10 @@ class Acceptor:
         commit: Ballot,
         acks: BatchAcks | None,
     ) -> None:
-        """Accept the record and acknowledge it once it is durable (R10).
+        """Handle a Paxos Accept: store `record` at `ballot`, and acknowledge it once it is durable (R10).
 
-        A piggybacked commit is applied first, even if the record is then rejected.
+        `commit`, if set, is an earlier ballot that was chosen. It is committed first, even if `record` is then
+        rejected.
         """
         body, dedup_table = record.body, record.dedup_table
         check_ballot(key, ballot)
@@ -279,18 +285,19 @@ class Acceptor:
             self.reply_when_durable(register, link, m.Accepted(number, NO_ENTRY))
 
     def on_commit(self, link: Link, commit: m.Commit) -> None:
-        """Handle the committed record of a read repair by release 0.4."""
+        """Handle a read repair from a node of release 0.4 that carries a key's committed Paxos value."""
         fields = [commit.key, commit.ballot, commit.body, commit.dedup_table, NO_ENTRY]
         self.on_read_repair(link, m.Records(0, commit.epoch, fields))
 
     def on_repair(self, link: Link, repair: m.Repair) -> None:
-        """Handle the eventual write of a read repair by release 0.4."""
+        """Handle a read repair from a node of release 0.4 that carries a key's latest eventual write."""
         self.on_read_repair(link, m.Records(0, repair.epoch, [repair.key, NO_BALLOT, b"", b"", repair.entry]))
 
     def on_read_repair(self, link: Link, message: m.Records) -> None:
-        """Apply records that no sender waits for, and reply only if one is below the purge floor (R12, R176).
+        """Handle a read repair: store the key states that a coordinator has sent, without acknowledging (R12, R176).
 
-        A write-stalled disk takes only their deletes, and the node catches up once the disk accepts writes again.
+        A reply is sent only if a value is rejected because it could revive a purged key. A full disk accepts only the
+        deletes and a disk that is too slow accepts nothing; the node catches up once the disk accepts writes again.
         """
         records = check_records(message.fields)
         if message.epoch != self._view.epoch:
@@ -306,7 +313,7 @@ class Acceptor:
         self.take(link, records, m.NO_MARK, is_hint=False)
 
     def on_commits(self, link: Link, message: m.Commits) -> None:
-        """Handle a batch of commit notifications for records that this replica should have accepted (R12)."""
+        """Handle a message that lists chosen ballots by key, and commit the proposals accepted at them (R12)."""
         if message.epoch != self._view.epoch:
             # mark: commits-from-other-epoch
             return
@@ -344,7 +351,7 @@ class Acceptor:
             link.send(promise_message(number, register.durable, register.floor, register.promise))
 
     def on_read_batch(self, link: Link, batch: m.ReadBatch) -> None:
-        """Reply with the digest of each key's last durable state (R20, R65, R97)."""
+        """Reply with the digest (ballots and versions, no values) of each key's last durable state (R20, R65, R97)."""
         if batch.epoch != self._view.epoch:
             # mark: read-batch-from-other-epoch
             self.refuse(link, batch.number, batch.epoch)
@@ -353,7 +360,7 @@ class Acceptor:
         link.send(_BATCH_REPLY(batch.number, [registers.digest_for_peer(key) for (key,) in batch.items]))
 
     def on_read_many(self, link: Link, read: m.ReadMany) -> None:
-        """Reply to a node of release 0.4 like `on_read_batch`."""
+        """Reply to a node of release 0.4 with the digest (ballots and versions) of each key's last durable state."""
         if read.epoch != self._view.epoch:
             self.refuse(link, read.number, read.epoch)
         else:
@@ -375,9 +382,11 @@ class Acceptor:
             self.reply_when_durable(register, link, reply, is_changed=verdict is _DONE)
 
     def store_entries(self, link: Link, message: m.Entries, is_standing_in: bool) -> None:
-        """Handle a batch of eventual writes that `takes_entries` admits, and acknowledge them together (R99).
+        """Store a batch of eventual writes, and acknowledge them together once they are durable (R99).
 
-        With `is_standing_in`, unchanged rows are written too, so that their sync covers the hints written before them.
+        The caller must have checked `takes_entries`. `is_standing_in` means that it has just queued hints for the other
+        replicas. Even unchanged rows are then written, so that the acknowledgement waits for a sync that covers those
+        hints.
         """
         keys, entries = message.keys, message.entries
         if len(keys) != len(entries):
@@ -436,16 +445,17 @@ class Acceptor:
             link.send(reply)
 
     def take(self, link: Link, records: list[list[bytes]], mark: int, *, is_hint: bool) -> tuple[bytes, int]:
-        """Store another replica's committed records (R12) and eventual writes (R29); see `make_repair_record`.
+        """Store committed values (R12) and eventual writes (R29) that another replica has sent to repair this one.
 
-        `mark` is the one that came with the records (R145). Unless they are hints, records of keys that this node does
-        not replicate are skipped. Raises MessageError for a malformed key.
+        `records` come from `make_repair_record`. Return one HINT_* status byte for each, and the number that changed
+        the local state. Raises MessageError for a malformed key.
 
-        Returns one HINT_* status byte for each record, and the number of records that changed the local state.
+        `mark` is a count of purged keys that this node gave the sender earlier. It shows whether a key was purged here
+        after the sender read it (R145).
 
-        With `is_hint`, the sender discards each record once it is acknowledged. Records are then made durable, which a
-        commit otherwise need not be. An eventual write older than the store's gc_grace is rejected, because the delete
-        that superseded it may have been purged (R37).
+        With `is_hint`, the sender discards each record once it is acknowledged, so the records are made durable. An
+        eventual write older than the tombstone retention time (gc_grace) is then rejected, because a later delete may
+        have been purged (R37). Without `is_hint`, keys that this node does not replicate are skipped.
         """
         if records and not is_hint:
             self._registers.begin_inserts(records[0][0], records[-1][0])
@@ -498,10 +508,12 @@ class Acceptor:
         return placement if is_owned and key.startswith(placement.prefix) else None
 
     def _ignores_floor(self, link: Link, key: bytes, placement: Placement, mark: int) -> bool:
-        """Return whether a record from `link` is exempt from the purge floor, because it cannot revive a purged key.
+        """Return whether a value from `link` may be stored even if this replica has purged keys with higher ballots.
 
-        That holds at a new replica, whose floor is from an earlier ring (R42), and for a replica's record that was read
-        after `mark`, unless the key was removed since (R145).
+        Normally the purge floor, the highest such ballot, rejects the value, because it could revive a deleted key. It
+        cannot if this node is a new replica, whose floor is from an earlier ring (R42). Nor can it if the sender is a
+        replica, and the key has not been purged here since this node gave the sender `mark`, its count of purged
+        keys (R145).
         """
         if not self._registers.floors:
             return False
@@ -513,9 +525,10 @@ class Acceptor:
     def _insert(
         self, key: bytes, ballot: Ballot, record: Record, entry: Entry, ignores_floor: bool, is_hint: bool, now_ms: int
     ) -> bool:
-        """Store the state of a key of which this node holds nothing, without the register cache (R142).
+        """Fast path for repair: store a key that is new to this node, without loading it into the cache (R142).
 
-        Return False, and store nothing, if the general path must decide. A property test keeps the two equal.
+        Return False, and store nothing, if the key is already stored or anything else is unusual. The caller then takes
+        the normal path. A property test keeps the two paths equal.
         """
         register = self._registers.blank(key)
         if register is None or not (ballot or entry):
@@ -543,7 +556,10 @@ class Acceptor:
         return verdict
 
     def is_old(self, key: bytes, entry: Entry) -> bool:
-        """Return whether an eventual write is older than gc_grace, so that it may predate a purged delete (R37)."""
+        """Return whether an eventual write is older than the tombstone retention time, gc_grace (R37).
+
+        If so, a later delete of the key may already have been purged.
+        """
         return self._clock.wall_ms() - timestamp_to_ms(entry_timestamp(entry)) > self._view.grace_ms(key)
 
     def _is_stale(self, key: bytes, register: Register, version: Version, now_ms: int) -> bool:
@@ -566,9 +582,10 @@ class Acceptor:
         return is_taken
 
     def takes_entries(self, link: Link, number: int, epoch: int, keys: list[bytes], entries: list[bytes]) -> bool:
-        """Return whether a request with eventual writes can be served now. If it cannot, send the rejection.
+        """Return whether a request with the eventual writes `entries` can be served now. If not, send a rejection.
 
-        A full disk accepts the writes if all are deletes and at least one of their keys is stored.
+        It is rejected if its epoch differs from this node's, or if the disk is full or too slow. A full disk still
+        accepts it if all writes are deletes and at least one of their keys is stored.
         """
         frees_space = (
             self.disk.is_write_stalled
@@ -581,7 +598,10 @@ class Acceptor:
         return self.disk.may_delete(self._registers.get(key).latest, body)
 
     def _is_delete(self, record: list[bytes]) -> bool:
-        """Return whether a repair record holds only tombstones, for a key that this replica stores."""
+        """Return whether `record`, a key's state sent by another replica, only deletes a key that is stored here.
+
+        The result is False if the disk cannot accept even deletes.
+        """
         key, _, body, _, entry = record
         return body_is_absent(entry, ENTRY_BODY_AT) and self._may_delete(key, body)
 
@@ -613,13 +633,19 @@ class Acceptor:
         self._write(register, _DurableReply(register, register.latest, link, reply))
 
     def put_for_batch(self, register: CachedRegister, acks: BatchAcks, ack: bytes) -> None:
-        """Write the register's row, and acknowledge the batch's current item with `ack` once it is durable."""
+        """Write a key's state to disk for the current request of a batch, and add `ack` to the batch's reply.
+
+        The reply is sent once the write is durable.
+        """
         acks.ack(ack)
         acks.await_row(register)
         self._write(register, acks)
 
     def _write(self, register: CachedRegister, callback: Callable[[], None], is_promise: bool = False) -> None:
-        """Write the register's row. A promise or a delete of a large value is written as a delta without it (R95)."""
+        """Write a key's state to disk, and call `callback` when that is done.
+
+        If the change is only a promise or a delete, and the key has a large value, only the change is written (R95).
+        """
         key = register.key
         if not self._generation.is_noted:
             self._generation.note()

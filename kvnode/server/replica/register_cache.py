@@ -1,18 +1,19 @@
 """The register cache: a bounded in-memory cache of the per-key Paxos state that the storage engine holds.
 
 The cache holds at most `registers_max` rows and `register_bytes_max` bytes. Eviction uses the second-chance (CLOCK)
-algorithm, and skips registers with writes in flight. Eviction loses no state that matters:
+algorithm, and skips registers with writes in flight. Two kinds of state exist only in memory, and eviction loses
+neither:
 
-- A commit that is only in memory is written first, without a sync (R12). Such commits are also written after
-  `_UNWRITTEN_S`, or when there are more than `_UNWRITTEN_MAX`, oldest first and in batches, so that writers bear the
-  cost and not the next reader. If the key is written again before that, its next row includes the commit. A key whose
-  commit is lost in a crash needs recovery afterwards (R65). These rows repeat their values, so they wait while the
-  engine needs the remaining disk space (R68).
-- A promise that is not on disk is merged into the partition's `promise_base`, which applies to every row loaded later.
-  Promising more than was requested is safe, because it can only cause rejections (R11).
+- Commits are written lazily and without a sync (R12): with the key's next write, before its eviction, or after
+  `_UNWRITTEN_S`. Beyond `_UNWRITTEN_MAX` unwritten commits, the oldest are written in batches, so that writers bear the
+  cost and not the next reader. Each such write repeats the value, so it waits while the disk is full (R68). If a crash
+  loses a commit, the node asks the other replicas for the key (R65).
+- Promises that are not on disk are merged at eviction into one ballot per partition (`promise_base`), which every key
+  loaded later counts as having promised. Promising more than was requested is safe, because it can only cause
+  rejections (R11).
 
-A transfer stores a key of which the node holds nothing without the cache (R142). Its register is *arriving* until the
-row is durable, and any lookup in that time moves it into the cache.
+Bulk repair bypasses the cache for keys that are new to this node (R142). Their state is kept aside as *arriving* until
+it is durable, and a lookup in that time moves it into the cache.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ _EVICT_STEPS_MAX: Final = 8
 incurs a full pass.
 """
 _ADMIT_EVERY: Final = 8
-"""Once the cache holds `registers_max` keys, `digest_for_peer` caches the key of only every eighth miss.
+"""When the cache is full, only one in this many cache misses of other nodes' reads loads its key into the cache.
 
 A key that is read often still enters the cache soon, and a key that is read once rarely evicts another.
 """
@@ -64,15 +65,18 @@ crash costs one query to the other replicas.
 """
 _BYTES_PER_TICK: Final = 256 * 1024
 _WRITTEN_TOGETHER: Final = 64
-"""Rows written at once when there are too many unwritten commits; about half a millisecond of work."""
+"""Number of in-memory commits written in one batch when too many have piled up; about half a millisecond of work."""
 _BYTES_TOGETHER: Final = 1 << 20
-"""Size limit for unwritten commits that are written at once, so that large values cannot overrun the disk's reserve."""
+"""Maximum bytes of in-memory commits to write in one batch, so that large values cannot overfill the disk."""
 OnChange = Callable[[bytes, KeyState, KeyState], None]
 """A change listener. It receives the row key, the previous state and the new state."""
 
 
 class _Arrival:
-    """The callback that runs once the first row of a key is durable, if the key was stored without the cache."""
+    """The callback for a new key's first disk write, which bypassed the cache.
+
+    It releases the key's in-memory state.
+    """
 
     __slots__ = ("arriving", "key_state", "register")
 
@@ -115,16 +119,16 @@ class Registers:
         self._arriving: dict[bytes, CachedRegister] = {}
         self._vacant_first = self._vacant_last = b""
         self._recent: CachedRegister | None = None
-        """The cached register that `get` has returned last. The steps of a request look up one key several times."""
+        """The result of the latest `get`. It saves lookups, because one request gets the same key several times."""
         self._clock_order: deque[bytes] = deque()
         """The cached keys in the order in which eviction examines them. Dropped keys are removed lazily."""
         self._dropped = 0
         self._passed_over = 0
         self._total_bytes = 0
         self._dirty: dict[bytes, CachedRegister] = {}
-        """The registers that may have an unwritten commit, oldest first.
+        """The write-back list: cached keys that may have a commit that is not on disk yet, oldest first.
 
-        A register stays listed when a row carries its commit, because the next commit usually follows at once.
+        A key stays listed even if another write has stored its commit, because the next commit usually follows at once.
         """
         self._restart_promise = restart_promise
         self.promise_base: dict[bytes, Ballot] = {}
@@ -135,13 +139,19 @@ class Registers:
         (R38).
         """
         self.special_listeners: list[OnChange] = []
-        """Change listeners that are skipped if the key is left with a plain value; see `is_plain` (R98)."""
+        """Change listeners that are called only if the key's new state may need background work (R98).
+
+        Tombstones, expiry times, transactions and membership decisions do; see `is_plain`.
+        """
         self.floors = load_floors(engine)
-        """The purge floor of each partition that has one (R36), including floors that are still being written."""
+        """By partition, the purge floor: the ballot that absent keys count as having promised (R36).
+
+        It includes floors that are still being written.
+        """
         self.awaited = 0
         """Bitmask of the nodes that may hold writes that this node missed while down, cut off or frozen (R113)."""
         self.has_missed = False
-        """True if this node has rejected or dropped an update that the other nodes will not resend on their own."""
+        """True if this node has dropped an update that no other node will resend, as it does on a full disk."""
         self.undecided = Undecided(limits.undecided_max)
         self.deltas = Deltas(engine)
         self.gaps = Gaps()
@@ -150,7 +160,7 @@ class Registers:
 
     @property
     def is_disk_full(self) -> bool:
-        """Whether the free disk space is down to the reserve (R68)."""
+        """Whether free disk space is so low that normal writes are rejected (R68)."""
         return not self._engine.writable
 
     def get(self, key: bytes) -> CachedRegister:
@@ -202,7 +212,10 @@ class Registers:
         return self._admit(CachedRegister(key, self._stored(key), self._base_promise(key), self._floor(key)))
 
     def _base_promise(self, key: bytes) -> Ballot:
-        """Return the ballot that every key of the partition counts as having promised when it is loaded."""
+        """Return the minimum promise for `key` when it is loaded from disk.
+
+        It covers promises that were only in memory, and were lost in a restart or a cache eviction.
+        """
         promised = self._restart_promise
         return max(promised, self.promise_base.get(key[:2], NO_BALLOT)) if self.promise_base else promised
 
@@ -220,21 +233,22 @@ class Registers:
         return register
 
     def begin_inserts(self, first: bytes, last: bytes) -> None:
-        """Check with one seek whether the keys from `first` to `last` lack rows, so that `blank` can skip the disk.
+        """Prepare to insert many new keys: check with one seek whether the range `first` to `last` is empty on disk.
 
-        The caller must call `end_inserts` before it returns to the event loop, where queued rows are written.
+        If so, `blank` skips its disk lookup for those keys. The caller must call `end_inserts` before it returns to the
+        event loop, where queued writes could fill the range.
         """
         if first < last and first[:2] == last[:2] and not self._engine.may_have_rows(first, last + b"\0"):
             self._vacant_first, self._vacant_last = first, last
 
     def end_inserts(self) -> None:
-        """Forget the range that `begin_inserts` found empty, so that `blank` reads the disk again."""
+        """End a bulk insert: stop assuming that the key range given to `begin_inserts` is empty on disk."""
         self._vacant_first = self._vacant_last = b""
 
     def blank(self, key: bytes) -> CachedRegister | None:
-        """Return an empty register outside the cache, for `insert`, or None if this node holds anything of the key.
+        """Return an empty, uncached register if `key` is new to this node, or None if the node stores anything for it.
 
-        The key must be valid. Raises DamagedRow.
+        The caller fills the register and passes it to `insert`. The key must be valid. Raises DamagedRow.
         """
         if key in self._cache or key in self._arriving or (self.deltas.held and key in self.deltas.held):
             return None
@@ -245,7 +259,10 @@ class Registers:
         return CachedRegister(key, EMPTY_KEY_STATE, NO_BALLOT, self._floor(key))
 
     def insert(self, register: CachedRegister) -> None:
-        """Write the first row of a key, with a sync, from a register that `blank` has just returned (R142)."""
+        """Write the state of a new key with a sync, bypassing the cache (R142).
+
+        `register` must have just come from `blank`, which checks that the key is new.
+        """
         key, key_state = register.key, register.latest
         register.pins = 1
         register.size_bytes = memory_bytes(key_state)
@@ -256,12 +273,14 @@ class Registers:
         self.notify(key, EMPTY_KEY_STATE, key_state)
 
     def commit(self, key: bytes, ballot: Ballot, record: Record) -> tuple[Register, Verdict]:
-        """Record in memory that `ballot` was chosen for `key`. The commit can wait for the key's next row write (R12).
+        """Record in memory that `ballot` was chosen for `key`. The disk write can wait for the key's next write (R12).
 
-        A record that this replica had not accepted is written immediately, without a sync, because scans read rows and
-        a repair should persist. Such a record is ignored if this node no longer replicates the key, because nothing
-        would remove it again (R43). A record below the purge floor is rejected. It may be the key's current one, so the
-        key then needs recovery (R65).
+        A value that this replica had not accepted is written immediately, without a sync, because scans read from disk
+        and a repair should persist. It is ignored if this node no longer replicates the key, because nothing would
+        remove it again (R43).
+
+        A value that could revive a purged key is rejected (`Verdict.FLOOR`). It may yet be the current one, so the key
+        is then marked to be fetched from the other replicas (R65).
         """
         register = self.get(key)
         key, before = register.key, register.latest  # dictionaries find the identical object faster
@@ -292,7 +311,7 @@ class Registers:
         return register, verdict
 
     def commit_settled(self, key: bytes, ballot: Ballot, record: Record, now_ms: int) -> None:
-        """Store a settled tombstone that was streamed to this new replica, without a sync (R42)."""
+        """Store a ready-to-purge tombstone that another node streamed to this new replica, without a sync (R42)."""
         register = self.get(key)
         before, register.floor = register.latest, NO_BALLOT
         if register.commit_settled(ballot, record, now_ms) is Verdict.DONE:
@@ -309,13 +328,13 @@ class Registers:
                 listener(key, before, after)
 
     def digest(self, register: Register) -> bytes:
-        """Return the digest of a register's durable state, and cache it in the register."""
+        """Return the digest (ballots and versions) of a register's durable state, and cache it in the register."""
         if not register.digest:
             register.digest = make_digest(register.durable, register.floor)
         return register.digest
 
     def digest_for_peer(self, key: bytes) -> bytes:
-        """Return the digest of a key's durable state, for a read that another node coordinates.
+        """Return the digest (ballots and versions) of a key's durable state, for a read that another node coordinates.
 
         Raises DamagedRow, or MessageError for an invalid key.
         """
@@ -338,9 +357,10 @@ class Registers:
         register.size_bytes = size_bytes
 
     def put_delta(self, register: CachedRegister, sync: bool, callback: Callable[[], None]) -> bool:
-        """Write a register's state without the values that its row already holds (R95), in place of `on_put` and a put.
+        """Write only the change to a key's state, without the large values that are already on disk (R95).
 
-        Return False, and write nothing, if the whole row must be written.
+        This replaces both `on_put` and the engine's `put`. Return False, and write nothing, if the whole row must be
+        written.
         """
         key, row_bytes = register.key, held_bytes(register.latest)
         if row_bytes < SHARED_BYTES_MIN or (register.pins and key not in self.deltas.held):
@@ -359,7 +379,7 @@ class Registers:
     def await_backlog(self, awaited: int) -> None:
         """Set the bitmask of the nodes that may hold writes that this node missed during an outage.
 
-        While it is not 0, every key needs recovery on its first use, even if it is cached.
+        While it is not 0, each key must be checked with the other replicas on its first use, even if it is cached.
         """
         before, self.awaited = self.awaited, awaited
         if awaited and not before:
@@ -377,7 +397,7 @@ class Registers:
             register.promised = max(register.promised, base)
 
     def promised(self) -> Ballot:
-        """Return an upper bound on all promises that no row holds: those in memory, and the purge floors."""
+        """Return an upper bound on the ballots that this node has promised in memory only, or for purged keys."""
         cached = max([register.promised for register in self._cache.values()], default=NO_BALLOT)
         return max(self._restart_promise, cached, *self.promise_base.values(), *self.floors.values())
 
@@ -400,8 +420,8 @@ class Registers:
     def remove(self, register: CachedRegister, callback: Callable[[], None]) -> None:
         """Remove the row of a purged key, and call `callback` once that is durable.
 
-        The partition's purge floor, which preserves the row's promise, is written first, so that no crash can lose both
-        (R36).
+        The row's promise must survive, so it is first written as the partition's purge floor, the ballot that absent
+        keys count as having promised. No crash can then lose both (R36).
         """
         self.removals.note(register.key)
         prefix = register.key[:2]
@@ -442,7 +462,10 @@ class Registers:
         self._engine.remove_meta(_NOTHING, sync=False, callback=callback)
 
     def flush(self) -> None:
-        """Write the commits that are only in memory, as far as the disk has room, and merge all deltas into rows."""
+        """Prepare for a shutdown: write the commits that are only in memory, as far as the disk has room.
+
+        Also rewrite each row that has a separately stored change (delta).
+        """
         if self._engine.has_reserve:
             disk = self._engine.footprint()
             spare_bytes = max(0, disk.usable_bytes - disk.reserve_bytes)
