@@ -9,10 +9,10 @@ requests by node, kind and epoch, and sends them when the frame or timer that ca
 
 Without `hold`, the requests are sent in the next event-loop iteration.
 
-The receiver handles each item as if it were a message of its own. It acknowledges the items with the usual outcome
-together, in one `BatchReply`, and replies to any other item with an ordinary message, whose number identifies the
-position (`item_number`). A lone accept is sent as an ordinary message with that number, which is cheaper. All of these
-numbers are negative, which separates them from those of `Rpc`.
+The receiver handles each item as if it were a message of its own. One `BatchReply` acknowledges all items that
+succeeded. An item that needs another answer, such as a rejection, gets a separate message, whose request number
+identifies the item (`item_number`). A batch of just one Accept is sent as a plain Accept, which is cheaper. Batches and
+their items have negative request numbers, and `Rpc` uses positive ones.
 
 Invariants:
 - Each addressed node produces at most one event for a request: its reply, or a `NoReply`. Replies to an earlier request
@@ -69,11 +69,11 @@ class KeyRpc:
 
     def __init__(self, epoch: int) -> None:
         self.epoch = epoch
-        """The epoch that the requests carry (R40)."""
+        """The membership epoch that each request carries. A node in another epoch rejects the request (R40)."""
         self.pending = 0
         """Bitmask of the nodes whose replies are outstanding."""
         self.reached = 0
-        """Bitmask of the nodes that the current request may reach."""
+        """Bitmask of the nodes that may receive the current request: those addressed, except where sending failed."""
         self.ticket = 0
         """A counter that identifies the current request, so that replies to earlier ones can be dropped."""
 
@@ -91,7 +91,7 @@ class KeyRpc:
         raise NotImplementedError
 
     def on_internal_error(self) -> None:
-        """Abandon the exchange after one of its reply handlers has raised an exception; see `ErrorOwner`."""
+        """Abandon the exchange and report a failure to its client, because a reply handler has raised an exception."""
         raise NotImplementedError
 
 
@@ -139,7 +139,11 @@ class Batcher:
     def __init__(
         self, peers: Peers, errors: ErrorBoundary, runtime: Runtime, on_rpc_reply: Callable[[Link, m.BatchReply], None]
     ) -> None:
-        """`on_rpc_reply` gets the replies to batches that an `Rpc` has sent under its own number."""
+        """Create the batcher.
+
+        `on_rpc_reply` receives each `BatchReply` with a positive request number. Such a reply answers a batch that an
+        `Rpc` sent directly, not through this batcher.
+        """
         self._on_rpc_reply = on_rpc_reply
         self._peers = peers
         self._errors = errors
@@ -154,7 +158,10 @@ class Batcher:
         self._now_ms = 0
         self._now_s = -1.0
         self.flushes = 0
-        """Number of times that collected requests were sent. Requests made at the same count travel together."""
+        """Number of times that the collected requests were sent.
+
+        Requests that are queued while it has the same value are sent together.
+        """
         self.is_stopped = False
         self.protocol_error: m.MessageError | None = None
         """Set by an RPC while it handles a malformed reply. The link that delivered the reply is then closed."""
@@ -162,14 +169,17 @@ class Batcher:
     # -- the time of the current event
 
     def now_ms(self) -> int:
-        """Return the cluster time. After a `hold` the clock is read only once, for all keys that are handled."""
+        """Return the cluster's wall-clock time.
+
+        Between `hold` and `release` it is cached, to read the clock only once.
+        """
         now_ms = self._now_ms or self._wall_ms()
         if self._holds:
             self._now_ms = now_ms
         return now_ms
 
     def now_s(self) -> float:
-        """Return the monotonic time. After a `hold` the clock is read only once, for all keys that are handled."""
+        """Return the monotonic time. Between `hold` and `release` it is cached, to read the clock only once."""
         now_s = self._now_s if self._now_s >= 0.0 else self._monotonic_s()
         if self._holds:
             self._now_s = now_s
@@ -319,7 +329,10 @@ class Batcher:
             self._deliver(batch, position, reply)
 
     def notify(self, rpc: KeyRpc, index: int, reply: m.Message | NoReply) -> None:
-        """Pass a reply, or the reason for its absence, to `rpc`. An exception fails only that RPC, if that is safe."""
+        """Pass the reply of node `index`, or the reason why there is none, to `rpc`.
+
+        If its handler raises, only that RPC fails, unless the exception may mean corrupt node state.
+        """
         if not self.is_stopped:
             try:
                 rpc.on_reply(index, reply)
@@ -327,7 +340,7 @@ class Batcher:
                 self._errors.take(error, rpc)
 
     def on_lost(self, index: int) -> None:
-        """Deliver LOST for the requests to node `index` that were not sent on its current link."""
+        """Handle a lost connection to node `index`: report LOST for each unanswered request that was sent on it."""
         link = self._peers.nodes[index].link
         self.hold()
         try:
@@ -345,5 +358,5 @@ class Batcher:
 
 
 def item_number(batch_number: int, position: int) -> int:
-    """Return the request number of the item at `position` in a batch. An ordinary reply to the item carries it."""
+    """Return the request number of the item at `position` in a batch, for a reply to that item alone."""
     return batch_number - 1 - position

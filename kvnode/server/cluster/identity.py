@@ -1,21 +1,22 @@
 """Node identities: detect clones, wiped directories and restored backups, and determine when a node may serve (R1).
 
-A node's name is bound to one node id until the node is replaced, and its incarnation number only increases. Each node
-stores the bindings of the others on disk, and presents its own identity in every handshake. Each node also reports the
-generation of its data directory (see `generation`), and the others store the highest one. That detects a backup of the
-current incarnation, or a machine that was rolled back to a snapshot.
+A node presents its identity in every handshake: its name, the random id of its data directory, and its start count
+(incarnation). The other nodes store it on disk. The id must stay the same until the node is replaced, and the count
+must never decrease. Each node also reports a counter that grows with its writes (its `generation`), and the others
+store the highest value. That detects a backup taken since the node's last start, or a machine that was rolled back to a
+snapshot.
 
 A node that is not in the ring is a *candidate*. It is rejected but remembered, and keeps retrying, so that an operator
 can admit it (R44). A node that presents a known name with a different id has a new data directory, and is also a
 candidate.
 
-WELCOME is sent only after the binding is durable. A node with a new directory serves once more than half of the other
-nodes have welcomed it. A node with an existing directory first gives every other node the chance to reject it: it
-serves once each has welcomed it or has been found unreachable.
+A node accepts a peer (with WELCOME) only after the peer's identity is on disk. A node with a new directory serves once
+more than half of the other nodes have welcomed it. A node with an existing directory first gives every other node the
+chance to reject it: it serves once each has welcomed it or has been found unreachable.
 
-Generations travel over two links, the dialled one and the accepted one, so they can be reordered. Only values that
-cannot be reordered are compared: the generation that a process found at startup with those reported by earlier
-processes, and the generation in a HELLO with those reported over links that its sender dialled earlier.
+Two nodes have a connection in each direction, so generation reports can arrive out of order. Only two comparisons are
+therefore made. The generation that a new process found at startup is checked against the reports of earlier processes.
+The generation in a HELLO is checked against the reports on connections that its sender opened earlier.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ from kvnode.server.storage.engine import Engine
 from kvnode.server.storage.errors import REPLACE_NODE_ADVICE
 
 RESTORED_META: Final = "restored"
-"""Meta key for the digest of what a data directory was built from by `--restore`, in hexadecimal (R147)."""
+"""Name of the metadata value that identifies the backup from which this node was restored, by a hex digest (R147)."""
 _CANDIDATES_MAX: Final = 64
 _SAVE_S: Final = 0.25
 """Minimum interval between disk writes of the change counters (generations) of other nodes' data directories.
@@ -115,9 +116,9 @@ class Identities:
 
     @property
     def bound(self) -> dict[str, int]:
-        """The node id bound to each name.
+        """The id of each node's data directory, by node name, as far as this node knows them.
 
-        This node is included only once it may serve, because its directory may have been wiped.
+        This node's own id is included only once it may serve, because its directory may have been wiped.
         """
         own = {self.own.name: self.own.node_id} if self.may_serve else {}
         return own | {name: each.node_id for name, each in self._bindings.items()}
@@ -184,10 +185,11 @@ class Identities:
         }
 
     def _placing(self) -> int:
-        """Return the placement digest for handshakes, which two nodes in the same epoch must share.
+        """Return the hash of the replica placement that two nodes in the same epoch compare in their handshake.
 
-        In the first epoch of a restored cluster it also covers the backup, so that even release 0.4 refuses a node with
-        other data. Later rings name their members' ids, and a node that joins one gets its rows from them (R147).
+        In the first epoch after a restore, the hash also covers the backup, so that even release 0.4 refuses a node
+        that was restored from other data. Later epochs do not need that, because they list their members' ids, and a
+        joining node gets its data from those members (R147).
         """
         if self.restored_from and self._view.membership.number == EPOCH:
             return self._view.digest ^ int(self.restored_from, 16)
@@ -244,7 +246,10 @@ class Identities:
         )
 
     def _check_without_tags(self, name: str) -> tuple[str, str] | None:
-        """Return the rejection (code, text) for a node whose release lacks hash tags, or None to accept it (R163)."""
+        """Check a peer whose release predates the `hash_tags` setting. Return a rejection (code, text), or None (R163).
+
+        It is rejected if a store uses that setting, or if it was downgraded while store settings are being changed.
+        """
         if self._view.tagged:
             return codes.IDENTITY_REJECTED, (
                 f'{name} runs a release that does not know the hash tags of store "{min(self._view.tagged)}"; upgrade'
@@ -339,11 +344,9 @@ class Identities:
             self._unsaved.add(name)
 
     def tick(self, now_s: float) -> None:
-        """Write the other nodes' directory change counters (generations) to disk, at most once per `_SAVE_S`.
+        """Write to disk the latest change counters (generations) that other nodes have reported for their data.
 
-        Does not wait for the sync.
-
-        Also called at shutdown.
+        This happens at most once per `_SAVE_S`, and does not wait for the sync. It is also called at shutdown.
         """
         self._now_s = now_s
         if self._unsaved and now_s >= self._save_s:
@@ -371,7 +374,7 @@ class Identities:
         self._put(other, callback=on_durable)
 
     def last_version(self, name: str) -> int:
-        """Return the feature version of the latest process of node `name` that this node has bound, or 0."""
+        """Return the protocol feature version that node `name` reported in its latest accepted handshake, or 0."""
         return int(self._engine.load_meta(f"version/{name}") or b"0")
 
     def _put(self, binding: ProcessIdentity, callback: Callable[[], None] | None) -> None:

@@ -107,7 +107,7 @@ class Rpc:
     # -- called by the generator
 
     def place(self, key: bytes) -> Placement:
-        """Return the current placement of a row key, and move this RPC to that placement's epoch."""
+        """Return the current replicas and quorums of `key`, and make this RPC's requests carry the current epoch."""
         placement = self._rpcs.peers.view.of_key(key)
         self.epoch = placement.epoch
         return placement
@@ -280,7 +280,10 @@ class Inbox(Generic[T]):
             self._rpc.wake()
 
     def get(self) -> Waiting[T]:
-        """Return the oldest value, waiting for it if necessary. The producer must have its own deadline."""
+        """Return the oldest value, waiting for it if necessary.
+
+        The wait has no timeout, so the code that calls `put` must have its own deadline.
+        """
         while not self._values:
             yield from self._wait()
         return self._values.pop(0)
