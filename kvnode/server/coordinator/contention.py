@@ -24,7 +24,7 @@ Callback = Callable[[Result], None]
 CONTENDED_S: Final = 10.0
 """How long a key stays contended after the last sign of competition."""
 KEYS_MAX: Final = 4096
-"""Beyond this many contended keys, the one with the oldest sign of competition is forgotten."""
+"""Maximum number of keys remembered as contended between coordinators. The least recently contended is dropped."""
 
 
 class Contention:
@@ -71,10 +71,12 @@ class Contention:
         callback(result)
 
     def advise(self, link: Link, key: bytes) -> None:
-        """Tell the sender of a request whether `key` is contended. Call it before the reply, which may be the last.
+        """If coordinators are competing for `key`, tell a request's sender, so that it uses the key's first replica.
 
-        Requests from alternating zones keep a key contended. Otherwise its clients would return to their own zones at
-        intervals, only to preempt each other again.
+        Call this before replying, because the sender may not wait for anything after the reply.
+
+        A request from another zone than the previous one also counts as competition. Otherwise the clients would
+        periodically return to the replicas in their own zones, whose Paxos rounds would preempt each other again.
         """
         if not self._is_contended(key):
             return
@@ -87,7 +89,7 @@ class Contention:
             link.send(m.Contended(key[2:]))
 
     def own_zone_first(self, key: bytes, owners: tuple[int, ...]) -> tuple[int, ...]:
-        """Return the replicas `owners` with those in this node's zone first, unless `key` is contended."""
+        """Return the replicas `owners` with those in this node's zone first, unless coordinators compete for `key`."""
         if self._is_contended(key):
             return owners
         own = self._zone_of(self._peers.view.local)

@@ -36,9 +36,9 @@ from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Runtime
 
 _CAUGHT_UP_PART: Final = 0.25
-"""Fraction of its timeout that a scan may spend on each of two waits.
+"""Maximum fraction of its timeout that a scan waits for pending hints to arrive.
 
-It waits for pending hints to arrive, and for the other replicas to confirm that its ring is current.
+The same limit applies to its wait for other replicas to confirm that this node's ring is current.
 """
 _NOT_CONFIRMED: Final = (
     "no quorum: a complete scan needs more replicas to confirm that this node is up to date; start the"
@@ -113,18 +113,19 @@ class Scans:
             self._dispatch(request, scan)
 
     def _is_confirmed_by_client(self, scan: m.Scan) -> bool:
-        """Return whether the scan may skip asking other nodes if this node's ring is current (R164).
+        """Return whether this node may serve `scan` without asking other nodes if its ring is current (R164).
 
-        It may if the client uses the same stable ring, because the client then collects replies from a quorum.
+        It may if the client names the same ring and no change is in progress. The client then collects replies from a
+        quorum, which confirms the ring just as well.
         """
         view = self._view
         is_stable = view.is_active and not view.membership.is_joint and not view.is_fenced(scan.store)
         return is_stable and scan.epoch == view.epoch
 
     def _confirm_ring(self, rpc: Rpc, request: Request, scan: m.Scan) -> Steps:
-        """Continue the scan once enough replicas confirm that they use the same ring as this node [J18].
+        """Continue the scan once enough replicas confirm that they use the same ring as this node.
 
-        Their replies rule out that writes have completed in a newer ring.
+        Their replies rule out that writes have completed in a newer ring (J18 in docs/explanation/correctness.md).
         """
         view, until_s = self._view, self._clock.monotonic_s() + _CAUGHT_UP_PART * self._timeout_s
         while self._check_serves(request, scan):
@@ -177,8 +178,8 @@ class Scans:
     def _make_page(self, request: Request, scan: m.Scan, attempted: frozenset[bytes]) -> None:
         """Build a page and reply with it.
 
-        If the page includes keys that need recovery, recover them and build it again. The keys in `attempted` have
-        already been through recovery, and are not retried (R65).
+        If the local state of some keys may be stale, as after a restart, check them with the other replicas and build
+        the page again. The keys in `attempted` have already been checked, and are not retried (R65).
         """
         if not self._check_serves(request, scan):
             return
@@ -211,7 +212,11 @@ class Scans:
         return self._eventual.timestamp_if_clear(write)
 
     def _count(self, request: Request, scan: m.Scan, attempted: frozenset[bytes]) -> None:
-        """Reply with a count of keys, up to the work limit, after recovering the keys that need it (R107)."""
+        """Reply with the number of keys that `scan` selects, up to the work limit (R107).
+
+        Keys whose local state may be stale, as after a restart, are first checked with the other replicas. The keys in
+        `attempted` have already been checked, and are not retried.
+        """
         unrecovered: list[bytes] = []
         has_locks = self._view.of_partition(scan.store, 0).store.type == "value"
         reading = LiveRows(self._registers)

@@ -1,12 +1,12 @@
-"""Evict the least recently used keys of a store that is over its budget (R131, R158).
+"""Evict the least recently used keys of a store that exceeds its size limit, or *budget* (R131, R158).
 
 A replica must not drop a row by itself: it would forget a promise, and another replica could bring back an older value.
-An eviction is therefore an early expiry: a Paxos round that replaces one version of a value with a tombstone. The purge
-removes the tombstone later.
+An eviction is therefore an early expiry: a Paxos round that replaces one version of a value with a tombstone. Garbage
+collection removes the tombstone later.
 
-Each leader evicts its next key only if the keys that the other leaders would evict before it do not cover the excess.
-They all apply that rule to each other's reports, which approximates one LRU list for the whole store. The leader of the
-store's oldest key always proceeds, so they cannot wait for each other.
+One replica of each partition, its *leader*, evicts the partition's keys. The leaders report their oldest keys to each
+other. A leader evicts its next key only if evicting the older keys of the other leaders would not free enough, which
+approximates one LRU list for the whole store. The leader with the oldest key always proceeds, so there is no deadlock.
 
 At most `_RUNNING_MAX` rounds of a store run at once, and those that start together share their messages (R97). They do
 not count as repair traffic, because they must keep up with the clients' writes.
@@ -40,7 +40,10 @@ _RUNNING_BYTES_MAX: Final = 4 << 20
 _CHECKED_MAX: Final = 256
 """Maximum number of keys that one eviction pass examines."""
 _SCANNED_MAX: Final = 2048
-"""Maximum number of rows scanned per tick for keys to evict. Beyond it, keys from the LRU list are evicted instead."""
+"""Maximum number of rows read per tick to find old keys that are missing from the in-memory LRU list.
+
+Once it is reached, keys from the list are evicted instead.
+"""
 _RESCAN_S: Final = 10.0
 """Minimum time between two scans of a store that is over its budget, but has no known key to evict."""
 _FAILED_S: Final = 1.0
@@ -48,7 +51,7 @@ _FAILED_S: Final = 1.0
 
 
 class Evictor:
-    """Evicts the keys of one store in the partitions that this node leads."""
+    """Evicts the least recently used keys of one store, in the partitions for whose size this node is responsible."""
 
     def __init__(
         self,
@@ -70,7 +73,7 @@ class Evictor:
         self._wake = wake
         self._led: set[int] = set()
         self._latest = b""
-        """The row key of the store's latest write, if this node leads its partition. That key is not evicted."""
+        """The key of the store's latest write, which is not evicted; empty if another node is responsible for it."""
         self._running = 0
         self._running_bytes = 0
         self._scanned = 0
@@ -97,11 +100,11 @@ class Evictor:
         self._wake()
 
     def on_other_write(self) -> None:
-        """Note that the store has grown in partitions that another node leads, so the latest write is not local."""
+        """Stop protecting this node's latest written key from eviction, because another node has seen a later write."""
         self._latest = b""
 
     def tick(self, now_s: float) -> None:
-        """Update the set of partitions that this node leads, and evict keys if the store is over its budget."""
+        """Adopt any change in the partitions that this node evicts from, and evict if the store is over its limit."""
         if self._led is not self.gauge.led:
             self.recency.follow(self._led, self.gauge.led)
             self._led = self.gauge.led
@@ -111,7 +114,10 @@ class Evictor:
             self.recency.rescan(self._led)
 
     def offer(self, report: m.BudgetReport, now_s: float) -> None:
-        """Describe in `report` what this node would evict first."""
+        """Add to `report` the sizes and idle times of the keys that this node would evict first.
+
+        The other nodes compare them with their own keys, so that the oldest keys of the whole store are evicted first.
+        """
         if now_s >= self._offers_after_s and not self._is_behind():
             wanted_bytes = max(0, self.gauge.excess_bytes()) + self.gauge.bytes_max // 4
             report.leaving_bytes = self._running_bytes + self.recency.expired_bytes
@@ -167,9 +173,9 @@ class Evictor:
         return ahead_bytes
 
     def _begin(self, key: bytes) -> bool:
-        """Start the round that evicts a key's value, unless it has none or belongs to a lock.
+        """Start the Paxos round that evicts `key`, and return True. Skip a key that has no value or belongs to a lock.
 
-        Return False, and keep the key as the most recently used one, if it is busy or is the store's latest write.
+        Return False if the key is busy or is the store's latest write. It then counts as the most recently used key.
         """
         placement = self._rpcs.peers.view.of_key(key)
         if partition_of(key) not in self._led or not placement.is_local or is_lock_internal(key[2:]):

@@ -1,7 +1,7 @@
-"""Admit, delay or refuse the writes to stores that have a budget (R130, R160).
+"""Admit, delay or refuse the writes to stores that have a size limit, or *budget* (R130, R160).
 
-A store that refuses rejects a write that would take it over `bytes_max`. A store that evicts admits the write, and the
-leaders of its partitions then make room.
+The setting `when_full` decides what happens to a write that would take a store over `bytes_max`. With "refuse", it is
+rejected. With "evict", it is admitted, and other keys are then evicted to make room.
 
 Writes in flight are not in a store's size yet, and eviction can fall behind. A write therefore waits while either could
 take the store well over its budget, or while deletes in flight could make room for it. It waits at most `_WAIT_S`, and
@@ -62,13 +62,13 @@ class _Demand:
 
     def __init__(self, placement: Placement) -> None:
         self.placement = placement
-        """The placement of one of the keys that the request writes in this store."""
+        """The placement (replicas and quorums) of one of the keys that the request writes in this store."""
         self.growth_bytes = 0
         self.written_bytes = 0
 
 
 class Budgets:
-    """Enforces the budgets of all stores on this node."""
+    """Enforces the stores' size limits (`bytes_max`) on this node, by delaying or refusing writes and by evicting."""
 
     def __init__(
         self,
@@ -88,12 +88,15 @@ class Budgets:
         self._clock = clock
         self._broadcast = broadcast
         self._stores: dict[str, StoreConfig] = {}
-        """The settings from which `_budgets` was built. The view replaces them at every change."""
+        """The store settings from which `_budgets` was built.
+
+        Every change of the settings creates a new dictionary, so comparing identities detects it.
+        """
         self._budgets: dict[str, StoreBudget] = {}
         self._evictors: dict[bytes, Evictor] = {}
         self._waiting: dict[StoreBudget, list[_Waiting]] = {}
         self._fetched: dict[Request, dict[bytes, int]] = {}
-        """For each transaction that is being readmitted, the sizes of its keys as fetched from other replicas."""
+        """The sizes of a transaction's keys as read from other replicas, kept while its size check is repeated."""
         self._listener: Callable[[bytes, KeyState, KeyState], None] = self._on_change
 
     def tick(self, now_s: float) -> None:
@@ -222,7 +225,7 @@ class Budgets:
         return demands
 
     def _remedy(self, budget: StoreBudget, size_bytes: int, demand: _Demand) -> str:
-        """Return what must happen before a store of `size_bytes` has room for `demand`, or "" if it has."""
+        """Return "" if a store of `size_bytes` has room for the write `demand`, or else advice for the error."""
         bytes_max = budget.gauge.bytes_max
         if max(demand.growth_bytes, demand.written_bytes) > bytes_max:
             return _WRITE_LESS
@@ -252,7 +255,10 @@ class Budgets:
     # -- the keys of a transaction on other replicas
 
     def _remote_steps(self, message: Any, steps: list[Step]) -> list[tuple[Step, Placement, int]]:
-        """Return a transaction's steps whose keys' sizes must be fetched, each with its placement and a replica."""
+        """Return the writes of a multi-key transaction for which the key's current size must be read from another node.
+
+        Each comes with its key's placement and the index of the replica to ask.
+        """
         remote: list[tuple[Step, Placement, int]] = []
         if isinstance(message, m.Mutate) and message.action == m.ATOMIC:
             for step in steps:
@@ -272,7 +278,10 @@ class Budgets:
         until_s: float,
         resume: Resume,
     ) -> Steps:
-        """Read the sizes of the keys in `remote`, one at a time to bound memory, and begin the transaction again."""
+        """Read the sizes of a transaction's keys from the replicas in `remote`, and then retry its admission.
+
+        The keys are read one at a time, to bound memory.
+        """
         fetched: dict[bytes, int] = {}
         for step, placement, replica in remote:
             if self._clock.monotonic_s() < until_s:

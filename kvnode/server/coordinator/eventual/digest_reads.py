@@ -1,9 +1,9 @@
 """The first try of an eventual read with R > 1: compare digests, as Cassandra does, instead of fetching values (R31).
 
 If R - 1 other replicas have the digest of the local one, they have the same visible version, so the local value is the
-result and nothing needs repair. The requests of a frame's reads share one message and one reply for each node (R97).
-After any other digest, or once too few replicas remain, the caller reads the full states instead. A waiting
-read holds no value in memory.
+result and nothing needs repair. Reads that arrive together share one request and one reply for each node (R97). If a
+digest differs, or too few replicas remain, the caller reads the full states instead. A waiting read holds no value in
+memory.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from kvnode.server.coordinator.request import Request
 
 
 class DigestRead(KeyRpc):
-    """Waits for the digests of one key, and then calls `on_done`."""
+    """One eventual read that compares the replicas' digests of a key, and tells `on_done` whether R of them agree."""
 
     __slots__ = ("_on_done", "agreeing", "deadline_s", "digest", "key", "placement", "r", "request")
 
@@ -58,7 +58,7 @@ class DigestRead(KeyRpc):
         self._count()
 
     def on_reply(self, index: int, reply: m.Message | NoReply) -> None:
-        """Handle a rejection or a missing reply."""
+        """Handle node `index` rejecting the digest request, or not replying to it."""
         self._count()
 
     def _count(self) -> None:

@@ -1,12 +1,12 @@
 """Eventual reads and writes: Dynamo-style R and W quorums with last-write-wins and read repair (R27, R29, R31).
 
-An eventual write is stored in the key's overlay, next to the Paxos register (see `core.paxos.register`). Its version
-consists of a base, which is the latest strong write that it has seen, and an HLC timestamp, so it never overrides a
-strong write that it has not seen (R7).
+A replica stores a key's latest eventual write beside the key's Paxos state (see `core.paxos.register`). The write's
+version has two parts: its *base*, which is the ballot of the latest strong write that it has seen, and a hybrid logical
+clock timestamp. An eventual write therefore never overrides a strong write that it has not seen (R7).
 
 A write gets its timestamp once, at a replica (R25); sent twice with two timestamps, it would be two writes (C2). The
-base must be a *chosen* change. An undecided proposal for the key is given a moment to commit first, and a timestamp or
-token supplied by a client is used only once its base is known to be chosen (R7).
+base must have been chosen by Paxos. A write therefore waits briefly for any undecided proposal of its key, and a
+version that a client supplies is used only once its base is known to be chosen (R7).
 
 `replication` sends a write once it has its version.
 """
@@ -85,7 +85,10 @@ class EventualWrite(PendingWrite):
         self.ttl_ms = 0
 
     def assign(self, version: Version, is_absent: bool) -> None:
-        """Give the write its version, and build its entry. `is_absent` is whether it builds on an absent key."""
+        """Give the write its version, and encode it in the form that replicas store.
+
+        `is_absent` is true if the key had no value in the strong state on which the version is based.
+        """
         created_ms = timestamp_to_ms(version_timestamp(version))
         expires_ms = created_ms + self.ttl_ms if self.ttl_ms and self.content else 0
         self.entry = entry_make(body_pack(version, expires_ms, created_ms, self.content), absent=is_absent)
@@ -165,7 +168,10 @@ class Eventual:
             rpc.run(self._when_clear(rpc, write, self._reply_timestamp))
 
     def timestamp_if_clear(self, write: EventualWrite) -> bytes:
-        """Return the version that `write` would get, packed for the client, or empty bytes if it must wait (R107)."""
+        """Return the encoded version that `write` would get now, without writing anything (R107).
+
+        Return empty bytes if an undecided strong write or a transaction on the key prevents assigning a version.
+        """
         if not self._is_clear(write.key, write.token):
             return b""
         key_state = self._registers.get(write.key).latest
@@ -216,7 +222,10 @@ class Eventual:
             proceed(write)
 
     def _may_be_base(self, key: bytes, version: Version) -> bool:
-        """Return whether a write may build on the base of a client's `version`, after a strong read of the key (R7)."""
+        """Return whether the strong write that a client-supplied `version` refers to is acceptable as its base (R7).
+
+        Call this after a strong read of the key, so that the local replica knows the latest chosen write.
+        """
         register = self._registers.get(key)
         return not is_unconfirmed(version, register.latest) or is_past(version, register)
 
@@ -277,7 +286,7 @@ class Eventual:
         return request.is_open
 
     def _write_when_confirmed(self, rpc: Rpc, write: EventualWrite, version: Version) -> Steps:
-        """Submit a write once a strong read has confirmed the base of its client-supplied `version`.
+        """Submit a write once a strong read has confirmed the strong write on which the client's `version` is based.
 
         A client may resend a write with the same version any number of times (R25). A version that no coordinator
         issued is rejected, because the ballot in it could outrank every future ballot (R7).
@@ -352,7 +361,11 @@ class Eventual:
             self._compare_digests(request, key, placement, r, deadline_s)
 
     def _compare_digests(self, request: Request, key: bytes, placement: Placement, r: int, deadline_s: float) -> None:
-        """Ask the other replicas for digests, unless the local state could not be the result even if they agreed."""
+        """Start an eventual read by comparing the other replicas' digests with the local one.
+
+        Read their full states instead if the local value may be out of date even when they agree, for example because
+        the key has an undecided proposal.
+        """
         register, view = self._registers.get(key), self._peers.view
         key_state = register.durable
         is_unsettled = bool(register.needs_recovery or key_state.accepted_ballot) or has_write_intent(key_state)

@@ -2,21 +2,22 @@
 
 A hint is created in three cases:
 
-- An overlay entry, proposal or commit notification is sent while a replica is disconnected or suspected.
+- An eventual write, proposal or commit notification is sent while a replica is disconnected or suspected.
 - A replica becomes suspected, loses its link or rejects a message. It gets a hint for every recently sent key that it
   has not acknowledged (see `unacked`).
 - A node that is not a replica accepts a w="any" write. It stores the whole entry for each replica.
 
 A hint never counts towards a strong quorum or a numeric W (R28). On delivery, the node sends its current state of the
-key: the committed record and the overlay, never a proposal (R13). The hint waits while a proposal is undecided. A hint
-therefore cannot resurrect a deleted or purged key. The receiver applies it by R12, R29 and R37.
+key: the committed record and the latest eventual write, never a proposal (R13). The hint waits while a proposal is
+undecided. A hint therefore cannot resurrect a deleted or purged key. The receiver keeps only what is newer than its own
+state (R12, R29, R37).
 
 The hint's row (see `store`) is written before the key's row, in the same group commit or an earlier one. It is
 therefore durable when the write is acknowledged, and needs no sync of its own.
 
 Hints are sent in batches, one batch at a time per node. The target applies a batch in one event-loop iteration and one
-group commit, and replies once. The next batch follows when the repair budgets of both nodes allow it. A node
-with clients blocks for about a millisecond, and a slow target throttles the sender.
+group commit, and replies once. The next batch follows when both nodes' rate limits for repair allow it. A batch blocks
+a node with clients for about a millisecond, and a slow target throttles the sender.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ BATCH_HINTS: Final = 32
 """Hints per batch; about half a millisecond of work on each side."""
 _BATCH_BYTES: Final = 32 * 1024
 IDLE_FACTOR: Final = 8
-"""An idle node without a configured rate sends batches of this many times the size."""
+"""The factor by which batches of hints are larger if the node is idle and no repair rate limit is configured."""
 _REPLY_S: Final = 30.0
 """Timeout for the reply to a batch. The target may have dropped the reply because its outbox was full."""
 _EXAMINED_MAX: Final = 64
@@ -60,14 +61,15 @@ _BACKFILLS_MAX: Final = 256
 A batch holds the keys sent in about one second.
 """
 _KEYS_PER_TICK: Final = 256
-"""Keys processed per tick; about a millisecond of work."""
+"""Maximum number of hints that one tick creates for unacknowledged keys, or expires; about a millisecond of work."""
 _REFUSED_S: Final = 0.25
-"""Minimum interval between two passes that create hints for nodes that rejected a write because of its epoch.
+"""Minimum interval between two rounds of creating hints for nodes that rejected a write from another epoch (ring).
 
-It must be short enough that the pass precedes the heartbeat reply that would mark the rejected keys as delivered.
+It must be short enough that the hints are created before the node's next heartbeat reply, which would make the rejected
+keys count as delivered.
 """
 _LATER_S: Final = 1.0
-"""Pause before the next batch after the target has deferred a hint."""
+"""Pause before the next batch of hints, after the target has replied that it cannot apply some hint yet."""
 
 
 def _hints_message(number: int, epoch: int, fields: list[bytes], mark: int, version: int) -> m.Message:
@@ -103,15 +105,16 @@ class Hints:
         self._losses: defaultdict[int, int] = defaultdict(int)
         self._lossy = 0
         self._refusing = 0
-        """Bitmask of the nodes that have rejected an eventual write because of its epoch."""
+        """Bitmask of the nodes that rejected an eventual write because they use another ring, and so need hints."""
         self._backfill_s = 0.0
-        """Earliest monotonic time at which hints are next created for the nodes in `_refusing`."""
+        """Earliest monotonic time at which hints are next created for the nodes that rejected writes (`_refusing`)."""
         self._delivering: set[int] = set()
         """Nodes to which hints are being delivered."""
         self._marks: dict[int, int] = {}
-        """The latest mark (count of purged keys) that each target node has reported in this epoch.
+        """For each target node, the count of purged tombstones that it last reported in this epoch.
 
-        Hints that carry the mark may deliver records from below the target's purge floors (R145).
+        The count is sent back with the hints. The target can then tell that it has not purged a key since the hint was
+        read, and may accept a record with an old ballot (R145).
         """
         self._available = 0
         if self.is_on:
@@ -173,7 +176,7 @@ class Hints:
             self.unacked.acknowledge(index, sent_s)
 
     def on_refused(self, link: Link, refused: m.Refused) -> None:
-        """Handle a rejection: arrange hints for updates that the node may have missed, and notify the RPC."""
+        """Handle a replica's rejection: arrange hints for updates that it may have missed, and notify the RPC."""
         if refused.code == codes.STALE_EPOCH and not refused.number:  # an entry that no RPC waits for
             # mark: entry-refused-for-epoch
             self._refusing |= 1 << link.index
@@ -218,7 +221,10 @@ class Hints:
                 rpc.run(self._deliver(rpc, target))
 
     def backlog(self, target: int) -> tuple[int, bool]:
-        """Return the number of hints for node `target`, or -1 if more may follow, and whether any were lost (R113)."""
+        """Return the number of hints pending for node `target`, and whether any hints for it were dropped (R113).
+
+        The number is -1 if it is not known yet, or if hints cannot be delivered to the node now.
+        """
         queue = self.queues.by_node.get(target)
         if queue is None or not self.is_on:
             return 0, False
@@ -356,7 +362,10 @@ class Hints:
         return records, size_bytes
 
     def _end_obsolete(self, target: int, queue: HintQueue, key: bytes, hint: Hint) -> None:
-        """End a hint whose target is no longer a replica. A write that it stores is passed on first (R43)."""
+        """Remove a hint whose target is no longer a replica of `key`.
+
+        If the hint holds a w="any" write, that write is first passed on to the current replicas (R43).
+        """
         if hint.version:
             entry, is_replica = self._rows.entry(target, key), self._view.of_key(key).members & self._view.local_bit
             # the hint is not on disk yet, or the local replica would reject the write

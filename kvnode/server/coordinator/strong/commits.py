@@ -86,7 +86,8 @@ class Commits:
     def on_unknown_ballot(self, link: Link, unknown: m.UnknownBallot) -> None:
         """Send the committed record to a replica that was notified of a ballot that it does not hold (R12).
 
-        If the record cannot be sent now, store a hint instead. A settled tombstone is never sent (R38).
+        If the record cannot be sent now, store a hint instead. A tombstone that all replicas have marked as final is
+        never sent, because the receiver may already have purged it (R38).
         """
         key = unknown.key
         key_state = self._registers.get(key).durable

@@ -6,8 +6,8 @@ while (`core.health_table`). A dead or slow replica therefore costs an occasiona
 latency. Only reads are hedged, because they have no side effects.
 
 Reads that are queued together for a key share one quorum read. A read never joins one whose requests were already sent.
-The reads of one frame query the same replicas, so that their requests share a message (R97). `core.paxos.quorum_read`
-evaluates the digests, and `rounds` passes in the replies and acts on the returned `Found`.
+Reads that arrive in one network frame query the same replicas, so that their requests share a message (R97).
+`core.paxos.quorum_read` evaluates the digests, and `rounds` passes in the replies and acts on the returned `Found`.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ class Reading:
         self.queried = 0
         """Bitmask of the remote replicas that were queried and have not failed."""
         self.unsent = 0
-        """Bitmask of the replicas whose links did not take a request."""
+        """Bitmask of the replicas to which a request could not be sent, and which this read does not try again."""
         self.first = 0
         """Bitmask of the replicas that were queried before the read was hedged."""
         self.latest = 0
@@ -145,10 +145,13 @@ class StrongReads:
         """By node index, the number of hedges that the node has caused since its last reply."""
         self._is_armed = False
         self._turn = 0
-        """Counts the frames with reads. The reads of one frame query the replicas in the same order."""
+        """A counter that rotates the order in which replicas are queried.
+
+        It advances once per outgoing batch, so that the reads of one batch query the same replicas and share messages.
+        """
         self._turn_at = -1
         self._order: tuple[int, ...] = ()
-        """The cached order in which this frame's reads query the replicas in the bitmask `_ordered_members`."""
+        """The order in which the current batch of reads queries the replicas in the bitmask `_ordered_members`."""
         self._ordered_members = 0
         self._completed = 0
 
@@ -315,10 +318,10 @@ class StrongReads:
         return WAIT
 
     def _on_state(self, reading: Reading, state: ReplicaState) -> Found:
-        """Handle a replica's full state.
+        """Handle the full state that a replica sent because this node lacks the key's chosen record.
 
-        If it has the missing record or a later committed one, commit that locally and return it. A record below the
-        local purge floor cannot be committed, and needs a round (R12).
+        If the state has that record or a later committed one, commit it locally and return its value. The local replica
+        may refuse a ballot older than the tombstones that it has purged; the read then needs a Paxos round (R12).
         """
         missing = reading.missing
         if state.committed_ballot >= missing:
@@ -405,7 +408,10 @@ class StrongReads:
             self._timers.call_later(self.hedge.delay_s, self._check_hedges)
 
     def _hedge(self, reading: Reading) -> None:
-        """Query all remaining replicas, and count the hedge against those that were queried first."""
+        """Hedge a slow read by querying all remaining replicas.
+
+        The delay is counted against the replicas that were queried first, so that a node that is often slow is avoided.
+        """
         now_s, others = self._clock.monotonic_s(), reading.placement.others
         reading.is_hedged, reading.hedged_s, reading.first = True, now_s, reading.queried
         self._hedged[reading.rpc] = self._open.pop(reading.rpc)

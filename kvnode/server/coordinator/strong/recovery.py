@@ -58,7 +58,10 @@ class Recovery:
         self._clock, self._timers = runtime.clock, runtime.timers
         self._grace_until_s = runtime.clock.monotonic_s() + STARTUP_GRACE_S
         self._waiting: dict[bytes, list[tuple[float, Callback]]] = {}
-        """The waiters for each key, each with its monotonic deadline. A deadline of 0 waits for one query only."""
+        """For each key being recovered, the callbacks that wait for it, each with its monotonic deadline.
+
+        A deadline of 0 means that the callback waits for one query of the replicas, without retries.
+        """
         self._next: list[bytes] = []
         """Keys for the next query, which is sent at the end of this event-loop iteration."""
         self._later: list[bytes] = []
@@ -67,7 +70,7 @@ class Recovery:
 
     @property
     def has_room(self) -> bool:
-        """Whether more background queries, which no request waits for, may be submitted."""
+        """Whether `check_status` may be called for more keys, because fewer than `KEYS_MAX` are being recovered."""
         return len(self._waiting) < KEYS_MAX
 
     @property
@@ -113,14 +116,17 @@ class Recovery:
             self._enqueue(key, until_s, on_key)
 
     def check_status(self, key: bytes, callback: Callback) -> None:
-        """Query the outcome of the key's proposal in the background.
+        """Ask the other replicas, in the background, whether the proposal that this node accepted for `key` was chosen.
 
-        `callback` receives whether the replies revealed it.
+        `callback` receives True if their replies revealed the key's chosen value.
         """
         self._enqueue(key, 0.0, callback)
 
     def when_caught_up(self, deadline_s: float, callback: Callable[[], None]) -> None:
-        """Call `callback` once all hints for this node have arrived, or `deadline_s` or the grace period has passed."""
+        """Call `callback` once the other nodes have delivered their hints to this restarted node.
+
+        The wait ends early at `deadline_s`, or `STARTUP_GRACE_S` after startup.
+        """
         if self._registers.awaited and self.is_starting:
             self._catching_up.append((deadline_s, callback))
         else:
@@ -278,7 +284,7 @@ class Recovery:
     # -- periodic work
 
     def tick(self, now_s: float) -> None:
-        """Release expired waiters, and retry queries."""
+        """Call back the requests that can wait no longer for recovery, and retry queries that got too few replies."""
         catching_up, self._catching_up = self._catching_up, []
         for deadline_s, callback in catching_up:
             if now_s < deadline_s:
