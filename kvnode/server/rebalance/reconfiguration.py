@@ -1,7 +1,7 @@
 """Validate, propose, drive and complete membership changes (R39, R43).
 
-The ring that follows epoch e is decided once, by an ordinary strong create of a key that exists only in e. Concurrent
-proposers therefore agree on one ring, and later ones learn it.
+The ring that follows epoch e is decided once, by an ordinary linearizable create-if-absent of a key that belongs to e.
+Concurrent proposers therefore agree on one ring, and later ones learn it.
 
 The driver of a change keeps no state: each step follows from the ring and the nodes' progress reports. The driver is
 the first live node in name order. Another node takes over as soon as it fails, and two concurrent drivers are harmless.
@@ -39,13 +39,16 @@ _PROPOSE_MS: Final = 5000
 _WITHOUT_QUORUM_S: Final = 30.0
 """A change is aborted automatically after it has left some key without a quorum for this long."""
 _SHOWN: Final = ("epoch", "have", "wanted", "leaving", "bytes", "keys", "received_bytes", "filled", "to_fill")
-"""The fields of a progress report that the command line receives. Release 0.4 lacks the last four."""
+"""The fields of a node's progress report that are passed on to the CLI. Release 0.4 does not report the last four."""
 
 Reports = dict[str, dict[str, Any]]
 
 
 class Reconfiguration:
-    """Handles requests for membership changes, and drives the change in progress if this node is its driver."""
+    """Handles requests for membership changes, and completes or aborts the change in progress.
+
+    Only one node at a time does the latter: the first live node in name order.
+    """
 
     def __init__(
         self,
@@ -204,9 +207,9 @@ class Reconfiguration:
         raise ChangeRejected(f"unknown membership change {change.what!r}")
 
     def _begin_apply(self, epoch: Epoch, target: RingRecord, waiting: dict[str, Candidate]) -> Epoch:
-        """Return the joint epoch that applies the ring `target` from a cluster file.
+        """Return the transitional epoch, with both rings, that starts the change to a cluster file's ring `target`.
 
-        Host labels are introduced only once every node can read them (R124).
+        The cluster begins to spread replicas over hosts only once every node's release supports that (R124).
         """
         unready = [] if epoch.ring.has_hosts else self._unready_for_hosts(epoch)
         if unready and not epoch.ring.difference(target) and not placement.is_spread(epoch.ring, epoch.addresses):
@@ -217,7 +220,7 @@ class Reconfiguration:
         return membership.begin_apply(epoch, target, waiting, may_spread=not unready)
 
     def _unready_for_hosts(self, epoch: Epoch) -> list[str]:
-        """Return the names of the live members that are not connected, and so may be too old to read host labels."""
+        """Return the live members that are not connected, and so may be too old to spread replicas over hosts."""
         alive = {node.id for node in epoch.ring.nodes if node.node_id not in epoch.dead}
         peers = [self._peers.nodes[index] for index in self._view.others if self._view.names[index] in alive]
         return [peer.name for peer in peers if peer.link is None]
@@ -390,10 +393,10 @@ class Reconfiguration:
         return all(not voters.joining or voters.can_finish_change(whole) for voters in self._view.voters)
 
     def _blocks_quorum(self, reports: Reports) -> bool:
-        """Return whether some key has lacked a quorum for too long although it would have one in the old ring.
+        """Return whether the membership change has left some key without a quorum for too long.
 
-        A connected node that cannot adopt the ring, for example because its disk failed, does not count towards a
-        quorum.
+        Keys that would lack a quorum in the old ring too are ignored. A connected node that cannot adopt the new ring,
+        for example because its disk failed, does not count towards a quorum.
         """
         view, now_s, up = self._view, self._clock.monotonic_s(), self._peers.up
         number, names = view.membership.number, view.names
@@ -413,7 +416,7 @@ def _check_cleaned_up(epoch: Epoch, reports: Reports) -> None:
 
 
 def _check_candidates(joint: Epoch, waiting: dict[str, Candidate]) -> None:
-    """Raise ChangeRejected if `joint` has host labels, and admits a node that cannot read them."""
+    """Raise ChangeRejected if the change `joint` admits a node too old for a ring that spreads replicas by host."""
     assert joint.next is not None
     if joint.ring.has_hosts or joint.next.has_hosts:
         admitted = {node.node_id for node in joint.next.nodes}

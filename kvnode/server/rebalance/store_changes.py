@@ -1,12 +1,14 @@
-"""Change the store settings that the cluster has decided (R120, R121).
+"""Change the store settings on which the cluster has agreed (R120, R121).
 
-The settings are part of the epoch, so a change is an epoch with the same ring. It is chosen, stored, passed on and
-announced to clients like any other (`reconfiguration`, `kvnode.server.cluster.epochs`).
+The settings are part of the *epoch*, the numbered cluster configuration that also holds the ring. A change creates a
+new epoch with the same ring, which is chosen, stored and announced like one for a membership change (`reconfiguration`,
+`kvnode.server.cluster.epochs`).
 
 A change of a store's type or `hash_tags` takes three epochs. It needs every node, because one node may hold the only
 copy of a write:
 
-1. The store is fenced. Each node finishes the writes that it has admitted, and reports that it holds no data of it.
+1. The store is *fenced*: new writes are blocked. Each node finishes the writes that it has admitted, and reports that
+   it holds no data of the store.
 2. The epoch advances, so that replicas reject the messages that those writes left in flight. Each node reports again.
 3. The new settings take effect. If a report was missing or showed data, the fence is lifted instead.
 
@@ -63,7 +65,7 @@ class Report(NamedTuple):
     epoch: int
     ids: dict[str, int]
     is_drained: bool
-    """Whether all writes that the node admitted before the store was fenced had ended when it checked for data."""
+    """Whether all writes that the node admitted before the store was blocked had ended when it checked for data."""
     holds: list[str]
     """The queried stores of which the node has data."""
     tables: Tables
@@ -110,7 +112,10 @@ class StoreChanges:
         self._limits = limits
         self._audit = audit
         self._fence = (0, inf)
-        """The latest epoch that blocks a store, and the monotonic time at which this node may unblock it."""
+        """The number of the latest epoch that blocks writes to a store, and the monotonic time at which to unblock it.
+
+        By that time, the change of settings that blocked the store counts as abandoned.
+        """
 
     def handlers(self) -> dict[type[m.Message], Any]:
         """Return the handlers of this component, by message type."""
@@ -199,10 +204,11 @@ class StoreChanges:
     # -- deciding
 
     def decide(self, rpc: Rpc, wanted: Tables, *, is_forced: bool, is_dry: bool = False) -> Waiting[list[Change]]:
-        """Make `wanted` the cluster's settings, and return the changes. Raises ChangeRejected.
+        """Get the cluster to agree on the store settings `wanted`, and return the changes. Raises ChangeRejected.
 
-        `wanted` must be derived from the settings that the view has at the time of the call. Before the cluster has a
-        record, `is_forced` also overrides settings that `wanted` does not change, but on which the nodes disagree.
+        `wanted` must be derived from the settings that this node uses at the time of the call. Until the cluster first
+        agrees on settings, the nodes' files may differ; `is_forced` then overrides the other nodes' differing settings
+        instead of failing. With `is_dry`, the change is only checked.
         """
         if DEFAULT_STORE not in wanted:
             raise ChangeRejected(f"the store settings lack [stores.{DEFAULT_STORE}]")
@@ -246,7 +252,10 @@ class StoreChanges:
         return bool(names) and all(name in reports and reports[name].tables == tables for name in names)
 
     def _check_ready(self, epoch: Epoch, reports: Reports, retyped: list[str]) -> Epoch:
-        """Return `epoch` with its node ids (R44). Raises ChangeRejected if the settings cannot change now."""
+        """Raise ChangeRejected if the store settings cannot change now, for example because too few nodes are up.
+
+        Otherwise return `epoch` with the nodes' current ids, from which to build the next epoch (R44).
+        """
         if not epoch.stores.tables and (outdated := self._outdated(m.MIN_VERSION_STORES)):
             raise NoRecordYet(
                 "the cluster can decide store settings only when every node runs release 0.4 or later; upgrade and"
@@ -263,7 +272,7 @@ class StoreChanges:
         return self._reconfiguration.bind(epoch, {name: {"ids": report.ids} for name, report in reports.items()})
 
     def _check_versions(self, wanted: Tables) -> None:
-        """Raise ChangeRejected if `wanted` adds hash tags that a node would ignore (R163)."""
+        """Raise ChangeRejected if `wanted` enables a store's `hash_tags` while a node is too old for them (R163)."""
         added = sorted(set(store_record.tagged(wanted)) - self._view.tagged)
         if added and (outdated := self._outdated(MIN_VERSION_TAGS)):
             raise ChangeRejected(
@@ -272,7 +281,7 @@ class StoreChanges:
             )
 
     def _outdated(self, version: int) -> list[str]:
-        """Return the nodes whose latest handshake reported a feature version below `version`."""
+        """Return the names of the peers whose protocol version, as of their latest handshake, is below `version`."""
         peers = [self._peers.nodes[index] for index in self._view.others]
         return [
             peer.name
@@ -296,7 +305,7 @@ class StoreChanges:
         return epoch
 
     def _await_empty(self, rpc: Rpc, epoch: Epoch, wanted: Tables, until_s: float) -> Steps:
-        """Wait until every node has drained its writes in `epoch`, and has no data of the fenced stores."""
+        """Wait until every node reports no writes in progress and no data in the stores that `epoch` blocks."""
         while self._view.membership.number <= epoch.number:
             reports = yield from self._gather(rpc, list(epoch.stores.fenced))
             _check_no_data(reports, self._view.store_tables, wanted)
@@ -334,14 +343,17 @@ class StoreChanges:
         return following
 
     def _lift(self, rpc: Rpc, epoch: Epoch) -> Steps:
-        """Try to unblock the stores that `epoch` fences, without changing a setting. If that fails, `tick` retries."""
+        """Try to allow writes again to the stores that `epoch` blocks, leaving their settings unchanged.
+
+        If that fails, `tick` retries.
+        """
         try:
             yield from self._advance(rpc, epoch, epoch.stores._replace(fenced=()))
         except ChangeRejected:
             return
 
     def tick(self, now_s: float) -> None:
-        """Unblock fenced stores if the change of settings that fenced them was abandoned."""
+        """Allow writes to a store again if the change of settings that blocked them was abandoned."""
         epoch = self._view.membership
         if not epoch.stores.fenced:
             return
@@ -354,9 +366,10 @@ class StoreChanges:
 
 
 def _overridden(changes: list[Change], wanted: Tables, reports: Reports, *, is_forced: bool) -> list[Change]:
-    """Return the other nodes' own store settings that `wanted` would override, apart from those in `changes`.
+    """Return the further changes that `wanted` would cause on nodes whose own cluster files have other store settings.
 
-    Raises NoRecordYet if there are any, unless `is_forced` is true.
+    Settings that are already in `changes` are left out. Raises NoRecordYet if there are any further changes, unless
+    `is_forced` is true.
     """
     known = {(change.store, change.key) for change in changes}
     found = []

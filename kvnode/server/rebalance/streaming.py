@@ -1,10 +1,10 @@
 """Stream data to a key's new replicas during a membership change, and drop it from former replicas (R42, R43).
 
-While the ring is joint, each old replica scans the partitions that move and brings every new replica up to its own
-state. It sends the digest of a batch first (see `batches`), and then the records in which the receiver differs, with
-their ballots. A proposal that is not known to be chosen is never copied; it is first decided in the joint ring. Writes
-from before the ring was adopted must be on disk when the scan starts (R6). After each partition, the new replica
-durably records that it has everything from this sender.
+While the old and the new ring are both in effect, each old replica scans the partitions that move and brings every new
+replica up to its own state. It sends the digest of a batch first (see `batches`), and then the records in which the
+receiver differs, with their ballots. A proposal that is not known to be chosen is never copied; a Paxos round with
+quorums in both rings decides it first. Writes from before the ring was adopted must be on disk when the scan starts
+(R6). After each partition, the new replica durably records that it has everything from this sender.
 
 A node removes the rows that it no longer replicates in batches. An eventual write may exist only here, so it is first
 sent to the current replicas that lack it. A node that gains a range starts by dropping any rows left from an earlier
@@ -46,7 +46,10 @@ from kvnode.server.storage.engine import Engine
 
 _HANDED: Final = "handed/"
 _LEFT: Final = "left"
-"""Meta key for the number of the latest ring whose cleanup of unowned rows has finished."""
+"""The storage metadata key for the number of the latest ring whose cleanup has finished.
+
+The cleanup drops the rows that this node no longer replicates.
+"""
 _ENTERED: Final = "entered"
 NO_EPOCH: Final = 0
 """Epoch number of a node that is not participating in any ring."""
@@ -57,12 +60,18 @@ _PAUSE_S: Final = 0.002
 _BUSY: Final = "busy"
 _BUSY_S: Final = 0.05
 _FILLING_S: Final = 1.0
-"""How long after one node's latest batch of a new partition this node rejects records from other senders."""
+"""How long a new replica stays reserved for one sender of a partition, after that sender's latest batch.
+
+Other senders are told to wait meanwhile, so that the records are not sent twice.
+"""
 _FIRST_RETRY_S: Final = 0.02
 _RETRY_S: Final = 0.25
 _MOSTLY_LACKING: Final = 8
 _CHECK_S: Final = 1.0
-"""How long a former replica waits to learn which of its eventual writes the replicas have, before it sends all."""
+"""How long a former replica waits for the current replicas to say which of its eventual writes they already have.
+
+Without their replies, it sends them all of those writes.
+"""
 _UNDECIDED_S: Final = 0.02
 _STAGGER_S: Final = 0.2
 """Delay per position in the preference list before a replica runs a round to decide an undecided proposal."""
@@ -109,10 +118,11 @@ class Streaming:
         self._expected = 0
         """Number of partitions that this node must receive in the current ring."""
         self._lacking: dict[int, set[Voters]] = {}
-        """The partitions not yet fully received at the last check, each with the replicas and quorums of its keys."""
+        """The partitions not fully received at the last check, each with the replica sets of the keys to receive."""
         self._durable: dict[int, dict[str, Ballot]] = {}
-        """For each partition, the nodes that finished streaming it and their highest promised ballots, as stored on
-        disk.
+        """For each partition, the nodes that have finished streaming it here, each with its highest promised ballot.
+
+        This includes only what is already recorded on disk.
         """
         self._received: dict[int, dict[str, Ballot]] = {}
         """For each partition, the nodes that finished streaming it and their highest promised ballots.
@@ -120,11 +130,11 @@ class Streaming:
         Unlike `_durable`, this includes updates that are not yet on disk.
         """
         self._promised = NO_BALLOT
-        """Upper bound on the ballots that this node promised in earlier rings, excluding promises stored in rows."""
+        """An upper bound on the ballots that this node promised in earlier rings, apart from those in its rows."""
         self.leaving: list[int] = []
         """Partitions that still have rows to be dropped."""
         self._unclaimed: deque[int] = deque()
-        """The partitions with rows to drop on which no cleanup task has started yet."""
+        """The partitions that have rows which this node no longer replicates, and whose cleanup has not started yet."""
 
     def handlers(self) -> dict[type[m.Message], Any]:
         """Return the handlers of this component, by message type."""
@@ -150,8 +160,8 @@ class Streaming:
     def enter(self, callback: Callable[[], None]) -> None:
         """Invoke the callback once this node may participate in the current ring.
 
-        The node must not keep rows from an earlier ring for ranges that it gains (R42). It replies to no request until
-        they are durably removed.
+        A node that becomes a replica of some keys must first durably remove any rows of them that are left from an
+        earlier ring, because those keys may have been deleted since (R42). It answers no request until then.
         """
         view, number, ring_number = self._view, self._view.membership.number, self._ring_number
         is_new = any(self._is_new_to_some(partition) for partition in range(view.partitions))
@@ -209,7 +219,7 @@ class Streaming:
 
     @property
     def _ring_number(self) -> bytes:
-        """The current ring number, encoded as a meta value."""
+        """The current ring's number as 8 bytes, the form in which it is saved in the node's storage metadata."""
         return self._view.membership.number.to_bytes(8, "big")
 
     def _is_new_to_some(self, partition: int) -> bool:
@@ -239,7 +249,8 @@ class Streaming:
         """Stream partitions to one node until none is ready or the ring changes.
 
         The first retries are quick, because a node that has just learned of the ring needs a moment to adopt it and to
-        connect. A partition that keeps failing goes to the back, and no longer holds up its other receivers.
+        connect. A partition that keeps failing goes to the back of the queue, and its other replicas stop waiting for
+        this one to receive it first.
         """
         index, partitions, retry_s = delivery.index, order.ready[delivery.index], _FIRST_RETRY_S
         yield from sleep(0.0)  # a stream that starts another must not run it
@@ -307,13 +318,20 @@ class Streaming:
         return self._rpcs.peers.nodes[index].losses != losses
 
     def _selection(self, partition: int, sender: int, receiver: int) -> Selection:
-        """Return which keys of a partition `sender` streams to `receiver`, or hands over to it after the change."""
+        """Return which keys of a partition node `sender` must send to node `receiver`.
+
+        During a membership change, these are the keys of which `sender` is an old replica and `receiver` a next one.
+        Afterwards, they are the keys that `receiver` replicates and `sender` does not.
+        """
         if self._view.membership.is_joint:
             return self._batches.select(partition, lambda it: bool(it.members >> sender & it.joining >> receiver & 1))
         return self._batches.select(partition, lambda it: bool(~it.members >> sender & it.members >> receiver & 1))
 
     def _read(self, rpc: Rpc, start: bytes, selection: Selection) -> Waiting[Batch | None]:
-        """Read a batch when the repair budget allows, and decide its proposals. Returns None if the ring changes."""
+        """Read a batch of rows once the repair rate limit allows it, and wait until its Paxos proposals are decided.
+
+        Returns None if the ring changes meanwhile.
+        """
         yield from self._responder.pace(0, 0)
         began_s = self._clock.monotonic_s()
         batch = self._batches.read(start, selection)
@@ -326,10 +344,11 @@ class Streaming:
         return batch
 
     def _send(self, delivery: Delivery, batch: Batch, held: set[bytes], *, has_digests: bool) -> Waiting[bool]:
-        """Send the records of a batch whose fingerprints are not in `held`. Returns False if that fails.
+        """Send the records of `batch` that the receiver lacks. Returns False if that fails.
 
-        A receiver that holds only a few of them is sent all. It then knows the batch's digest from the records, and
-        need not read them again for the next sender.
+        `held` contains the per-key hashes of the records that it has. If it has only a few, it is sent the whole batch.
+        It can then compute the batch's digest from the message, and need not read the rows when the next sender offers
+        them.
         """
         if len(held) * _MOSTLY_LACKING < len(batch.fingerprints):
             held = set()
@@ -343,8 +362,8 @@ class Streaming:
     def _decide(self, rpc: Rpc, undecided: dict[bytes, Ballot]) -> Waiting[bool]:
         """Wait until the given proposals are decided. Returns False if the ring changes first.
 
-        Usually their coordinators finish them. Otherwise the replicas run a round in the joint ring, with staggered
-        starts: simultaneous rounds would preempt each other and any writer of the key.
+        Usually their coordinators finish them. Otherwise the replicas run a Paxos round, with staggered starts:
+        simultaneous rounds would preempt each other and any writer of the key.
         """
         left, since_s = dict(undecided), self._clock.monotonic_s()
         results: Inbox[Result] = Inbox(rpc)
@@ -369,7 +388,11 @@ class Streaming:
     # -- receiving
 
     def on_check(self, link: Link, message: m.CheckCommits) -> None:
-        """Reply whether this node holds a batch, and otherwise with the fingerprints of its own keys there (R143)."""
+        """Compare the digest of a batch of rows that another node offers with this node's own rows (R143).
+
+        Reply with the same digest if they match, and otherwise with a hash of each local key in the batch. A message
+        without a digest is an ordinary list of commits, and is passed to anti-entropy.
+        """
         if not message.digest:
             self._responder.on_check_commits(link, message)
             return
@@ -402,7 +425,11 @@ class Streaming:
         return True
 
     def on_records(self, link: Link, message: m.Records) -> None:
-        """Apply records. Count those of a new partition, and remember their digest for the next sender's check."""
+        """Apply the records that another node has sent.
+
+        If this node is a new replica of their partition, also count them as progress and remember their digest, so that
+        the next sender can skip the batch.
+        """
         fields = message.fields
         if not self._responder.on_records(link, message) or not fields:
             return
@@ -564,7 +591,7 @@ class Streaming:
         return [key for key in entries if whole + holders[batch.fingerprints[key]] >= majority]
 
     def _leftover_rows(self, partition: int) -> Generator[list[tuple[bytes, KeyState]], None, None]:
-        """Yield, in batches, the rows of a partition that this node must not keep as a new replica."""
+        """Yield, in batches, the rows from earlier rings that this node must drop before it replicates `partition`."""
         prefix = partition.to_bytes(2, "big")
         after, is_last = prefix, False
         while not is_last:
@@ -574,9 +601,10 @@ class Streaming:
                 yield [(key, key_state) for key, key_state in rows if self._is_leftover(key)]
 
     def _is_leftover(self, key: bytes) -> bool:
-        """Return whether this node must drop the row `key` before it becomes a replica of the partition.
+        """Return whether the row `key` is from an earlier ring, and must be dropped before this node replicates it.
 
-        That includes rows in the wrong partition, which a restore with other settings than the cluster's leaves behind.
+        Rows in the wrong partition count too. They result from restoring a backup with other settings than the
+        cluster's.
         """
         return not self._view.is_row_key(key) or self._is_new_to(self._view.of_key(key))
 
