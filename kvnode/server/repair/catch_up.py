@@ -1,15 +1,15 @@
 """Catching up: how a node that was down, cut off or frozen learns that it has the writes that it missed (R113).
 
 The node asks each peer for its *backlog*, the hints that the peer holds for it, until the peer reports none. If the
-peer has dropped hints, the node also waits for anti-entropy with it. While any peer is awaited, the node checks each
+peer has dropped hints, the node also waits for anti-entropy with it. While it waits for any peer, the node checks each
 key with the other replicas before an eventual operation uses it (R65).
 
-The cause decides only when the node gives up on a peer:
+When the node stops waiting for a peer depends on why it missed writes:
 
-- After a start, it awaits the peer for as long as the two are connected.
-- After an outage, it also reports itself as degraded, which must end. It therefore gives up once the backlog has not
-  shrunk for `reconnect_max_s + heartbeat_s`. That covers a dead peer, and hints that cannot be delivered, such as those
-  of a key that is written all the time.
+- After a restart, it waits for as long as the two are connected.
+- After an outage (being cut off or frozen), it also reports itself as degraded, and must not stay so forever. It
+  therefore gives up once the backlog has not shrunk for `reconnect_max_s + heartbeat_s`. That covers a dead peer, and
+  hints that cannot be delivered, such as those of a key that is written all the time.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ COMPARISON_S_MAX: Final = 600.0
 
 
 class _Progress:
-    """How far a peer has come with the writes that this node missed in an outage."""
+    """One peer's progress in delivering the hints for the writes that this node missed in an outage."""
 
     def __init__(self, now_s: float) -> None:
         self.least = inf
@@ -59,7 +59,11 @@ class CatchUp:
         *,
         is_restarted: bool,
     ) -> None:
-        """Create the component. `on_change` is told whether an outage makes the node degraded, when that may change."""
+        """Create the component.
+
+        `on_change` receives whether the node is still catching up after being cut off or frozen, whenever that may have
+        changed.
+        """
         self._peers = peers
         self._registers = registers
         self._hints = hints
@@ -71,7 +75,10 @@ class CatchUp:
         self._reconnection_s = reconnection_s(limits)
         self._after_start = set(peers.view.others if is_restarted else ())
         self._after_outage: dict[int, _Progress] = {}
-        """The peers that are awaited for each cause. A peer may be awaited for both."""
+        """The peers whose hints this node still awaits after being cut off or frozen, each with its progress.
+
+        `_after_start` has the peers awaited after a restart. A peer may be in both.
+        """
         self._outage = 0
         """The number of this node's latest outage, or 0 before the first. Reports on older outages are ignored."""
         self._since_s = 0.0
@@ -153,7 +160,10 @@ class CatchUp:
                 peer.link.send(m.BacklogQuery(self._outage))
 
     def _on_query(self, link: Link, query: m.BacklogQuery) -> None:
-        """Reply to a `BacklogQuery` on this node's outbound link, so that the reply follows the writes sent there."""
+        """Tell a peer how many hints this node still holds for it.
+
+        The reply uses the connection that carries this node's writes, so it arrives after those that were sent earlier.
+        """
         own = self._peers.nodes[link.index].link
         if own is not None:
             hints, has_dropped = self._hints.backlog(link.index)
@@ -180,7 +190,10 @@ class CatchUp:
     # -- nodes of release 0.4
 
     def _notify_release_0_4(self) -> None:
-        """Report an empty backlog once on each link to a node of release 0.4, which sends no query after its start."""
+        """Tell each node of release 0.4, once per connection, when this node holds no more hints for it.
+
+        After a restart, that release waits for the report without asking for it.
+        """
         for index, peer in enumerate(self._peers.nodes):
             if peer.version >= m.MIN_VERSION_START_QUERY or self._notified.get(index) == peer.losses:
                 continue
@@ -188,6 +201,9 @@ class CatchUp:
                 self._notified[index] = peer.losses
 
     def _on_pending(self, link: Link, pending: m.PendingHints) -> None:
-        """Handle the report of a node of release 0.4. If that stores no hints, only this report ends the wait."""
+        """Stop waiting for a peer of release 0.4 after a restart, once it reports that it has no hints for this node.
+
+        If that peer has hints disabled, no other reply would end the wait.
+        """
         if not pending.hints:
             self._after_start.discard(link.index)

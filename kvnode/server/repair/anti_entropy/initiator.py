@@ -4,7 +4,8 @@ Of each pair of nodes, the one whose name sorts first initiates: every `repair_i
 reconnects, and on an operator's request. A node that had no disk space for writes that it coordinated itself gets no
 hints for them, so it initiates with all peers once it has space again. A node runs one session at a time:
 
-1. Send the roots of all shared ranges in one message. If none differ, the session is complete.
+1. Send the Merkle roots of all shared ranges (a partition's keys with one replication factor) in one message. If none
+   differ, the session is complete.
 2. Repeat a moment later, to rule out updates in flight (commit notifications trail their writes by about 20 ms).
 3. For each range that still differs, descend both trees. Under write load some leaves always differ, so compare those
    again after a pause, and keep the ones that still differ and have not changed.
@@ -16,7 +17,7 @@ A leaf that changes in every pause holds a busy key, and might hide another that
 *thorough* session: a manual or early one, one that makes up for dropped hints, and every `_THOROUGH_EVERY`th.
 
 Hinted handoff is cheaper, so a session with a reconnected peer waits a limited time for its hints to be delivered. See
-`responder` for the other side. The receiver's rules decide which of two states is newer (R12, R29).
+`responder` for the other side. The receiver of a record applies it only if it is newer than its own (R12, R29).
 """
 
 from __future__ import annotations
@@ -68,7 +69,10 @@ class _Leaves(NamedTuple):
     differing: list[int]
     """The Merkle tree nodes that differ from the peer's, and whose keys must therefore be listed."""
     changing: dict[int, int]
-    """The tree nodes that may differ only by writes in flight, each with its local hash at the last comparison."""
+    """The Merkle tree nodes that differ from the peer's, but perhaps only because of writes in flight.
+
+    Each has its local hash at the last comparison, to detect whether it is still changing.
+    """
 
 
 class AntiEntropy:
@@ -309,7 +313,10 @@ class AntiEntropy:
     def _find_leaves(
         self, delivery: Delivery, ranges: list[Range], *, includes_busy: bool
     ) -> Waiting[dict[Range, _Leaves] | None]:
-        """Return the ranges that differ by more than writes in flight, with their leaves. Returns None on a failure."""
+        """Return the Merkle tree leaves that differ from the peer's, by range, or None on a failure.
+
+        Leaves that keep changing probably differ only by writes in flight, and are included only with `includes_busy`.
+        """
         found: dict[Range, _Leaves] = {}
         for range_id in ranges:
             leaves = yield from self._descend(delivery, range_id)
@@ -387,7 +394,8 @@ class AntiEntropy:
     ) -> Waiting[bool]:
         """Exchange the differing keys of one range. Returns False if that fails.
 
-        Release 0.4 cannot divide the lists by key. They are divided by leaf instead, and each reads the whole range.
+        The keys are listed in messages of limited size. For a peer of release 0.4, each message covers a set of tree
+        leaves instead of an interval of keys, so the whole range is read again for each one.
         """
         tree, numbers = self._trees.get(*range_id), sorted(leaves.differing)
         if tree is None:
@@ -402,9 +410,10 @@ class AntiEntropy:
         return True
 
     def _list_keys(self, delivery: Delivery, head: m.TreeKeys, *, is_divisible: bool) -> Waiting[bool]:
-        """Read the keys under the tree nodes that `head` names, and exchange the differing ones with the peer.
+        """List the local keys under some Merkle tree nodes for the peer, and exchange the records that differ.
 
-        `head` is the template of each `TreeKeys` message. Returns False on a failure.
+        `head` names the tree nodes, and is the template for each `TreeKeys` message. With `is_divisible`, a long list
+        is split into several messages. Returns False on a failure.
         """
         keys: dict[int, bytes] = {}
         summaries: list[bytes] = []
@@ -433,7 +442,10 @@ class AntiEntropy:
         summaries: list[bytes],
         bounds: tuple[bytes, bytes],
     ) -> Waiting[bool]:
-        """Send one list of keys. The peer sends its newer records, and this node then sends those that it lacks."""
+        """Send the peer one list of key summaries, and exchange the records that differ. Returns False on a failure.
+
+        The peer sends its newer records, and this node then sends those that the peer lacks.
+        """
         mark = self._responder.mark
 
         def make(number: int, epoch: int) -> m.TreeKeys:
@@ -484,7 +496,7 @@ class Partner:
     def __init__(self, every_s: float) -> None:
         """Create a schedule with a session every `every_s` seconds.
 
-        Pass NEVER_S if the peer is the regular initiator; this node then starts a session only after `soon` is called.
+        Pass NEVER_S if it is the peer that starts the regular sessions. This node then starts one only after `soon`.
         """
         self._every_s = every_s
         self._failures = 0
@@ -494,12 +506,12 @@ class Partner:
         """The peer's trees have 2 ** bits leaves, according to its latest reply."""
         self.due_s = 0.0 if every_s < NEVER_S else NEVER_S
         self.returned_s = 0.0
-        """Monotonic time of the last call of `soon`, typically the peer's reconnection."""
+        """Monotonic time at which an early session was last requested, typically because the peer reconnected."""
         self.compared_s: float | None = None
 
     @property
     def is_thorough_due(self) -> bool:
-        """Whether the next session must also list the leaves that keep changing."""
+        """Whether the next session must also compare the keys that are written constantly, which most sessions skip."""
         return not self._quick
 
     def soon(self, now_s: float) -> None:

@@ -1,16 +1,17 @@
 """The responding side of anti-entropy, and the rate-limited transfer of records between replicas.
 
 Records are sent in batches. Each is acknowledged before the next is sent, so a transfer has at most one batch in
-flight. The receiver delays the acknowledgement while its repair budget asks for a rest or its disk is behind, so it is
-never overrun.
+flight. The receiver delays the acknowledgement while its rate limit for repair is exhausted or its disk is behind, so
+it is never overrun.
 
-A batch is preceded by its commit notifications. A node that was killed has durably accepted most of the records that it
-appears to lack, and has lost only the in-memory knowledge that they were chosen (R12). It replies with the records that
-it does not hold, and only those are sent. If that is most of them, the next few batches skip the notifications.
+Before a batch, the sender sends only its keys and committed ballots, as commit notifications. A node that was killed
+has durably accepted most of the records that it appears to lack, and has lost only the in-memory knowledge that they
+were chosen (R12). It replies with the records that it does not hold, and only those are sent. If that is most of them,
+the next few batches skip the notifications.
 
 Invariants:
-- Only committed records and overlay entries are sent (R13), and only once they are visible (R6).
-- Settled tombstones are sent only to the new replicas of a membership change (R38, R42).
+- Only committed records and eventual writes are sent (R13), and only once they are visible (R6).
+- Tombstones that are marked as final (*settled*) are sent only to the new replicas of a membership change (R38, R42).
 - A record that has waited is read again before it is sent, because its key may have been purged meanwhile (R37).
 - A row that fails its checksum is not sent, because reading it stops the node (R46).
 """
@@ -59,7 +60,7 @@ _REREAD_AFTER_S = 0.5
 _COMMITS_PER_OPERATION = 4
 """Number of commit notifications that count as one operation in the repair budget. They change only memory."""
 _SKIPPED_BATCHES_MAX = 15
-"""Maximum number of consecutive batches that skip commit notifications."""
+"""Maximum number of consecutive batches whose records are sent without first asking which ones the peer lacks."""
 
 
 class Delivery:
@@ -71,14 +72,17 @@ class Delivery:
         self.rpc = rpc
         self.index = index
         self.mark = m.NO_MARK
-        """The receiver's count of purged keys, as reported before the records to be sent were read (R145)."""
+        """The count of purged tombstones that the receiver reported before the records to be sent were read.
+
+        It is sent with them, so that the receiver can detect a key that it has purged since (R145).
+        """
         self.sent = 0
-        """Number of records sent, plus commit notifications that made sending the record unnecessary."""
+        """Number of records sent, plus those that the peer had accepted and only needed to be told were chosen."""
         self.changed = 0
         self.skip_commits = 0
-        """Number of upcoming batches that skip commit notifications."""
+        """Number of upcoming batches whose records are sent without first asking which ones the peer lacks."""
         self.skip_commits_next = 1
-        """Number of batches to skip the next time that commit notifications mostly fail to help."""
+        """The value for `skip_commits` the next time that the peer lacks most of a batch. It grows exponentially."""
 
 
 class Responder:
@@ -109,9 +113,9 @@ class Responder:
         self._initiator_until_s = 0.0
         """Until this time only the current initiator may repair this node, because two would send the same records."""
         self.sent = 0
-        """Number of records sent to other replicas, plus commit notifications that made sending unnecessary."""
+        """Number of records sent to peers, plus those that a peer had accepted and only needed to hear were chosen."""
         self.commits_sent = 0
-        """The part of `sent` that consists of commit notifications."""
+        """How many of the records counted in `sent` the peer had accepted, and only needed to be told were chosen."""
         self.repaired = 0
         """Number of received records that changed this node's state."""
         self.sent_bytes = self.sent_messages = 0
@@ -128,7 +132,10 @@ class Responder:
 
     @property
     def mark(self) -> int:
-        """This replica's count of purged keys, by which it can later tell which keys it has purged since (R145)."""
+        """This replica's count of purged tombstones, which peers echo with the records that they send (R145).
+
+        The replica can then detect a record for a key that it has purged in between.
+        """
         return self._registers.removals.mark
 
     # -- responding
@@ -246,7 +253,8 @@ class Responder:
     ) -> Generator[float | list[tuple[bytes, int, KeyState]], None, None]:
         """Yield lists of (key, position, state) for the keys under the given tree nodes of a range.
 
-        `bounds` are `after` and `last`, as in `TreeKeys`. Between lists, yields the seconds for which to pause.
+        The range is the keys of `partition` with the replication factor `copies`. Only keys with bounds[0] < key <=
+        bounds[1] are read; an empty bound is no limit. Between lists, this yields the seconds for which to pause.
         """
         trees = self._trees
         prefix = partition.to_bytes(2, "big")
@@ -269,7 +277,8 @@ class Responder:
     def send(self, delivery: Delivery, records: Iterable[list[bytes]], read_s: float = inf) -> Waiting[bool]:
         """Send records in batches, paced by the repair budget. Returns False if the peer does not reply.
 
-        `read_s` is when the first record was read. It may be left out only while nothing is purged, as in a joint ring.
+        `read_s` is the monotonic time at which the first record was read. Old records are read again, in case their
+        keys were purged. It may be omitted only while nothing is purged, as during a membership change.
         """
         for batch in self._in_batches(delivery, records):
             if not (yield from self._send_batch(delivery, batch, read_s)):
@@ -355,9 +364,9 @@ class Responder:
         return records
 
     def _send_commits(self, delivery: Delivery, batch: list[list[bytes]]) -> Waiting[list[list[bytes]] | None]:
-        """Send commit notifications for the records with no eventual write, and return those that must still be sent.
+        """Tell the peer which ballots of `batch` were chosen, and return the records that it still needs.
 
-        Returns None if the peer does not reply.
+        Records with an eventual write are always returned. Returns None if the peer does not reply.
         """
         notified = [record for record in batch if record[1] and not record[4]]
         if not notified:
@@ -413,10 +422,11 @@ class Responder:
         return True
 
     def _known_as_unsettled(self, link: Link, message: m.Records, records: list[list[bytes]]) -> list[list[bytes]]:
-        """Return the streamed records that are not settled tombstones, and so are exempt from the purge floor.
+        """Return the streamed records that are certainly not tombstones marked as final (settled).
 
-        Nothing is purged during a membership change, so the current mark is as good as an earlier one (R145). Release
-        0.4 does not say which tombstones are settled.
+        This node may commit them even if their ballots are older than tombstones that it has purged, because nothing is
+        purged during a membership change (R145). Release 0.4 does not say which tombstones are settled, so any of its
+        tombstones that could be is left out.
         """
         if message.settled or link.index < 0:
             return []
@@ -425,7 +435,7 @@ class Responder:
         return [record for record in records if record[3] or not Record(record[2], b"").is_tombstone]
 
     def _take_settled(self, records: list[list[bytes]]) -> None:
-        """Store streamed tombstones as settled, if this node is a new replica of their keys (R42)."""
+        """Store streamed tombstones that are marked as final, if this node is a new replica of their keys (R42)."""
         for key, ballot, body, dedup_table, _ in records:
             record = Record(body, dedup_table)
             if not ballot or dedup_table or not record.is_tombstone:
