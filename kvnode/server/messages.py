@@ -42,7 +42,7 @@ MIN_VERSION_START_QUERY: Final = 8
 MIN_VERSION_BUDGETS: Final = 8
 """First version in which nodes exchange `BudgetReport` (R157)."""
 MIN_VERSION_TRANSFER: Final = 8
-"""First version in which nodes accept the optional message fields; see `shaped`."""
+"""First protocol version whose nodes accept messages with optional fields. `shaped` removes them for older nodes."""
 MIN_VERSION_PURGE_BATCH: Final = 8
 """First version in which nodes accept `PurgeBatch` (R149)."""
 
@@ -56,10 +56,10 @@ RECORDS_MAX: Final = 1024
 EARLIER_RECORDS_MAX: Final = 64
 """Maximum number of records in one message to a node of release 0.4, or while a repair rate is configured."""
 NO_MARK, EARLIER_MARK = 0, -1
-"""Special values of the `mark` fields, which otherwise hold a replica's count of purged keys (R145).
+"""Special values of a message's `mark` field, which otherwise holds a replica's count of purged tombstones (R145).
 
-NO_MARK means that the sender has no mark. EARLIER_MARK means that its release has no such field, so the reply must omit
-it too.
+NO_MARK means that the sender has no count to give. EARLIER_MARK is the default when an older release omits the field,
+and the reply must then omit it too.
 """
 RECORD_FIELDS: Final = 5
 """Fields per record sent between replicas: key, committed ballot, body, deduplication table and overlay entry.
@@ -72,7 +72,8 @@ All but the key may be empty.
 NODE_FIELDS: Final = {**IDENTITY_FIELDS, "found": int, "age": int}
 """The fields that a node adds to `Hello`.
 
-`found` is the generation of its data directory at process start, and `age` is the current generation (R1).
+Each data directory has a *generation*, a durable counter that grows as the directory changes, so that peers can detect
+a rollback (R1). `found` is its value at process start, and `age` is its current value.
 """
 
 
@@ -86,7 +87,7 @@ class HealthReply(Message, tag=122):
     degraded: str
     """The cause for which the responder is degraded, or "" if it is healthy."""
     delay_us: int
-    """The responder's recent delay from any cause, with which the other nodes compare their own."""
+    """The responder's recent delay in microseconds, whatever its cause. Each node compares its own with its peers'."""
 
 
 class Chunk(Message, tag=123):
@@ -103,11 +104,14 @@ class ChunkAck(Message, tag=124):
 # -- between replicas; every request carries the membership epoch (R40)
 
 READ_STATE, READ_RECOVERED = 1, 2
-"""Values of `Read.what`. With READ_RECOVERED, a restarted replica first recovers the key (R65)."""
+"""Values of `Read.what`. Both request the key's full state.
+
+With READ_RECOVERED, a restarted replica first checks the key with the other replicas (R65).
+"""
 
 
 class PrepareInReserve(Message, tag=100):
-    """Paxos phase 1 for a round of only reads and deletes, which may use the reserve of a full disk (R68).
+    """Paxos phase 1 for a round that only reads or deletes, which a replica accepts even if its disk is full (R68).
 
     Reply: `Promise` or `Nack`.
     """
@@ -175,7 +179,7 @@ class UnseenOverlay(Message, tag=35):
 
 
 class Commit(Message, tag=36):
-    """A chosen record (R12). Only release 0.4 sends it, in place of `Records` without a request id."""
+    """Sends a replica a key's chosen record (R12). Only release 0.4 sends it; later releases use `Records`."""
 
     epoch: int
     key: bytes
@@ -192,9 +196,10 @@ class UnknownBallot(Message, tag=37):
 
 
 class BelowFloor(Message, tag=38):
-    """A commit was rejected because its ballot is at or below the purge floor (R12).
+    """A replica rejected a commit because it may already have purged a later tombstone of the key (R12).
 
-    The floor is the ballot up to which the partition's tombstones may have been purged.
+    `floor` is the ballot up to which the partition's tombstones may have been purged. The value must be proposed again
+    above it.
     """
 
     key: bytes
@@ -216,11 +221,14 @@ class Read(Message, tag=40):
     epoch: int
     key: bytes
     what: int
-    """One of the READ_* values."""
+    """READ_STATE, or READ_RECOVERED if a restarted replica must first check the key with the other replicas."""
 
 
 class Digest(Message, tag=41):
-    """The reply to a `CheckCommits` that has a digest in place of its list (R143)."""
+    """The reply to a `CheckCommits` that asks whether the receiver has a batch of rows (R143).
+
+    It repeats the batch's digest if so, and otherwise holds the concatenated hashes of the receiver's own keys.
+    """
 
     number: int
     digest: bytes
@@ -237,7 +245,7 @@ class Entry(Message, tag=42):
 
 
 class Repair(Message, tag=64):
-    """A stored eventual write. Only release 0.4 sends it, in place of `Records` without a request id."""
+    """Sends a replica an eventual write that it lacks. Only release 0.4 sends it; later releases use `Records`."""
 
     number: int
     epoch: int
@@ -261,7 +269,7 @@ too old (R37).
 
 
 class Entries(Message, tag=114):
-    """Replicate a batch of eventual writes, each as by an `Entry` (R99). Reply: `EntriesReply`."""
+    """Replicate a batch of eventual writes (R99). Reply: `EntriesReply`."""
 
     number: int
     """The request id, or 0 if the sender wants no reply."""
@@ -269,7 +277,7 @@ class Entries(Message, tag=114):
     keys: Annotated[list[bytes], Meta(max_length=ENTRIES_MAX)]
     entries: Annotated[list[bytes], Meta(max_length=ENTRIES_MAX)]
     stand_in: int
-    """1 if the sender's sync is overdue, and the receiver is asked to store hints for the other replicas (R29)."""
+    """1 asks the receiver to store hints for the other replicas, because the sender's own disk is stalled (R29)."""
 
 
 class EntriesReply(Message, tag=115):
@@ -277,9 +285,9 @@ class EntriesReply(Message, tag=115):
 
     number: int
     outcomes: bytes
-    """One ENTRY_* byte per write."""
+    """One byte per write, in order: ENTRY_STORED, ENTRY_SUPERSEDED (by a newer version) or ENTRY_STALE (too old)."""
     is_standing_in: int
-    """1 if the hints that `stand_in` asks for are stored too."""
+    """1 if the responder has also stored hints for the other replicas, as `Entries.stand_in` requested."""
 
 
 class Forward(Message, tag=44):
@@ -313,25 +321,28 @@ class Commits(Message, tag=46):
 BUDGET_READY, BUDGET_COUNTING, BUDGET_BEHIND = 0, 1, 2
 """Values of `BudgetReport.state`: the sender's sizes are current, it is still counting rows, or it missed writes.
 
-A node that has missed writes leads no partition (R159).
+A node that has missed writes leaves the reporting of sizes and the eviction of keys to other replicas (R159).
 """
 
 
 class BudgetReport(Struct, array_like=True, forbid_unknown_fields=True, gc=False):
-    """What the sender knows about one store with a budget (R157, R158). It is a part of `GenerationUpdate`."""
+    """The sender's part of the size and eviction state of one store that has a size limit (R157, R158).
+
+    It travels inside `GenerationUpdate`.
+    """
 
     store: str
     state: int
     sizes: Annotated[list[tuple[int, int]], Meta(max_length=4096)]
-    """Pairs of (partition, live bytes) for the partitions that the sender leads."""
+    """Pairs of (partition, size of its keys and values), for the partitions whose size the sender must report."""
     growing_bytes: int
     """The bytes that the sender's writes in flight add to the store."""
     shrinking_bytes: int
     """The bytes that will be freed by the sender's pending writes, in a store that refuses writes when full."""
     leaving_bytes: int
-    """The total size of the keys that are being evicted or have expired, in the partitions that the sender leads."""
+    """The total size of the keys that have expired or are being evicted, in the partitions that the sender reports."""
     unlisted_bytes: int
-    """The total size of the keys whose last use is unknown, in the partitions that the sender leads."""
+    """The total size of the keys whose last use is unknown, in the partitions that the sender reports."""
     oldest: Annotated[list[tuple[int, int]], Meta(max_length=257)]
     """A summary of the sender's LRU list, oldest keys first.
 
@@ -340,7 +351,10 @@ class BudgetReport(Struct, array_like=True, forbid_unknown_fields=True, gc=False
 
 
 class GenerationUpdate(Message, tag=47):
-    """Announces the sender's process id, the generation of its data directory (R1), and sizes of stores. No reply."""
+    """Announces the sender's process id, its data directory's generation, and the sizes of its stores. No reply.
+
+    The generation is a durable counter that grows as the directory changes, so that peers can detect a rollback (R1).
+    """
 
     process: int
     generation: int
@@ -348,7 +362,7 @@ class GenerationUpdate(Message, tag=47):
 
 
 class ReadMany(Message, tag=48):
-    """Like `ReadBatch`; only release 0.4 sends it. Reply: `Digests`."""
+    """Requests the digests of several keys. Only release 0.4 sends it, in place of `ReadBatch`. Reply: `Digests`."""
 
     number: int
     epoch: int
@@ -363,20 +377,26 @@ class Digests(Message, tag=49):
 
 
 class PendingHints(Message, tag=50):
-    """The number of the sender's hints for the receiver (R113). It is exchanged only with release 0.4. No reply."""
+    """Announces how many hints the sender still holds for the receiver (R113). No reply.
+
+    It is exchanged only with nodes of release 0.4.
+    """
 
     hints: int
 
 
 class BacklogQuery(Message, tag=140):
-    """Asks for the writes that the sender has missed (R113). Reply: `BacklogReport`."""
+    """Asks a peer how many hints it still holds for the sender, which is catching up (R113). Reply: `BacklogReport`."""
 
     outage: int
     """The number of outages that the sender has had since its start."""
 
 
 class BacklogReport(Message, tag=141):
-    """The reply to `BacklogQuery`. It travels on the sender's own link, behind its earlier writes."""
+    """The reply to `BacklogQuery`: how many hints the sender still holds for the receiver.
+
+    It uses the connection that carries the sender's writes, so it arrives after those that were sent earlier.
+    """
 
     outage: int
     hints: int
@@ -389,10 +409,11 @@ class BacklogReport(Message, tag=141):
 
 
 class PrepareBatch(Message, tag=104):
-    """Paxos phase 1 for one or more keys. Reply: `BatchReply`, and a `Promise` or `Nack` for any other item.
+    """Paxos phase 1 for one or more keys. Reply: `BatchReply`.
 
-    An item is the key, the ballot, and the sender's committed ballot of the key. An acknowledgement is empty. It stands
-    for a `Promise` that reports the record committed at that ballot, or no record if it is empty, and nothing else.
+    An item is the key, the ballot to promise, and the ballot that the sender has committed for the key, if any. A
+    replica that holds exactly that committed state and nothing else acknowledges the item with empty bytes. Otherwise
+    it sends a separate `Promise` or `Nack` for the item.
     """
 
     number: int
@@ -403,8 +424,8 @@ class PrepareBatch(Message, tag=104):
 class AcceptBatch(Message, tag=105):
     """`Accept` for several keys. Reply: `BatchReply`.
 
-    An item has the fields of `Accept` from `key` on. An acknowledgement is empty, and stands for an `Accepted` without
-    an overlay entry.
+    An item has the fields of `Accept`, starting with `key`. A replica that accepts an item acknowledges it with empty
+    bytes, unless it has a newer eventual write to report in a full `Accepted`.
     """
 
     number: int
@@ -415,7 +436,10 @@ class AcceptBatch(Message, tag=105):
 
 
 class ReadBatch(Message, tag=106):
-    """Read the digests of keys, their states without the values. Reply: `BatchReply`, which acknowledges with them."""
+    """Requests the digests of several keys. Reply: `BatchReply`, with each key's digest as its acknowledgement.
+
+    A digest describes a key's state without its value.
+    """
 
     number: int
     epoch: int
@@ -423,7 +447,10 @@ class ReadBatch(Message, tag=106):
 
 
 class BatchReply(Message, tag=107):
-    """The reply to a batch: an acknowledgement for each item, or nil if the item gets an ordinary reply of its own."""
+    """The reply to a batch of requests, with one short acknowledgement per item.
+
+    None in place of an acknowledgement means that the item is answered by a separate, full message.
+    """
 
     number: int
     acks: Annotated[list[bytes | None], Meta(max_length=BATCH_ITEMS_MAX)]
@@ -494,13 +521,18 @@ PURGE_DONE: the step was done, now or earlier. PURGE_OTHER: the key no longer ha
 early for the step. PURGE_GONE: the tombstone was already removed.
 """
 PURGE_ANCHOR, PURGE_SETTLE, PURGE_REMOVE = 0, 1, 2
-"""Values of `PurgeBatch.step`."""
+"""Values of `PurgeBatch.step`: the three steps that remove a tombstone from all replicas.
+
+PURGE_ANCHOR records the time since which all replicas have it. PURGE_SETTLE marks it as final after the grace period.
+PURGE_REMOVE deletes it.
+"""
 
 
 class PurgeBatch(Message, tag=177):
-    """One purge step for several keys, each with the ballot of its tombstone (R149). Reply: `BatchReply`.
+    """One step of tombstone removal for several keys, each with its tombstone's ballot (R149). Reply: `BatchReply`.
 
-    Every item is acknowledged, with its outcome and its age as in `PurgeReply`; see `replica.tombstones`.
+    Each item's acknowledgement holds the step's outcome and the time since the replica performed the first step; see
+    `replica.tombstones`.
     """
 
     number: int
@@ -523,11 +555,11 @@ class Anchor(PurgeStep, tag=60):
 
 
 class Settle(PurgeStep, tag=61):
-    """Purge step 2: mark the tombstone as final."""
+    """Step 2 of removing a tombstone from all replicas: mark it as final, after its grace period."""
 
 
 class Remove(PurgeStep, tag=62):
-    """Purge step 3: remove the tombstone."""
+    """Step 3 of removing a tombstone from all replicas: delete it from the receiver's storage."""
 
 
 PURGE_STEPS: Final[tuple[type[PurgeStep], ...]] = (Anchor, Settle, Remove)
@@ -539,7 +571,7 @@ class PurgeReply(Message, tag=63):
 
     number: int
     outcome: int
-    """One of the PURGE_* values."""
+    """PURGE_DONE, PURGE_SOON (too early), PURGE_GONE (already removed) or PURGE_OTHER (the key has changed)."""
     age_ms: int
     """Time since the responder performed purge step 1 (`Anchor`) for the tombstone."""
 
@@ -555,7 +587,9 @@ rejected for now.
 
 
 class Hints(Message, tag=70):
-    """Records of keys for which the receiver may have missed writes, to be applied by R12 and R29.
+    """Hinted handoff: the current state of keys for which the receiver may have missed writes.
+
+    The receiver keeps whatever is newer than its own state (R12, R29).
 
     Reply: `HintsReply`, once everything that was applied is durable.
     """
@@ -564,7 +598,10 @@ class Hints(Message, tag=70):
     epoch: int
     fields: Annotated[list[bytes], Meta(max_length=HINTS_MAX * RECORD_FIELDS)]
     mark: int = EARLIER_MARK
-    """The receiver's count of purged keys from before these records were read, to detect later purges (R145)."""
+    """The count of purged tombstones that the receiver reported before these records were read.
+
+    It lets the receiver detect a key that it has purged since, which the record must not bring back (R145).
+    """
 
 
 class HintsReply(Message, tag=71):
@@ -574,9 +611,12 @@ class HintsReply(Message, tag=71):
     wait_ms: int
     """How long the sender should wait before the next `Hints`."""
     outcomes: bytes
-    """One HINT_* byte per key."""
+    """One byte for each key, in order: HINT_TAKEN, HINT_STALE (too old) or HINT_LATER (send it again later)."""
     mark: int = EARLIER_MARK
-    """The responder's current count of purged keys, which the sender returns in its next `Hints` (R145)."""
+    """The responder's count of purged tombstones, which the sender echoes in its next `Hints`.
+
+    The responder can then detect a hint for a key that it has purged in between (R145).
+    """
 
 
 # -- anti-entropy (R32); the packed fields are defined in kvnode.server.repair.anti_entropy.codec
@@ -629,9 +669,15 @@ class TreeKeys(Message, tag=83):
     keys: bytes
     after: bytes = b""
     last: bytes = b""
-    """The list covers the row keys with after < key <= last. An empty bound is that of the partition."""
+    """The inclusive upper bound of the keys that this message covers, or empty for the end of the partition.
+
+    `after` is the exclusive lower bound.
+    """
     mark: int = EARLIER_MARK
-    """The sender's current count of purged keys, to be returned in the `Records` that answer this message (R145)."""
+    """The sender's count of purged tombstones, which the responder echoes in the `Records` that it sends back.
+
+    The sender can then detect a record for a key that it has purged in between (R145).
+    """
 
 
 class TreeKeysReply(Message, tag=84):
@@ -643,20 +689,32 @@ class TreeKeysReply(Message, tag=84):
     lacking: bytes
     """The encoded Merkle tree positions of the listed keys for which the responder needs the sender's state."""
     mark: int = EARLIER_MARK
-    """The responder's current count of purged keys, to be returned in the `Records` that it asks for (R145)."""
+    """The responder's count of purged tombstones, which the initiator echoes in the `Records` that it sends next.
+
+    The responder can then detect a record for a key that it has purged in between (R145).
+    """
 
 
 class Records(Message, tag=85):
-    """Records on which two replicas differ, each to be applied by R12 and R29. Reply: `RecordsReply`."""
+    """The states of keys on which two replicas differ. Reply: `RecordsReply`.
+
+    The receiver keeps whatever is newer than its own state (R12, R29).
+    """
 
     number: int
     """The request id, or 0 in a read repair, which gets no reply (R176)."""
     epoch: int
     fields: Annotated[list[bytes], Meta(max_length=RECORDS_MAX * RECORD_FIELDS)]
     settled: bytes = b""
-    """The packed indexes of the records that are settled tombstones. Only streaming sends those (R42)."""
+    """The encoded indexes of the records that are tombstones marked as final, and so ready to be purged.
+
+    They are sent only to new replicas during a membership change (R42).
+    """
     mark: int = EARLIER_MARK
-    """The receiver's count of purged keys from before these records were read, to detect later purges (R145)."""
+    """The count of purged tombstones that the receiver reported before these records were read.
+
+    It lets the receiver detect a key that it has purged since, which the record must not bring back (R145).
+    """
 
 
 class RecordsReply(Message, tag=86):
@@ -667,10 +725,11 @@ class RecordsReply(Message, tag=86):
 
 
 class CheckCommits(Message, tag=87):
-    """Like `Commits`, but with a reply: `CheckCommitsReply`.
+    """Commit notifications for several keys. The reply, `CheckCommitsReply`, lists the records that the receiver lacks.
 
-    In a membership change, a `digest` takes the place of the list (R143). The reply is then a `Digest` with the same
-    digest if the receiver holds that batch, and otherwise with the joined fingerprints of its own batch from `start`.
+    During a membership change, the message instead carries the `digest` of a batch of rows that begins at `start`
+    (R143). The reply is then a `Digest`: the same digest if the receiver has those rows, and otherwise the concatenated
+    hashes of its own keys in that batch.
     """
 
     number: int
@@ -722,7 +781,7 @@ class StoreQuery(Message, tag=155):
 
 
 class ProgressReply(Message, tag=93):
-    """The reply to `Progress` or `StoreQuery`; see `kvnode.server.rebalance`."""
+    """A node's report on a membership change (`Progress`) or a change of store settings (`StoreQuery`)."""
 
     number: int
     stats: dict[str, Any]
@@ -754,11 +813,14 @@ EARLIER_SHAPES: Final[dict[type[Message], type[Any]]] = {
     for kind in BETWEEN_NODES
     if kind.__struct_defaults__
 }
-"""For each message type with optional fields, a type with the same tag and without them, for release 0.4."""
+"""Maps each message type with optional fields to a variant without them, which is sent to nodes of release 0.4."""
 
 
 def shaped_reply(reply: Message, mark: int) -> Message:
-    """Return `reply` without its optional fields if the request's `mark` shows that an older release sent it."""
+    """Return `reply`, without its optional fields if the request came from an older release.
+
+    `mark` is the request's field of that name, which is EARLIER_MARK in that case.
+    """
     return shaped(reply, MIN_VERSION_PEER) if mark == EARLIER_MARK else reply
 
 

@@ -119,7 +119,10 @@ class BackgroundTasks:
         return self.anti_entropy.repair_progress()
 
     def compact(self, begin: bool) -> dict[str, Any]:
-        """Return the progress of compaction and the node's use of its disk, after requesting one if `begin` is true."""
+        """Return the progress of compaction and the node's disk usage.
+
+        If `begin` is true, first request a compaction.
+        """
         if begin:
             self.compaction.request()
         usage = self.trees.usage()
@@ -138,7 +141,7 @@ class BackgroundTasks:
             self.reconfiguration.change(request, change)
 
     def tick(self, now_s: float, *, is_serving: bool) -> None:
-        """Advance each background task a little. Tasks that need votes run only while the node is serving."""
+        """Advance each background task a little. Those that run Paxos rounds advance only while the node is serving."""
         if self._registers.has_missed and not self._acceptor.disk.is_write_stalled:
             self._registers.has_missed = False
             self.anti_entropy.catch_up()

@@ -46,7 +46,7 @@ _VOTES: Final[m.Kinds] = (
     m.Accept, m.Read, m.ReadMany, m.Anchor, m.Settle, m.Remove, m.Prewrite, m.CheckTxnStatus,
     m.ResolveIntent, m.PrepareBatch, m.AcceptBatch, m.ReadBatch, m.PrepareInReserve, m.PurgeBatch,
 )  # fmt: skip
-"""Message types that count as votes. A node must not handle them if its data directory may have lost state."""
+"""The requests whose replies count towards a quorum. A node must not answer them if it may have lost stored state."""
 
 _log: Final = logging.getLogger("kvnode")
 
@@ -143,7 +143,7 @@ class Lifecycle:
         self.waiting_reason = ""
         """The latest reason that a peer gave for not admitting this node."""
         self._votes: dict[type[Message], Callable[[Any, Any], None]] = {}
-        """The handlers for messages that count as votes, withheld while peers may still reject this node (R1)."""
+        """The handlers for requests that count towards a quorum, withheld while peers may reject this node (R1)."""
 
     # -- starting
 
@@ -171,7 +171,7 @@ class Lifecycle:
             self._store_file.when_decided(self._hooks.on_serving)
 
     def _hold_votes(self) -> None:
-        """Reject vote requests until this node serves.
+        """Reject the requests that count towards a quorum, such as Prepare and Accept, until this node serves.
 
         Its data directory may have been restored from a backup, which only its peers can detect.
         """

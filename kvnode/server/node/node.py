@@ -377,9 +377,10 @@ class Node:
         self.runtime.timers.call_later(TICK_S, self._tick)
 
     def _persist_time(self) -> None:
-        """Persist the cluster time whenever the data directory's generation counter is incremented.
+        """Save the cluster time, which is the latest time that a majority of the nodes' clocks has reached.
 
-        The stored time is then no older than the data written so far (R24).
+        This is called whenever the data directory's change counter (its generation) is incremented, so the saved time
+        is no older than the data written so far (R24).
         """
         self.engine.put_meta(_TIME, self.clock.majority_time_ms().to_bytes(8, "big"), sync=True, callback=None)
 
@@ -399,7 +400,7 @@ class Node:
             self._handshakes.admit_node(link, hello, lambda refusal: callback(refusal or self.welcome()))
 
     def welcome(self) -> dict[str, Any]:
-        """Return the fields of the WELCOME that a node gets."""
+        """Return the fields of WELCOME, this node's reply to another node's handshake."""
         return {
             "protocol": m.PROTOCOL_VERSION,
             "version": m.VERSION,
@@ -525,8 +526,9 @@ class Node:
     def on_peer_relinked(self, index: int) -> Callable[[], None]:
         """Handle the replacement of a peer's link after a certificate change (S7).
 
-        As after a lost link, later heartbeats do not acknowledge messages sent on the old link (R32). RPCs, however,
-        keep waiting for replies on the old link until it ends.
+        As after a lost link, the node stores hints for unacknowledged updates that it sent on the old link (R32). RPCs,
+        however, keep waiting for replies on the old link. The returned function ends their wait, and is called when
+        that link ends.
         """
         _log.warning("replacing the link to node %s because certificates have changed", self.view.names[index])
         self.peers.on_lost(index)
@@ -543,7 +545,7 @@ class Node:
         self.lifecycle.serve_if_allowed()
 
     def heartbeat_fields(self) -> tuple[int, int, int, int, int]:
-        """Return the fields of a heartbeat reply: this node's epoch, its load and the majority-confirmed time."""
+        """Return the fields of a heartbeat reply: this node's epoch, its load, and the time of a majority of clocks."""
         return (self.view.membership.number, *self.peers.load(), self.clock.majority_time_ms())
 
     def on_refused(self, index: int, code: str, text: str) -> None:
