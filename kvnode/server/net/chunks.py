@@ -35,8 +35,9 @@ _IN_ORDER: Final = frozenset[type[m.Message]](
 """Message types that must not overtake a large message that is waiting to be sent.
 
 Each depends on earlier messages having arrived: it refers to them, reports that they were sent, or is a step in purging
-a tombstone.
+a tombstone. A read repair is exempt, although it is a `Records` message, because it concerns only one key.
 """
+_RECORDS: Final = (m.Records, m.EARLIER_SHAPES[m.Records])
 _ARRAY_OF_ONE: Final = b"\x91"
 _read: Final = m.reader(tuple(kind for kind in m.BETWEEN_NODES if kind not in (m.Chunk, m.ChunkAck)))
 
@@ -50,9 +51,12 @@ def _key_of(message: m.Message) -> bytes | None:
     """Return the key of a message about one key, or None."""
     if isinstance(message, m.PrepareBatch | m.ReadBatch) and len(message.items) == 1:
         return message.items[0][0]
-    if isinstance(message, m.Records) and len(message.fields) == m.RECORD_FIELDS:
-        return message.fields[0]  # a read that passed its key's repair would cause another one
-    return getattr(message, "key", None)
+    return _repaired_key(message) or getattr(message, "key", None)
+
+
+def _repaired_key(message: Any) -> bytes | None:
+    """Return the key of a read repair, or None. A read that passed its key's repair would cause another one (R176)."""
+    return message.fields[0] if type(message) in _RECORDS and not message.number else None
 
 
 class ChunkSender:
@@ -79,7 +83,7 @@ class ChunkSender:
     def holds_back(self, message: m.Message) -> bool:
         """Return whether a small message must wait behind the large messages that are queued on the link."""
         key = _key_of(message)
-        return type(message) in _IN_ORDER or (key is not None and key in self._keys)
+        return (type(message) in _IN_ORDER and not _repaired_key(message)) or (key is not None and key in self._keys)
 
     def add(self, message: m.Message, packed: bytes, ping_ns: int) -> None:
         """Queue an encoded message. `ping_ns` is the send time of the link's latest PING."""

@@ -49,6 +49,18 @@ def test_only_unrelated_messages_pass_a_waiting_one() -> None:
     assert [sender.holds_back(message) for message in (*passing, *held)] == [False] * 4 + [True] * 4
 
 
+@pytest.mark.parametrize("version", [m.MIN_VERSION_PEER, m.VERSION])
+def test_a_read_repair_keeps_its_order_only_with_messages_for_its_key(version: int) -> None:
+    def records(number: int, key: bytes, size: int = 1) -> m.Message:
+        return m.shaped(m.Records(number, 1, [key, b"", b"", b"", bytes(size)]), version)
+
+    sender, large = ChunkSender(), records(0, b"k", 1 << 20)
+    sender.add(large, pack(large), 0)
+    passing = (records(0, b"other"), entry(b"other", 1))
+    held = (records(0, b"k"), m.ReadBatch(-1, 1, [(b"k",)]), records(7, b"other"))
+    assert [sender.holds_back(message) for message in (*passing, *held)] == [False] * 2 + [True] * 3
+
+
 def test_the_window_grows_with_prompt_acknowledgements_and_shrinks_with_late_ones() -> None:
     sender, large = ChunkSender(), entry(b"k", 8 << 20)
     sender.add(large, pack(large), 0)
