@@ -67,6 +67,21 @@ def test_a_restarted_node_is_not_degraded_and_stops_asking_once_no_backlog_is_le
     assert not unasked
 
 
+def test_a_node_that_restarts_cut_off_catches_up_when_it_first_gets_its_quorum() -> None:
+    world, _, c = missed_write()
+    hints = catch(world, m.Hints, m.TreeRoots)
+    with isolated(world, c):
+        world.restart(c)
+        world.run(12.0)
+        assert read_local(world, c) == b"old"
+    settle(world)
+    assert read_local(world, c) == b"new"
+    hints.release()
+    settle(world, 1.0)
+    assert not world.hosts[c].node.registers.awaited
+    assert not world.hosts[c].node.peers.health.degraded
+
+
 def test_a_node_of_release_0_4_is_told_once_on_each_link_that_its_backlog_is_empty() -> None:
     world, a, c = missed_write()
     for _ in range(2):

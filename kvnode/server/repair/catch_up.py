@@ -6,7 +6,8 @@ key with the other replicas before an eventual operation uses it (R65).
 
 When the node stops waiting for a peer depends on why it missed writes:
 
-- After a restart, it waits for as long as the two are connected.
+- After a restart, it waits for `STARTUP_GRACE_S`, and then for as long as the two are connected. If it still lacks its
+  quorum after that period, it has an outage.
 - After an outage (being cut off or frozen), it also reports itself as degraded, and must not stay so forever. It
   therefore gives up once the backlog has not shrunk for `reconnect_max_s + heartbeat_s`. That covers a dead peer, and
   hints that cannot be delivered, such as those of a key that is written all the time.
@@ -73,6 +74,7 @@ class CatchUp:
         self._on_change = on_change
         self._freeze_s = freeze_s(limits)
         self._reconnection_s = reconnection_s(limits)
+        self._is_restarted = is_restarted
         self._after_start = set(peers.view.others if is_restarted else ())
         self._after_outage: dict[int, _Progress] = {}
         """The peers whose hints this node still awaits after being cut off or frozen, each with its progress.
@@ -106,7 +108,8 @@ class CatchUp:
         self._frozen_after_s = now_s + self._freeze_s
         self._notify_release_0_4()
         if self._peers.is_cut_off():
-            self._is_cut_off = self._had_quorum  # before its first quorum, the node catches up because of its start
+            # A start covers the time before the first quorum, but only until the node gives up on unconnected peers.
+            self._is_cut_off = self._had_quorum or (self._is_restarted and not self._recovery.is_starting)
             self._after_outage.clear()  # no quorum could confirm a key
         else:
             self._had_quorum = True
