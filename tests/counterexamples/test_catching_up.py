@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from membership_changes import MembershipWorld
 from schedule import Case, both_ways, catch, claim, isolated, read_local, settle, watch, write
 from world import World
 
-from kvnode.config import Limits
+from kvnode.config import Limits, StoreConfig
+from kvnode.core import membership
 from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import recovery
 
@@ -80,6 +82,23 @@ def test_a_node_that_restarts_cut_off_catches_up_when_it_first_gets_its_quorum()
     settle(world, 1.0)
     assert not world.hosts[c].node.registers.awaited
     assert not world.hosts[c].node.peers.health.degraded
+
+
+def test_a_restarted_node_awaits_no_anti_entropy_with_a_peer_that_stops_sharing_a_range() -> None:
+    world, restarted, peer = MembershipWorld(6, store=StoreConfig("default", replicas=2)), 0, 2
+    everyone = range(len(world.hosts))
+    world.adopt(membership.begin_join(world.membership, world.candidate(6)), *everyone)
+    settle(world, 1.0)
+    world.crash(restarted)
+    world.hosts[peer].node.hints.queues.by_node[restarted].dropped += 1
+    world.restart(restarted)
+    settle(world)
+    node = world.hosts[restarted].node
+    assert node.registers.awaited == 1 << peer
+    world.finish_change(*everyone)
+    settle(world, 5.0)
+    assert not node.background.anti_entropy._shared(peer)
+    assert not node.registers.awaited
 
 
 def test_a_node_of_release_0_4_is_told_once_on_each_link_that_its_backlog_is_empty() -> None:

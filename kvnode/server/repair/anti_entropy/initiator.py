@@ -98,6 +98,7 @@ class AntiEntropy:
         self._rebuild_s = limits.tree_rebuild_s
         self._every_s = limits.repair_interval_s
         self._targets: list[int] = []
+        self._sharing: list[int] = []
         self._partners: dict[int, Partner] = {}
         self._tree_task = rpcs.begin()
         self._find_partners()
@@ -124,7 +125,7 @@ class AntiEntropy:
 
     def _find_partners(self) -> None:
         names, before = self._names, self._partners
-        sharing = [index for index in self._view.others if self._shared(index)]
+        self._sharing = sharing = [index for index in self._view.others if self._shared(index)]
         self._targets = [index for index in sharing if names[index] > names[self._view.local]]
         for index in before.keys() - set(sharing):  # a session with this peer may still be finishing
             before[index].due_s = NEVER_S
@@ -158,13 +159,15 @@ class AntiEntropy:
                 partner.soon(now_s)
 
     def is_partner(self, index: int) -> bool:
-        """Return whether this node has shared a range with node `index` since its start."""
-        return index in self._partners
+        """Return whether this node shares a range with node `index` in the current ring."""
+        return index in self._sharing
 
     def has_compared(self, index: int, since_s: float) -> bool:
         """Return whether a session with node `index` has ended since `since_s`, or the two share no range."""
-        partner = self._partners.get(index)
-        return partner is None or (partner.compared_s is not None and partner.compared_s >= since_s)
+        if not self.is_partner(index):
+            return True
+        compared_s = self._partners[index].compared_s
+        return compared_s is not None and compared_s >= since_s
 
     def tick(self, now_s: float) -> None:
         """Start the next session that is due, unless one is running."""
