@@ -36,9 +36,9 @@ class CachedRegister(Register):
         self.needs_recovery = key_state.accepted_ballot
         """Non-empty if this node may have missed a chosen value, and must ask other replicas for the key (R65).
 
-        It is the ballot in doubt, and a commit at or above it clears it. It is MISSED after an outage, the ballot of a
-        commit that was rejected because the key might have been purged, or the ballot of a proposal found on disk. That
-        proposal may have been chosen and served before this node was killed.
+        It is the ballot in doubt, and a commit at or above it clears it. It is MISSED while the node catches up, the
+        ballot of a commit that was rejected because the key might have been purged, or the ballot of a proposal found
+        on disk. That proposal may have been chosen and served before this node was killed.
         """
         self.size_bytes = memory_bytes(key_state)
 

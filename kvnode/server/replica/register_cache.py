@@ -377,7 +377,7 @@ class Registers:
         self.deltas.supersede(key)
 
     def await_backlog(self, awaited: int) -> None:
-        """Set the bitmask of the nodes that may hold writes that this node missed during an outage.
+        """Set the bitmask of the nodes that may hold writes that this node missed while down, cut off or frozen.
 
         While it is not 0, each key must be checked with the other replicas on its first use, even if it is cached.
         """
