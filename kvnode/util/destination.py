@@ -24,7 +24,7 @@ from kvnode.util import files
 STANDARD = Path("-")
 """The path "-", which means stdout as an output file and stdin as an input file."""
 _LINKS_MAX = 40
-"""The limit of Linux on the symbolic links in one path."""
+"""Maximum number of symbolic links to follow in one path. Linux has the same limit."""
 _DESCRIPTOR = re.compile(r"/(?:dev|proc/\d+(?:/task/\d+)?)/fd/(\d+)")
 _STDOUT = 1
 
@@ -72,12 +72,13 @@ def is_stdout(path: Path) -> bool:
 
 @contextmanager
 def writing(path: Path, command: str, *, resumable_as: str = "") -> Iterator[IO[bytes]]:
-    """Open the destination `path`. An OSError, even within the block, becomes ConfigError.
+    """A context manager that opens `path` for a command's output. Any OSError within it becomes ConfigError.
 
-    A regular file appears only if the `with` block succeeds. Until then the output is in a locked `.partial` file next
-    to it, which is removed after a failure. If `resumable_as` is given, it becomes part of that file's name and the
-    file is kept after a failure, so a later call with the same value reopens it. `command` is the name of the calling
-    command, for error messages.
+    A regular file appears only if the `with` block succeeds. Until then the output goes to a locked `.partial` file
+    next to it, which is removed after a failure.
+
+    If `resumable_as` is given, it becomes part of the `.partial` file's name. That file then survives a failure, and a
+    later call with the same value reopens it. `command` names the calling command in error messages.
     """
     try:
         file = regular_file(path)

@@ -118,9 +118,9 @@ def sync_folder(path: Path) -> None:
 
 
 def sync_ancestors(path: Path) -> None:
-    """Make the entries that lead to the directory `path` durable, because any of them may be new. Raises OSError.
+    """Sync the ancestors of the directory `path`, because any of their entries may be new. Raises OSError.
 
-    This omits the directories on other file systems, and those that the user may not read and write.
+    An ancestor is skipped if it is on another file system, or if the user lacks read or write permission for it.
     """
     device = path.stat().st_dev
     for ancestor in path.resolve().parents:

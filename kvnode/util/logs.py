@@ -73,8 +73,8 @@ def _trace(formatter: logging.Formatter, record: logging.LogRecord) -> str:
 def configure(name: str, level: str, *, as_json: bool, is_kept: bool) -> None:
     """Configure logging for this process, labelling each line with `name`, such as the node's name.
 
-    `is_kept` is true if stderr is saved as a log for later reading. An error that ends the process must then be written
-    as a log record too.
+    `is_kept` is true if stderr is saved as a log for later reading. In that case, a fatal error must also be written as
+    a log record.
     """
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter((_Json if as_json else _Text)(name, is_kept=is_kept))

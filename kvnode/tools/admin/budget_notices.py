@@ -22,7 +22,10 @@ _POLL_S = 0.1
 
 @asynccontextmanager
 async def noting_evictions(kv: Kv, written: Container[str]) -> AsyncIterator[None]:
-    """After the block, warn about each store in `written` that evicted keys during it. The block may add stores."""
+    """A context manager that prints a warning on exit for each store in `written` that evicted keys meanwhile.
+
+    `written` is read only on exit, so the caller may add store names to it inside the `with` block.
+    """
     fields = Partitions(kv).table.store_fields
     names = [name for name in fields if fields[name].get("when_full") == "evict"]
     before = await _usage(kv) if names else {}

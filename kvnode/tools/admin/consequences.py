@@ -1,4 +1,4 @@
-"""States what a change of store settings does to data and to programs, for `kvnode plan` and `kvnode apply`."""
+"""Describe how a change of store settings affects data and programs, for `kvnode plan` and `kvnode apply`."""
 
 from __future__ import annotations
 
@@ -17,14 +17,20 @@ _SWITCHES: Final = {
     ("concurrency", "first-write"): "refuses a write without an ETag to an existing key",
     ("durability", "os"): "acknowledges writes before they are on disk, so a power failure can lose them",
 }
-"""The warning text for each (setting, new value) whose consequence does not depend on the old value."""
+"""Maps a pair (store setting, new value) to the warning about that change.
+
+It has only the warnings that do not depend on the setting's old value.
+"""
 
 Sizes = Mapping[str, int]
 """The size in bytes of each store, by name, not counting replication. A store that could not be measured is absent."""
 
 
 def with_new_budget(changes: Iterable[Change], tables: Tables) -> list[str]:
-    """Return the stores whose `bytes_max` or `when_full` is in `changes`, and that have a size limit in `tables`."""
+    """Return the names of the stores that get a new size limit or a new policy for being full (`when_full`).
+
+    `tables` holds the settings after the `changes`. A store that has no size limit there is left out.
+    """
     stores = dict.fromkeys(change.store for change in changes if change.key in ("bytes_max", "when_full"))
     return [store for store in stores if store in tables and tables[store]["bytes_max"]]
 

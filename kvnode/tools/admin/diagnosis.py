@@ -21,7 +21,7 @@ CLOCK_OFF_MS = 250
 _NAMED_MAX = 8
 """Maximum number of nodes listed by name in a message. A longer list would obscure the problem."""
 CONNECTIONS_WARN_FRACTION = 0.95
-"""Fraction of the connection limit above which a node is reported."""
+"""A node is reported as a problem if its connection count exceeds this fraction of its limit."""
 DISK_WARN_RESERVES = 4
 """A disk is reported as nearly full when its free space is below this multiple of its reserve.
 
@@ -91,10 +91,10 @@ def has_quorums(table: Table, nodes: Sequence[NodeStatus]) -> bool:
 
 
 def is_settled(table: Table | None, nodes: Sequence[NodeStatus]) -> bool:
-    """Return whether a rolling restart may stop the next node: all are ready and connected, with no hints pending.
+    """Return whether a rolling restart may stop the next node.
 
-    The result is also False while a node is still trying to get its edited store settings adopted by the cluster,
-    unless it has reported why it cannot.
+    All nodes must be ready and connected, and have no hinted writes left to deliver. In addition, no node may still be
+    proposing edited store settings to the cluster, unless it has reported why its proposal cannot succeed.
     """
     if any(
         each.get("is_proposing") and not each.get("reason") for each in (node.get("settings", {}) for node in nodes)
@@ -212,7 +212,10 @@ def _disk(node: NodeStatus) -> Iterator[str]:
 
 
 def budget_problems(nodes: Sequence[NodeStatus]) -> Iterator[str]:
-    """Yield a message for each store that is full and refuses writes, or evicts keys to meet a much lower limit."""
+    """Yield a message for each store that has a problem with its size limit.
+
+    Either the store is full and refuses writes, or it is evicting keys because it got a limit far below its size.
+    """
     views: dict[str, list[BudgetStatus]] = {}
     for node in nodes:
         for name, budget in node.get("budgets", {}).items():

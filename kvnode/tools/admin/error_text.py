@@ -1,4 +1,4 @@
-"""Phrase client errors for the command line, such as `--create` where Python has `create=True`."""
+"""Reword the client's errors for the command line, for example by replacing `create=True` with `--create`."""
 
 from __future__ import annotations
 

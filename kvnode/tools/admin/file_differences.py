@@ -15,7 +15,10 @@ Reports = Mapping[str, SettingsStatus]
 _LISTED_MAX = 3
 """Maximum number of differing settings that one message lists."""
 _RELOAD_OBSTACLES = frozenset(("[cluster] name", "[security] clients"))
-"""The settings that need a restart and also make nodes refuse to reload an edited configuration file."""
+"""The settings that change only on restart and also block a reload.
+
+A node refuses to reload its configuration file if one of these settings has been edited.
+"""
 
 
 def problems(nodes: Sequence[NodeStatus]) -> Iterator[str]:

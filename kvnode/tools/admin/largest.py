@@ -25,7 +25,7 @@ class _Prefix:
     keys: int = 0
     size_bytes: int = 0
     parts: int = 0
-    """Number of direct children of this prefix, like the files and subdirectories of a directory."""
+    """Number of keys and longer prefixes directly under this prefix, like the entries of a directory."""
 
 
 class Largest:
@@ -76,9 +76,9 @@ class Largest:
 
 
 class LargestTags:
-    """Finds the `limit` hash tags (the `{...}` part of a key) whose keys have the largest total size.
+    """Finds the `limit` largest hash tags (the `{...}` part of a key), by the total size of their keys.
 
-    The keys of a tag need not be adjacent, but they share a partition (R162), so add one partition at a time.
+    Add the keys one partition at a time, because all keys of a tag share a partition (R162) but need not be adjacent.
     """
 
     def __init__(self, limit: int) -> None:

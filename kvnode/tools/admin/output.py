@@ -45,7 +45,10 @@ _ESCAPE = "kvnode.escape"
 
 
 def _json_escaped(characters: str) -> str:
-    r"""Return JSON escapes (\u00e9). Python's "backslashreplace" writes \xe9 and \U0001fad6, which JSON rejects."""
+    r"""Return `characters` as JSON escape sequences, such as \u00e9.
+
+    Python's "backslashreplace" is unsuitable because it writes \xe9 and \U0001fad6, which are invalid in JSON.
+    """
     return json.dumps(characters)[1:-1]
 
 
@@ -63,7 +66,10 @@ def configure_streams() -> None:
 
 
 def is_terminal(stream: IO[str] | None) -> bool:
-    """Return whether `stream` is a terminal. It is None if it was closed before the process started."""
+    """Return whether `stream` is a terminal.
+
+    A standard stream is None if it was closed before the process started.
+    """
     return stream is not None and stream.isatty()
 
 
@@ -113,7 +119,11 @@ def confirm(question: str, *, abort: bool = False) -> bool:
 
 
 def paragraphs(parts: Iterable[str]) -> SafeText:
-    """Join texts for `echo`. Each becomes one sanitized line, so that a name cannot start another; a table is kept."""
+    """Join `parts` with line breaks into one text that is safe to print.
+
+    Each part is sanitized to a single line, so that an untrusted name in it cannot forge another line. A part that is
+    already `SafeText`, such as a table, stays unchanged.
+    """
     return SafeText("\n".join(part if isinstance(part, SafeText) else sanitize_line(part) for part in parts))
 
 

@@ -28,7 +28,8 @@ TIMEOUT_S = 2.0
 CHANGE_TIMEOUT_S = 10.0
 """Timeout for a membership change request.
 
-A change is decided within 5 seconds or not at all, and the node may first wait for an unresponsive peer.
+The cluster decides on a change within 5 seconds or not at all. The timeout is longer because the node may first wait
+for an unresponsive peer.
 """
 Stats = dict[str, Any]
 

@@ -17,11 +17,17 @@ _LISTED_MAX = 8
 _PLAIN = re.compile(r"[\w.-]+")
 
 Critical = Mapping[str, Sequence[str]]
-"""Maps "zone", "host" and "node" to the names of those whose loss would leave some key without a quorum."""
+"""Maps "zone", "host" and "node" to the names of the critical zones, hosts and nodes.
+
+One of them is critical if its loss would leave some key without a quorum.
+"""
 
 
 def critical_now(table: Table, nodes: Sequence[NodeStatus]) -> Critical:
-    """Return the zones, hosts and nodes that the cluster cannot lose in addition to the nodes that are not serving."""
+    """Return the zones, hosts and nodes whose loss would leave some key without a quorum.
+
+    Nodes that are not serving now count as already lost.
+    """
     locations = [
         Location(table.zones.get(name, ""), host_name(address.host), name)
         for name, address in zip(table.names, table.addresses, strict=True)
@@ -32,7 +38,7 @@ def critical_now(table: Table, nodes: Sequence[NodeStatus]) -> Critical:
 
 
 def survives(critical: Critical) -> dict[str, bool]:
-    """Return for "zone", "host" and "node" whether the cluster is known to survive the loss of any one."""
+    """Return a flag for each of "zone", "host" and "node": whether the cluster is known to survive losing any one."""
     return {kind: kind in critical and not critical[kind] for kind in Location._fields}
 
 

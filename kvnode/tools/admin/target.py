@@ -1,8 +1,8 @@
 """Determine which cluster a command addresses, and which credentials it uses.
 
 The cluster comes from `--address`, `--config`, `--data-dir`, KVNODE_URL or the current directory, in this order.
-Conflicting options are rejected. A running local cluster is described by the configuration that it was started with,
-because `up --nodes 5` adds nodes that are in no user-edited file.
+Conflicting options are rejected. For a running local cluster, commands use the configuration from its start, because
+`up --nodes 5` can add nodes that the user's own file does not list.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from kvnode.local import plan, saved_config, statefile
 from kvnode.local.statefile import LocalError
 
 ADMIN = "admin"
-"""The user as which commands authenticate, unless the environment already holds other credentials.
+"""The name of the default user for commands. It applies unless the environment already holds credentials.
 
-`kvnode certs` creates a certificate for every user in the cluster file.
+This user normally has a certificate, because `kvnode certs` creates one for every user in the cluster file.
 """
 
 
@@ -39,9 +39,12 @@ class Target:
     config: Config | None = None
     """The parsed cluster file, if the cluster was found through one."""
     options: Mapping[str, Any] = field(default_factory=dict, compare=False)
-    """Further arguments of `kvclient.connect` from a URL. They do not include credentials."""
+    """Keyword arguments for `kvclient.connect` that were given in the cluster's URL, except for credentials."""
     source: Path | None = None
-    """The path of the user's own configuration file, if `config` came from the copy that `kvnode up` made of it."""
+    """The path of the cluster file that the user edits, if the cluster runs on a copy made by `kvnode up`.
+
+    `config` then holds the content of the copy.
+    """
 
     @property
     def address_texts(self) -> tuple[str, ...]:
@@ -143,9 +146,9 @@ def _check_one_cluster(config: Path | None, data_dir: Path | None) -> None:
 
 
 def _effective(path: Path) -> Path:
-    """Return the path of the configuration in use by the cluster that the cluster file `path` describes.
+    """Return the path of the configuration that is in effect for the cluster file `path`.
 
-    This is the supervisor's copy in the data directory if the cluster is running locally, and otherwise `path`.
+    If the cluster is running locally, this is the supervisor's copy in the data directory. Otherwise it is `path`.
     """
     directory = _load(path).data_dir
     effective = directory / statefile.CONFIG_FILE

@@ -9,7 +9,10 @@ from kvnode.tools.admin import output
 
 
 class TransferMeter:
-    """Sums the keys and bytes that nodes have received in one membership change. Release 0.4 reports no counts."""
+    """Sums the keys and bytes that nodes have received during one membership change.
+
+    Nodes of release 0.4 add nothing to the sums, because they do not report these counts.
+    """
 
     def __init__(self, epoch: int, now_s: float) -> None:
         self._epoch = epoch
@@ -23,7 +26,7 @@ class TransferMeter:
     def update(self, progress: Mapping[str, Mapping[str, Any]], now_s: float) -> None:
         """Update the totals from the nodes' latest progress reports.
 
-        A node that restarts counts from zero again, so the highest counts that it has reported are kept.
+        Each node's highest counts so far are kept, because a node that restarts counts from zero again.
         """
         reports = {name: report for name, report in progress.items() if report.get("epoch", 0) >= self._epoch}
         before = dict(self._received)

@@ -37,14 +37,14 @@ ISA-L writes the same format in a fifth to an eighth of the time.
 
 FORMAT = 1
 SUMMARY_BYTES_MAX = 16 << 20
-"""Limit on the summary line, which is enough for more than 80,000 stores."""
+"""Maximum length of a backup's last line, which summarizes its stores. It allows more than 80,000 stores."""
 SALVAGE_WARNING = (
     "acknowledged writes may be missing from a salvaged backup, and writes that were never acknowledged may be present"
 )
 _GZIP_MAGIC = b"\x1f\x8b"
 _FIRST_LINE = msgspec.json.encode({jsonl.BEGIN: FORMAT}) + b"\n"
 _LEVEL = 1
-"""A fast gzip level, because compression shares one core with the rest of the backup."""
+"""The gzip level of backups. It is a fast one, because compression shares a core with the rest of the backup."""
 _RATIO = 256
 """The highest compression ratio of a backup that this module writes.
 
@@ -52,10 +52,13 @@ The writer pads the file to stay within it. Otherwise the ISA-L compressor could
 reject a file as a decompression bomb (`archive_limits.RATIO_MAX`).
 """
 _EMPTY_BLOCK = b"\0\0\0\xff\xff"
-"""An empty deflate block, used as padding to lower a backup's compression ratio. It may follow a sync flush."""
+"""An empty deflate block, used as padding to lower a backup's compression ratio.
+
+It is valid after a sync flush of the compressor.
+"""
 _SLICE_BYTES = 1 << 20
 _TOKEN_DIGITS_MAX = 18
-"""Maximum digits of a store's fencing token counter. A longer one could overflow 64 bits when a restore raises it."""
+"""Maximum digits of a store's fencing token counter. A restore increases it, so more could overflow 64 bits."""
 
 
 class Tally(msgspec.Struct):
@@ -78,12 +81,15 @@ class Tally(msgspec.Struct):
 
     @property
     def user_keys(self) -> int:
-        """The number of keys without the fencing token counter, which scans and counts hide as well."""
+        """The number of keys that users see. Like a scan or a count, it leaves out the fencing token counter."""
         return self.keys - (self.lock_tokens is not None)
 
     @property
     def permanent(self) -> int:
-        """The number of keys in the digest: all except those with an expiry time and the fencing token counter."""
+        """The number of keys that the store's digest covers.
+
+        Keys with an expiry time and the fencing token counter are not included.
+        """
         return self.user_keys - self.expiring
 
     def add(self, store: str, items: list[Item]) -> list[bytes]:
@@ -161,11 +167,17 @@ class Writer:
         self._gzip = _compressor(_LEVEL, wbits=16 + zlib.MAX_WBITS)
         self._checksum = hashlib.sha256()
         self._excess_bytes = 0
-        """Uncompressed bytes beyond what the maximum compression ratio allows so far. Padding offsets them."""
+        """Number of uncompressed bytes by which the output so far exceeds the maximum compression ratio.
+
+        The writer pads the compressed file to bring this number down.
+        """
         self._write(_FIRST_LINE)
 
     def add(self, items: list[Item], exported: list[bytes]) -> None:
-        """Write `items` to the backup. `exported` has their JSON lines, to which each item's creation time is added."""
+        """Write `items` to the backup.
+
+        `exported` holds one JSON line for each item. This method adds the item's creation time to that line.
+        """
         pairs, encode = zip(items, exported, strict=True), msgspec.json.encode
         self._write(b"".join([b'%b,"created_at":%b}\n' % (line[:-1], encode(item.created_at)) for item, line in pairs]))
 
@@ -208,7 +220,7 @@ class Writer:
 
 @contextmanager
 def writing(path: Path, command: str) -> Iterator[IO[bytes]]:
-    """Open `path` for writing a backup. A regular file appears only if the block succeeds.
+    """A context manager that opens `path` for writing a backup. A regular file appears only if the block succeeds.
 
     Raises ConfigError if the destination cannot be written or is a terminal.
     """

@@ -1,4 +1,4 @@
-"""Decompress an untrusted backup in constant memory, and stop at the first sign that no cluster can have written it.
+"""Decompress an untrusted backup in constant memory, and reject it early if it cannot be a real backup.
 
 A backup may have any size, so the limits apply to its shape: the length and nesting of a line, the compression ratio,
 and repeated lines. Each violation is a ValueError.
@@ -19,7 +19,7 @@ MIB = 1 << 20
 LINE_BYTES_MAX = 65 * MIB
 """Maximum length of a backup line: 64 MiB for the largest possible value, and 1 MiB for the other fields."""
 _ENCODED_BYTES_MAX = {b'"base64":': 87 * MIB, b'"json":': 129 * MIB}
-"""Maximum length of a backup line that holds its value in the field "base64" or "json", by field.
+"""Maps the fields "base64" and "json" to the maximum length of a backup line that has its value in that field.
 
 Base64 enlarges a value by a third, and a JSON string doubles it if every byte is escaped.
 """
@@ -34,9 +34,9 @@ _NESTING_CHECKED_BYTES = MIB
 The check runs at only about 10 MB/s. The parser checks the rest of the line during the restore.
 """
 RATIO_MAX = 400
-"""Maximum compression ratio of a backup.
+"""Maximum compression ratio of a backup. A file that expands more is rejected as a decompression bomb.
 
-In a file from `kvnode backup`, even zeros shrink only about 256-fold, whereas the gzip format allows 1,032-fold.
+The gzip format allows a ratio of 1,032, but `kvnode backup` reaches only about 256, even on zeros.
 """
 RATIO_FREE_BYTES = 16 * MIB
 """The limit on the compression ratio (`RATIO_MAX`) applies only after this many bytes have been decompressed."""
@@ -108,11 +108,12 @@ def _line_bytes_max(first_piece: bytes) -> int:
 
 
 def pieces(head: bytes, file: IO[bytes], copy: IO[bytes] | None = None) -> Iterator[bytes]:
-    """Decompress a backup and yield its lines, a long line in several pieces.
+    """Decompress a backup and yield its lines. A long line is yielded in several pieces.
 
-    `head` holds the bytes that the caller has already read from `file`.
+    `head` holds the bytes that the caller has already read from `file`. If `copy` is given, the compressed bytes are
+    also written to it.
 
-    The compressed bytes are also written to `copy`. Raises ValueError at a limit, and the errors of `gzip`.
+    Raises ValueError if the backup exceeds a limit, such as the maximum line length. Errors of `gzip` propagate.
     """
     source = _Input(head, file, copy)
     lines = gzip.GzipFile(fileobj=cast(IO[bytes], source), mode="rb")

@@ -42,8 +42,8 @@ async def take(kv: Kv, path: Path, pace: float | None, *, require_snapshot: bool
 
     `pace` is the fraction of the time spent reading; None adapts it to the cluster's load.
 
-    Raises ConfigError, any scan error, and with `require_snapshot` QuorumUnreachable if no snapshot is possible. After
-    an error, an existing file is unchanged, and output to a pipe lacks its final summary line.
+    Raises QuorumUnreachable if `require_snapshot` is set and no snapshot is possible. Also raises ConfigError and the
+    errors of a scan. After an error, an existing file is unchanged, and output to a pipe lacks its final summary line.
     """
     with archive.writing(path, "backup") as file:
         backup = Backup(kv, file, pace, can_restart=destination.regular_file(path) is not None)
@@ -54,7 +54,10 @@ async def take(kv: Kv, path: Path, pace: float | None, *, require_snapshot: bool
 
 
 class Backup:
-    """One run of a backup into an empty file or a pipe. With `can_restart`, it may empty the file and start over."""
+    """Writes one backup to an empty file or a pipe.
+
+    With `can_restart`, it may truncate the file and start over if the nodes lose their snapshots.
+    """
 
     def __init__(self, kv: Kv, file: IO[bytes], pace: float | None, *, can_restart: bool) -> None:
         self._kv = kv
@@ -69,7 +72,8 @@ class Backup:
     async def run(self, *, require_snapshot: bool) -> Summary:
         """Write the backup, and return its summary.
 
-        Raises ConfigError, any scan error, and with `require_snapshot` QuorumUnreachable if no snapshot is possible.
+        Raises QuorumUnreachable if `require_snapshot` is set and no snapshot is possible. Also raises ConfigError and
+        the errors of a scan.
         """
         while True:
             reader = None
@@ -127,7 +131,10 @@ class Backup:
         await self._output(partial(self._writer.add, items, exported))
 
     async def _output(self, write: Callable[[], T]) -> T:
-        """Call `write`, which writes to the file. For a pipe, the calls run in a thread, one at a time."""
+        """Run the callback `write`, which writes to the backup's output, and return its result.
+
+        If the output is a pipe, the callbacks run in a thread, one at a time.
+        """
         if not self._can_pause:
             return write()
         async with self._turn:
@@ -137,7 +144,8 @@ class Backup:
 class _SnapshotReader:
     """Reads the items of a cluster snapshot.
 
-    If too many nodes lose the snapshot and `may_scan` is set, it reads the remaining keys from the live data.
+    The snapshot becomes unreadable if too many nodes lose their part of it. With `may_scan`, the reader then takes the
+    remaining keys from the live data.
     """
 
     def __init__(self, kv: Kv, taken: ClusterSnapshot, *, may_scan: bool) -> None:
@@ -181,7 +189,7 @@ class _SnapshotReader:
 
 @contextmanager
 def _needing_admin(reason: NoSnapshot) -> Iterator[None]:
-    """Reword an AccessDenied in the block, to say that only an admin may back up without a snapshot (S16)."""
+    """A context manager that rewords AccessDenied to say that a backup without a snapshot needs an admin (S16)."""
     try:
         yield
     except AccessDenied as denied:
@@ -195,8 +203,9 @@ async def scan_all(
 ) -> dict[str, Tally]:
     """Read every key, and return the key counts and digest of each store that is configured or has keys.
 
-    `pace` is the fraction of the time spent reading; None adapts it to the cluster's load. `on_page` receives each
-    page. `pages`, if given, supplies each partition's pages in place of a scan. Errors of both callbacks propagate.
+    `pace` is the fraction of the time spent reading; None adapts it to the cluster's load. The callback `on_page`
+    receives each page of items. The callback `pages`, if given, replaces the scan as the source of each partition's
+    pages. Errors of both callbacks propagate.
     """
     partitions, pacer = Partitions(kv), pacing.Pacer(kv, pace)
     table = partitions.table

@@ -21,7 +21,7 @@ FORMAT = 2
 _FORMAT_OF_0_1 = 1
 _FILE_BYTES_MAX = 1 << 20
 _SECTOR_BYTES = 512
-"""Disks write one sector atomically, so a file of at most this size can be overwritten safely."""
+"""The size of a disk sector. Disks write a sector atomically, so a file that fits in one is safe to overwrite."""
 STEP = 64
 
 
@@ -45,17 +45,20 @@ class Source:
 
 
 class Checkpoint:
-    """The progress of one import. With `path=None` nothing is saved, for input that cannot be read twice."""
+    """The progress of one import, saved in a file so that the import can resume.
+
+    With `path=None` nothing is saved. That suits input that cannot be read twice.
+    """
 
     def __init__(self, path: Path | None, source: Source) -> None:
         self.path = path
         self.source = source
         self.done = 0
-        """The number of the input line up to which every line has been imported or skipped."""
+        """A line number. Every input line up to this one has been imported or skipped."""
         self.bad = 0
         """Number of input lines that were skipped as invalid, among those that the checkpoint covers."""
         self.is_loaded = False
-        """True if an interrupted run has left this checkpoint."""
+        """True if this checkpoint was loaded from the file of an interrupted run."""
         self.step = STEP
         """Number of lines between saves."""
         self._saved = 0
@@ -86,7 +89,8 @@ class Checkpoint:
     def save(self) -> None:
         """Update the checkpoint file atomically. Raises ConfigError if it cannot be written.
 
-        A small file that keeps its size is overwritten, because replacing one takes as long as importing several lines.
+        If the file is small and its size stays the same, it is overwritten in place. That saves time, because replacing
+        a file takes as long as importing several lines.
         """
         self._saved = self.done
         if self.path is None:

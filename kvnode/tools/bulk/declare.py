@@ -37,12 +37,12 @@ def cluster_tables(kv: Kv) -> Tables:
 
 
 def undeclared(kv: Kv, summary: Summary, names: Iterable[str]) -> Tables:
-    """Return the backed-up settings of those stores in `names` that have to be added to the running cluster."""
+    """Return the backup's settings for each store in `names` that must be added to the running cluster."""
     return missing_tables(cluster_tables(kv), summary, names)
 
 
 def missing_tables(declared: Tables, summary: Summary, names: Iterable[str]) -> Tables:
-    """Return settings for those of the backup's stores `names` that have to be added to a cluster.
+    """Return the backup's settings for each store in `names` that must be added to a cluster.
 
     `declared` holds the stores that the cluster already has. An older or salvaged backup records only each store's
     type, so its CRDT stores get their other settings from the cluster's store "default".
@@ -68,11 +68,13 @@ def note_differences(declared: Tables, summary: Summary) -> None:
 async def declare(kv: Kv, target: Target, summary: Summary, tables: Tables, *, dry_run: bool = False) -> list[str]:
     """Add the stores in `tables` to the cluster, wait until `kv` knows them, and return the names that were added.
 
-    A refusal causes only a warning for an empty store with a CRDT type or hash tags, which cannot be added while a node
-    is down. It also causes only a warning for a plain store if this cluster or user cannot add stores at all.
+    If the cluster refuses, the result depends on the store. A *special* store has a CRDT type or hash tags.
 
-    Any other refusal raises InvalidRequest. That includes a store with keys and a CRDT type or hash tags, because those
-    cannot be set after the keys are written. Raises NotConnected if no node replies.
+    - A special store with keys in the backup raises InvalidRequest, because those settings must precede the keys.
+    - An empty special store causes only a warning, because it cannot be added while any node is down.
+    - A plain store causes a warning if this cluster or user cannot add stores at all, and otherwise InvalidRequest.
+
+    Raises NotConnected if no node replies.
     """
     typed = [name for name, table in tables.items() if table["type"] != "value" or table.get("hash_tags")]
     needed = [name for name in typed if summary.stores[name].keys]

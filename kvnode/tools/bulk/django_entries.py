@@ -31,7 +31,10 @@ _DECOMPRESSORS: dict[bytes, tuple[str, str, tuple[int, ...]]] = {
     rb"\x04\x22\x4d\x18": ("lz4.frame", "LZ4FrameDecompressor", ()),
     rb"\x28\xb5\x2f\xfd": ("pyzstd", "ZstdDecompressor", ()),
 }
-"""How to decompress each format of django-redis: pattern of its first bytes -> (module, class, arguments)."""
+"""Maps a pattern for the first bytes of a compressed django-redis value to its decompressor.
+
+A decompressor is given as a tuple of its module name, its class name and its constructor's arguments.
+"""
 _PICKLE = re.compile(rb"\x80[\x02-\x05].*\.", re.DOTALL)
 _HERD_MARKER = re.compile(
     rb"(\x80[\x04\x05]\x95.{8}\x8c\x18django_redis\.client\.herd\x94\x8c\x06Marker\x94)\x93\x94\)\x81\x94", re.DOTALL
@@ -48,7 +51,10 @@ _GUESS = "; this is a guess, which can change the values of a site's own seriali
 
 
 def serializer_format(name: str) -> str:
-    """Return "pickle", "json", "msgpack" or "custom" for one of these words or a dotted path. Raises ValueError."""
+    """Return the format of the serializer `name`: "pickle", "json", "msgpack" or "custom".
+
+    `name` must be one of these words or the dotted path of a class. Raises ValueError otherwise.
+    """
     if name not in _SERIALIZERS and not re.fullmatch(r"\w+(\.\w+)+", name):
         raise ValueError(f"{name!r:.80} is not pickle, json, msgpack, custom or the dotted path of a class")
     return _SERIALIZERS.get(name, "custom")
@@ -59,8 +65,8 @@ def convert(
 ) -> tuple[str, bytes | RawJson]:
     """Convert a Django cache entry from Redis to a key and value for kvnode. Raises InvalidRequest.
 
-    `backend` wrote the entry, and is "django" or "django-redis". `serializer` is "pickle", "json", "msgpack" or
-    "custom", or None to guess the format of each value.
+    `backend` names the cache backend that wrote the entry: "django" or "django-redis". `serializer` is "pickle",
+    "json", "msgpack" or "custom". If it is None, the format of each value is guessed.
     """
     key = fit_key(DJANGO_NAMESPACE + key)
     # django-redis never passes an integer to its serializer. As JSON, the nodes can increment it.
@@ -112,7 +118,7 @@ def _repickled(data: bytes, loads: Callable[[bytes], object]) -> bytes | None:
 
 
 def _decompressed(data: bytes, bytes_max: int) -> bytes:
-    """Decompress a django-redis value, or return it unchanged if it is not compressed, as short values are not."""
+    """Decompress a django-redis value. An uncompressed value, such as a short one, is returned unchanged."""
     found = next((how for start, how in _DECOMPRESSORS.items() if re.match(start, data)), None)
     if found is None:
         return data

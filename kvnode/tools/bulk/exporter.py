@@ -28,8 +28,9 @@ from kvnode.util import destination
 
 FORMAT = 2
 RESUME_S = 600.0
-"""An interrupted export is resumed only if its last line is at most this old, so that one file never mixes values read
-far apart in time.
+"""Maximum seconds since an interrupted export's last line for the export to be resumed.
+
+The limit keeps one file from mixing values that were read far apart in time.
 """
 STORES_NAMED_MAX = 10
 
@@ -57,7 +58,10 @@ class Exported:
     invalid_json: int = 0
     """Number of values that were tagged as JSON but are invalid, and were therefore exported as bytes."""
     undecided: int = 0
-    """For an export without a quorum, the number of keys whose latest write is omitted as possibly uncommitted."""
+    """Number of keys whose latest write was left out because it may not be committed.
+
+    It is counted only in an export that reads without a quorum.
+    """
     outdated_nodes: list[str] = field(default_factory=list)
     """The nodes that are too old to report which keys have a write that is not known to be committed."""
 
@@ -160,7 +164,10 @@ def partial_path(job: ExportJob) -> Path:
 
 
 def _truncate_to_last_line(file: IO[bytes]) -> tuple[jsonl.Line | None, int]:
-    """Truncate a trailing partial line, or the whole file if it is stale. Return the last line and the line count."""
+    """Prepare an interrupted export's file for resuming, and return a tuple of its last line and its line count.
+
+    An incomplete final line is removed first. A file that is too old to resume (`RESUME_S`) is emptied.
+    """
     last, count, end = b"", 0, 0
     file.seek(0)
     if time.time() - os.fstat(file.fileno()).st_mtime < RESUME_S:

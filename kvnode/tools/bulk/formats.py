@@ -31,11 +31,14 @@ _JSON_FORMATS: dict[str, tuple[str, Callable[[JsonReader], Iterator[Entry]]]] = 
 }
 _MARKERS = {jsonl.BEGIN, jsonl.END, jsonl.INCOMPLETE}
 _FIELDS_MAX = 16
-"""A JSON object with more members than this is not detected as one key-value entry, even if it has a "key"."""
+"""Maximum number of members for format detection to treat a JSON object as a single key-value entry.
+
+A larger object is not treated as one, even if it has a member named "key".
+"""
 
 
 class ReadOptions(NamedTuple):
-    """The user's choices for reading an input. None means detected, or the format's default."""
+    """The user's options for reading an import's input. An option that is None is detected or takes its default."""
 
     format: str | None = None
     encoding: str | None = None
@@ -60,7 +63,10 @@ class Input(NamedTuple):
     is_plain: bool = True
     """True if the file needed no decompression or re-encoding, so that line numbers refer to the file itself."""
     pending: Callable[[], Awaitable[object] | None] | None = None
-    """For Redis, a function to call before taking each entry. It returns an awaitable if a wait is needed."""
+    """A callback for Redis input, to be called before taking each entry.
+
+    It returns an awaitable if the caller must wait for the entry, and otherwise None.
+    """
     doubts: Sequence[str] = ()
     """Warnings that the source might have data that this input lacks, although nothing is known to be missing."""
     gaps: Sequence[str] = ()

@@ -5,8 +5,8 @@
 A line that names a store goes to that store, and other lines go to the job's store. Values keep their original expiry
 time (to within milliseconds for siblings and other eventual writes). Lines that have already expired are skipped.
 
-Lines are read in file order, by `concurrency` workers that have about `BYTES_IN_FLIGHT_MAX` in flight at most. Lines
-with the same key are written one after another, so the last one wins.
+`concurrency` workers take the lines in file order. Together they have at most about `BYTES_IN_FLIGHT_MAX` bytes in
+flight. Lines with the same key are written one after another, so the last one wins.
 
 A write that fails with a transient error, such as a node dying, is retried until `timeout`, or for only
 `NO_QUORUM_RETRY_S` if there is definitely no quorum. A strong write that may have been applied is retried with the same
@@ -60,15 +60,19 @@ TIMEOUT_S = 30.0
 """Default time for which one line is retried. It is longer than a node takes to restart."""
 PAUSE_S = 0.2
 NO_QUORUM_RETRY_S = 3.0
-"""How long to retry after a definite "no quorum" error. Connections recover within this time; after a longer outage the
-next run can resume.
+"""Seconds for which an import retries a write after a definite "no quorum" error.
+
+This is long enough for connections to recover. A longer outage stops the import, and the next run can resume it.
 """
 LINE_BYTES_MAX = 512 << 20
 """Maximum line length: a key and a 64 MiB value (the largest that a cluster can allow) with every byte escaped."""
 DIGEST_BYTES_MAX = 32 << 20
-"""Maximum bytes hashed to identify an input file. For a larger file, its size and modification time count too."""
+"""Maximum number of bytes that are hashed to identify an input file.
+
+A larger file is also identified by its size and modification time.
+"""
 RESUMED_LINES_MIN = 1000
-"""An import that stops at an invalid line keeps its checkpoint file only if it has finished this many lines."""
+"""Minimum number of finished lines for an import to keep its checkpoint file when an invalid line stops it."""
 PROBLEMS_SHOWN_MAX = 20
 STORES_MAX = 1024
 """Number of store handles to cache, because a file may name any number of stores."""
@@ -77,7 +81,7 @@ KEYS_REMEMBERED_MAX = 250_000
 SAMPLE_LINES = 1024
 """Number of initial lines whose mean value size decides whether an import sends its writes to only a few nodes."""
 SMALL_VALUE_BYTES = 2048
-"""The largest mean value size at which an import sends its writes to only a few nodes, so that they form batches.
+"""Maximum mean value size for an import to batch its writes by sending them to only a few nodes.
 
 Larger values gain little from batching, and would all pass through one node's network interface.
 """
@@ -129,7 +133,7 @@ class Report:
     The import still counts as complete, as scripts written for release 0.4 expect.
     """
     gaps: list[str] = field(default_factory=list)
-    """Messages that show that keys are missing from the input itself."""
+    """Messages for the user that report keys known to be missing from the input itself."""
     is_cut_off: bool = False
     """True if the rest of the input could not be read."""
     remedy: str = ""
@@ -262,7 +266,10 @@ async def _import(job: ImportJob, target: Target, file: IO[bytes]) -> Report:
 
 @asynccontextmanager
 async def _reading(job: ImportJob, file: IO[bytes], value_bytes_max: int) -> AsyncIterator[Input]:
-    """Detect the format of `file`, and yield it as an input. The end of the block interrupts the read of a pipe."""
+    """An async context manager that detects the format of `file` and yields it as an `Input`.
+
+    If `file` is a pipe, leaving the `with` block interrupts any read in progress.
+    """
     if not pipes.can_pause(file):
         yield formats.read(file, job.file, job.reading, value_bytes_max, output.notice)
         return
@@ -294,7 +301,10 @@ async def _open_checkpoint(job: ImportJob, target: Target, file: IO[bytes], foun
 
 
 def _digest(file: IO[bytes]) -> tuple[str, int]:
-    """Return the file's digest and line count, which is an estimate for a large file. The position is not changed."""
+    """Return a tuple of the file's digest and its line count, without moving the file position.
+
+    For a large file, the line count is an estimate.
+    """
     digest, count, size, last = xxhash.xxh3_128(), 0, 0, b"\n"
     while size < DIGEST_BYTES_MAX and (chunk := os.pread(file.fileno(), 1 << 20, size)):
         digest.update(chunk)
@@ -522,9 +532,9 @@ class Importer:
     async def _try(self, store: Store, line: jsonl.Line, shared_id: OperationId | str | None, left_s: float) -> bool:
         """Make one attempt to write a line's values. Return False if the line has expired.
 
-        `shared_id`, if given, is the operation id that all attempts for this line use, so that the write is applied
-        only once. It is a string only if it was taken from the error of an earlier attempt, for a line without an
-        expiry time.
+        `shared_id`, if given, is an operation id that all attempts for this line share, so that the write is applied
+        only once. An id that comes from an earlier attempt's error is a string. That form is used only for a line
+        without an expiry time.
         """
         for number, value in enumerate((*line.older, line.value)):
             operation_id = shared_id or self._kv.new_operation_id(timeout=left_s)

@@ -42,7 +42,7 @@ class JsonReader:
         self._note = note
         self._consul_scope: tuple[object, object] | None = None
         self.gaps: list[str] = []
-        """Messages that show that entries are missing from the file.
+        """Messages for the user that report entries known to be missing from the file.
 
         The list is complete once the file has been read.
         """

@@ -38,8 +38,9 @@ def entry_bytes_max(value_bytes_max: int) -> int:
 def check_size(entry: str | bytes, value_bytes_max: int) -> None:
     """Raise InvalidRequest if the value in a JSON entry is certainly too large, without parsing the entry.
 
-    Parsing comes later because many small elements take twenty times their size in memory. An entry's text may exceed
-    the value limit only if the value is one string, which shrinks when its escapes or base64 are decoded.
+    The check must precede parsing, because many small JSON elements take twenty times their size in memory. An entry's
+    text may exceed the value limit only if the value is one string, because a string shrinks when its escapes or base64
+    are decoded.
     """
     bytes_max = max(value_bytes_max, _SIBLINGS_BYTES_MAX) + _WRAPPER_BYTES_MAX
     if len(entry) <= bytes_max:
@@ -61,8 +62,8 @@ def check_size(entry: str | bytes, value_bytes_max: int) -> None:
 def check_line_size(raw: bytes, value_bytes_max: int) -> None:
     """Raise InvalidRequest if the value in one line of JSON Lines is certainly too large, without parsing the line.
 
-    The text of a "value" field is stored verbatim, so its length is checked exactly. `check_size` then estimates the
-    size for all other forms of a value.
+    If the line has a "value" field, its length is checked exactly, because that text is stored verbatim. For other
+    encodings of the value, such as base64, `check_size` estimates the size.
     """
     if len(raw) > max(value_bytes_max, _SIBLINGS_BYTES_MAX) and (before := _BEFORE_VALUE.match(raw)):
         tail = raw[-_WRAPPER_BYTES_MAX:]
@@ -74,7 +75,7 @@ def check_line_size(raw: bytes, value_bytes_max: int) -> None:
 
 
 def _bytes_saved_by_unescaping(chunk: str) -> int:
-    """Return an upper bound on how much shorter a chunk of a JSON string is in UTF-8 once its escapes are decoded."""
+    """Return an upper bound on the UTF-8 bytes saved by decoding the escapes in `chunk`, a piece of a JSON string."""
     if "\\" not in chunk:
         return 0
     cut_escapes = 10  # one at each end of the chunk
@@ -88,20 +89,24 @@ class _Outline:
     def __init__(self) -> None:
         self.depth = 0
         self.unquoted = 0
-        """Number of characters outside strings."""
+        """Number of characters scanned so far that are outside JSON strings."""
         self._is_in_string = False
         self._escape = ""
 
     def unescape(self, chunk: str) -> str:
-        """Return `chunk` without escaped quotes and backslashes, also if an escape began in the previous chunk."""
+        """Return `chunk` with its escaped quotes and escaped backslashes removed.
+
+        An escape sequence that began in the previous chunk is recognized too.
+        """
         chunk = (self._escape + chunk).replace("\\\\", "")
         self._escape = "\\" if chunk.endswith("\\") else ""
         return chunk.replace('\\"', "")
 
     def feed(self, chunk: str) -> bool:
-        """Scan the next chunk. Return whether it ends the array or object that began before the first chunk.
+        """Scan the next chunk of JSON text, and return whether the enclosing array or object ends in it.
 
-        Raises InvalidRequest if the nesting is too deep.
+        The enclosing array or object is the one that was already open before the first chunk. Raises InvalidRequest if
+        the nesting is too deep.
         """
         parts = self.unescape(chunk).split('"')
         outside = "".join(parts[self._is_in_string :: 2])
@@ -160,13 +165,17 @@ class JsonStream:
         return self._text[self._at : self._at + count]
 
     def elements(self) -> Iterator[None]:
-        """Iterate over the array at the cursor, yielding with the cursor at each element, which the caller must
-        read.
+        """Iterate over the JSON array at the cursor, and yield once for each element.
+
+        At each yield the cursor is at the element, and the caller must consume it.
         """
         return self._items("[", "]")
 
     def members(self) -> Iterator[str]:
-        """Yield the name, as JSON text, of each member of the object at the cursor. The caller consumes the value."""
+        """Iterate over the JSON object at the cursor, and yield each member's name as JSON text.
+
+        The caller must consume the member's value before it asks for the next name.
+        """
         for _ in self._items("{", "}"):
             if self.peek() != '"':
                 raise self._unexpected("a name in double quotes")

@@ -144,8 +144,8 @@ def parse(raw: bytes) -> Line | None:
 def parse_usual(raw: bytes) -> Line | None:
     """Parse an import line by a fast path, or return None if it needs the general parser.
 
-    The fast path takes only valid lines in the exact layout of an export or a backup, without an expiry time. It takes
-    a fraction of the time of `parse_fields` and `parse_line`.
+    The fast path accepts only valid lines that have the exact layout of an export or a backup, and no expiry time. It
+    is several times faster than `parse_fields` and `parse_line`.
     """
     try:
         text = raw.decode()
@@ -162,9 +162,10 @@ def parse_usual(raw: bytes) -> Line | None:
 
 
 def parse_line(fields: dict[str, Any], text: str, advice: str = "") -> Line | None:
-    """Convert a JSON line, given as `fields` and `text`, to a `Line`, or to None for a backup's first or last line.
+    """Convert a decoded JSON line to a `Line`. Return None for a backup's header or summary line.
 
-    `advice` is appended to the error for an object that has no key and value.
+    `fields` is the decoded object, and `text` is its source. `advice` is appended to the error for an object that has
+    no key and value.
     """
     if len(fields) == 1 and (BEGIN in fields or END in fields):
         return None

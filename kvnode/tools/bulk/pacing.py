@@ -1,8 +1,8 @@
 """Read many partitions concurrently, page by page, without slowing down the cluster's other clients.
 
-A *window* limits the page requests in flight, as in TCP Vegas: it grows while a page takes little more than the network
-round trip, and shrinks otherwise. Many small partitions are therefore read at once, whereas with large values, a busy
-node or a slow output file only a few pages are in memory.
+A *window* limits the page requests in flight, as in TCP Vegas. It grows while a page takes little more than the network
+round trip, and shrinks otherwise. Many small partitions are therefore read at once. With large values, a busy node or a
+slow output file, the window stays small, so only a few pages are in memory.
 
 With `--pace` below 100, pages are small and are requested in groups, with a pause after each group. The pause grows
 with the time that the group took beyond the round trip, so a busy cluster is read more slowly.
@@ -27,7 +27,8 @@ WINDOW_MAX = 64
 PAUSE_S_MAX = 1.0
 """The longest pause between the page requests of a throttled backup.
 
-A pause grows with the duration of the preceding requests, which can be very long if a node has died.
+The limit is needed because a pause is proportional to the time that the preceding requests took, and that time can be
+very long if a node has died.
 """
 BUSY_PACE = 0.5
 """The fraction of its time that a backup spends reading by default, while other clients use the cluster."""
@@ -36,7 +37,7 @@ BUSY_OPERATIONS_PER_S = 20
 _FULL_WINDOW_MIN = 3
 """Minimum page requests in flight when not throttled, so that nodes build pages while the backup processes one."""
 _DELAY_S, _PACED_DELAY_S = 0.1, 0.01
-"""Allowed delay of a page, in seconds beyond 1.5 round trips. A slower page reduces the number of requests in flight.
+"""Seconds that a page request may take beyond 1.5 round trips before the requests in flight are reduced.
 
 `_DELAY_S` applies at full speed, and `_PACED_DELAY_S` while the backup is throttled.
 """
@@ -47,7 +48,10 @@ class Pacer:
     """Controls how many pages a scan of all partitions requests at once, and how long it pauses between them."""
 
     def __init__(self, kv: Kv, pace: float | None) -> None:
-        """`pace` is the fraction of the time to spend reading, in (0, 1]. None adapts it to the cluster's load."""
+        """Create a pacer that limits how fast a scan reads from the cluster.
+
+        `pace` is the fraction of the time to spend reading, in (0, 1]. None adapts it to the cluster's load.
+        """
         self._kv = kv
         self._is_adaptive = pace is None
         self._pace = BUSY_PACE if pace is None else pace
@@ -60,7 +64,10 @@ class Pacer:
         return PACED_PAGE_KEYS if self._pace < 1 else PAGE_KEYS
 
     async def run(self, readers: Iterable[AsyncIterator[object]]) -> None:
-        """Run all `readers` to their end, where one iteration reads and processes one page. An error stops them all."""
+        """Advance all `readers` concurrently until they are exhausted. An error in one stops them all.
+
+        Each iteration of a reader must read and process one page.
+        """
         try:
             async with asyncio.TaskGroup() as group:
                 observer = group.create_task(self._observe())

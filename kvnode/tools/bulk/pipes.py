@@ -26,15 +26,16 @@ def can_pause(file: IO[Any]) -> bool:
 
 
 class PipeReader(io.RawIOBase):
-    """Reads a file descriptor in full chunks. `close` ends another thread's read, and leaves the descriptor open.
+    """Reads a file descriptor in full chunks, and lets another thread interrupt a blocked read with `close`.
 
-    A read of an ordinary file object cannot be interrupted, so the process could not exit during a pause.
+    `close` leaves the descriptor open. An ordinary file object is unsuitable because its reads cannot be interrupted,
+    so the process could not exit while it waits for input.
     """
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
         self._has_ended = False
-        """A terminal reports the end of its input only once."""
+        """True once the input has ended. It must be remembered, because a terminal reports the end only once."""
 
     def read(self, size: int = -1) -> bytes:
         """Return `size` bytes, or fewer at the end of the input. Raises OSError, also if the reader is closed."""
@@ -51,9 +52,9 @@ class PipeReader(io.RawIOBase):
 
 
 class LineWriter:
-    """Collects lines and passes them to `write` in batches, in a thread if `is_threaded`.
+    """Collects lines and passes them in batches to the callback `write`, which runs in a thread if `is_threaded`.
 
-    The end of an `async with` block writes the remaining lines, also after an error.
+    As an async context manager, it writes the remaining lines on exit, even after an error.
     """
 
     def __init__(self, write: Callable[[list[str]], object], *, is_threaded: bool) -> None:
@@ -77,7 +78,11 @@ class LineWriter:
             await self.flush()
 
     async def flush(self) -> None:
-        """Write the collected lines. They follow the batch of a cancelled call, which its thread still completes."""
+        """Write the lines that have been collected so far.
+
+        If an earlier flush was cancelled, its thread may still be writing. This call waits for that thread first, so
+        that the lines stay in order.
+        """
         if self._writing is not None:
             await asyncio.shield(self._writing)
         lines, self._lines, self._chars = self._lines, [], 0

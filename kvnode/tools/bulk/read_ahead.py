@@ -66,14 +66,17 @@ class ReadAhead(Iterator[Entry]):
 
 
 class ThreadedReadAhead(Iterator[Entry]):
-    """Like `ReadAhead`, but for `entries` that may block, which a thread reads. Await `pending` before each entry."""
+    """An iterator that reads and parses `entries` in advance, in a thread, because reading them may block.
+
+    Before taking each entry, call `pending` and await its result until it returns None.
+    """
 
     def __init__(self, entries: Iterator[Entry], count: int) -> None:
         self._count = count
         self._loop = asyncio.get_running_loop()
         self._arrived = asyncio.Event()
         self._room = threading.Condition()
-        """Guards the fields below, and wakes the thread when it may read on."""
+        """A condition that guards the state shared with the reading thread, and wakes it when the buffer has room."""
         self._ready: deque[tuple[Entry, int]] = deque()
         self._bytes = 0
         self._error: Exception | None = None
@@ -82,7 +85,10 @@ class ThreadedReadAhead(Iterator[Entry]):
         self._loop.run_in_executor(None, self._read, entries)
 
     def pending(self) -> Awaitable[object] | None:
-        """Return what to await before asking again, or None if the next entry or the end has arrived."""
+        """Return None if the next entry or the end of the input has arrived, and otherwise an awaitable.
+
+        After awaiting it, call this method again.
+        """
         with self._room:
             if self._ready or not self._is_reading:
                 return None
@@ -102,7 +108,10 @@ class ThreadedReadAhead(Iterator[Entry]):
         raise error or StopIteration
 
     def close(self) -> None:
-        """Stop prefetching, and end the waits for `pending`. The caller must interrupt a blocked read of `entries`."""
+        """Stop prefetching, and wake any task that is waiting for the next entry.
+
+        If the thread is blocked reading `entries`, the caller must interrupt that read.
+        """
         with self._room:
             self._is_reading = False
             self._room.notify()
@@ -132,7 +141,10 @@ class ThreadedReadAhead(Iterator[Entry]):
 
 
 def _parse(entry: Entry) -> tuple[Entry, int]:
-    """Return an entry whose `parse` repeats the result of parsing `entry`, and the size of its value."""
+    """Parse `entry` now, and return a tuple of an equivalent entry and the size of its value.
+
+    The new entry's `parse` returns the saved result, or raises the saved error.
+    """
     try:
         line = entry.parse()
     except Exception as error:

@@ -38,7 +38,7 @@ _CAUSES = {
     "unknown command .select": f"a Sentinel or a proxy has no databases; import from the primary itself; {_PROXY}",
     "(unknown|unsupported) command(?! .auth)": f"the command is disabled or not forwarded; {_PROXY}",
 }
-"""For the text of an error from Redis or redis-py: its cause and the remedy."""
+"""Maps a pattern for an error message of Redis or redis-py to a text with the cause and the remedy."""
 
 
 class _Unavailable(Exception):
@@ -46,7 +46,10 @@ class _Unavailable(Exception):
 
 
 class RedisServer:
-    """One database of one Redis process. Only `cancel` may be called while another thread uses it."""
+    """A connection to one database of one Redis process.
+
+    While one thread uses it, other threads may call only `cancel`.
+    """
 
     def __init__(self, url: str, retry_s: float, note: Callable[[str], None]) -> None:
         """Connect, and check that the server can be read. Later failures are retried for `retry_s`.

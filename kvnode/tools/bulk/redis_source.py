@@ -32,7 +32,10 @@ from kvnode.util.sanitize import sanitize_line
 PAGE_KEYS = 500
 BATCH_BYTES_MAX = 4 << 20
 _ELEMENT_OVERHEAD_BYTES_MAX = 256
-"""An upper bound on the memory that Redis needs for one element of a collection, in addition to twice its bytes."""
+"""An upper bound on Redis's memory overhead for one element of a collection.
+
+An element is assumed to need at most twice its own size plus this many bytes.
+"""
 _COMMANDS: dict[str, tuple[str, ...]] = {
     "string": ("STRLEN", "GET"),
     "hash": ("HLEN", "HGETALL"),
@@ -40,7 +43,10 @@ _COMMANDS: dict[str, tuple[str, ...]] = {
     "set": ("SCARD", "SMEMBERS"),
     "zset": ("ZCARD", "ZRANGE", "0", "-1", "WITHSCORES"),
 }
-"""For each Redis type: the command that returns a value's length, then the command and arguments that read it."""
+"""Maps each Redis type to the commands that fetch a value of that type.
+
+Each tuple holds the command for the value's length, the command that reads the value, and any further arguments.
+"""
 
 
 @dataclass(slots=True)
@@ -69,7 +75,7 @@ class _Buffer:
         self._error: InvalidRequest | None = None
 
     def pending(self) -> asyncio.Future[None] | None:
-        """Return a future for the next batch from Redis, or None if `entries` can continue without waiting."""
+        """Return a future for the next batch from Redis, or None if the next entry can be taken without waiting."""
         if self._reading is None and not self._entries and not self._has_ended:
             self._reading = asyncio.ensure_future(self._read())
         return self._reading
@@ -170,7 +176,10 @@ class RedisSource:
         self._doubts += self._server.doubts()
 
     def _compare_sizes(self, listed: int) -> None:
-        """Report missing keys if SCAN has listed fewer keys than DBSIZE counts, allowing for expired ones."""
+        """Report missing keys if the number `listed` by SCAN is less than Redis's key count (DBSIZE).
+
+        Keys that have expired during the import do not count as missing.
+        """
         first, info = self._server.size, self._server.info
         last, *stats = self._run([("DBSIZE",), ("INFO", "stats")] if info else [("DBSIZE",)])
         if not isinstance(last, int):

@@ -30,16 +30,19 @@ from kvnode.tools.bulk.jsonl import Line, parse
 from kvnode.util import destination
 
 TOKENS_SKIPPED = 2**32
-"""Amount added to each fencing token counter. It must exceed the number of tokens issued since the backup; at 1,000
-locks per second that holds for 49 days.
+"""The amount that a restore adds to each fencing token counter, so that no token is issued twice.
+
+It must exceed the number of tokens issued since the backup. At 1,000 locks per second, that holds for 49 days.
 """
 
 
 async def run_restore(kv: Kv, target: Target, job: ImportJob, file: IO[bytes], summary: Summary) -> Report:
-    """Restore a file that has passed `archive.check`, and return the report. A complete restore has been verified.
+    """Restore a backup, verify the restored data if the restore is complete, and return the report.
 
-    Raises InvalidRequest if the cluster is unsuitable (nothing is written) or differs from the backup afterwards. Also
-    raises ConfigError and any read or write error.
+    `file` must have passed `archive.check`.
+
+    Raises InvalidRequest before any write if the cluster is unsuitable, and at the end if its data differs from the
+    backup. Also raises ConfigError and any read or write error.
     """
     names = sorted({*await kv.stores(complete=True), *summary.stores})
     expected = {name: summary.stores.get(name, Tally("")) for name in names}
@@ -77,7 +80,7 @@ async def run_restore(kv: Kv, target: Target, job: ImportJob, file: IO[bytes], s
 
 
 def check_type(kv: Kv, name: str, tally: Tally) -> None:
-    """Raise InvalidRequest if a store has keys in the backup, and another type in the cluster."""
+    """Raise InvalidRequest if a store has keys in the backup, but its type there differs from the cluster's."""
     if tally.keys and tally.type != kv.store(name).type:
         raise InvalidRequest(
             f"store {name!r} has type {tally.type!r} in the backup and {kv.store(name).type!r} in this cluster;"
@@ -186,8 +189,8 @@ async def _compare(kv: Kv, expected: dict[str, Tally]) -> None:
 async def _compare_expiring(kv: Kv, file: IO[bytes], expected: dict[str, Tally], tolerance_s: float) -> None:
     """Raise InvalidRequest unless each key with an expiry time matches the backup or has expired.
 
-    Expiry times may differ by `tolerance_s`, the longest that a write may have taken, because the TTL of a key with
-    siblings (concurrent values) starts only when the write arrives.
+    Expiry times may differ by `tolerance_s`, which is the longest that a write may have taken. The tolerance is needed
+    for keys with siblings (concurrent values), because their TTL starts only when the write arrives.
     """
 
     async def compare(line: Line) -> None:

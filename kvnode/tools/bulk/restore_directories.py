@@ -39,7 +39,7 @@ from kvnode.util import files
 _STALL_S = 0.005
 """Pause before retrying a write that RocksDB has rejected because its flushes or compactions are behind."""
 _BUILD_S_MAX = 86_400
-"""Seconds that systemd is asked to wait while a node restores its data directory, instead of its start timeout."""
+"""The extended start timeout, in seconds, that a node requests from systemd while it restores a backup."""
 
 _log = logging.getLogger("kvnode")
 
@@ -47,8 +47,8 @@ _log = logging.getLogger("kvnode")
 def restore(config: Config, names: Sequence[str], backup: str) -> None:
     """Build the data directories of the nodes `names` from the file `backup`, or from stdin for "-".
 
-    If any of these nodes was restored earlier and has served since, the file is not read and nothing changes. Even a
-    missing directory is then not rebuilt, because the cluster has moved on since the backup.
+    The call does nothing if any of these nodes was restored earlier and has served since. It does not even rebuild a
+    missing directory, because the cluster's data may be newer than the backup.
 
     Raises InvalidRequest or ConfigError if the backup does not fit, and StorageError if a directory has other data or
     cannot be written.
@@ -131,10 +131,10 @@ def _write_rows(
 
 
 def _complete_rows(source: Path, target: Path) -> None:
-    """Make the closed database `source` durable in `target`, and copy it there if that is another directory.
+    """Copy the closed database in `source` to `target`, and sync its files. If the two are the same, only sync.
 
-    The original is synced too, because rocksdict does not sync its own file, nor RocksDB the removal of obsolete files.
-    Hard links would be faster than copies, but one bad sector would then damage all replicas.
+    Even the original needs a sync, because rocksdict does not sync its own file and RocksDB does not sync the removal
+    of obsolete files. Hard links would be faster than copies, but one bad sector would then damage all replicas.
     """
     try:
         for path in source.iterdir():

@@ -88,10 +88,10 @@ class PartReport(NamedTuple):
 async def restore_part(
     kv: Kv, target: Target, job: ImportJob, file: IO[bytes], summary: Summary, part: Part
 ) -> PartReport:
-    """Restore the store and key prefix that `part` selects from a backup that `archive.check` has verified.
+    """Restore the store and key prefix that `part` selects from a backup. `file` must have passed `archive.check`.
 
-    Raises InvalidRequest, before any write, if the prefix is invalid, or the backup lacks the store or has another type
-    for it. Also raises ConfigError.
+    Raises InvalidRequest before any write if the prefix is invalid, if the backup lacks the store, or if the store has
+    a different type in the cluster. Also raises ConfigError.
     """
     try:
         part.prefix.encode()
@@ -216,9 +216,9 @@ class _PartRestorer(Importer):
         return True
 
     async def _raise_counter(self, store: Store, current: Item | None, saved: int) -> str:
-        """If the counter that issues fencing tokens is below its backed-up value `saved`, raise it well above that.
+        """Increase the store's fencing token counter if it is below `saved`, its value in the backup.
 
-        A full restore sets the same value. Return "created", "replaced" or "kept".
+        The counter gets the same value as in a full restore, far above `saved`. Return "created", "replaced" or "kept".
         """
         count = 0 if current is None else current.value
         if current is not None and (type(count) is not int or count >= saved):
@@ -241,9 +241,9 @@ class _PartRestorer(Importer):
 
 
 def _without_earlier_others(entries: Iterator[Entry], done: int, part: Part) -> Iterator[Entry]:
-    """Yield `entries`, except those up to line `done` that are outside `part`.
+    """Yield `entries`, but drop each one that is both outside `part` and at or before line `done`.
 
-    A resumed restore would otherwise count them as restored by the earlier run.
+    A resumed restore would otherwise count the dropped entries as restored by the earlier run.
     """
     return (entry for entry in entries if entry.number > done or part.includes(entry.parse()))
 

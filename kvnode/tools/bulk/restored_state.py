@@ -44,7 +44,7 @@ _JSON, _BYTES = content_pack(TAG_JSON, b""), content_pack(TAG_BYTES, b"")
 Row = tuple[bytes, bytes]
 """A storage key and its encoded row."""
 Batch = dict[int, list[Row]]
-"""Rows grouped by the nodes that replicate them. Each key is a bitmask of positions in `Config.nodes`."""
+"""Maps a set of nodes to the rows that they all replicate. The set is a bitmask of positions in `Config.nodes`."""
 
 
 class Entry(msgspec.Struct, gc=False):
@@ -96,8 +96,8 @@ def parse(line: bytes) -> Entry | None:
 def merged_tables(config: Config, summary: Summary) -> Tables:
     """Return the settings of the stores in `config`, plus those of any other stores that the backup has.
 
-    Raises InvalidRequest if a store has keys in the backup and another type in the file, and ConfigError if the
-    backup's settings are not valid in this cluster.
+    Raises InvalidRequest if a store has keys in the backup, but its type there differs from its type in `config`.
+    Raises ConfigError if the backup's settings are not valid in this cluster.
     """
     declared = store_tables.to_tables(config.stores)
     added = {
@@ -196,7 +196,7 @@ class RestoredState:
             raise InvalidRequest("the backup has changed while it was read, or its summary is wrong; use another copy")
 
     def _first_batch(self) -> Batch:
-        """Return the rows that come from no backup line: the nodes' metadata, and the fencing token counters.
+        """Return the rows that a restore generates itself: the nodes' metadata and the fencing token counters.
 
         Every non-CRDT store gets a counter above its backed-up value, so that no lock token is reused (R90).
         """

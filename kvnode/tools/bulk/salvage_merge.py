@@ -61,9 +61,10 @@ class Survivors:
         return version_is_absent(self.base.version) or any(each.body == self.base.body for each in self.committed)
 
     def body(self, *, applies_intent: bool = False) -> bytes:
-        """Return the key's salvaged value: the value that Paxos selects, unless an eventual write supersedes it.
+        """Return the key's salvaged value. Paxos selects it, unless an eventual write supersedes that selection.
 
-        With `applies_intent`, the provisional write of a transaction (its intent) replaces the selected value.
+        With `applies_intent`, a transaction's provisional write (an intent) takes the place of the value that Paxos
+        selects.
         """
         base = Record(self.intent.body, b"") if applies_intent and self.intent and self.intent.body else self.base
         is_absent = self._is_settled or version_is_absent(base.version)
@@ -93,7 +94,7 @@ class _Transaction:
     done: set[bytes] = field(default_factory=set)
     """The keys whose salvaged state already includes this transaction's commit."""
     rewritten: set[bytes] = field(default_factory=set)
-    """The keys that the same client wrote again after this transaction, which hides whether it committed there."""
+    """The keys that the transaction's client wrote again later. They no longer show whether it committed there."""
     is_committed: bool = False
     is_confirmed: bool = False
     """True if the commit appears in a state that Paxos is known to have chosen, not only in an accepted proposal."""
@@ -110,9 +111,10 @@ class Transactions:
         self._all: defaultdict[TxnId, _Transaction] = defaultdict(_Transaction)
         self._at_key: defaultdict[bytes, set[TxnId]] = defaultdict(set)
         self._undecided: defaultdict[bytes, set[TxnId]] = defaultdict(set)
-        """The transactions with a provisional write but no known commit, by the client id (`series`) in their ids.
+        """Maps a client id (`series`) to that client's transactions that have a provisional write but no known commit.
 
-        Any key that this client wrote may show their outcome, even if it is not known to take part in them.
+        They are grouped by client because any key that the client wrote may show their outcome, even a key that is not
+        known to take part in them.
         """
 
     def __bool__(self) -> bool:
@@ -164,9 +166,9 @@ class Transactions:
             yield from ((name, self._all[name], table) for name in found)
 
     def resolve(self, survivors: Survivors, intent: Intent) -> tuple[bytes, bool]:
-        """Return the final value of a key with the provisional write `intent`, and whether it is surely committed.
+        """Return a tuple of a key's final value and a flag that is true if that value is known to be committed.
 
-        The provisional write is applied only if its transaction committed.
+        `intent` is a transaction's provisional write to the key. It is applied only if the transaction committed.
         """
         transaction = self._all[intent.name]
         if transaction.is_committed and intent.body:

@@ -1,7 +1,8 @@
 """Check that the data directories given to `kvnode salvage` are from one cluster, and find outdated ones (R91).
 
 Most clusters keep the default name, so the name alone proves nothing. Node ids are random, however, and every node
-stores the ids of the others (R1). Two directories belong together if they share an id, directly or through others.
+stores the ids of the others (R1). Two directories belong together if they record a common id, or if a chain of such
+directories connects them.
 """
 
 from __future__ import annotations
@@ -44,7 +45,10 @@ def check_paths(directories: list[Path], output: Path) -> None:
 
 
 def check_settings(directories: list[Path]) -> None:
-    """Raise ConfigError if the cluster names or partition counts differ, and StorageError for an unknown format."""
+    """Raise ConfigError if the data directories differ in their cluster name or partition count.
+
+    Raises StorageError if a directory has an unknown format.
+    """
     names = {path: data_dir.cluster_name(path) for path in directories}
     partitions = {path: (data_dir.read_ring(path) or {}).get("partitions") for path in directories}
     for setting, values in (("name", names), ("partitions", partitions)):
@@ -68,10 +72,11 @@ def check_node_ids(nodes: Mapping[Path, OfflineRows]) -> None:
 
 
 def outdated(directories: Iterable[Path]) -> list[Path]:
-    """Return the data directories that are older than another: they have an older ring, or are an older copy of a node.
+    """Return the data directories that are out of date compared with the others in `directories`.
 
-    Tombstones are removed once all current members have them (R35), so an older directory may hold deleted keys whose
-    tombstones no longer exist anywhere.
+    A directory is out of date if it has an older ring, or if another directory is a later copy of the same node. It may
+    hold deleted keys whose tombstones no longer exist anywhere, because tombstones are removed once all current members
+    have them (R35).
     """
     epochs, starts, latest = {}, {}, dict[int, int]()
     for path in directories:
@@ -96,7 +101,10 @@ def _identity(path: Path) -> _Identity | None:
 
 
 def _known_ids(path: Path, rows: OfflineRows) -> set[int]:
-    """Return the ids of all nodes recorded in a data directory, or none if damage may have hidden its peers' ids."""
+    """Return the ids of all nodes that a data directory records.
+
+    The set is empty if the directory is damaged and no peer's id can be read from it.
+    """
     probe = rows.uncounted()
     ids = {ProcessIdentity(*msgpack.unpackb(value)).node_id for _, value in probe.scan_meta("binding/")}
     for name, value in probe.scan_meta("ring"):

@@ -1,9 +1,9 @@
 """Take a snapshot on enough nodes at one common instant, and read their rows (R115, R116).
 
-The backup command asks all nodes to pause, and resumes them once they have replied. A node's snapshot is used only if
-its reply arrived before the first node was resumed, and its pause had not timed out when the command ended it. Those
-nodes were all paused together, whatever their clocks show, so their rows are what a power failure at that instant could
-have left. `snapshot_merge` turns the rows into values.
+The backup command asks all nodes to pause, and resumes them once they have replied. A node's snapshot is used only on
+two conditions: its reply arrived before any node was resumed, and its pause did not time out. The nodes that meet both
+were all paused at the same time, whatever their clocks show. Their rows are therefore what a power failure at that
+instant could have left. `snapshot_merge` turns the rows into values.
 
 Every usable snapshot of a partition is read, so that an eventual write that reached only one replica is included. A
 slow or lost node is left out as long as the remaining replicas intersect every write quorum (R71).
@@ -22,7 +22,10 @@ from kvclient.wire import client_messages as m
 from kvclient.wire import codes
 
 PAUSES_MS = (70, 70, 70, 70, 200, m.SNAPSHOT_PAUSE_MS_MAX)
-"""For each attempt to take a snapshot, how long nodes may stay paused. Later limits suit distant or busy nodes."""
+"""The maximum time that nodes may stay paused, for each successive attempt to take a snapshot.
+
+Later attempts allow more time, so that distant or busy nodes can take part.
+"""
 ATTEMPTS_FOR_ALL = 2
 """Number of snapshot attempts that require every healthy node to pause in time. Later ones need only a quorum."""
 RETRY_S = 0.2
@@ -32,7 +35,10 @@ LATE_S = 1.0
 It also limits the wait for nodes to confirm that they have resumed after their pause.
 """
 LATE_DEGRADED_S = 0.02
-"""Seconds to wait for a snapshot page from a node known to be slow (R101), once enough others have sent theirs."""
+"""Seconds to wait for a snapshot page from a node that is known to be slow (R101).
+
+The wait starts once enough other replicas have sent that page.
+"""
 CLOCK_AHEAD_MS = 1000
 """A node's clock is taken to be wrong if its snapshot time is more than this far ahead of the nodes' median."""
 _REPORT_S = 3.0
@@ -48,7 +54,10 @@ class NoSnapshot(Exception):
 
 @asynccontextmanager
 async def taken(kv: Kv) -> AsyncIterator[ClusterSnapshot]:
-    """Take a snapshot, and keep it for the duration of the block. Raises NoSnapshot or AccessDenied."""
+    """An async context manager that takes a cluster snapshot, yields it, and discards it on exit.
+
+    Raises NoSnapshot or AccessDenied.
+    """
     for attempt, pause_ms in enumerate(PAUSES_MS, 1):
         snapshot = ClusterSnapshot(Partitions(kv))
         try:
@@ -67,7 +76,10 @@ async def taken(kv: Kv) -> AsyncIterator[ClusterSnapshot]:
 
 
 async def report_complete(kv: Kv) -> bool:
-    """Tell the nodes that a backup is complete (R153). Return False if nodes support this but none confirmed it."""
+    """Tell the nodes that a backup is complete, so that they can export its time as a metric (R153).
+
+    Return True if a node confirmed it, or if no connected node supports this message.
+    """
     links = [link for link in Partitions(kv).connections.values() if link.version >= m.MIN_VERSION_LAST_BACKUP]
     deadline_s, replies = asyncio.get_running_loop().time() + _REPORT_S, []
     for link in links:
@@ -84,7 +96,10 @@ class ClusterSnapshot:
         self.time_ms = 0
         """The instant of the snapshot, in Unix milliseconds by the cluster's clock."""
         self.left_out: dict[str, str] = {}
-        """By node name, the reason why a node is not read, or is read only when the others are too few."""
+        """Maps the name of each node that is left out of the snapshot to the reason.
+
+        Some of these nodes are still read if the others are too few.
+        """
         self._links = {name: link for name, link in partitions.connections.items() if name in table.names}
         self._timeout_s = partitions.timeout_s
         self._loop = asyncio.get_running_loop()
@@ -135,7 +150,7 @@ class ClusterSnapshot:
     async def _pause(self, nodes: list[str], pause_ms: int) -> Replies:
         """Ask `nodes` to pause and take a snapshot, and return the futures of their replies.
 
-        Wait for at most `pause_ms`, or for half of that if enough nodes have paused.
+        This waits at most `pause_ms` for the replies. Once enough nodes have paused, the limit is half of that time.
         """
         replies, began_s = Replies(), self._loop.time()
         for name in nodes:
@@ -250,9 +265,9 @@ class ClusterSnapshot:
         return all(self._covers(replicas, nodes) for replicas in self._placements)
 
     def _covers(self, replicas: Sequence[str], nodes: Collection[str]) -> bool:
-        """Return whether reading `nodes` is enough for a partition with these `replicas`.
+        """Return whether reading from `nodes` is enough for a partition with these `replicas`.
 
-        In every store, they must intersect every Paxos accept quorum and every majority.
+        It is enough if `nodes` intersects every Paxos accept quorum and every majority, in every store.
         """
         return all(sum(name in nodes for name in replicas[:copies]) >= needed for copies, needed in self._quorums)
 
@@ -280,8 +295,9 @@ class ClusterSnapshot:
 def _instant_ms(times_ms: list[int]) -> int:
     """Return the latest of the nodes' snapshot times, ignoring clocks that are far ahead.
 
-    A node that is cut off from its peers cannot correct its clock (R4), and a time in the future would make the backup
-    omit keys as expired. A time that is too early is harmless, because a restore skips expired keys.
+    A clock can be far ahead because a node that is cut off from its peers cannot correct it (R4). A time in the future
+    would make the backup omit live keys as expired. A time that is too early is harmless, because a restore skips
+    expired keys.
     """
     limit_ms = median_low(times_ms) + CLOCK_AHEAD_MS
     return max(time_ms for time_ms in times_ms if time_ms <= limit_ms)

@@ -31,12 +31,18 @@ class Merge:
     """Merges the replicas' rows of one snapshot into one value per key. Pass all pages to `add`, then call `finish`."""
 
     def __init__(self, time_ms: int, copies: Callable[[str], int]) -> None:
-        """Keys that have expired by `time_ms` are left out. `copies` returns the replica count of a store."""
+        """Prepare to merge the replicas' rows of one snapshot.
+
+        Keys that have expired by `time_ms` are left out. The callback `copies` returns the replica count of a store.
+        """
         self._time_ms = time_ms
         self._copies = copies
         self._transactions = Transactions()
         self.locked: dict[bytes, tuple[Survivors, Intent]] = {}
-        """The keys held back until `finish` because they have a transaction's provisional write, by storage key."""
+        """Maps each storage key that a transaction has locked to its copies and the transaction's provisional write.
+
+        These keys are held back until `finish`.
+        """
 
     def add(self, replicas: Sequence[str], pages: Mapping[str, SnapshotPage]) -> tuple[Items, bytes | None]:
         """Merge one page from each replica, up to the last key that all pages cover.
@@ -54,7 +60,10 @@ class Merge:
         return self._items(bodies), None if last is None else last + b"\0"
 
     def finish(self) -> Items:
-        """Return the items of the keys that transactions had locked, with the writes of committed ones applied."""
+        """Return the items that were held back because a transaction had locked their keys.
+
+        A transaction's writes are applied to them only if it committed.
+        """
         return self._items((key, self._transactions.resolve(*held)[0]) for key, held in self.locked.items())
 
     def _by_key(

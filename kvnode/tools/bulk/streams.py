@@ -1,8 +1,8 @@
 """Turn an input file into bounded pieces of UTF-8: decompress it, convert its encoding and split it into lines.
 
-The readers of all formats see the UTF-8 bytes as Latin-1 text, one character per byte. Lengths are then byte counts,
-and invalid UTF-8 causes an error only when the entry that contains it is parsed. `VIEW` is the codec that converts
-between the two.
+The readers of all formats see the UTF-8 bytes as Latin-1 text, one character per byte. Lengths are therefore byte
+counts, and invalid UTF-8 causes an error only when its entry is parsed. `VIEW` names the codec between the bytes and
+that text.
 """
 
 from __future__ import annotations

@@ -41,9 +41,9 @@ class Columns(NamedTuple):
     values: tuple[str, ...] = ()
     has_header: bool = True
     quoting: str | None = None
-    """"csv" if quotes may enclose cells, or "none" if they are ordinary characters.
+    """How to read quotes: "csv" if they may enclose cells, or "none" if they are ordinary characters.
 
-    None acts as "csv", but reports a file in which the choice makes a difference.
+    The default, None, acts like "csv", but the user is told if "none" would give a different result.
     """
 
     @property
@@ -144,7 +144,7 @@ def _folded(name: str) -> str:
 
 
 class TableReader:
-    """Reads the rows of one table."""
+    """Reads the rows of a CSV or TSV file as entries to import."""
 
     def __init__(
         self, header: Header, columns: Columns, value_bytes_max: int, kind: str | None, note: Callable[[str], None]
@@ -258,8 +258,8 @@ class TableReader:
         """Warn, or raise InvalidRequest, if `line` would be read differently with quotes as ordinary characters.
 
         Many programs write TSV without quoting, so a quote there may be data. `joins_rows` means that a quoted cell
-        seems to swallow other rows: several of its lines have a key and enough cells, and one has a delimiter within
-        the quotes. That is an error in TSV, and only a warning in CSV, where quoting is standard.
+        seems to contain other rows: several of its lines have a key and enough cells, and one has a delimiter within
+        the quotes. Such a cell is an error in TSV. In CSV it causes only a warning, because quoting is standard there.
         """
         is_tsv = self._header.delimiter == "\t"
         if joins_rows and is_tsv:
@@ -341,9 +341,10 @@ class TableReader:
 
 
 def _count_unquoted(line: str, delimiter: str, *, is_quoted: bool) -> int:
-    """Count the delimiters outside quotes. The `csv` module would first build every cell in memory.
+    """Count the delimiters in `line` that are outside quotes. Counting may stop at `COLUMNS_MAX`.
 
-    `is_quoted` says that the line starts within quotes. Counting may stop at `COLUMNS_MAX`.
+    `is_quoted` says that the line starts within quotes. The `csv` module is not used because it would first build every
+    cell in memory.
     """
     count = 0
     for at in range(0, len(line), streams.CHUNK_BYTES):

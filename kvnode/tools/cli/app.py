@@ -78,7 +78,10 @@ SECTIONS = {
     "Server processes": ("node", "gateway", "component"),
 }
 _SYNONYMS = {"set": "put", "expire": "touch", "getdel": "pop"}
-"""Command names from other stores, and their equivalents here. By spelling alone, `set` would suggest `get`."""
+"""Maps command names of other stores to their kvnode equivalents, to suggest one for an unknown command.
+
+A suggestion based on spelling alone would offer `get` for `set`.
+"""
 
 
 class _StdoutClosedError(Exception):
@@ -384,9 +387,10 @@ def _announce(supervisor: Supervisor) -> None:
 
 
 def _print_processes(directory: Path, reply: dict[str, Any], warn: Callable[[str], None]) -> bool:
-    """Print the process table and the log tail of each process that is not serving. Return whether any is running.
+    """Print a table of a local cluster's processes, and return whether any of them is running.
 
-    The table is built from a status reply of the supervisor.
+    `reply` is the supervisor's status reply. For each process that is not serving, the callback `warn` gets the end of
+    its log.
     """
     children = statefile.parse_children(reply)
     rows = [(child.id, child.state, child.address, child.pid or "-", child.log) for child in children]

@@ -43,8 +43,8 @@ unchanged_option = click.option(
 def plan(cluster: ClusterOptions, as_json: bool, unchanged_ok: bool) -> None:
     """Show how an edited cluster file would change the store settings and the ring.
 
-    It warns of the consequences, such as data that will be evicted or refused, weaker guarantees, and the end of a
-    possible rollback. For the ring, it also shows how much data moves, and what the result survives.
+    The command warns of the consequences, such as evicted data, refused writes, weaker guarantees, or the loss of the
+    option to roll back. For the ring, it also shows how much data moves, and which failures the new ring survives.
     """
     _apply(cluster, dry_run=True, yes=False, as_json=as_json, unchanged_ok=unchanged_ok)
 
@@ -203,7 +203,10 @@ class ApplyRunner(ChangeRunner):
         return super()._begin(before)
 
     def _apply_stores(self) -> None:
-        """Apply the file's store settings. Exit instead if they now imply a change that was not previewed (R155)."""
+        """Apply the cluster file's store settings.
+
+        If that would now make a change that the user did not see in the preview, exit instead (R155).
+        """
         assert self._shown is not None
         outcome = self._shown
         for _ in range(_ATTEMPTS):

@@ -25,9 +25,9 @@ from kvnode.tools.cli.status import Stats
 
 FAULTS = ("kill", "restart", "pause", "resume", "cut", "heal")
 FAULT_TIMEOUT_S = 8.0
-"""How long the dashboard waits for the supervisor to inject a fault; less than the gateway's shutdown timeout.
+"""Seconds that the dashboard waits for the supervisor to inject a fault.
 
-The supervisor still completes a request that takes longer.
+It is less than the gateway's shutdown timeout. The supervisor still completes a request that takes longer.
 """
 _NODE_FIELDS = ("node", "state", "address", "keys", "bytes", "ops_per_s", "p99_ms", "peers", "hints", "repairs")
 
@@ -129,8 +129,8 @@ class DashboardBackend:
     async def _check_admin(self, kv: kvclient.Kv) -> None:
         """Find out whether the gateway's user is an admin by listing the stores, which only admins may do.
 
-        Only the nodes can map a token to a user. If they are unreachable the previous result is kept; otherwise a
-        killed cluster could not be restarted from the page.
+        The nodes must be asked because only they can map a token to a user. If they are unreachable, the previous
+        result is kept, so that a killed cluster can still be restarted from the dashboard.
         """
         if self._config.security.clients == "users":
             try:

@@ -23,8 +23,9 @@ from kvnode.tools.cli.status import fetch_status
 def hot(cluster: ClusterOptions, as_json: bool, limit: int) -> None:
     """Show the most requested keys of the last 5 to 10 seconds, and the nodes that served them.
 
-    If a store has hash tags, it also shows the busiest tags, with each replica's share of a scan as one request.
-    The rates are estimates and cover only keys that you may read. The exit code is 1 if no node replies.
+    If a store has hash tags, the command also shows the busiest tags. A scan counts as one request for each replica
+    that takes part in it. The rates are estimates and cover only keys that you may read. The exit code is 1 if no node
+    replies.
     """
     from kvnode.tools.admin.probe import ProbeError
 

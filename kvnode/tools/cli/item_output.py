@@ -46,7 +46,11 @@ def print_updated(item: Item, as_json: bool) -> None:
 
 
 def item_line(item: Item, values: bool, as_json: bool) -> str:
-    """Format an item as one line of a listing: the key, with `values` also a tab and the value, or a JSON object."""
+    """Format an item as one line of a listing.
+
+    The line is the key, followed by a tab and the value if `values` is set. With `as_json`, it is a JSON object
+    instead.
+    """
     from kvnode.tools.bulk import jsonl
 
     if as_json:

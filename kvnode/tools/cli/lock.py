@@ -33,9 +33,12 @@ WARNING_S_MAX: Final = 5.0
 The interval is a fifth of the lock's TTL, up to this limit.
 """
 MARGIN_S_MAX: Final = 1.0
-"""The command gets SIGKILL shortly before its lease expires: by a tenth of the TTL, or by this if it is less."""
+"""Maximum seconds between killing the command of `kvnode lock` and the expiry of its lease.
+
+The margin is a tenth of the lock's TTL, up to this limit.
+"""
 GRACE_S: Final = 0.5
-"""Seconds that the command gets to exit if the lock is lost suddenly, because another client changed its key."""
+"""Seconds that the command has to exit after a sudden loss of its lock, as when another client changes the key."""
 POLL_S_MAX: Final = 0.1
 TOKEN_VARIABLE: Final = "KVNODE_LOCK_TOKEN"
 HELD_VARIABLE: Final = "KVNODE_LOCKS_HELD"
@@ -67,8 +70,8 @@ def lock(
     """Run COMMAND while holding the exclusive lock NAME: `kvnode lock nightly -- ./backup.sh`.
 
     The exit code is that of COMMAND, or 4 if the lock was not acquired within --wait. Waiters are served in order of
-    arrival, and keep waiting during an outage of the cluster. If no node answers at the start, the command waits for
-    one for as long as --wait (at most an hour), or else --timeout, or 5 seconds.
+    arrival, and keep waiting during an outage of the cluster. If no node answers at the start, connecting is retried
+    for the time in --wait (at most an hour). Without --wait, that time is --timeout, or 5 seconds by default.
 
     COMMAND and all processes that it starts are terminated before the lease expires, even if this process is killed.
     The exit code is then 1. Processes that are still running when COMMAND exits are terminated too.

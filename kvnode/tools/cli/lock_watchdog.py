@@ -33,9 +33,12 @@ NOT_FOUND: Final = 127
 LINGER_S: Final = 0.5
 """Time for processes that outlive the command to end by themselves, such as a `tee` that is flushing its output."""
 GRACE_S: Final = 5.0
-"""Seconds between SIGTERM and SIGKILL for the command's processes. It is cut short if the lock expires sooner."""
+"""Seconds between SIGTERM and SIGKILL for the command's processes. SIGKILL comes sooner if the lock expires first."""
 KILL_S: Final = 5.0
-"""How long to keep sending SIGKILL. A process of another user, or one that is stuck in the kernel, survives it."""
+"""Seconds after which the watchdog gives up sending SIGKILL to the command's processes.
+
+The limit is needed because a process can survive SIGKILL if it belongs to another user or is stuck in the kernel.
+"""
 POLL_S: Final = 0.01
 WAKE_S: Final = 0.1
 """Longest sleep before the lock's deadline is checked again.
@@ -45,7 +48,7 @@ It is short because a sleep's timeout does not count the time during which the m
 TRACK_S: Final = 1.0
 """Seconds between listings of the command's processes, on systems other than Linux.
 
-There the watchdog cannot adopt orphans as a subreaper, so it must see them before their parents exit.
+On those systems the watchdog cannot adopt orphans as a subreaper, so it must find each process before its parent exits.
 """
 _IS_LINUX: Final = sys.platform == "linux"
 _PR_SET_CHILD_SUBREAPER: Final = 36
@@ -74,9 +77,9 @@ class Job(NamedTuple):
     """The parameters that `kvnode lock` passes to the watchdog process, as JSON in its first command-line argument."""
 
     deadlines_fd: int
-    """A pipe on which `kvnode lock` writes a new deadline for the command as it renews the lock, one per line.
+    """The read end of a pipe that carries the deadlines by which the locked command must end, one per line.
 
-    End of file means that the command must stop now.
+    `kvnode lock` writes a new deadline whenever it renews the lock. End of file means that the command must stop now.
     """
     signals_fd: int
     """A pipe with one byte for each signal that `kvnode lock` has received."""
@@ -232,7 +235,10 @@ class _Watchdog:
 
 
 def _execute(command: list[str], signal_mask: list[int]) -> NoReturn:
-    """Replace this process with the command, undoing what Python and the watchdog have done to its signals."""
+    """Replace this process with `command`.
+
+    First undo the changes that Python and the watchdog have made to the signal handlers and the signal mask.
+    """
     code = NOT_EXECUTABLE
     try:
         signal.set_wakeup_fd(-1)
@@ -251,10 +257,11 @@ def _execute(command: list[str], signal_mask: list[int]) -> NoReturn:
 
 
 def _relay(signals_fd: int, process: int) -> NoReturn:
-    """Forward to `process` each signal that `kvnode lock` reports on `signals_fd`, unless it has already received it.
+    """Read signal numbers from `signals_fd`, and send each signal to `process` unless it has already received it.
 
-    A signal to the whole process group, such as Ctrl-C, reaches `process` directly. The relay recognizes such a signal
-    because it is in the same group, so the signal is pending here too.
+    `kvnode lock` writes each signal that it receives to `signals_fd`. A signal to the whole process group, such as
+    Ctrl-C, also reaches `process` directly. The calling process is in the same group, so it recognizes such a signal by
+    finding it among its own pending signals.
     """
     try:
         while received := os.read(signals_fd, 1):

@@ -1,4 +1,4 @@
-"""Options that several commands share, and the connection to the cluster that they select."""
+"""Define the options that several commands share, and connect to the cluster that those options select."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class Duration(click.ParamType):  # type: ignore[type-arg]
         self._words = words
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float | str:
-        """Return the word or the number of seconds."""
+        """Return `value` as a number of seconds, or unchanged if it is an allowed keyword such as "never"."""
         if value in self._words:
             return str(value)
         try:

@@ -45,7 +45,10 @@ async def changes_through_outages(changes: PrefixWatch) -> AsyncIterator[KeyChan
 
 
 async def _pause(error: KvError, *, is_reported: bool) -> None:
-    """Raise `error` if it is permanent. Otherwise report it, unless the outage is reported already, and wait."""
+    """Wait before retrying a watch that failed with `error`, or raise `error` if it is permanent.
+
+    The error is printed first, unless `is_reported` says that the user already knows about this outage.
+    """
     if not (error.retryable or isinstance(error, InternalError)):
         raise error
     if not is_reported:

@@ -132,9 +132,9 @@ def watch(key: str | None, prefix: str | None, cluster: ClusterOptions, as_json:
     The command keeps retrying during an outage of the cluster, unless --timeout is given. If no node answers at
     the start, it waits for --timeout, or 5 seconds.
 
-    With --prefix, each existing key and each change is a line with the key, a tab and the value, which is empty if the
-    key was deleted or has expired. With --json, such a key has `"deleted": true`, and `{"synced": true}` follows the
-    existing keys.
+    With --prefix, the command prints a line for each existing key and then for each change. A line has the key, a tab
+    and the value. The value is empty if the key was deleted or has expired. With --json, such a key has
+    `"deleted": true`, and `{"synced": true}` follows the existing keys.
     """
     from kvnode.tools.bulk import jsonl
     from kvnode.tools.cli.outage import changes_through_outages, watch_through_outages
@@ -173,7 +173,7 @@ class _Notices(logging.Handler):
 
 @contextmanager
 def _showing_warnings() -> Iterator[None]:
-    """Print the client's warning that a listing is not complete."""
+    """A context manager that prints the client's warnings about incomplete key listings to stderr."""
     log, handler = logging.getLogger("kvclient.ops.scan"), _Notices(logging.WARNING)
     log.addHandler(handler)
     try:
@@ -276,8 +276,8 @@ def stores(cluster: ClusterOptions, as_json: bool, as_toml: bool) -> None:
     A store is created by its first write. It uses the settings of [stores.default] unless the cluster file has a table
     for it.
 
-    With --toml, print the tables of the declared stores, to replace those in the cluster file. A user who is not an
-    admin gets only the stores that it may read.
+    With --toml, print the settings of the declared stores as TOML tables, which can replace those in the cluster file.
+    If you are not an admin, you get only the stores that you may read.
     """
     if as_toml:
         if as_json:

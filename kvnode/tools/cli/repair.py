@@ -40,9 +40,9 @@ def repair(cluster: ClusterOptions, as_json: bool) -> None:
     Nodes run this anti-entropy repair automatically every few minutes and when a node comes back; the command starts it
     immediately. It stays within the repair budget, so clients should not be affected.
 
-    In each pair of nodes, the first compares the ranges that both store, and its row counts the records sent and
-    repaired on both sides. A range is one partition of all stores with the same replica count. A node that is down is
-    reported, and the exit code is 1. With --address, only the given nodes start comparisons.
+    For each pair of nodes, the first node compares the ranges that both store. Its row in the output counts the records
+    sent and repaired on both sides. A range is one partition of all stores with the same replica count. A node that is
+    down is reported, and the exit code is 1. With --address, only the given nodes start comparisons.
     """
     found, store = cluster.target, cluster.store
     if store:

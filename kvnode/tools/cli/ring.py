@@ -33,11 +33,14 @@ POLL_S = 0.2
 START_S = 90.0
 """How long to wait for a newly started node to request admission. The supervisor's own timeout is shorter."""
 STUCK_S = 5.0
-"""Without a progress bar, print what a change is waiting for after this long without progress."""
+"""Seconds without progress after which the command prints what a membership change is waiting for.
+
+This applies only if there is no progress bar.
+"""
 REPORT_S = 10.0
-"""Without a progress bar, print the progress of a transfer this often."""
+"""Seconds between progress messages during a data transfer, if there is no progress bar."""
 NO_REPLY_S = 30.0
-"""If no node replies for this long, assume that the cluster has stopped, and the change with it."""
+"""Seconds without a reply from any node after which the cluster and its membership change count as stopped."""
 HEADERS = ("node", "state", "address", "zone", "weight", "partitions", "primary")
 
 Stats = Mapping[str, Any]
@@ -139,7 +142,8 @@ def _target_ring(stats: Stats) -> tuple[Any, ...]:
 def _layout(stats: Stats) -> tuple[Any, ...]:
     """Return the parts of a ring description that must not change between planning a membership change and starting it.
 
-    The nodes' random ids are left out, because the ring only records them from its first change of any kind.
+    The nodes' random ids are left out because they can appear in between: the ring starts to record them at its first
+    change of any kind.
     """
     fields = ("name", "zone", "host", "weight", "stays")
     return stats["is_joint"], [tuple(map(node.get, fields)) for node in stats["nodes"]], stats["stores"]

@@ -32,9 +32,9 @@ _WAIT_INTERVAL_S = 0.25
 _STUCK_TXN_S = 10.0
 """Age at which an open transaction is reported as stuck. Its coordinator, or recovery, normally needs less time."""
 _UNDECIDED_MAX = 1000
-"""Number of Paxos proposals with an unknown outcome on one node above which `kvnode status` shows a note.
+"""`kvnode status` shows a note if a node has more than this many Paxos proposals with an unknown outcome.
 
-Fewer are normal under load, because commit notifications take a moment to arrive.
+A smaller number is normal under load, because commit notifications take a moment to arrive.
 """
 
 Stats = Mapping[str, Any]
@@ -244,7 +244,7 @@ COLUMNS: tuple[Column, ...] = (
     ("ops/s", lambda node: f"{node.get('ops_per_s', 0):.0f}"),
     ("version", lambda node: node.get("version")),
 )
-"""The default columns, which fit in 80 characters."""
+"""The default columns of the node table in `kvnode status`. Together they fit in 80 characters."""
 WIDE: tuple[Column, ...] = (
     ("p50 ms", lambda node: _milliseconds(node, "p50")),
     ("p99 ms", lambda node: _milliseconds(node, "p99")),
@@ -359,9 +359,10 @@ async def fetch_status(found: target.Target) -> ClusterStatus:
 
 
 def _with_source(found: target.Target) -> tuple[target.Target, list[str]]:
-    """Return `found` with the user's own cluster file in place of the copy that `kvnode up` runs with.
+    """Load the cluster file that the user edits, and return a tuple of an updated target and a list of messages.
 
-    The second result has a message for each edit of that file that is not in effect yet.
+    `kvnode up` runs on a copy of that file. The new target holds the user's file in place of the copy. Each message
+    describes an edit that is not in effect yet.
     """
     from kvnode import config as configuration
     from kvnode.tools.admin import file_differences
@@ -411,7 +412,10 @@ async def _table(found: target.Target, nodes: Sequence[NodeStatus]) -> Table | N
 
 
 async def _ring(found: target.Target, nodes: Sequence[NodeStatus]) -> Stats | None:
-    """Fetch the ring's description, or None if no node provides it. `differs` says how the cluster file differs."""
+    """Fetch a description of the ring, or return None if no node provides one.
+
+    The result has an added field, `differs`, which says how the cluster file differs from the ring.
+    """
     from kvclient.wire.client_messages import ChangeMembership
     from kvnode.tools.admin import probe
 

@@ -101,7 +101,10 @@ def parse_operations(lines: list[tuple[int, bytes]], value_bytes_max: int) -> di
 
 
 def parse_operation(raw: bytes) -> tuple[str | tuple[str, str], Operation]:
-    """Parse a line into its key, or (store, key), and its operation. Raises InvalidRequest."""
+    """Parse one line of a transaction, and return a tuple of its key and its operation. Raises InvalidRequest.
+
+    If the line names a store, the key is returned as a pair (store, key).
+    """
     from kvclient import Check, Delete, Put
     from kvnode.tools.bulk import jsonl
 

@@ -11,11 +11,10 @@ PUBLISHED: Final = (
     ("Riak 2.2.3, strong", "8 s", "1 s"),
     ("Consul 1.0.2", "14 s", "8 s"),
 )
-"""Published outages of other databases, as (database, when a node is isolated, when it rejoins).
+"""Published outage durations of other databases, from the README of the repository `SOURCE`.
 
-The figures are from the README of the repository `SOURCE`.
-
-The outages are those of the whole cluster. The isolated node is the leader, if there is one.
+Each row holds a database's name, its outage when a node is isolated, and its outage when that node rejoins. An outage
+is that of the whole cluster. The isolated node is the leader, if there is one.
 """
 
 

@@ -143,7 +143,7 @@ class Lab(Narrator):
             return error
 
     def keys_at(self, nodes: Sequence[str], count: int, prefix: str, store: str = "default") -> list[str]:
-        """Return `count` keys whose preference lists start with `nodes`, in any order.
+        """Return `count` keys whose first replicas are exactly `nodes`, though not necessarily in that order.
 
         If one node is given, it is the primary of the keys.
         """
@@ -190,7 +190,7 @@ class Lab(Narrator):
     async def caught_up(self, node: str) -> None:
         """Wait until a node has received the writes that it missed, and reports no other problem.
 
-        Until then it checks its reads with the other replicas (R113).
+        A node that has not caught up yet checks its reads with the other replicas (R113).
         """
 
         async def is_healthy() -> bool:
@@ -277,7 +277,10 @@ class Lab(Narrator):
         self.draw(title, self._lanes(visible), visible)
 
     def _lanes(self, arrows: list[Arrow]) -> list[str]:
-        """Return a diagram's participants from left to right: the first node's clients, the nodes, other clients."""
+        """Return a diagram's participants from left to right.
+
+        The clients of the first node come first, then the nodes, and then the other clients.
+        """
         nodes = self.cluster.names
         clients = sorted({end for arrow in arrows for end in (arrow.source, arrow.target)} - {"", *nodes})
         left = [name for name in clients if nodes[0] in self._client_nodes.get(name, nodes)]

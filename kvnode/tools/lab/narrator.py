@@ -43,7 +43,7 @@ class Narrator:
         self._reader = reader
         self._solution, self._legend = "", diagrams.LEGEND
         self._answer_start = 0
-        """Index in `html` at which the output that gives away the answer to the latest quiz question begins."""
+        """The index in `html` where the spoilers for the latest quiz question begin. The report collapses them."""
 
     def _emit(self, text: str, style: str = "", tag: str = "p") -> None:
         width = min(100, _width())

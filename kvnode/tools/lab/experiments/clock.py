@@ -11,14 +11,15 @@ HOUR_S, SLIGHTLY_S = 3600, 25
 SETUP = Setup(limits={"max_offset_ms": 60_000, "timeout_s": 90.0})
 """Cluster settings for this experiment, which tolerate a large clock error.
 
-A node trusts its own clock if the error is within half of `max_offset_ms`, and the request timeout must be longer than
-that error.
+`max_offset_ms` is large because a node trusts its own clock only if its error is within half of that value. The request
+timeout is large because it must exceed the clock error.
 """
 
 
 async def run(lab: Lab) -> None:
-    """Write through a node with a fast clock and then through another node, first in a toy store, then
-    in the cluster.
+    """Write through a node with a fast clock and then through another node, to see which write wins.
+
+    The experiment does this first in a toy store, and then in the real cluster.
     """
     lab.narrate("""
         Many stores attach a timestamp to each write and keep the write with the highest one. We start with a small toy

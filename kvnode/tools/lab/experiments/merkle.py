@@ -63,10 +63,10 @@ async def repair(lab: Lab) -> None:
     n1, n2 = await lab.client("Ada", "n1"), await lab.client("Bob", "n2")
 
     async def is_idle(*, is_full: bool) -> bool:
-        """Return whether anti-entropy has run and is now idle, and whether n2's disk is full exactly if `is_full`.
+        """Return whether n1's anti-entropy has run and is now idle, and n2's "disk full" flag equals `is_full`.
 
-        Nodes run one anti-entropy session when they connect. If it were still running, it would repair the differences
-        that the experiment is about to create.
+        The experiment must wait for this because nodes run an anti-entropy session when they connect. A session that is
+        still running would repair the differences that the experiment is about to create.
         """
         anti_entropy, disk = (await n1.status())["n1"]["anti_entropy"], (await n2.status())["n2"]["disk"]
         return bool(anti_entropy["comparisons"] and not anti_entropy["comparing"] and disk["is_full"] == is_full)

@@ -13,9 +13,7 @@ SETUP = Setup(
 
 
 async def run(lab: Lab) -> None:
-    """Kill both backups one after the other, and compare a store that writes all replicas with one that writes a
-    majority.
-    """
+    """Kill two backup nodes in turn, and compare writing to all replicas with writing to a majority."""
     lab.narrate("""
         In primary-backup replication, one node, the primary, receives each write and acknowledges it only when all its
         backups have it. Here Ada connects to n1, so n1 acts as the primary, and n2 and n3 are the backups. Her store is
