@@ -15,10 +15,10 @@ DELAY_S_MAX = 60
 
 
 class Faults(ABC):
-    """Injects faults into a test cluster; the fixture `kv_faults`.
+    """Injects faults into a test cluster. The fixture `kv_faults` provides an instance.
 
-    All methods are synchronous, and a fault lasts until it is undone. Invalid arguments raise ValueError rather than
-    `KvError`, which the program under test could mistake for the effect of the fault.
+    All methods are synchronous, and a fault lasts until it is undone. Invalid arguments raise ValueError, because the
+    program under test could mistake a `KvError` for the effect of the fault.
     """
 
     def __init__(self, nodes: Sequence[str]) -> None:

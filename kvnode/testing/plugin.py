@@ -48,7 +48,10 @@ def _kv_processes(kv_config: Config, tmp_path_factory: pytest.TempPathFactory) -
 
 @pytest.fixture
 def _kv_anonymous(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Hide the developer's own credentials, with which the client would require TLS from the plaintext test cluster."""
+    """Remove the developer's kvnode credentials from the environment for the duration of a test.
+
+    With credentials, the client would require TLS, which the test cluster does not use.
+    """
     for variable in credentials.VARIABLES:
         monkeypatch.delenv(variable, raising=False)
 
@@ -75,7 +78,10 @@ def simulated(kv_config: Config, request: pytest.FixtureRequest, _kv_anonymous: 
 
 
 def _local_copy(config: object) -> Config:
-    """Copy the node count, stores and limits of `config`, but not its possibly production hosts, paths and users."""
+    """Return a local configuration with the node count, stores and limits of `config`.
+
+    Hosts, paths and users are not copied, because they may be those of a production cluster.
+    """
     if not isinstance(config, Config):
         raise TypeError(f"kv_config must return kvnode.config.load(PATH) or kvnode.config.local(NODES), not {config!r}")
     return replace(

@@ -29,7 +29,7 @@ PASSES_MAX = 10
 
 @dataclass(frozen=True)
 class Cluster:
-    """A running cluster of real nodes on this machine; the fixture `kv_cluster`."""
+    """A running cluster of real nodes on this machine. The fixture `kv_cluster` provides an instance."""
 
     address: str
     """The addresses of all nodes, to pass to `kvclient.connect`. They stay the same for the whole pytest session."""

@@ -20,7 +20,10 @@ from kvnode.testing.faults import Action, Faults
 from kvnode.testing.simulation.world import MAIN, SimHost, SimWorld
 
 PARTITIONS_A_NODE = 4
-"""Partitions per simulated node: enough that every node is some partition's first replica, yet few for a fast start."""
+"""Number of partitions per simulated node.
+
+It is high enough to make every node the first replica of some partition, and low enough for a fast start.
+"""
 EVENTS_MAX = 40
 """Number of recent events that a failure report includes."""
 CALM_S = (0.001, 1.0)
@@ -292,7 +295,7 @@ Scenario = Callable[[Simulation], Coroutine[Any, Any, object]]
 
 @dataclass(frozen=True, repr=False)
 class Simulator:
-    """Runs scenarios against simulated clusters; the fixture `simulated`.
+    """Runs scenarios against simulated clusters. The fixture `simulated` provides an instance.
 
     Attributes:
         config: The configuration of the simulated cluster.
@@ -344,8 +347,9 @@ class Simulator:
 
 
 def _virtual(config: Config) -> Config:
-    """Return `config` with unresolvable hosts (RFC 2606), so that a client on another thread reaches no
-    real cluster.
+    """Return a copy of `config` for a simulation, with few partitions and with host names that never resolve.
+
+    A client on another thread uses the real network, and these names (RFC 2606) keep it from reaching a real cluster.
     """
     nodes = tuple(replace(node, host=f"{node.id}.simulation.invalid") for node in config.nodes)
     return replace(config, nodes=nodes, partitions=PARTITIONS_A_NODE << (len(nodes) - 1).bit_length())

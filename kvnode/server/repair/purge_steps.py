@@ -9,7 +9,7 @@ The sequence for one key is:
     REMOVE_LOCAL      and then this node, which must be able to retry.                              (step 3)
 
 Each key is a state machine of its own, and the keys that advance together share their messages (`cluster.batching`). An
-attempt ends at the first reply that is not the expected one, and `repair.purge` decides what follows. The replicas hold
+attempt to purge a key ends at the first unexpected reply, and `repair.purge` decides what follows. The replicas hold
 all state between attempts, so a restart of any node costs only messages.
 
 The Paxos round of step 1 changes no value (an *identity round*), and a *settled* tombstone is final. This module runs
@@ -78,7 +78,7 @@ class Ending(IntEnum):
     BLOCKED = 3
     """The replica `Attempt.blocker` has not performed a step, but may do so later."""
     DIVERGED = 4
-    """A replica has a different state of the key, so the purge must restart with a round that all N accept."""
+    """A replica has a different state of the key, so the purge must restart with a Paxos round on all replicas."""
 
 
 class Attempt(KeyRpc):
@@ -96,15 +96,18 @@ class Attempt(KeyRpc):
         self.stage = _PREPARE
         self.until_s = 0.0
         self.base_ballot = NO_BALLOT
-        """The ballot at which this node has committed the tombstone.
+        """The ballot at which this node committed the tombstone.
 
-        Every replica's promise must report the same one.
+        In the purge's Paxos round, every replica's Promise must report the same committed ballot.
         """
         self.next_ballot = NO_BALLOT
         self.record = NO_RECORD
         self.was_found_settled = False
         self.age_ms = _INFINITE_MS
-        """The shortest time that any replica reports since it performed purge step 1 for the tombstone."""
+        """Milliseconds since every replica completed the first step of this purge, which starts the grace period.
+
+        It is the lowest age that any replica has reported.
+        """
         self.wait_ms = 0
         self.blocker = -1
 
@@ -127,7 +130,11 @@ class PurgeSteps:
     def __init__(
         self, rpcs: RpcTable, registers: Registers, strong: Strong, on_end: Callable[[Attempt, Ending], None]
     ) -> None:
-        """Create the component. `on_end` is called once per attempt, and never from the call that starts it."""
+        """Create the runner of tombstone purges, with no attempts in progress.
+
+        The callback `on_end` is called once when an attempt ends. It is never called from the method that starts the
+        attempt.
+        """
         self._batcher = rpcs.batcher
         self._peers = rpcs.peers
         self._view = rpcs.peers.view
@@ -142,10 +149,10 @@ class PurgeSteps:
         return len(self._attempts) >= ATTEMPTS_MAX
 
     def start_round(self, key: bytes, placement: Placement, key_state: KeyState) -> bool:
-        """Start a purge with the Paxos round in which all replicas accept the key's tombstone at one ballot.
+        """Start a purge with a Paxos round, which asks all replicas to accept the key's tombstone at the same ballot.
 
-        The key's local state must be a committed tombstone and nothing else. Return False, and send nothing, if the key
-        is busy or needs the general Paxos coordinator, `Strong`.
+        `key_state` must hold a committed tombstone and nothing else. Return False, and send nothing, if the key is busy
+        or needs the general Paxos coordinator (`Strong`).
         """
         ballots = self._strong.ballots_for(key)
         if ballots is None:
@@ -161,10 +168,10 @@ class PurgeSteps:
     def start(
         self, key: bytes, placement: Placement, ballot: Ballot, *, is_settled: bool, was_found_settled: bool
     ) -> None:
-        """Start the remaining steps for a tombstone that all replicas have accepted at `ballot`.
+        """Start the remaining purge steps for a tombstone that all replicas have accepted at `ballot`.
 
         `is_settled` is true if this node has already marked the tombstone as final, so that the first step is skipped.
-        `was_found_settled` is true if a Paxos round found that some replica had done so.
+        `was_found_settled` is true if a Paxos round found the tombstone marked as final on some replica.
         """
         attempt = self._attempts[key] = Attempt(self, key, placement, ballot)
         attempt.was_found_settled = was_found_settled
@@ -223,7 +230,10 @@ class PurgeSteps:
         return isinstance(reply, m.Promise) and holds_only(to_key_state(parse_promise(reply)), attempt.base_ballot)
 
     def _on_outcome(self, attempt: Attempt, index: int, outcome: int, age_ms: int) -> None:
-        """Count one replica's outcome of a step, which all of them must perform."""
+        """Handle one replica's result of a purge step.
+
+        End the attempt if the step failed, and go on to the next step once all replicas have succeeded.
+        """
         if outcome == m.PURGE_DONE:
             attempt.age_ms = min(attempt.age_ms, age_ms)
         elif outcome != m.PURGE_GONE or not self._has_settled(attempt):

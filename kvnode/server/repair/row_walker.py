@@ -4,8 +4,9 @@ Components such as the tombstone purge register as *listeners*, and are passed t
 each from a fresh snapshot. It reads all rows for all listeners soon after the start, and again `scan_pause_s` after
 each pass.
 
-It also reads the keys that one listener has asked for or had no room for, so a full listener delays no other. And it
-reads recently deleted keys to record runs of tombstones, so that not even a client's first scan has to read them (R96).
+A listener can also request a range of keys. A listener that is full gets its rows later in the same way, so it does not
+delay the others. The walker also reads recently deleted keys and records the runs of tombstones among them, so that
+even a client's first scan can skip those runs (R96).
 
 The requests for one partition are merged into one range, so any number of keys costs constant memory.
 """
@@ -22,10 +23,16 @@ from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Rng
 
 ROWS: Final = 256
-"""Maximum rows per batch, which take up to a millisecond. Smaller batches would cost more, because of cold caches."""
+"""Maximum number of rows that the background scan reads in one batch.
+
+A batch takes up to a millisecond. Smaller batches would cost more per row, because each starts with cold caches.
+"""
 BATCH_BYTES = 1 << 20
 REST_S: Final = 0.2
-"""On a node with clients, the pause after a batch that yields little work: 1,280 rows a second, at 0.5% of a core."""
+"""Pause after a batch of scanned rows that yields little work. A node without clients does not pause.
+
+The pause limits the background scan to 1,280 rows a second, which takes 0.5% of a core.
+"""
 INTERVAL_S: Final = 10.0
 """Minimum time between two scans of the same partition that one listener, such as the purge, has requested."""
 _ROWS_PER_TICK: Final = 4 * ROWS
@@ -36,9 +43,10 @@ _ROWS_PER_DELETE: Final = 4
 Scattered deletes in a large store therefore cause little reading.
 """
 _ROWS_MIN: Final = RUN_MIN * _ROWS_PER_DELETE
-"""A range of deleted keys is read only once its deletes have earned this many rows, at `_ROWS_PER_DELETE` each.
+"""Minimum row allowance that a range of deleted keys needs before it is read.
 
-Fewer deletes cannot form a run of tombstones that is long enough for scans to skip.
+Each delete adds `_ROWS_PER_DELETE` rows to the allowance. Below this minimum, the deletes are too few to form a run of
+tombstones that scans would skip.
 """
 _GATHER_S: Final = 2.0
 _FIRST_S: Final = 2.0
@@ -61,7 +69,10 @@ class RowListener(Protocol):
 
 
 class _Range:
-    """At most `rows` rows with start <= key < end, which are to be read from the monotonic time `due_s`."""
+    """A range of keys (start <= key < end) that is scheduled for a background scan.
+
+    The scan is due at the monotonic time `due_s`, and reads at most `rows` rows.
+    """
 
     def __init__(self, start: bytes, end: bytes, due_s: float, rows: int) -> None:
         self.start, self.end, self.due_s, self.rows = start, end, due_s, rows
@@ -77,7 +88,10 @@ class _Walk:
         self._interval_s = interval_s
         self._waiting: dict[bytes, _Range] = {}
         self._order: list[tuple[float, bytes]] = []
-        """The (due time, partition prefix) of each waiting range that has at least `_ROWS_MIN` rows, earliest first."""
+        """The schedule of the waiting ranges, as sorted (due time, partition prefix) pairs.
+
+        A range is listed only once it may read at least `_ROWS_MIN` rows.
+        """
         self._earliest_s: dict[bytes, float] = {}
 
     def add(self, start: bytes, end: bytes, due_s: float, rows: int) -> None:
@@ -134,7 +148,7 @@ class RowWalker:
         self._requested[listener].add(start, end, due_s, _ALL)
 
     def on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
-        """Note a key that was deleted."""
+        """If the change deleted `key`, schedule a background read around it to look for a run of tombstones."""
         is_absent = body_is_absent(after.overlay, ENTRY_BODY_AT) if after.overlay else after.committed.is_tombstone
         if not is_absent or (after.committed.body == before.committed.body and after.overlay == before.overlay):
             return  # a step of a purge leaves the tombstone as it was
@@ -155,9 +169,9 @@ class RowWalker:
                 rows_left, passed = rows_left - self._read(walk, due, now_s, is_idle), 0
 
     def _read(self, walk: _Walk, due: _Range, now_s: float, is_idle: bool) -> int:
-        """Read one batch of the range `due`, and pass it to the listeners.
+        """Read one batch of rows from the key range `due`, and pass them to the listeners.
 
-        Return the work done, as a number of rows.
+        Return the cost of the read, as an equivalent number of rows.
         """
         rows, is_end = self._registers.scans.some_rows(due.start, due.end, min(ROWS, due.rows), BATCH_BYTES)
         deleted = LiveRows(self._registers).record(due.start, rows)

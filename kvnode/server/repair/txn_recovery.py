@@ -1,11 +1,11 @@
 """Background recovery of multi-key transactions whose coordinator failed during two-phase commit (R55).
 
-The transaction leaves behind *intents* (tentative writes that lock keys) or a *commit record* (its decision), and no
-request may be waiting for them. This module detects them and staggers the replicas that act on them;
-`kvnode.server.coordinator.txn` resolves them.
+Such a transaction leaves behind *intents* (tentative writes that lock keys) or a *commit record* (its decision). This
+module detects them even if no request touches their keys, and lets the replicas take turns to recover them.
+`kvnode.server.coordinator.txn` performs the recovery.
 
-A key is tracked when it gets an intent or a commit record, and is checked a second later. A background scan of the rows
-finds keys that exceed `_KEYS_MAX` or date from before a restart.
+A key is tracked when it gets an intent or a commit record, and is checked a second later. At most `_KEYS_MAX` keys are
+tracked. A background scan of the rows finds the others, and those from before a restart.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from kvnode.server.replica.register_cache import Registers
 _AFTER_S: Final = 1.0
 """Grace period before a transaction is checked. Most finish within a few milliseconds."""
 _STAGGER_S: Final = 2.0
-"""Additional delay for each of a key's replicas in turn, so that its replicas do not act at once."""
+"""Delay between the turns of a key's replicas to recover a transaction, so that they do not all act at once."""
 _KEYS_MAX: Final = 65_536
 _CHECKED_MAX: Final = 64
 """Maximum number of keys checked per tick."""
@@ -40,8 +40,10 @@ class TxnRecovery:
         self._registers = registers
         self._transactions = transactions
         self._known: dict[bytes, tuple[float, float, frozenset[TxnId]]] = {}
-        """For each key: the time of its last check, the time when its current transactions were first seen, and the
-        ids of those transactions. The least recently checked key comes first.
+        """The tracked keys, with the least recently checked key first.
+
+        Each maps to a tuple of the time of its last check, the time at which its current transactions were first seen,
+        and the ids of those transactions.
         """
         self._now_s = 0.0
         self.ended = 0
@@ -53,11 +55,14 @@ class TxnRecovery:
 
     @property
     def has_room(self) -> bool:
-        """Whether more keys can be tracked, so that the background scan of rows may pass in another batch."""
+        """Whether more keys can be tracked. If not, the background scan holds back its rows."""
         return len(self._known) < _KEYS_MAX
 
     def on_row(self, key: bytes, key_state: KeyState) -> bool:
-        """Track a key from the background scan of rows if it holds state of a multi-key transaction. Returns False."""
+        """Start tracking a scanned key if it holds state of a multi-key transaction.
+
+        Always return False, so that the background scan does not speed up.
+        """
         if has_txn_state(key_state.committed.dedup_table) and self.has_room:
             self._known.setdefault(key, (self._now_s, self._now_s, frozenset()))
         return False
@@ -83,9 +88,9 @@ class TxnRecovery:
     def _turn(self, key: bytes, placement: Placement) -> int:
         """Return this node's place in the order in which the replicas of `key` try to finish its transaction.
 
-        The node that wrote the key's record goes first (0), even if it is not the first replica (R126). It may be about
-        to finish the transaction anyway, and another node's Paxos round would invalidate its cached promise. The others
-        follow by their position among the replicas, starting at 1.
+        The node that wrote the key's record goes first (0), even if it is not the first replica (R126). That is because
+        it may be about to finish the transaction anyway, and another node's Paxos round would invalidate its cached
+        promise. The other replicas follow by their position among the replicas, starting at 1.
         """
         if ballot_node_id(self._registers.known(key).committed_ballot) == self._node_id:
             return 0

@@ -1,9 +1,9 @@
 """The replica's message handlers: the Paxos acceptor, and the receiver of reads, eventual writes and hints.
 
-Each handler updates a key's in-memory state, its *register*, without blocking (see `core.paxos.register`), and replies
-on the link that the request came from: immediately if nothing had to be written, and otherwise once the row's group
-commit is durable (R6, R45). Requests from another membership epoch, and writes to a full disk, are rejected before they
-reach the register. The local coordinator uses a `LoopbackLink` and is served like any other.
+A key's in-memory state is called its *register* (see `core.paxos.register`). Each handler updates a register without
+blocking, and replies on the link that the request came from. If a row had to be written, the reply waits until the
+write is durable (R6, R45). Requests from another membership epoch, and writes to a full disk, are rejected before they
+reach the register. The local coordinator uses a `LoopbackLink` and is served like a remote one.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ Learn = Callable[[bytes, float, Callable[[], None]], None]
 It takes the row key, a monotonic deadline and a callback, which it calls when it finishes or at the deadline.
 """
 Reply = m.Promise | m.Accepted | m.Written | m.HintsReply | m.PurgeReply | m.CheckCommitsReply | m.RecordsReply
-"""The message types that a replica may send as a reply only after the request's write has reached the disk."""
+"""The types of the replies that a replica may have to hold back until a write has reached the disk."""
 
 _DONE: Final = Verdict.DONE
 _NACK: Final = Verdict.NACK
@@ -77,7 +77,10 @@ _NO_REPLY: Final = m.Written(0, 0)
 
 
 class _DurableReply:
-    """A row write's callback: marks the state durable, then sends the reply unless its request number is 0."""
+    """A callback for a completed row write, which marks the key's state as durable and then sends a reply.
+
+    No reply is sent if its request number is 0.
+    """
 
     __slots__ = ("key_state", "link", "register", "reply")
 
@@ -116,18 +119,19 @@ class Acceptor:
         self._ceiling = ceiling
         self._hlc = hlc
         self._generation = generation
-        """A durable counter that lets other nodes detect a data directory that was restored from a backup.
+        """A durable counter with which other nodes can detect that this data directory was restored from a backup.
 
-        Call its `note` method before each write that a reply depends on, so that the counter advances.
+        Its `note` method advances it. Call that method before any write for which a reply will be sent.
         """
         self._budget = budget
         self._clock = clock
         self._learn = learn
         self._max_offset_ms = hlc.max_offset_ms
         self._horizon = b""
-        """The latest timestamp that an Accept may ask this replica to promise: the current time plus `max_offset`.
+        """The highest ballot timestamp that an Accept may ask this replica to promise.
 
-        It is cached in encoded form, and recomputed when an Accept exceeds it.
+        The limit is the current time plus `max_offset`. It is cached in encoded form, and is recomputed only when an
+        Accept exceeds it.
         """
         self.superseded = 0
         """Number of eventual writes that arrived when this replica already had a newer value (decision 0002)."""
@@ -179,7 +183,7 @@ class Acceptor:
     ) -> None:
         """Handle a Paxos Prepare: promise `ballot`, and reply with the key's durable state (R9).
 
-        The promise needs no disk sync if it is below the upper bound on promises that this node keeps on disk (R11).
+        This node keeps an upper bound of its promises on disk, so a promise below that bound needs no disk sync (R11).
 
         In a batch, `known` is the ballot of the value that the sender already has. If this replica holds only that
         value, it adds a short acknowledgement to `acks` instead of sending the state.
@@ -294,10 +298,12 @@ class Acceptor:
         self.on_read_repair(link, m.Records(0, repair.epoch, [repair.key, NO_BALLOT, b"", b"", repair.entry]))
 
     def on_read_repair(self, link: Link, message: m.Records) -> None:
-        """Handle a read repair: store the key states that a coordinator has sent, without acknowledging (R12, R176).
+        """Handle a read repair: store the key states that a coordinator has sent (R12, R176).
 
-        A reply is sent only if a value is rejected because it could revive a purged key. A full disk accepts only the
-        deletes and a disk that is too slow accepts nothing; the node catches up once the disk accepts writes again.
+        There is no acknowledgement. A reply is sent only to reject a value that could revive a purged key.
+
+        If the disk is full, only the deletes are stored. If it is too slow, nothing is stored. The node catches up once
+        the disk accepts writes again.
         """
         records = check_records(message.fields)
         if message.epoch != self._view.epoch:
@@ -313,7 +319,10 @@ class Acceptor:
         self.take(link, records, m.NO_MARK, is_hint=False)
 
     def on_commits(self, link: Link, message: m.Commits) -> None:
-        """Handle a message that lists chosen ballots by key, and commit the proposals accepted at them (R12)."""
+        """Commit the accepted proposals that `message` reports as chosen (R12).
+
+        The message identifies each proposal by its key and ballot.
+        """
         if message.epoch != self._view.epoch:
             # mark: commits-from-other-epoch
             return
@@ -384,9 +393,9 @@ class Acceptor:
     def store_entries(self, link: Link, message: m.Entries, is_standing_in: bool) -> None:
         """Store a batch of eventual writes, and acknowledge them together once they are durable (R99).
 
-        The caller must have checked `takes_entries`. `is_standing_in` means that it has just queued hints for the other
-        replicas. Even unchanged rows are then written, so that the acknowledgement waits for a sync that covers those
-        hints.
+        The caller must have checked `takes_entries`. `is_standing_in` means that the caller has just queued hints of
+        these writes for the other replicas. The acknowledgement must then wait until the hints are synced too, so even
+        unchanged rows are written.
         """
         keys, entries = message.keys, message.entries
         if len(keys) != len(entries):
@@ -447,11 +456,11 @@ class Acceptor:
     def take(self, link: Link, records: list[list[bytes]], mark: int, *, is_hint: bool) -> tuple[bytes, int]:
         """Store committed values (R12) and eventual writes (R29) that another replica has sent to repair this one.
 
-        `records` come from `make_repair_record`. Return one HINT_* status byte for each, and the number that changed
-        the local state. Raises MessageError for a malformed key.
+        `records` come from `make_repair_record`. Return a tuple of the HINT_* status bytes (one per record) and the
+        number of records that changed the local state. Raises MessageError for a malformed key.
 
-        `mark` is a count of purged keys that this node gave the sender earlier. It shows whether a key was purged here
-        after the sender read it (R145).
+        `mark` is this node's count of purged keys, which it gave to the sender earlier. It reveals whether this node
+        purged a key after the sender had read the key (R145).
 
         With `is_hint`, the sender discards each record once it is acknowledged, so the records are made durable. An
         eventual write older than the tombstone retention time (gc_grace) is then rejected, because a later delete may
@@ -508,12 +517,14 @@ class Acceptor:
         return placement if is_owned and key.startswith(placement.prefix) else None
 
     def _ignores_floor(self, link: Link, key: bytes, placement: Placement, mark: int) -> bool:
-        """Return whether a value from `link` may be stored even if this replica has purged keys with higher ballots.
+        """Return whether a repair value from `link` is exempt from the check against the purge floor.
 
-        Normally the purge floor, the highest such ballot, rejects the value, because it could revive a deleted key. It
-        cannot if this node is a new replica, whose floor is from an earlier ring (R42). Nor can it if the sender is a
-        replica, and the key has not been purged here since this node gave the sender `mark`, its count of purged
-        keys (R145).
+        The purge floor is the highest ballot of the keys that this replica has purged. A value at or below it is
+        normally rejected, because it could revive a deleted key. There are two exemptions:
+
+        - This node is a new replica of the key, so its floor dates from an earlier ring (R42).
+        - The sender is a replica, and this node has not purged the key since `mark` (R145). `mark` is this node's count
+          of purged keys, which it gave to the sender earlier.
         """
         if not self._registers.floors:
             return False
@@ -556,9 +567,9 @@ class Acceptor:
         return verdict
 
     def is_old(self, key: bytes, entry: Entry) -> bool:
-        """Return whether an eventual write is older than the tombstone retention time, gc_grace (R37).
+        """Return whether an eventual write is older than gc_grace, the time for which tombstones are kept (R37).
 
-        If so, a later delete of the key may already have been purged.
+        Such a write is unsafe to store, because a later delete of the key may already have been purged.
         """
         return self._clock.wall_ms() - timestamp_to_ms(entry_timestamp(entry)) > self._view.grace_ms(key)
 
@@ -659,7 +670,7 @@ class Acceptor:
 
 
 def _is_being_deleted(state: KeyState) -> bool:
-    """Return whether a tombstone is waiting for its commit, as a proposal or as an eventual write."""
+    """Return whether a key has an uncommitted delete, either as an accepted Paxos proposal or as an eventual write."""
     if state.accepted_ballot and body_is_absent(state.accepted.body):
         return True
     return bool(state.overlay) and body_is_absent(state.overlay, ENTRY_BODY_AT)
@@ -670,10 +681,10 @@ def _send(link: Link, reply: Message) -> None:
 
 
 def make_repair_record(key: bytes, key_state: KeyState) -> list[bytes]:
-    """Return the fields (`messages.RECORD_FIELDS`) that repair another replica's copy of a key.
+    """Encode a key's state for repairing another replica, as the list of fields in `messages.RECORD_FIELDS`.
 
-    They hold the committed record and the eventual write (overlay entry), but never a proposal (R13) or a settled
-    (ready to purge) tombstone (R38).
+    The fields hold the key's committed record and its latest eventual write. They never hold an uncommitted proposal
+    (R13), or a tombstone that is ready to be purged (R38).
     """
     if key_state.settled or not key_state.committed_ballot:
         return [key, NO_BALLOT, b"", b"", key_state.overlay]

@@ -19,16 +19,19 @@ _NUMBER_MIN: Final = -(1 << 62)
 
 
 class BatchAcks:
-    """Collects the acknowledgements of one batch, and sends them once all rows that they depend on are durable (R6).
+    """Collects the acknowledgements for a batch of requests, and sends them as one reply once their writes are durable.
 
-    The handler calls `next_item` before each item, and `close` after the last. An item that it does not acknowledge
-    needs an ordinary reply.
+    The message handler calls `next_item` before each request, and `close` after the last. If it does not acknowledge a
+    request here, it must send a separate reply. No state is acknowledged before it is durable (R6).
     """
 
     __slots__ = ("_acks", "_durable", "_is_closed", "_link", "_number", "_registers", "_states")
 
     def __init__(self, link: Link, number: int) -> None:
-        """Begin the reply to the batch `number`. Raises MessageError if that is not the number of a batch."""
+        """Create an empty reply to the batch with the request number `number`.
+
+        Raises MessageError if `number` is outside the range of negative numbers that batches use.
+        """
         if not _NUMBER_MIN < number < 0:
             raise m.MessageError(f"a batch needs a negative request number above {_NUMBER_MIN}, got {number}")
         self._link = link

@@ -11,11 +11,14 @@ from kvnode.server.replica.row_traits import held_bytes
 from kvnode.server.storage.row_delta import SHARED_BYTES_MIN
 
 MISSED: Final = Ballot(b"\xff" * BALLOT_BYTES)
-"""A sentinel ballot above all others, for a key that may have been written while this node was down or cut off."""
+"""A sentinel ballot above all others. It marks a key whose writes this node may have missed while down or cut off."""
 _ROW_OVERHEAD_BYTES: Final = 600
 """Memory overhead of one decoded row, measured with `sys.getsizeof` for an accepted and a committed record."""
 LARGE_ROW_BYTES: Final = _ROW_OVERHEAD_BYTES + SHARED_BYTES_MIN
-"""Minimum in-memory size of a key's state at which it can pay to write only a change instead of the whole row."""
+"""Size in memory from which a key's state counts as large.
+
+For a large state, it can be cheaper to write only a change than to rewrite the whole row.
+"""
 
 
 class CachedRegister(Register):
@@ -32,13 +35,16 @@ class CachedRegister(Register):
         self.is_listed = False
         """True while the key is in the cache's write-back list, because it may have a commit that is not on disk."""
         self.dirty_s = 0.0
-        """Monotonic time at which the key joined the cache's write-back list, with a commit that was only in memory."""
+        """Monotonic time at which the key was added to the cache's list of commits that are not on disk yet."""
         self.needs_recovery = key_state.accepted_ballot
-        """Non-empty if this node may have missed a chosen value, and must ask other replicas for the key (R65).
+        """The ballot of a chosen value that this node may have missed, or empty if there is none (R65).
 
-        It is the ballot in doubt, and a commit at or above it clears it. It is MISSED while the node catches up, the
-        ballot of a commit that was rejected because the key might have been purged, or the ballot of a proposal found
-        on disk. That proposal may have been chosen and served before this node was killed.
+        While it is set, the node must ask other replicas for the key. A commit at this ballot or a higher one clears
+        it. It is one of the following:
+
+        - `MISSED`, while the node catches up.
+        - The ballot of a commit that was rejected because the key might have been purged.
+        - The ballot of a proposal found on disk, which may have been chosen and served before this node was killed.
         """
         self.size_bytes = memory_bytes(key_state)
 

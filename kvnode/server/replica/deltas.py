@@ -23,9 +23,9 @@ _COUNT_MAX: Final = 16_384
 _BYTES_MIN: Final = 4 << 20
 _BYTES_MAX: Final = 128 << 20
 _FREE_PART: Final = 4
-"""Rows that have a delta (a separately stored change) may total at most 1 / `_FREE_PART` of the free disk space.
+"""Divisor of the free disk space that limits the total size of the rows with a delta (a separately stored change).
 
-A clean stop needs that room to rewrite them.
+The limit exists because a clean stop needs room to rewrite those rows.
 """
 _LINGER_S: Final = 10.0
 """Age after which a delta (a separately stored change) may be merged into its row, to make room for new deltas.
@@ -83,10 +83,10 @@ class Deltas:
         return self.apply(key, row) is not row
 
     def encode(self, key: bytes, state: KeyState, row_bytes: int) -> bytes:
-        """Encode `state` as a delta, a change to the key's stored row that does not repeat its large value.
+        """Encode `state` as a delta: a change to the key's stored row, without the large value that the row holds.
 
-        Return empty bytes if the whole row must be written instead. The delta refers to the row that is readable now,
-        so no write of that row may be in flight.
+        Return empty bytes if the whole row must be written instead. No write of the row may be in flight, because the
+        delta refers to the row as it is stored now.
         """
         is_full = len(self.held) >= _COUNT_MAX or self._row_bytes + row_bytes > self._row_bytes_max
         if self.is_closed or (is_full and self.held and key not in self.held):
@@ -120,10 +120,10 @@ class Deltas:
         self._superseded.clear()
 
     def tick(self, now_s: float) -> list[bytes]:
-        """Delete obsolete deltas (separately stored changes), and return keys whose rows the caller should rewrite.
+        """Delete obsolete deltas (separately stored changes), and return the keys whose rows the caller should rewrite.
 
-        Those are a few keys with old deltas, if the deltas are near their limit. Rewriting them makes room for new
-        ones.
+        The list is empty unless the deltas are near their limit. It then has a few keys with old deltas, because
+        rewriting their rows makes room for new deltas.
         """
         self._now_s = now_s
         self.remove_superseded()

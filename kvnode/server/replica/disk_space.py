@@ -13,9 +13,9 @@ from kvnode.core.model.record import KeyState, Record
 from kvnode.server.storage.engine import Engine
 
 _ROUNDS_MAX: Final = 4096
-"""Maximum number of Paxos rounds that are remembered as allowed on a nearly full disk.
+"""Maximum number of Paxos rounds for which this node remembers a permission to write to a nearly full disk.
 
-Beyond it the oldest are forgotten, and their Accepts may be rejected.
+At the limit, the oldest permissions are forgotten, so the Accepts of those rounds may be rejected.
 """
 
 

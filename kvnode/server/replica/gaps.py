@@ -4,10 +4,10 @@ Gaps are a cache in memory. A scan that passes a run of tombstones records it, a
 `kvnode.server.repair.row_walker` after deletes. Each tombstone is therefore read about once, however often it is
 scanned.
 
-Invariant: no key in a gap has a state, on disk or on its way there, that a scan would report. Every write of such a
-state removes its key from the gaps before the write is queued.
+Invariant: a gap never contains a key that a scan would report, even if the key's write is still pending. Such a key is
+removed from the gaps before its write is queued.
 
-At most `GAPS_MAX` gaps are held. Beyond that, the partition with the most loses all of its gaps.
+At most `GAPS_MAX` gaps are held. Beyond that, the partition with the most gaps loses all of them.
 """
 
 from __future__ import annotations
@@ -26,9 +26,11 @@ GAPS_MAX: Final = 32_768
 def is_deleted(state: KeyState) -> bool:
     """Return whether a key is certainly deleted on this replica, so that scans may skip it (R71).
 
-    It is not if it may hide an acknowledged write: in a transaction's lock, in an empty CRDT, or behind a pending
-    proposal. Even a proposed delete may have replaced an acknowledged proposal, unless it only repeats the visible
-    tombstone, as a purge does. An expired value does not count as deleted, because that depends on a clock (R63).
+    The result is False if the key may hide an acknowledged write in a transaction's lock, in an empty CRDT, or behind a
+    pending proposal. That includes a proposed delete, because it may have replaced an acknowledged proposal. The
+    exception is a proposal that only repeats the visible tombstone, as a purge does.
+
+    An expired value does not count as deleted, because expiry depends on a clock (R63).
     """
     body = visible_body(state)
     if not body_is_absent(body) or (state.accepted_ballot and state.accepted.body != body):
@@ -41,7 +43,10 @@ class Gaps:
 
     def __init__(self) -> None:
         self.partitions: dict[bytes, RangeSet] = {}
-        """The tombstone-only ranges of each partition that has any, by the two-byte prefix of its row keys."""
+        """Maps a partition's two-byte key prefix to its key ranges that hold only tombstones.
+
+        A partition without such ranges has no entry.
+        """
         self.count = 0
 
     def add(self, start: bytes, end: bytes) -> None:
@@ -54,7 +59,7 @@ class Gaps:
         self._on_resized(len(ranges) - before)
 
     def on_put(self, key: bytes, state: KeyState) -> None:
-        """Before `state` is written, stop scans from skipping `key` as deleted, unless `state` is a tombstone too."""
+        """Stop scans from skipping `key` if its new `state` is not a tombstone. Call this before `state` is written."""
         ranges = self.partitions.get(key[:2])
         if ranges is not None and ranges.end_of(key) and not is_deleted(state):
             self.exclude(key)

@@ -29,8 +29,8 @@ class LiveRows:
     def rows(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState], None, None]:
         """Yield the rows of one partition with start <= key < end, skipping known runs of consecutive tombstones.
 
-        Some tombstones are still yielded, including one before each skip, so that the caller can count and limit the
-        work.
+        Tombstones outside those runs are yielded, and so is one tombstone before each skip. This lets the caller count
+        and limit the work.
         """
         gaps = self._registers.gaps.partitions.get(start[:2], _NO_GAPS)
         run_start, run_end, run_rows = start, start, 0

@@ -12,9 +12,9 @@ _PREFIX: Final = "floor/"
 
 
 def load_floors(engine: Engine) -> dict[bytes, Ballot]:
-    """Load each partition's purge floor, the ballot that its absent keys count as having promised.
+    """Load the purge floors, and return a map from each partition's two-byte number to its floor.
 
-    The result's keys are the partition numbers as two bytes.
+    A purge floor is a ballot that acts as the Paxos promise of all absent keys of a partition.
     """
     return {int(name[len(_PREFIX) :]).to_bytes(2, "big"): Ballot(floor) for name, floor in engine.scan_meta(_PREFIX)}
 

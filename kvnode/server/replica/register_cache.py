@@ -43,13 +43,16 @@ from kvnode.server.storage.engine import Engine
 from kvnode.server.storage.row_delta import SHARED_BYTES_MIN
 
 _NOTHING: Final = "nothing"
-"""A metadata name that is never stored. Removing it is a no-op write that completes after all earlier writes."""
+"""The name of a metadata value that is never stored.
+
+Removing it changes nothing, so the removal serves as a barrier that completes after all earlier writes.
+"""
 _EVICT_STEPS_MAX: Final = 8
 """Maximum number of eviction candidates examined per load. The cache may briefly exceed its limits, but no request
 incurs a full pass.
 """
 _ADMIT_EVERY: Final = 8
-"""When the cache is full, only one in this many cache misses of other nodes' reads loads its key into the cache.
+"""Sampling rate for admission to a full cache: when other nodes read uncached keys, one in this many is cached.
 
 A key that is read often still enters the cache soon, and a key that is read once rarely evicts another.
 """
@@ -58,10 +61,10 @@ _UNWRITTEN_MAX: Final = 16_384
 _UNWRITTEN_S: Final = 2.0
 """How long a commit may stay only in memory."""
 _WRITES_PER_TICK: Final = 16
-"""Maximum number of in-memory commits that one tick writes to disk; fewer if they exceed `_BYTES_PER_TICK`.
+"""Maximum number of in-memory commits that one periodic tick writes to disk. `_BYTES_PER_TICK` limits their size.
 
-That is about 300 a second at 20 us of CPU time each, which a busy node hardly notices. Each commit that is lost in a
-crash costs one query to the other replicas.
+That is about 300 writes a second at 20 us of CPU time each, which is negligible on a busy node. They are worthwhile
+because each commit that a crash loses costs one query to the other replicas.
 """
 _BYTES_PER_TICK: Final = 256 * 1024
 _WRITTEN_TOGETHER: Final = 64
@@ -73,9 +76,9 @@ OnChange = Callable[[bytes, KeyState, KeyState], None]
 
 
 class _Arrival:
-    """The callback for a new key's first disk write, which bypassed the cache.
+    """A callback that releases the in-memory state of a new key once its first disk write is complete.
 
-    It releases the key's in-memory state.
+    It is used for keys that are written without entering the cache.
     """
 
     __slots__ = ("arriving", "key_state", "register")
@@ -104,10 +107,10 @@ class Registers:
         restart_promise: Ballot,
         incarnation: int = 1,
     ) -> None:
-        """Create an empty cache.
+        """Create an empty cache of the per-key Paxos state in `engine`.
 
-        `is_row_key` validates each key before it is loaded, because keys come from other nodes. `owns` returns whether
-        this node is a current or future replica of a key.
+        The callback `is_row_key` validates each key before it is loaded, because keys come from other nodes. The
+        callback `owns` returns whether this node is a current or future replica of a key.
         """
         self._engine = engine
         self._groups = engine.groups
@@ -119,7 +122,7 @@ class Registers:
         self._arriving: dict[bytes, CachedRegister] = {}
         self._vacant_first = self._vacant_last = b""
         self._recent: CachedRegister | None = None
-        """The result of the latest `get`. It saves lookups, because one request gets the same key several times."""
+        """The register that `get` returned last. It is kept because one request looks up the same key several times."""
         self._clock_order: deque[bytes] = deque()
         """The cached keys in the order in which eviction examines them. Dropped keys are removed lazily."""
         self._dropped = 0
@@ -141,7 +144,8 @@ class Registers:
         self.special_listeners: list[OnChange] = []
         """Change listeners that are called only if the key's new state may need background work (R98).
 
-        Tombstones, expiry times, transactions and membership decisions do; see `is_plain`.
+        A state needs such work if it has a tombstone, an expiry time, a transaction or a membership decision (see
+        `is_plain`).
         """
         self.floors = load_floors(engine)
         """By partition, the purge floor: the ballot that absent keys count as having promised (R36).
@@ -273,14 +277,16 @@ class Registers:
         self.notify(key, EMPTY_KEY_STATE, key_state)
 
     def commit(self, key: bytes, ballot: Ballot, record: Record) -> tuple[Register, Verdict]:
-        """Record in memory that `ballot` was chosen for `key`. The disk write can wait for the key's next write (R12).
+        """Commit the value that was chosen for `key` at `ballot`, and return the key's register and the outcome (R12).
 
-        A value that this replica had not accepted is written immediately, without a sync, because scans read from disk
-        and a repair should persist. It is ignored if this node no longer replicates the key, because nothing would
-        remove it again (R43).
+        Normally only memory changes, and the commit reaches the disk later, for example with the key's next write.
 
-        A value that could revive a purged key is rejected (`Verdict.FLOOR`). It may yet be the current one, so the key
-        is then marked to be fetched from the other replicas (R65).
+        If this replica had not accepted the value, it is written immediately without a sync, because scans read from
+        disk and a repair should persist. If the node also no longer replicates the key, the value is ignored, because
+        nothing would ever remove it (R43).
+
+        A value that could revive a purged key is rejected with `Verdict.FLOOR`. Because it may still be the current
+        value, the key is then marked to be fetched from the other replicas (R65).
         """
         register = self.get(key)
         key, before = register.key, register.latest  # dictionaries find the identical object faster
@@ -377,9 +383,10 @@ class Registers:
         self.deltas.supersede(key)
 
     def await_backlog(self, awaited: int) -> None:
-        """Set the bitmask of the nodes that may hold writes that this node missed while down, cut off or frozen.
+        """Record which nodes may hold writes that this node missed while it was down, cut off or frozen.
 
-        While it is not 0, each key must be checked with the other replicas on its first use, even if it is cached.
+        `awaited` is a bitmask of those nodes. While it is not 0, each key must be checked with the other replicas on
+        its first use, even if the key is cached.
         """
         before, self.awaited = self.awaited, awaited
         if awaited and not before:

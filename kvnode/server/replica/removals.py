@@ -3,9 +3,9 @@
 A replica normally rejects a value for an absent key if the value's ballot is at or below the *purge floor*, the highest
 ballot of the keys that it has purged. The floor cannot tell a purged key from one that never arrived.
 
-A value that another replica holds, and has not marked as ready to purge, was not purged anywhere when it was
-read (R35). The receiver therefore gives the sender a *mark*, its count of purged keys, before that read. It accepts the
-value unless it has purged the key since that mark.
+Repair gets around this with a *mark*, which is the receiver's count of purged keys. The receiver gives the sender a
+mark before the sender reads a value. Unless the sender's copy is ready to purge, no replica has purged the value at
+that time (R35). The receiver therefore accepts the value if it has not purged the key since the mark.
 
 At most `KEYS_MAX` keys are remembered. Beyond that, all are forgotten, and earlier marks become invalid.
 """
@@ -19,9 +19,10 @@ _COUNT_BITS: Final = 38
 
 
 class Removals:
-    """Counts the keys that this process has purged, to tell whether a key was purged after a given count (*mark*).
+    """Counts and remembers the keys that this process has purged.
 
-    The count starts from a higher base after each restart, so that marks from before it are never taken as valid.
+    A value of the count is called a *mark*, and callers can ask whether a key was purged after a given mark. Each
+    restart starts the count from a higher base, so marks of an earlier process are never taken as valid.
     """
 
     def __init__(self, incarnation: int) -> None:

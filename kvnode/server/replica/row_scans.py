@@ -1,4 +1,7 @@
-"""Range scans of a replica's rows on disk, which load no keys into the cache but respect its newer states."""
+"""Range scans of a replica's rows on disk.
+
+A scan does not fill the cache. If a key is already cached, its newer state in the cache is taken into account.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,10 @@ from kvnode.server.replica.row_traits import held_bytes
 from kvnode.server.storage.engine import Engine
 
 _LISTED_BYTES_MAX: Final = 1 << 20
-"""Maximum bytes of pending disk writes for which `unwritten` still lists the keys; about 5,000 keys at most."""
+"""Maximum size of the pending disk writes for which `unwritten` lists the keys instead of returning None.
+
+This size holds at most about 5,000 keys.
+"""
 _TESTS_MIN: Final = 8
 
 
@@ -33,10 +39,10 @@ class RowScans:
         arriving: dict[bytes, CachedRegister],
         load: Callable[[bytes], CachedRegister],
     ) -> None:
-        """Create the scanner.
+        """Create a scanner of the rows in `engine`.
 
-        `arriving` holds new keys whose first disk write bypassed `cache` and is still pending. `load` moves one of them
-        into `cache`; that is the only change that a scan makes to the cache.
+        `arriving` holds new keys that are being written to disk without having entered `cache`. The callback `load`
+        moves such a key into `cache`. A scan makes no other change to the cache.
         """
         self._engine = engine
         self._deltas = deltas
@@ -44,7 +50,7 @@ class RowScans:
         self._arriving = arriving
         self._load = load
         self.rowless: dict[bytes, set[bytes]] = {}
-        """By partition, the keys that were committed before their first row reached the local disk."""
+        """Maps each partition prefix to its new keys that are committed but do not have a row on the local disk yet."""
 
     def stored(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[tuple[bytes, KeyState], None, None]:
         """Yield the rows on disk with start <= key < end, with any separately stored changes (deltas) applied.
@@ -106,10 +112,11 @@ class RowScans:
         return body
 
     def occupied(self, prefixes: list[bytes], start: bytes, end: bytes) -> list[bytes]:
-        """Return the partitions among `prefixes` that may hold a key from `start` up to `end`; a scan skips the rest.
+        """Return the prefixes of the partitions that may have a key with start <= key < end.
 
-        `start` and `end` do not include the partition prefix. Testing a partition costs about a third of scanning it,
-        so once most tests have found a row, the remaining partitions are returned untested.
+        `start` and `end` do not include the prefix. A scan can skip the other partitions. Testing a partition costs
+        about a third as much as scanning it, so once most tests have found a key, the remaining prefixes are returned
+        untested.
         """
         found: list[bytes] = []
         for at, prefix in enumerate(prefixes):
@@ -122,8 +129,8 @@ class RowScans:
     def rows(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[tuple[bytes, KeyState], None, None]:
         """Yield the rows of one partition with start <= key < end, in key order or its reverse.
 
-        A new key that is committed but has not reached the local disk is included, with an empty state; its value is in
-        the cache. A client's scan therefore sees the keys that the client has just written.
+        The scan includes new keys that are committed but not on the local disk yet, so that a client sees the keys that
+        it has just written. Such a key is yielded with an empty state, and the caller finds its value in the cache.
         """
         scan = self.stored(start, end, reverse)
         rowless = self.rowless.get(start[:2])
@@ -142,11 +149,11 @@ class RowScans:
     def some_rows(
         self, start: bytes, end: bytes, rows_max: int, bytes_max: int, *, durable_only: bool = False
     ) -> tuple[list[tuple[bytes, KeyState]], bool]:
-        """Return a batch of rows with start <= key < end, and whether the range is exhausted. Raises DamagedRow.
+        """Return a tuple of the first rows with start <= key < end, and whether they reach the end of that range.
 
-        The batch ends after `rows_max` rows, or once their Paxos records and eventual writes exceed `bytes_max`. For a
-        cached key, the state in memory replaces the row: the latest state, or the durable one with `durable_only` (R6).
-        Keys without a row on disk are not included.
+        The list ends after `rows_max` rows, or once the size of their values exceeds `bytes_max`. Keys without a row on
+        disk are not included. For a cached key, the latest state in memory replaces the row. With `durable_only`, the
+        key's durable state is used instead (R6). Raises DamagedRow.
         """
         rows: list[tuple[bytes, KeyState]] = []
         size_bytes = 0
@@ -162,7 +169,7 @@ class RowScans:
         return rows, True
 
     def tick(self) -> None:
-        """Remove the keys whose writes have completed from `rowless`, the committed keys that are not on disk yet."""
+        """Stop tracking the newly committed keys in `rowless` whose first row has now reached the disk."""
         for partition, keys in list(self.rowless.items()):
             keys -= {key for key in keys if (register := self._cache.get(key)) is None or not register.pins}
             if not keys:

@@ -4,9 +4,9 @@ A purge has three steps, each durable before it is acknowledged. *Anchor* starts
 marks it as ready to remove, and *remove* deletes its row. `repair.purge_steps` drives the steps, and
 `core.paxos.register` holds their rules. The keys of a batch are independent, and share only their reply (R149).
 
-A removed key's Paxos promise must survive, so it is merged into the partition's *floor*, the ballot that all absent
-keys count as having promised. The floor is written before the row is deleted, so a crash cannot lose both (R36). Rows
-that hold nothing but a promise are removed in the same way (R6).
+A removed key's Paxos promise must survive, so it is merged into the partition's *floor*. The floor is a ballot that
+acts as the promise of all absent keys. The floor is written before the row is deleted, so a crash cannot lose both
+(R36). Rows that hold nothing but a promise are removed in the same way (R6).
 """
 
 from __future__ import annotations
@@ -144,10 +144,12 @@ class Tombstones:
         return True
 
     def on_row(self, key: bytes, key_state: KeyState) -> bool:
-        """Remove the key's row if it holds nothing but a Paxos promise older than the tombstone grace period (R6).
+        """Remove the key's row if it holds only a Paxos promise that is older than the tombstone grace period (R6).
 
-        The promise is merged into the partition's purge floor, the ballot that all absent keys count as having
-        promised. Without this cleanup, reads and deletes of keys that never existed would fill the disk with such rows.
+        Reads and deletes of keys that never existed leave such rows, which would otherwise fill the disk. The promise
+        survives in the partition's purge floor, a ballot that acts as the promise of all absent keys.
+
+        Always return False, so that the background scan does not speed up.
         """
         if not key_state.promised or key_state.accepted_ballot or key_state.committed_ballot or key_state.overlay:
             return False
@@ -176,9 +178,9 @@ class Tombstones:
         return self._acceptor.takes(link, number, epoch, frees_space=True)
 
     def _horizon(self, now_ms: int) -> Ballot:
-        """Return the greatest ballot that a purge may leave behind as the promise of all absent keys (R36).
+        """Return the highest ballot that a purge may store as the Paxos promise of all absent keys (R36).
 
-        It is `max_offset` ahead of `now_ms`. A later one would block new keys.
+        Its timestamp is `now_ms` plus `max_offset`, because a higher promise would block writes of new keys.
         """
         return ballot_greatest_at(timestamp_from_ms(now_ms + self._view.max_offset_ms))
 

@@ -9,9 +9,9 @@ from math import inf
 class Undecided:
     """The keys with a proposal that this node has accepted but does not know to be chosen.
 
-    Maps each row key to the time of its latest Accept, in insertion order. Requests incur one dictionary operation per
-    Accept and one per commit. Beyond `keys_max` keys, new proposals are not tracked; the background scan of all rows
-    finds those that stay undecided.
+    Maps each row key to the time of its latest Accept, in insertion order. Tracking costs one dictionary operation per
+    Accept and one per commit. Once `keys_max` keys are tracked, further proposals are left out. If they stay undecided,
+    the background scan of all rows finds them.
     """
 
     __slots__ = ("_keys_max", "_since_s", "now_s", "overflowed")

@@ -37,7 +37,10 @@ class Usage(NamedTuple):
 
 
 class Counts:
-    """Mutable counts of keys, live bytes and tombstones. Every change also applies to `total`, if it is set."""
+    """Mutable counts of keys, live bytes and tombstones.
+
+    `total` may refer to another `Counts` that holds a sum. Every change is then applied to that sum too.
+    """
 
     __slots__ = ("keys", "live_bytes", "tombstones", "total")
 
@@ -85,7 +88,10 @@ class PartitionUsage:
         self.counts(key).add(keys, grown_bytes, (1 if new else 0) - (1 if old else 0) - keys)
 
     def counts(self, key: bytes) -> Counts:
-        """Return the counts that include the row key `key`."""
+        """Return the usage counters of the store to which the row key `key` belongs, and create them if necessary.
+
+        Beyond a limit, stores that the configuration does not list share one set of counters.
+        """
         store = store_of(key)
         if self._recent is not None and store == self._recent_store:
             return self._recent
@@ -132,10 +138,10 @@ class StoreUsage:
         return _sum([part.stores[name] for part in self.partitions if part is not None and name in part.stores])
 
     def share(self, store: str) -> float:
-        """Return the fraction of the cluster's partitions that this node's usage counts for `store` cover.
+        """Return the fraction of all partitions in which this node has counted the usage of `store`.
 
-        It grows from 0 while the node counts its rows, after a start or a ring change. If keys are spread evenly, the
-        counts are about that fraction of the whole store.
+        After a start or a ring change, the fraction grows from 0 while the node counts its rows. If keys are spread
+        evenly, this node's counts are about that fraction of the whole store.
         """
         return self._counted.get(self._view.of_partition(store, 0).store.replicas, 0) / len(self.partitions)
 

@@ -33,8 +33,10 @@ class Audit:
         self.logs_writes = level == "writes"
         self._is_on, self._now_s = level != "off", now_s
         self._refused: dict[tuple[str, str], tuple[float, int]] = {}
-        """Maps (address, user) to the time of the last logged denial and the number suppressed since. The user is part
-        of the key so that unauthenticated traffic cannot hide the denials of a user at the same address.
+        """Maps (address, user) to (time of the last logged denial, number of denials suppressed since then).
+
+        The key includes the user, so that unauthenticated traffic cannot hide the denials of a user at the same
+        address.
         """
 
     def note(self, event: str, client: ClientLink | Anonymous | None = None, **fields: Any) -> None:

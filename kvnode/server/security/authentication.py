@@ -85,8 +85,8 @@ class Authenticator:
     def reauthenticate(self, links: Iterable[SocketLink], now_s: float) -> None:
         """Close the links that would no longer pass authentication. `now_s` is this machine's Unix time.
 
-        Links between nodes stay open when a certificate expires: all node certificates expire together, which would
-        stop the whole cluster at once.
+        Links between nodes stay open when a certificate expires. All node certificates expire together, so closing
+        those links would stop the whole cluster at once.
         """
         for link in links:
             try:

@@ -102,9 +102,9 @@ def is_supplied(config: Config, name: str) -> bool:
 
 
 def check_supplied(config: Config, users: Iterable[str] = ()) -> dict[str, str]:
-    """Check the certificates and keys that the operator supplied, which `make` skips.
+    """Check the certificates and keys that the operator supplied, as opposed to those that kvnode generated.
 
-    Return, for each such node or user, the reason why its files are unusable, or "" if no problem was found.
+    Return a map from the name of each node or user with supplied files to their problem, or to "" if none was found.
     """
     problems = {}
     for role, name, _ in _subjects(config, users):

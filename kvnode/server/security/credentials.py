@@ -117,8 +117,9 @@ class Credentials:
         return Channel(link, self._dialling, check_uri)
 
     def trusts(self, certificate: Mapping[str, Any]) -> bool:
-        """Return whether the CA of a previously verified certificate is still trusted; True if there is
-        no certificate.
+        """Return whether the CA that signed a previously verified certificate is still trusted.
+
+        The result is True if `certificate` is empty.
         """
         return not certificate or certificate["issuer"] in self._issuers
 

@@ -20,7 +20,11 @@ from kvnode.server.security.provenance import is_generated, is_key_of, read_cert
 
 
 def pair_problem(cert: Path, key: Path) -> str:
-    """Check the format and validity period of `cert`, and that `key` is its unencrypted key, if that file exists."""
+    """Return the first problem with a certificate file and its key file, or "" if there is none.
+
+    The certificate must be in PEM format and currently valid. If the key file exists, it must be unencrypted and match
+    the certificate.
+    """
     chain = read_certificates(cert)
     if not chain:
         return _not_pem(cert)
@@ -33,7 +37,7 @@ def pair_problem(cert: Path, key: Path) -> str:
 
 
 def key_problem(key: Path) -> str:
-    """Check that `key` holds an unencrypted private key."""
+    """Return why the file `key` is not an unencrypted private key in PEM format, or "" if it is one."""
     try:
         serialization.load_pem_private_key(read_bytes(key), None)
     except TypeError:

@@ -48,12 +48,15 @@ FORMAT = 2
 Format 1 had no `since` field in `identity.json`, and its releases would not update that field after a crash.
 """
 CHANGED_FORMAT = 3
-"""Format of a directory whose node has seen a membership change. It locks out older releases, which would use the ring
-from the cluster file (R39).
+"""Format number of a data directory whose node has seen a membership change.
+
+Older releases refuse to open it. Otherwise they would use the outdated ring from the cluster file (R39).
 """
 HOSTS_FORMAT = 6
-"""Format of a directory whose node has used a ring with host labels or store settings. It locks out releases up to 0.3,
-which would look for keys on other nodes (R124), or use the settings of the cluster file (R120).
+"""Format number of a data directory whose node has used a ring with host labels or store settings.
+
+Releases up to 0.3 refuse to open it. Otherwise they would look for keys on the wrong nodes (R124), or use the store
+settings of the cluster file (R120).
 """
 TAGS_FORMAT = 8
 """Format number of a data directory whose node has had a store with the `hash_tags` setting.
@@ -62,15 +65,17 @@ Releases up to 0.4 refuse to open it, because they would look for keys in other 
 same whether or not the write-ahead log is in use.
 """
 RESTORED_FORMAT = 9
-"""Format of a directory that was built from a backup, with or without a log. It locks out releases up to 0.4, which
-would serve an unfinished build, or vote with nodes that lack the backup (R147, R148).
+"""Format number of a data directory that was restored from a backup.
+
+Releases up to 0.4 refuse to open it. Otherwise they would serve an unfinished restore, or form quorums with nodes that
+lack the backup (R147, R148). The number is the same whether or not the write-ahead log is in use.
 """
 _LOGGED_FORMATS = {
     FORMAT: 4, CHANGED_FORMAT: 5, HOSTS_FORMAT: 7, TAGS_FORMAT: TAGS_FORMAT, RESTORED_FORMAT: RESTORED_FORMAT,
 }  # fmt: skip
-"""Maps each directory format number to the number that replaces it while the node's write-ahead log may hold rows.
+"""Maps each directory format number to a second number, which is stored while the write-ahead log may hold rows.
 
-The other number locks out old releases, which would ignore that log (R93).
+Old releases refuse to open a directory with the second number. Otherwise they would ignore the log (R93).
 """
 _CLOSED_FORMATS = {logged: closed for closed, logged in _LOGGED_FORMATS.items()}
 NODE_ID_BITS = 64
@@ -108,7 +113,10 @@ class DirectoryIdentity:
 
 @dataclass(frozen=True, slots=True)
 class LastRun:
-    """What the JSON files of a data directory record about the node's previous run, to check the database against."""
+    """Facts about a node's previous run, read from the JSON files of its data directory.
+
+    The start-up check compares the database with them to detect lost data.
+    """
 
     has_rows: bool = False
     """True if an earlier run created the database, so that a missing database means data loss (R44)."""
@@ -125,7 +133,7 @@ class DataDirectory:
     def __init__(self, path: Path, identity: DirectoryIdentity, lock: IO[bytes], *, may_have_lost: bool) -> None:
         self.path = path
         self.may_have_lost = may_have_lost
-        """True if the node was started with `accept_data_loss` although acknowledged writes may be missing (R48)."""
+        """True if acknowledged writes may be missing, but `accept_data_loss` allowed the node to start (R48)."""
         self.identity = identity
         self._lock = lock
 
@@ -260,8 +268,8 @@ class DataDirectory:
 def read_ring(path: Path) -> dict[str, Any] | None:
     """Return the ring that `save_ring` stored in the data directory `path`, or None.
 
-    A corrupt file counts as missing, and is rewritten when the node serves. The file only serves to detect an edited
-    cluster file, so losing it is no reason to keep a node down. Raises StorageError if access is denied.
+    A corrupt file counts as missing, and is rewritten when the node serves. Its loss need not prevent a start, because
+    it is only used to detect an edited cluster file. Raises StorageError if access is denied.
     """
     return _read_if_intact(path / RING_FILE)
 
@@ -310,10 +318,10 @@ def cluster_served(path: Path) -> str | None:
 
 
 def served_without_hosts(path: Path) -> bool:
-    """Return whether the node of the data directory `path` has been a cluster member, but only with older placement.
+    """Return whether the node of the data directory `path` is a cluster member that has never placed replicas by host.
 
-    That means that it has never used a ring that spreads replicas by host, nor any other feature that release 0.3
-    cannot read. Raises StorageError if `identity.json` cannot be read.
+    The result is also False if the node has used any other feature that release 0.3 cannot read. Raises StorageError if
+    `identity.json` cannot be read.
     """
     found = read_identity(path)
     return found is not None and found.is_bound and _CLOSED_FORMATS.get(found.format, found.format) < HOSTS_FORMAT
@@ -368,9 +376,10 @@ def _make(path: Path) -> None:
 
 @contextmanager
 def _locking(path: Path) -> Iterator[IO[bytes]]:
-    """Lock the directory's lock file and write the pid into it. If the block raises, undo both.
+    """A context manager that locks the data directory `path`, writes the pid into the lock file, and yields that file.
 
-    The kernel releases the lock when the process exits for any reason.
+    If the `with` block raises, the file is restored and unlocked. Otherwise it stays locked after the block. The kernel
+    releases the lock when the process exits for any reason.
     """
     try:
         lock = open(path / "lock", "a+b", buffering=0)  # noqa: SIM115

@@ -1,7 +1,7 @@
-"""RocksDB through `rocksdict`, as a store for rows without its own write-ahead log.
+"""Stores rows in RocksDB through the `rocksdict` binding, with RocksDB's own write-ahead log turned off.
 
-rocksdict holds the GIL while it reads or writes, and releases it while it flushes, compacts or closes. A write that
-waited for RocksDB would therefore stop the node from any thread, so writes are rejected instead.
+rocksdict holds the GIL while it reads or writes, and releases it while it flushes, compacts or closes. A stalled write
+would therefore freeze the whole node, even on another thread, so a write that would stall is rejected instead.
 
 Workarounds, each covered by a test:
 - An iterator stops silently at a corrupt block, so its status is checked at the end.
@@ -38,7 +38,10 @@ _INCOMPLETE = "Result incomplete"
 
 
 class Database:
-    """An open RocksDB database. Calls raise DamagedRow, naming the file, for corruption, and StorageError otherwise."""
+    """An open RocksDB database.
+
+    Its methods raise DamagedRow with the file's name if data is corrupt, and StorageError for other failures.
+    """
 
     def __init__(self, path: Path, limits: Limits) -> None:
         """Open or create the database in the directory `path`."""
@@ -64,7 +67,10 @@ class Database:
             self._raise(error, f"the row of {row_codec.describe(key)} cannot be read")
 
     def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[Item, None, None]:
-        """Yield the rows with start <= key < end in key order or its reverse, as they are at the first request."""
+        """Yield the rows with start <= key < end, in key order or its reverse.
+
+        The rows come from a snapshot that is taken when iteration starts.
+        """
         yield from self._rows_backwards(start, end) if reverse else self._rows_from(self._cursor(end), end, start)
 
     def has(self, start: bytes, end: bytes) -> bool:

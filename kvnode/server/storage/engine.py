@@ -43,7 +43,7 @@ class Footprint(NamedTuple):
     It rewrites the oldest quarter of them, rounded down, and so none if there are fewer than four.
     """
     usable_bytes: int = 0
-    """Free disk space, counting the space that a running compaction takes temporarily as free."""
+    """Free disk space, plus the space that a running compaction occupies temporarily."""
     reserve_bytes: int = 0
     """Free space below which writes are rejected (R68)."""
     compaction_bytes: int = 0
@@ -53,7 +53,7 @@ class Footprint(NamedTuple):
     backlog_bytes_max: int = BACKLOG_BYTES_MAX
     """Maximum bytes of writes that may be queued for the disk.
 
-    The limit is constant, and the free space that the engine keeps in reserve has room for that many bytes.
+    The limit is constant. The engine reserves enough free disk space to write that many bytes.
     """
 
 
@@ -74,7 +74,10 @@ class Engine(Protocol):
     """A node's storage engine. All methods must be called from the event loop's thread."""
 
     groups: GroupCommitter
-    """The pending writes. The engine applies no backpressure, so callers must limit requests by `backlog_bytes`."""
+    """The queue of pending writes, which batches them into group commits.
+
+    The engine applies no backpressure, so callers must check `groups.backlog_bytes` and limit their writes.
+    """
 
     @property
     def writable(self) -> bool:
@@ -146,14 +149,18 @@ class Engine(Protocol):
         """Return the engine's use of the disk, without blocking."""
 
     def checkpoint(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once all rows submitted so far are in the files that `compact` rewrites."""
+        """Call `callback` once all rows submitted so far have moved from the write-ahead log to the database's files.
+
+        Only those files are affected by `compact`.
+        """
 
     def compact(self, start: bytes, end: bytes, callback: Callable[[], None], *, all_blobs: bool = False) -> None:
-        """Free the space of replaced and removed rows from `start` to `end` in the background, then call `callback`.
+        """Compact the keys from `start` to `end` in the background, and then call `callback`.
 
-        Only one compaction may be requested at a time. `all_blobs` rewrites all files of large values instead of only
-        the oldest. It is allowed only while `Footprint.has_old_blobs` is false, and pauses the event loop for a few
-        file syncs.
+        This frees the space of replaced and removed rows. Only one compaction may be requested at a time.
+
+        With `all_blobs`, all blob files (which hold large values) are rewritten instead of only the oldest. That option
+        is allowed only while `Footprint.has_old_blobs` is false, and it pauses the event loop for a few file syncs.
         """
 
     async def close(self) -> None:

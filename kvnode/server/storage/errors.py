@@ -14,7 +14,7 @@ class StorageError(Exception):
 class DamagedRow(StorageError):
     """Stored data is corrupt. It is never served or repaired in place, and the node must stop (R46, R47).
 
-    The argument describes the corruption, and the constructor appends the remedy.
+    Pass a description of the corruption to the constructor, which appends the remedy to the message.
     """
 
     def __init__(self, damage: str) -> None:

@@ -64,8 +64,10 @@ class GroupCommitter:
         write: Callable[[Group], None],
         fatal: Callable[[BaseException], None],
     ) -> None:
-        """Create the committer. `write` starts writing a group, and must later call `completed` or `failed` on the
-        loop.
+        """Create a committer with no pending writes.
+
+        The callback `write` starts writing a group of rows to disk. When that write ends, the engine must call this
+        object's `completed` or `failed` method on the event loop.
         """
         self._call_soon = call_soon
         self._start_next: Callback = self._start
@@ -170,7 +172,7 @@ class GroupCommitter:
         self.is_paused = True
 
     def resume(self) -> None:
-        """End a pause. The callbacks that it has delayed run in the next event-loop iteration."""
+        """Undo `pause`. The write callbacks that were held back run in the next event-loop iteration."""
         self.is_paused = False
         if self._is_withheld:
             self._is_withheld = False

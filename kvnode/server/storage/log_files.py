@@ -40,7 +40,7 @@ class LogFile:
         self._direct = _open_direct(path)
         self._buffer = memoryview(mmap.mmap(-1, _DIRECT_BYTES_MAX, mmap.MAP_PRIVATE))
         self._filled = 0
-        """The offset in the buffer from which it holds only zeros."""
+        """The end of the data in the write buffer. From this offset on, the buffer holds only zeros."""
         self.size = os.fstat(self._descriptor).st_size
 
     def write(self, header: bytes, payload: bytes, at: int, size: int) -> None:

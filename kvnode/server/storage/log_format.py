@@ -31,7 +31,10 @@ from kvnode.core.model.unsigned import write_u32, write_u64
 from kvnode.server.storage import row_codec
 
 BLOCK_BYTES: Final = 4096
-"""The alignment of records. Drives write physical sectors of up to this size, so no two records share one."""
+"""Alignment of the write-ahead log's records.
+
+A drive's physical sectors are at most this large, so no two records share a sector.
+"""
 CHECKPOINT_KEY: Final = row_codec.META_PREFIX + b"\xff"
 """The RocksDB key of the checkpoint. It sorts after all metadata, so that no scan of any release returns it."""
 
@@ -49,7 +52,7 @@ By default it releases the GIL for 32 KiB or more, and getting it back takes lon
 """
 
 Rows = dict[bytes, bytes | None]
-"""Encoded rows by key. None removes the row."""
+"""Maps each row key to its encoded row, or to None if the row is removed."""
 
 encode_payload: Final = msgpack.Encoder().encode
 decode_payload: Final = msgpack.Decoder(Rows).decode
@@ -62,7 +65,7 @@ class Checkpoint(NamedTuple):
     """How many times the log has been opened."""
     salt: int
     sequence: int
-    """The first record to replay, or 0 if the log was closed and nothing is to be replayed."""
+    """Sequence number of the first log record to replay, or 0 if the log was closed and nothing needs replaying."""
 
     def precedes(self, other: Checkpoint) -> bool:
         """Return whether this checkpoint comes before `other` in the history of a database."""
@@ -89,7 +92,7 @@ NO_CHECKPOINT: Final = Checkpoint(0, 0, 0)
 
 
 class Record(NamedTuple):
-    """A record whose header is intact."""
+    """A record that was read from the write-ahead log. Its header is intact, but its payload may be damaged."""
 
     at: int
     cycle: int
@@ -97,11 +100,14 @@ class Record(NamedTuple):
     sequence: int
     synced: int
     payload: memoryview | None
-    """None if the payload is incomplete or corrupt."""
+    """The record's encoded rows, or None if they are incomplete or corrupt."""
 
     @property
     def end(self) -> int:
-        """The file offset of the next 4 KiB block after this record, or after its header if the payload is damaged."""
+        """The file offset at which the next record may start: this record's end, rounded up to a multiple of 4 KiB.
+
+        If the payload is damaged, the record counts as ending with its header.
+        """
         return self.at + aligned(HEADER_BYTES + len(self.payload or b""))
 
 

@@ -5,9 +5,9 @@ replays records in sequence order from the checkpoint, and stops at the first on
 header says how far the log was synced when the record was written. If any header shows that the bad record had been
 synced, the log is damaged. Otherwise that record was never durable, and is dropped.
 
-A log that is wiped entirely has no header left to show the damage. The node therefore syncs the first record after a
-checkpoint, and only then notes the checkpoint in a separate file. From then on, a log without that record is
-damaged (R118).
+A log that is wiped entirely has no header left to show the damage. The node therefore saves each checkpoint in a
+separate file, but only after it has synced the first record that follows the checkpoint. If the file has the checkpoint
+and the log lacks that record, the log is damaged (R118).
 """
 
 from __future__ import annotations
@@ -30,23 +30,27 @@ from kvnode.server.storage.log_format import (
 
 @dataclass(slots=True)
 class _Contents:
-    """What recovery found in the write-ahead log's files: the records of the node's last run, from a checkpoint on."""
+    """The records that recovery found in the write-ahead log's files.
+
+    It covers only the node's last run, from a checkpoint on.
+    """
 
     payloads: dict[int, memoryview] = field(default_factory=dict)
     """The intact records by sequence number."""
     places: dict[int, str] = field(default_factory=dict)
-    """The file and offset of each record whose header is intact and whose payload is not."""
+    """Maps the sequence number of each record with a damaged payload to its file and offset, for error messages."""
     is_recognized: bool = False
     """True if at least one record header from the node's last run is intact."""
     synced: int = 0
-    """The last sequence number that is known to have been durable."""
+    """The highest sequence number up to which the log is known to have been synced."""
 
 
 def recover(folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint, manifest: str) -> Rows:
-    """Replay the write-ahead log from `checkpoint`, where the database ends, and return each key's latest row.
+    """Replay the write-ahead log from the position `checkpoint`, and return each key's latest row.
 
-    Raises DamagedRow if a synced record is missing, or if `checkpoint` is behind `reached`, a position that the
-    database is known to have reached earlier. `manifest` is the path of RocksDB's manifest, for the error message.
+    `checkpoint` is the position that the database now records, and `reached` is one that it recorded earlier. Raises
+    DamagedRow if `checkpoint` is behind `reached`, or if a synced record is missing. `manifest` is the path of
+    RocksDB's manifest, and is used only in error messages.
     """
     files = _read(folder)
     if checkpoint.precedes(reached):
@@ -87,9 +91,9 @@ def recover(folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint, mani
 def salvage(folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint) -> tuple[Rows, int, list[str]]:
     """Replay all intact records of a damaged write-ahead log from `checkpoint` on, skipping the others.
 
-    Return each key's latest row, the number of lost records, and the names of the files that held them. A missing log
-    file counts as one lost record. If the log is from a later run than `checkpoint`, because the database is damaged
-    too, the replay starts at the log's oldest record.
+    Return a tuple of each key's latest row, the number of lost records, and the names of the damaged files. A missing
+    log file counts as one lost record. If the database is damaged too, `checkpoint` may be from an earlier run than the
+    log. The replay then starts at the log's oldest record.
     """
     files = _read(folder)
     firsts = _first_records(files)

@@ -18,7 +18,10 @@ from kvnode.server.storage.log_files import NAMES, LogFolder
 from kvnode.server.storage.log_format import HEADER_BYTES, Checkpoint, Rows, aligned, encode_header, encode_payload
 
 _GROWTH_BYTES: Final = 256 * 1024
-"""Step in which a log file grows: a write past its end is padded to a multiple of this, room for 64 small records."""
+"""Step by which a log file grows. A write past the file's end is padded to a multiple of this size.
+
+One step has room for 64 small records.
+"""
 
 
 class LogWriter:
@@ -59,7 +62,10 @@ class LogWriter:
         return Checkpoint(self._cycle, self._salt, self._sequence)
 
     def append(self, rows: Rows, sync: bool) -> None:
-        """Write `rows` as the next record. It survives the process at once, and a power failure if `sync` is true."""
+        """Write `rows` as the log's next record.
+
+        On return, the record survives a crash of the process. With `sync`, it also survives a power failure.
+        """
         segment, sequence, at = self._segment, self._sequence, self.used_bytes
         payload = encode_payload(rows)
         header = encode_header(self._cycle, self._salt, sequence, self._synced, payload)
@@ -94,7 +100,8 @@ class LogWriter:
     def write_witness(self) -> None:
         """Write to a separate file how far the log is synced, so that recovery can detect damage to the last records.
 
-        That file needs no sync, because an older content is still true. It may be written during an append.
+        That file needs no sync, because an outdated position in it is still a valid lower bound. This method may be
+        called while an append is in progress.
         """
         self._witness.write(encode_header(self._cycle, self._salt, 0, self._synced, b""), b"", 0, HEADER_BYTES)
 

@@ -39,18 +39,24 @@ from kvnode.server.storage.worker import Worker
 SEGMENT_ROWS_MAX: Final = 40_000
 """Number of distinct keys at which a write-ahead log file (segment) counts as full.
 
-Each key takes about 150 bytes of memory besides its row, and a step of sorting them pauses the event loop for up to
-8 ms.
+The limit bounds memory and latency. Each key takes about 150 bytes besides its row, and one step of sorting this many
+keys pauses the event loop for up to 8 ms.
 """
 SLICE_ROWS: Final = 256
 _SLICE_BYTES: Final = 512 * 1024
 """Maximum bytes that a checkpoint writes per event-loop iteration, which takes about half a millisecond."""
 _FEW_BYTES_MAX: Final = 64 * 1024
-"""Size at which `few_rows` gives up and returns None. It bounds what the caller's fallback scan reads again."""
+"""Total size of rows above which `few_rows` gives up and returns None.
+
+The caller then reads the same rows again with a scan, so this limit bounds the wasted work.
+"""
 _OVERFLOW: Final = 1.5
 _RETRY_S: Final = 0.02
 _BEHIND_S: Final = 1.0
-"""How long the log may be full, waiting for RocksDB to take earlier rows, before writes are rejected as overloaded."""
+"""How long the write-ahead log may stay full before new writes are rejected as overloaded.
+
+The log fills up when RocksDB cannot store its rows fast enough.
+"""
 _WITNESS_S: Final = 0.05
 _INLINE_BYTES_MAX: Final = 16 * 1024
 """An unsynced group commit below this size is written on the event loop, which costs less than using a thread."""
@@ -68,9 +74,9 @@ It blocks, and may be called on any thread.
 def open_log(
     folder: LogFolder, database: Database, rows: Rows, start: Checkpoint, segment_bytes: int, save: SaveProgress
 ) -> LogWriter:
-    """Store the `rows` recovered from the old log in the database, and open a new log at the position `start`.
+    """Write `rows` to the database, and open a new write-ahead log at the position `start`. This blocks.
 
-    This blocks.
+    `rows` are the rows that were recovered from the old log.
     """
     pending = PendingRows()
     pending.update(rows)
@@ -150,7 +156,7 @@ class LoggedRows:
         """
         self._current = PendingRows()
         self._previous = PendingRows()
-        """The rows of the previous log segment, until the running checkpoint has written all of them."""
+        """The rows of the previous write-ahead log file. They stay in memory until all of them are in the database."""
         self._target: Checkpoint | None = None
         """The log position up to which rows are being moved to the database, or None if no checkpoint is running."""
         self._group = Group()
@@ -158,9 +164,9 @@ class LoggedRows:
         self._is_waiting = False
         self._is_switching = False
         self._requests: list[Callback] = []
-        """Callbacks that wait for the next checkpoint (a move of logged rows to the database) to start and finish."""
+        """Callbacks that wait for a checkpoint (a move of logged rows to the database) that has not started yet."""
         self._covered: list[Callback] = []
-        """Callbacks to run when the checkpoint in progress has moved its rows from the log to the database."""
+        """Callbacks to run when the current checkpoint (a move of logged rows to the database) has finished."""
         self._behind_timer: asyncio.TimerHandle | None = None
         self._is_witness_due = False
         self._is_stopped = False
@@ -236,7 +242,10 @@ class LoggedRows:
         return [(key, decode(key, found[key])) for key in sorted(found)] if len(found) <= FEW_ROWS_MAX else None
 
     def may_have_rows(self, start: bytes, end: bytes) -> bool:
-        """Return whether the range start <= key < end has a row, or a removal that is not in the database yet."""
+        """Return whether any row may exist with start <= key < end.
+
+        The result can be True for an empty range if the removal of a row has not reached the database yet.
+        """
         return self._current.has(start, end) or self._previous.has(start, end) or self._database.has(start, end)
 
     def freeze(self, end: bytes) -> FrozenRows:

@@ -30,16 +30,19 @@ _CURRENT: Final = re.compile(rb"(MANIFEST-\d+)\n")
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """A manifest up to its first record that is not intact."""
+    """A RocksDB manifest, which lists a database's files. Its content is cut off at the first damaged record."""
 
     path: Path
     content: bytes
     is_stored: bool
-    """True if `content` is exactly what the file holds."""
+    """True if `content` equals the manifest file on disk. False if it was shortened, edited or built in memory."""
 
     @classmethod
     def current(cls, rows: Path) -> Manifest:
-        """Read the manifest of the database in `rows`. Raises DamagedRow if there is none, and OSError."""
+        """Read the current manifest of the database in the directory `rows`.
+
+        Raises DamagedRow if the manifest cannot be found, and OSError if it cannot be read.
+        """
         current = rows / "CURRENT"
         if not current.exists():
             raise DamagedRow(f"the file {current} is missing")
@@ -82,7 +85,10 @@ class Manifest:
         return cls(rows / "MANIFEST-000000", _records([edit]), is_stored=False)
 
     def without(self, levels: Mapping[str, int]) -> Manifest:
-        """Return a copy without some table files. `levels` has the level of each by name."""
+        """Return a copy of this manifest that omits some table files.
+
+        `levels` maps the name of each file to omit to its RocksDB level.
+        """
         edit = b"".join(_varints(_DELETED_TABLE, level, file_number(name)) for name, level in levels.items())
         return Manifest(self.path, _records([*filter(None, batches(self.content)), edit]), is_stored=False)
 

@@ -1,7 +1,8 @@
 """An in-memory storage engine with simulated crashes, for tests and simulation.
 
-It is the reference implementation, and the RocksDB engine must behave the same way. Groups complete through the
-injected `call_soon`. A `MemoryDisk` outlives its engine, so that a node can restart on it.
+It is the reference implementation, and the RocksDB engine must behave the same way. A *group* is a batch of rows that
+is written together. Its completion is scheduled with the injected `call_soon`. A `MemoryDisk` outlives its engine, so
+that a node can restart on it.
 
 Invariants:
 - A group's rows are readable as soon as it is written, before they are durable and before their callbacks run.

@@ -46,9 +46,9 @@ from kvnode.server.storage.wal_check import numbered_files
 from kvnode.server.storage.wal_salvage import LogCopier
 
 _BISECT_BYTES = 64
-"""Bytes of padding added to keys when bisecting for the next readable key after a corrupt block.
+"""Precision of the bisection that finds the next readable key after a corrupt block.
 
-It sets the precision.
+Keys are padded with this many bytes, and then bisected as integers.
 """
 _TABLE = re.compile(r"\d+\.sst")
 _BLOB_FILE = re.compile(r"\d+\.blob")
@@ -79,14 +79,17 @@ class Damage:
 
 @dataclass(frozen=True, slots=True)
 class _Tables:
-    """A read-only view of a possibly damaged database, from which it reads the rows that are still readable."""
+    """A read-only view of a possibly damaged database, whose scans continue past corrupt data."""
 
     views: Views
     manifest: Manifest
     database: Rdict
 
     def readable(self, start: bytes, end: bytes, damage: Damage) -> Iterator[Row]:
-        """Yield the rows with start <= key < end, some of which may be corrupt."""
+        """Yield the rows with start <= key < end that can still be read, and count the damage in `damage`.
+
+        The caller must verify each row's checksum, because some rows may be corrupt.
+        """
         while start < end and (stuck := (yield from read_range(self.database, start, end))) is not None:
             if (row := self._damaged_value(stuck, end, damage)) is not None:
                 yield row
@@ -102,10 +105,10 @@ class _Tables:
                     yield from _Tables(self.views, manifest, database).readable(rest, start, damage)
 
     def _damaged_value(self, stuck: Stuck, end: bytes, damage: Damage) -> Row | None:
-        """Return the row at which an iterator got `stuck`, unverified, if the damage is in a blob file; otherwise None.
+        """Return the row at which an iterator failed if the damage is in a blob file, and None otherwise.
 
-        An unverified read can crash RocksDB if a table block is corrupt. This one is safe without a child process,
-        because it reads only table blocks that have just passed their checksums.
+        The row is read without checksum verification, which can crash RocksDB if a table block is corrupt. This read
+        needs no child process, because it touches only table blocks that have just passed their checksums.
         """
         error = seek_error(self.database, stuck.key, end)
         if error is None or _TABLE.search(error.reason):
@@ -123,7 +126,7 @@ class _Tables:
     def _unverified(self, start: bytes, end: bytes) -> Generator[Row, None, bytes]:
         """Yield the rows with start <= key < end, without verifying RocksDB's block checksums.
 
-        Return `end` if the whole range was read, and otherwise the lowest key that may have been missed.
+        The generator returns `end` if it read the whole range, and otherwise the lowest key that it may have missed.
         """
         with closing(unverified.read_range(self.database.path(), start, end)) as rows:
             while True:
@@ -136,9 +139,9 @@ class _Tables:
                     start = max(start, key + b"\0")
 
     def _next_readable(self, stuck: bytes, end: bytes) -> bytes:
-        """Bisect for the first key after the unreadable key `stuck` at which a seek succeeds.
+        """Return the first readable key after the unreadable key `stuck`, or `end` if there is none.
 
-        Return it, or else `end`.
+        The key is found by bisection, and counts as readable if a seek to it succeeds.
         """
         width = max(len(stuck), len(end)) + _BISECT_BYTES
         low, limit = (int.from_bytes(key.ljust(width, b"\0")) for key in (stuck, end))
@@ -157,7 +160,7 @@ class _Tables:
 
 
 class OfflineRows:
-    """The rows of a stopped node. Every scan adds to `damage`."""
+    """A reader of the rows in a stopped node's data directory. Its scans count the corrupt data in `damage`."""
 
     def __init__(self, tables: _Tables, logged: PendingRows, damage: Damage) -> None:
         self._tables = tables
@@ -165,7 +168,7 @@ class OfflineRows:
         self.damage = damage
 
     def uncounted(self) -> OfflineRows:
-        """Return a reader of the same rows with separate damage counters, for a scan that must not add to `damage`."""
+        """Return a second reader of the same rows, whose scans do not add to this reader's `damage` counters."""
         return OfflineRows(self._tables, self._logged, Damage())
 
     def scan(
@@ -239,7 +242,10 @@ def read_stopped(directory: Path) -> Iterator[OfflineRows]:
 
 
 def _replace_damaged_files(views: Views, damage: Damage) -> None:
-    """Replace the table files that have unreadable sectors, and the damaged blob files, by copies."""
+    """Make `views` use substitute copies of damaged files. The original files stay unchanged.
+
+    This applies to damaged blob files, and to table files with unreadable sectors.
+    """
     for name, file in list(views.files.items()):
         content, is_whole = sectors.read(file) if os.path.exists(file) else (b"", False)
         if name.endswith(".blob") and not (is_whole and blob_files.is_intact(content)):
@@ -253,9 +259,10 @@ def _replace_damaged_files(views: Views, damage: Damage) -> None:
 
 
 def _choose_manifest(views: Views, last: LastRun, damage: Damage) -> tuple[Manifest, int]:
-    """Choose the manifest with which to read a possibly damaged database. It lists only usable table files.
+    """Choose or build a manifest for reading a possibly damaged database.
 
-    Return it with the sequence number up to which those files hold all writes.
+    Return a tuple of the manifest and a sequence number. The manifest lists only usable table files, and those files
+    hold all writes up to the sequence number.
     """
     usable = [name for name in views.names(".sst") if views.is_usable(name)]
     names = [file.name for file in sorted(views.rows.glob("MANIFEST-*"))]
@@ -285,8 +292,9 @@ def _omits_only_leftovers(views: Views, manifest: Manifest, database: Rdict, las
     """Return whether the table files that `manifest` does not list are mere leftovers, which must be ignored.
 
     A crash during a flush, a compaction or a backup leaves such files, and reading them could bring back deleted rows.
-    They are leftovers if the database passes the start-up check without them. If it fails, the cause may be another
-    file, so they are searched for writes that `database`, which was opened with `manifest`, lacks.
+    The files are leftovers if the database passes the start-up check without them. A failed check may have another
+    cause, so the files are then searched for writes that `database` lacks. `database` must have been opened with
+    `manifest`.
     """
     try:
         check_view(views, manifest, Limits(), last)

@@ -15,11 +15,13 @@ _WRITE_BUFFERS = 3
 One is being filled, one is being flushed, and a spare keeps a slow disk from stalling writes immediately.
 """
 _BLOB_BYTES_MIN = 32 * 1024
-"""Rows of at least this size are stored in blob files. Otherwise every seek reads the next row of each table file,
-however large: 256 seeks among eight 8 MiB keys, each written twelve times, take minutes instead of 0.3 s.
+"""Minimum size of a row that RocksDB stores in a blob file instead of a table file.
+
+Large rows would make seeks slow, because a seek reads the next row of every table file, whatever its size. With eight 8
+MiB values that were each written twelve times, 256 seeks take 0.3 s with blob files and minutes without.
 """
 BLOB_AGE_CUTOFF = 0.25
-"""The fraction of the blob files, oldest first, whose live values a compaction moves to new files."""
+"""The fraction of the blob files that count as old. A compaction moves live values from old blob files to new ones."""
 _BLOOM_BITS = 10
 """Bloom filter bits per key: about 1% false positives for 1.25 bytes per key."""
 _MEMTABLE_BLOOM_RATIO = 0.02

@@ -1,7 +1,8 @@
 """The rows of one log segment that are not yet in RocksDB, with snapshots for scans.
 
 A write costs one dictionary update. Keys are sorted in steps, because sorting a whole segment would pause the event
-loop for tens of milliseconds. Rows get their checksums as they leave, so an overwritten row never needs one.
+loop for tens of milliseconds. A row's checksum is computed only when the row is read or moved to RocksDB, so a row that
+is overwritten before then never needs one.
 """
 
 from __future__ import annotations
@@ -19,10 +20,13 @@ _UNSORTED_MAX: Final = 4096
 _INSERTED_MAX: Final = 128
 """Up to this many new keys are inserted into the sorted key list one by one, which is cheaper than sorting it again."""
 _RUNS_MAX: Final = 32
-"""If many new keys belong in more than this many places of the sorted list, the whole list is sorted again."""
+"""Maximum number of places at which new keys are inserted into the sorted key list in one merge.
+
+If many keys remain after that, the whole list is sorted again instead.
+"""
 
 Item = tuple[bytes, bytes | None]
-"""A key and its row with the checksum, or None if the row is removed."""
+"""A tuple of a key and its encoded row, including the checksum. The row is None if it was removed."""
 
 
 class Snapshot:
@@ -75,7 +79,10 @@ class PendingRows:
             self._sort()
 
     def first(self, rows_max: int, bytes_max: int) -> list[Item]:
-        """Return the rows with the lowest keys, up to `rows_max` rows or the row that reaches `bytes_max` bytes."""
+        """Return the remaining rows with the lowest keys, in key order.
+
+        The list ends after `rows_max` rows, or as soon as their total size reaches `bytes_max`.
+        """
         self._sort()
         items: list[Item] = []
         rows = self.rows
@@ -124,7 +131,10 @@ class PendingRows:
         return snapshot
 
     def freeze(self, end: bytes) -> FrozenRows:
-        """Return the rows with keys below `end`, as they are now. The keys are copied, and the rows are shared."""
+        """Snapshot the rows with keys below `end`, and return a function that yields them from a given key on.
+
+        The snapshot copies the list of keys, but not the bytes of the rows.
+        """
         self._sort()
         keys, rows = self._keys[self._dropped : bisect_left(self._keys, end, self._dropped)], self.rows.copy()
         return lambda start: iter(Snapshot(keys, rows, bisect_left(keys, start), len(keys)))

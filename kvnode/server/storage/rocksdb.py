@@ -45,7 +45,7 @@ Scan = Generator[tuple[bytes, KeyState], None, None]
 def segment_bytes(limits: Limits) -> int:
     """Return the size of each of the two write-ahead log files: half of RocksDB's write buffer, up to a limit.
 
-    One write buffer can then hold all rows of a file, even if the file has grown by half.
+    A log file may exceed this size by half under load, and one write buffer can still hold all of its rows.
     """
     return min(limits.write_buffer_bytes // 2, _SEGMENT_BYTES_MAX)
 

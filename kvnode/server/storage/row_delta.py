@@ -4,9 +4,9 @@ A replica that accepts a tombstone must keep the old value until the tombstone i
 without writing the value again. It is stored separately from the row, as a metadata value, and contains the ballots of
 the row that it applies to. If a crash leaves a delta behind after its row was replaced, it therefore has no effect.
 
-A key's state has up to three values: the accepted one, the committed one and the latest eventual write. For each, the
-delta holds either the whole value, or its version and times with a reference to the row's value that has the same
-content.
+A key's state has up to three values: the accepted one, the committed one and the latest eventual write. If the row
+already holds a value with the same content, the delta stores only a reference to it, with the new version and times.
+Otherwise the delta stores the whole value.
 """
 
 from __future__ import annotations
@@ -111,8 +111,9 @@ def _contents(state: KeyState) -> list[bytes]:
 
 
 def _fingerprint(state: KeyState) -> list[bytes]:
-    """Return the ballots and the eventual write's version, by which a delta identifies the row that it applies to.
+    """Return the three ballots of a key's state and the version of its eventual write.
 
-    They suffice, because each ballot and each version belongs to only one value.
+    A delta (a separately stored change) uses them to identify the row that it applies to. They suffice, because each
+    ballot and each version belongs to only one value.
     """
     return [state.promised, state.accepted_ballot, state.committed_ballot, entry_version(state.overlay)]

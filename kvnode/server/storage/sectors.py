@@ -14,7 +14,10 @@ from typing import Final
 _DAMAGE: Final = frozenset(
     getattr(errno, name) for name in ("EIO", "EBADMSG", "EUCLEAN", "ENODATA") if hasattr(errno, name)
 )
-"""The errno values that mean unreadable data. Other errors, such as a missing permission, can be corrected."""
+"""The errno values that indicate unreadable data on disk.
+
+Other errors, such as a missing permission, do not count as damage, because the operator can correct them.
+"""
 _CHUNK_BYTES: Final = 1 << 20
 _PAGE_BYTES: Final = 4096
 """Size of the reads that are retried around a bad sector. Smaller ones would not help: the kernel reads whole pages."""
@@ -26,9 +29,9 @@ def is_damage(error: OSError) -> bool:
 
 
 def read(path: Path) -> tuple[bytes, bool]:
-    """Return a file's content with zeros for unreadable pages, and whether all of it was readable.
+    """Read a file, and return a tuple of its content and whether all of it was readable.
 
-    Raises OSError, with the file's name, for errors that are not damage.
+    Unreadable pages are returned as zeros. Errors other than unreadable data raise OSError with the file's name.
     """
     try:
         with open(path, "rb", buffering=0) as file:

@@ -1,7 +1,7 @@
 """The sizes of RocksDB's buffers and files for a disk, and the free space that they require (R68).
 
-A flush and a compaction write their output before they free their input. On a small disk, the sizes are therefore
-reduced in proportion, so that the reserve leaves most of the disk to data.
+Free space must be reserved, because a flush or a compaction writes its output before it frees its input. On a small
+disk, the sizes are reduced in proportion, so that most of the disk remains available for data.
 """
 
 from __future__ import annotations
@@ -28,7 +28,10 @@ _OTHER_FILES_BYTES: Final = 4 * MIB
 
 
 def fit_to_disk(limits: Limits, path: Path) -> Limits:
-    """Return `limits` with a write buffer of at most 1/32 of the file system on which `path` is or will be."""
+    """Return a copy of `limits` whose write buffer takes at most 1/32 of the file system of `path`.
+
+    `path` need not exist yet.
+    """
     return replace(limits, write_buffer_bytes=Sizes.of(limits, path).buffer_bytes)
 
 
@@ -66,10 +69,10 @@ class Sizes:
         return max(2 * MIB, min(BACKLOG_BYTES_MAX, self.capacity_bytes // 32))
 
     def flush_needs(self, log_bytes: int) -> int:
-        """Return the free disk space needed for the write-ahead log to reach its largest size, and for flushing it all.
+        """Return the free disk space that the write-ahead log needs to grow to its largest size and then be flushed.
 
-        `log_bytes` is the log's current size. While RocksDB is behind, the log grows to one and a half times its normal
-        size, plus the last group commit.
+        `log_bytes` is the log's current size. The log is largest while RocksDB cannot keep up: one and a half times its
+        normal size, plus one group commit.
         """
         largest_bytes = 3 * self.buffer_bytes // 2 + min(GROUP_BYTES_MAX, self.backlog_bytes)
         return max(0, largest_bytes - log_bytes) + largest_bytes + _OTHER_FILES_BYTES

@@ -1,7 +1,7 @@
 """A snapshot of an engine's rows, which can be read in pages and in any order while writes continue (R115).
 
-It includes all completed writes, and perhaps those of the group commit in progress. Until it is closed, its rows keep
-using disk space and memory, even if they have been overwritten.
+It includes all completed writes, and perhaps those of the group commit in progress. Until the snapshot is closed, its
+rows keep using disk space and memory, even if they have been overwritten.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ class Snapshot:
     def __init__(self, rows: FrozenRows, deltas: Iterable[tuple[str, bytes]]) -> None:
         """Create a snapshot from `rows`, a function that yields the rows as they were at one moment.
 
-        `deltas` are the changes that were stored separately from those rows at that moment, as (metadata name,
-        encoding).
+        `deltas` holds the changes that were stored separately from those rows. Each is a tuple of its metadata name and
+        its encoded bytes.
         """
         self._rows: FrozenRows | None = rows
         self._deltas = {row_delta.key_of(name): encoded for name, encoded in deltas}
@@ -34,9 +34,9 @@ class Snapshot:
     def page(
         self, start: bytes, end: bytes, rows_max: int, bytes_max: int
     ) -> tuple[list[tuple[bytes, KeyState]], bool]:
-        """Return the first states with start <= key < end, and whether the range has more. Raises DamagedRow.
+        """Return a tuple of the first rows with start <= key < end, and whether that range has more rows.
 
-        The page ends after `rows_max` rows, or with the row that reaches `bytes_max` bytes.
+        The page ends after `rows_max` rows, or as soon as their total size reaches `bytes_max`. Raises DamagedRow.
         """
         assert self._rows is not None, "the snapshot is closed"
         states: list[tuple[bytes, KeyState]] = []

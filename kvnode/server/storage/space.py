@@ -1,9 +1,9 @@
 """Monitors the storage engine's free disk space and file sizes, and runs manual compactions (R68, R95).
 
-There are two thresholds of free space. The *working space* is what a flush and compaction may need; below it,
-nothing is written. The *reserve* is larger; below it, only writes that free space are accepted. Both follow
-the sizes of the files, which a thread measures periodically. The output of a running compaction counts as free space,
-because the working space provides for it.
+There are two thresholds of free space. The *working space* is what a flush and compaction may need; below it, nothing
+is written. The *reserve* is larger; below it, only writes that free space are accepted. Both thresholds depend on the
+sizes of the files, which a thread measures periodically. The output of a running compaction counts as free space,
+because the working space already includes room for it.
 
 rocksdict releases the GIL in `compact_range`, which therefore runs on a thread without stalling the event loop. Two of
 its calls keep the GIL, and are avoided: `live_files`, whose cost grows with the database, is not used here, and
@@ -32,20 +32,23 @@ _MEASURE_S: Final = 1.0
 _MEASURE_TIGHT_S: Final = 0.1
 """Interval between measurements while the disk is nearly full."""
 _AMPLE_BYTES: Final = 1 << 30
-"""Spare disk space above which writes skip the free-space check, because it lasts until the next periodic measurement.
+"""Amount of spare disk space above which writes skip the check of the free space.
 
-The check is a system call, which releases the GIL. Reacquiring it costs the writing thread and the event loop about
-20 us each.
+That much space lasts until the next periodic measurement. Skipping saves time because the check is a system call that
+releases the GIL. Reacquiring the GIL costs the writing thread and the event loop about 20 us each.
 """
 _UNLIMITED_BYTES: Final = 1 << 60
-"""Stands for the free space of a file system that reports no size. There, only a failed write shows a full disk."""
+"""The free space that is assumed for a file system that reports no size.
+
+On such a file system, a full disk is detected only when a write fails.
+"""
 _TIGHT_BYTES: Final = 256 * MIB
 _SLICE_BYTES_MAX: Final = 256 * MIB
 """Maximum bytes that one step of a manual compaction covers. This bounds a shutdown, which waits for the step."""
 
 
 class SpaceMonitor:
-    """Monitors the free disk space, and sets `GroupCommitter.has_space` to whether normal writes still fit."""
+    """Monitors the free disk space, and keeps the flag `GroupCommitter.has_space` up to date."""
 
     def __init__(self, path: Path, limits: Limits, groups: GroupCommitter, database: Rdict) -> None:
         self.configured_bytes = limits.disk_reserve_bytes
@@ -216,7 +219,10 @@ class SpaceMonitor:
             self._groups.has_space = False
 
     def _top_bytes(self) -> int:
-        """Return the size of RocksDB's level 0 and of the level that it is compacted into, each rounded up to MiB."""
+        """Return the combined size of RocksDB's level 0 and the level into which it is compacted.
+
+        The size of each level is rounded up to whole MiB.
+        """
         rows = (self._database.property_value("rocksdb.levelstats") or "").splitlines()[2:]
         top = (0, self._property("base-level"))
         return sum((int(size_mib) + 1) * MIB for level, _, size_mib in map(str.split, rows) if int(level) in top)

@@ -48,7 +48,7 @@ class Recovery:
     """Each key's latest row among the write-ahead log records that the database does not hold yet."""
     manifest: Manifest | None = None
     torn_logs: dict[Path, int] = field(default_factory=dict)
-    """The size to which RocksDB's newest log must be cut, if its tail is torn."""
+    """Maps the path of RocksDB's newest log to the size to which it must be truncated. Empty unless its end is torn."""
 
     def prepare_database(self) -> None:
         """Repair harmless damage that would keep RocksDB from opening the database. Raises OSError.

@@ -2,7 +2,7 @@
 
 A table block that fails its checksum often differs in one row only, and every row has a checksum of its own (R46).
 RocksDB can crash or hang on a corrupt block that it has not verified, so a child process reads it. The child runs this
-file as a script. It imports nothing of kvnode, which would take ten times as long as the rest of its work.
+file as a script. It does not import kvnode, because that import would take ten times as long as the rest of its work.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def open_read_only(folder: str, options: Options | None = None) -> Rdict:
 def read_range(folder: str, start: bytes, end: bytes) -> Generator[tuple[bytes, bytes], None, bool]:
     """Yield the rows with start <= key < end of the database in `folder`, without verifying block checksums.
 
-    A child process reads them, and they may be corrupt. Return whether it reached `end`.
+    The rows are read in a child process, and may be corrupt. The generator returns whether the child reached `end`.
     """
     line = [sys.executable, "-P", __file__, folder, start.hex(), end.hex()]
     with TemporaryFile(dir=folder) as rows:

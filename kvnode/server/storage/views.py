@@ -27,7 +27,7 @@ from kvnode.server.storage.wal_check import numbered_files
 AFTER_ALL_KEYS: Final = CHECKPOINT_KEY + b"\0"
 _PREFIX: Final = "kvnode-view-"
 _SEARCH_S: Final = 10.0
-"""How long a node that must stop may search for the damaged file."""
+"""Time limit of the search for the damaged file, which a node names in its error message before it stops."""
 
 
 class Stuck(NamedTuple):
@@ -58,10 +58,11 @@ class Views:
     def open(
         self, manifest: Manifest, options: Options | None = None, names: Iterable[str] | None = None
     ) -> Iterator[Rdict]:
-        """Open the database read-only, in a temporary directory with `manifest` and links to its files.
+        """A context manager that opens the database read-only, with `manifest` as its list of files.
 
-        `names` limits the files to link. With the default `options`, the database opens even if table files are
-        damaged. Raises StorageError and OSError.
+        RocksDB opens a temporary directory with links to the real files. If `names` is given, only those files are
+        linked. With the default `options`, the database opens even if table files are damaged. Raises StorageError or
+        OSError.
         """
         with TemporaryDirectory(dir=self.scratch) as folder:
             for name in self.files if names is None else names:
@@ -84,7 +85,7 @@ class Views:
     def manifest_of(self, tables: Iterable[str], sequence: int = SEQUENCE_MAX) -> Manifest:
         """Build a RocksDB manifest that lists `tables` and all blob files.
 
-        Rows with a sequence number above `sequence` stay hidden.
+        A database that is opened with it shows only the rows with sequence numbers up to `sequence`.
         """
         sizes = {name: self.files[name].stat().st_size for name in tables}
         return Manifest.of_files(self.rows, sizes, self.names(".blob"), sequence)
@@ -100,7 +101,10 @@ class Views:
             return False
 
     def find_damaged(self, database: Rdict) -> str | None:
-        """Return the name of an unusable table of `database` or of a corrupt blob file, if one is found in time."""
+        """Search for a damaged table or blob file of `database`, and return its name.
+
+        Return None if there is none, or if the search has found none after `_SEARCH_S` seconds.
+        """
         until_s = time.monotonic() + _SEARCH_S
         for name in (*table_levels(database), *self.names(".blob")):
             with suppress(OSError, KeyError):  # A compaction may have replaced the file.
@@ -123,10 +127,10 @@ class Views:
         return [name for name in self.names(".sst") if name not in listed and self.is_usable(name)]
 
     def hides_rows(self, database: Rdict) -> bool:
-        """Return whether table files missing from the manifest of `database` hold writes that `database` lacks.
+        """Return whether any table file outside the manifest of `database` holds writes that `database` lacks.
 
-        Files left over from a compaction do not count, because they hold no sequence number above the manifest's last
-        one.
+        Files left over from a compaction do not count, because they hold nothing newer than the manifest's last
+        sequence number.
         """
         if not (tables := self.unlisted(database)):
             return False
@@ -167,7 +171,10 @@ def table_levels(database: Rdict) -> Mapping[str, int]:
 def read_range(
     database: Rdict, start: bytes, end: bytes, *, verify: bool = True
 ) -> Generator[tuple[bytes, bytes], None, Stuck | None]:
-    """Yield the rows with start <= key < end. If an error ends that early, return it."""
+    """Yield the rows with start <= key < end.
+
+    If a read error ends the scan early, the generator returns a `Stuck` with the key and the reason.
+    """
     options = ReadOptions()
     options.set_iterate_upper_bound(end)
     options.set_verify_checksums(verify)

@@ -35,7 +35,10 @@ BLOCK_BYTES = 32 * 1024
 HEADER = struct.Struct("<IHB")
 BATCH = struct.Struct("<QI")
 _CRC_MASK_DELTA = 0xA282EAD8
-"""RocksDB stores a CRC rotated by 15 bits plus this constant, because the checksummed data may itself contain CRCs."""
+"""The constant that RocksDB adds to a CRC after rotating it by 15 bits.
+
+RocksDB stores CRCs in this masked form, because the checksummed data may itself contain CRCs.
+"""
 FULL, FIRST, MIDDLE, LAST = 1, 2, 3, 4
 
 
@@ -46,9 +49,10 @@ def numbered_files(folder: Path, suffix: str) -> list[Path]:
 
 
 def check_logs(folder: Path, sizes: Mapping[Path, int] | None = None) -> int:
-    """Check the write-ahead logs in `folder`, and return their first sequence number, or 0 if they are empty.
+    """Check RocksDB's write-ahead logs in `folder`, and return their first sequence number, or 0 if they are empty.
 
-    Logs in `sizes` are read only up to that size. Raises DamagedRow for any damage but a torn tail in the newest log.
+    `sizes` optionally maps a log's path to the number of bytes to check. Raises DamagedRow for any damage except a torn
+    tail in the newest log.
     """
     first = following = 0
     for log in numbered_files(folder, ".log"):
@@ -63,7 +67,10 @@ def check_logs(folder: Path, sizes: Mapping[Path, int] | None = None) -> int:
 
 
 def _batch_headers(log: Path, data: bytes) -> Iterator[tuple[int, int, int]]:
-    """Yield the sequence number, count and offset of each complete batch of one log. Raises DamagedRow."""
+    """Yield a tuple of sequence number, write count and file offset for each complete batch of a RocksDB log.
+
+    Raises DamagedRow if the log is corrupt.
+    """
     at, head = 0, b""
     while at + HEADER.size <= len(data):
         left = BLOCK_BYTES - at % BLOCK_BYTES
@@ -95,7 +102,7 @@ def _batch_headers(log: Path, data: bytes) -> Iterator[tuple[int, int, int]]:
 
 
 def is_record(log: bytes, at: int) -> bool:
-    """Return whether an intact record starts at offset `at`, where a whole header must fit."""
+    """Return whether an intact record starts at offset `at`. The caller must ensure that a whole header fits there."""
     stored, length, kind = HEADER.unpack_from(log, at)
     if not FULL <= kind <= LAST or at % BLOCK_BYTES + HEADER.size + length > BLOCK_BYTES:
         return False
@@ -109,10 +116,10 @@ def checksum(kind: int, payload: bytes) -> int:
 
 
 def _is_complete(data: bytes, at: int) -> bool:
-    """Return whether the record at offset `at` is complete, regardless of its length field.
+    """Return whether the record at offset `at` is complete, without trusting its length field.
 
-    The CRC covers the type and payload, so the CRC of a torn record matches no prefix of the remaining data. A chance
-    match (about 1 in 100,000) only makes the node refuse to start.
+    The record is complete if its CRC matches some prefix of the data that follows its header. A torn record matches by
+    chance about once in 100,000 cases, which only makes the node refuse to start.
     """
     stored, _, kind = HEADER.unpack_from(data, at)
     crc = crc32c(bytes((kind,)))

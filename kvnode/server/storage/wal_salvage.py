@@ -29,14 +29,21 @@ _SECTOR_BYTES = 512
 
 
 class LogCopier:
-    """Copies the logs of one database. Pass them to `copy` oldest first."""
+    """Copies the intact write batches from a database's RocksDB logs, and counts the writes that were lost.
+
+    Pass the logs to `copy` in order, oldest first.
+    """
 
     def __init__(self, flushed: int) -> None:
-        """Create a copier for RocksDB's logs, which should hold all writes after the sequence number `flushed`."""
+        """Create a copier for RocksDB's logs.
+
+        The database's files hold the writes up to the sequence number `flushed`, so the logs should hold all later
+        ones.
+        """
         self._flushed = flushed
         self._lost = 0
         self._following = 0
-        """The sequence number of the next batch, or 0 if it is unknown."""
+        """The sequence number that the next write batch should have, or 0 if it is unknown."""
         self._is_damaged = False
         """True if a damaged region has been skipped since the last intact write batch.
 
@@ -65,11 +72,13 @@ class LogCopier:
 
 
 def torn_tail(folder: Path, *, may_have_lost: bool) -> dict[Path, int]:
-    """Return {path: intact size} for RocksDB's newest log in `folder` if a power failure tore its end, else {} (R46).
+    """Check whether a power failure tore the end of RocksDB's newest log in `folder` (R46).
 
-    A sector that was never written reads as zeros, and RocksDB rejects the log. The log does not say what was synced,
-    so the zeros count as a torn end only if no complete write batch follows them, or if the operator has accepted the
-    loss of unsynced writes (`may_have_lost`, R48).
+    Return a map from the log's path to its intact size if so, and an empty map otherwise.
+
+    A sector that was never written reads as zeros, which makes RocksDB reject the log. Damage can look the same, and
+    the log does not record what was synced. Zeros therefore count as a torn end only if no complete write batch follows
+    them, or if the operator has accepted the loss of unsynced writes (`may_have_lost`, R48).
     """
     logs = [log for log in numbered_files(folder, ".log") if log.stat().st_size]
     if not logs:

@@ -1,6 +1,6 @@
 """A thread that runs blocking jobs in order and reports to the event loop.
 
-Unlike an executor, it creates no futures or locks for a job, and a hand-off happens for every group commit.
+Unlike an executor, it creates no futures or locks for a job. That matters because every group commit is a job.
 """
 
 from __future__ import annotations

@@ -58,8 +58,9 @@ class SimDisk(MemoryDisk):
         self._is_stalled = self._is_full = False
         self.on_change: Callable[[], None] | None = None
         self.on_written: OnRow | None = None
-        """Called for every written row, synced or not; such a row survives a process kill. A deleted row is passed as
-        empty.
+        """A callback for every written row, whether or not it is synced. A deleted row is passed as an empty state.
+
+        A written row survives a process kill.
         """
         self.on_durable: OnRow | None = None
         """Called for every row once it is synced and so survives any crash."""
@@ -123,7 +124,7 @@ class SimDisk(MemoryDisk):
     def _states(self, group: Group) -> list[tuple[bytes, KeyState]]:
         """Return the new state of each key that the write batch `group` has just stored.
 
-        A key that was stored as a delta, a change relative to its existing row (R95), is returned with it applied.
+        If the batch stored only a change to a key's row (a delta, R95), the returned state has that change applied.
         """
         states = [(key, self._row(key)) for key in group.rows if not key.startswith(row_codec.META_PREFIX)]
         for name, row in group.rows.items():

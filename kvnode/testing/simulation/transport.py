@@ -129,9 +129,9 @@ class Flow:
         self.queued_bytes = 0
         self.due_s = 0.0
         self.reset_s = self.armed_s = inf
-        """Two virtual times, each infinity while nothing is pending.
+        """The virtual times of the next TCP reset (`reset_s`) and of the next delivery of data (`armed_s`).
 
-        `reset_s` is when a TCP reset reaches the receiver, and `armed_s` is when the next delivery of data runs.
+        Each is infinity while no such event is pending.
         """
         self.is_cut = self.is_lost = False
 
@@ -267,7 +267,7 @@ class SimTransport(asyncio.Transport):
         self._is_reading = True
         self._is_paused = False
         self.is_powered_off = False
-        """True if this end's process died because its machine lost power. The end then responds to nothing."""
+        """True if this end of the connection is on a machine that has lost power, and so responds to nothing."""
         self._high, self._low = 64 * 1024, 16 * 1024
 
     # -- the `asyncio.Transport` interface

@@ -98,7 +98,7 @@ class SimHost:
         self.since = 0
         """The number (incarnation) of the node's first start after its most recent unclean shutdown.
 
-        The node may have lost CRDT operations from earlier starts, so it must not continue their numbering (R85).
+        Earlier processes may have lost CRDT operations, so the node must not continue their operation numbers (R85).
         """
         self.first: Epoch | None = None
         """The initial ring that is saved in the data directory, or None if the node takes it from the cluster file."""
@@ -111,9 +111,9 @@ class SimHost:
         self.has_missed = False
         """True if the node could not store a write that it coordinated. Recorded only in runs without anti-entropy."""
         self.hints: list[Hints] = []
-        """The hinted handoff queues (`Hints`) of this host's past and current processes, to check for dropped hints.
+        """The hinted handoff queues of this host's past and current processes.
 
-        They are recorded only in simulations without anti-entropy.
+        They let tests detect dropped hints, and are recorded only in simulations without anti-entropy.
         """
         self.ends_s: list[float] = []
         """The virtual times at which processes on this host ended, for any reason."""
@@ -126,7 +126,7 @@ class SimHost:
         self.engine: SimEngine
         """The storage engine of the current process, or of the last one if none is running."""
         self.served: asyncio.Future[None] = world.loop.create_future()
-        """Completes when the current process starts serving, or ends before it does."""
+        """A future that completes when the current process starts serving, or when it exits without having served."""
         self.ended: asyncio.Future[None] = world.loop.create_future()
         """Completes when the current process ends, for any reason."""
         self._stopping: asyncio.Future[None]
@@ -283,8 +283,8 @@ class SimHost:
     def kill(self, keep_unsynced: int | None, *, silently: bool) -> None:
         """Kill the node's process, if one is running.
 
-        Only the first `keep_unsynced` write batches since the last sync survive, or all with None. With `silently` the
-        machine is powered off, so peers receive no close or reset.
+        Of the write batches since the last sync, only the first `keep_unsynced` survive. None keeps them all. With
+        `silently`, the machine is powered off, so peers receive no close or reset.
         """
         if self.process is not None:
             self.world.loop.before_kill(self.process)
