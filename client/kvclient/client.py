@@ -57,9 +57,10 @@ HEALTH_TIMEOUT_S = 1.0
 """A node that does not report its status within this time counts as unhealthy."""
 USAGE_TIMEOUT_S = 2.0
 _UNSET = {"cache_bytes_max": (BYTES_MAX,), "connect_timeout": (CONNECT_TIMEOUT_S,)}
-"""The default values of those `connect` arguments whose default is neither None nor "".
+"""Maps some arguments of `connect` to the values that count as "not given".
 
-An argument that has its default value counts as unset, so an option in the connection URL overrides it.
+For all other arguments, those values are None and "". An option in the connection URL overrides an argument that was
+not given.
 """
 
 T = TypeVar("T")
@@ -572,7 +573,7 @@ class Partitions:
 
     @property
     def outdated_nodes(self) -> list[str]:
-        """The connected nodes whose release is too old to list stores, or keys with a write still in progress (R71)."""
+        """The names of the connected nodes that are too old to list stores or to report writes in progress (R71)."""
         links = self._kv._pool.links.values()
         return sorted(link.name for link in links if link.is_open and link.version < MIN_VERSION_UNDECIDED)
 

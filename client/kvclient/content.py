@@ -115,7 +115,8 @@ def json_text(content: bytes) -> str | None:
 def checked_json(raw: bytes) -> RawJson | None:
     """Return `raw` as validated JSON text, or None if this client would not store it as JSON.
 
-    Nodes accept anything that a client tags as JSON, so malformed content must affect only the readers of that value.
+    The check is needed because nodes accept anything that a client tags as JSON. It returns None instead of raising, so
+    that a malformed value affects only its own readers.
     """
     try:
         text = raw.decode()

@@ -18,9 +18,8 @@ from kvclient.wire import codes
 class EtagMismatch(KvError):
     """A conditional write failed: the key's ETag is not the expected one, or a key to be created already exists.
 
-    The write was not applied. After a refused create, `current` is normally the existing item. In a call with an
-    `operation_id` it can be None, because the refusal of that id stays final even if the key is deleted before the
-    reply is sent.
+    The write was not applied. After a refused create, `current` is normally the existing item. It can be None if the
+    call has an `operation_id`, because nodes keep refusing that id even after the key has been deleted.
 
     Attributes:
         current: The key's current item, or None if the key does not exist.

@@ -37,7 +37,10 @@ Its arguments are the client's `Outage` tracker, and the timeout in seconds of t
 
 
 class FirstConnection(Generic[Client]):
-    """Connects one client on one event loop, in attempts that concurrent callers share, and then holds the client."""
+    """Makes the first connection of one client on one event loop, and then holds the connected client.
+
+    Concurrent callers share one connection attempt.
+    """
 
     def __init__(self, open_client: Open[Client], fail_fast_after_s: float) -> None:
         self.client: Client | None = None

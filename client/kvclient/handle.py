@@ -1,4 +1,4 @@
-"""What the async, the lazy and the blocking stores have in common, so that any of them can stand for a store's name."""
+"""`StoreHandle`: the base class of async, lazy and blocking stores. Any handle can stand for its store's name."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ UP = "up"
 UNREACHABLE = "unreachable"
 """State of a node that did not reply to this client. Other nodes may still be able to reach it."""
 UNRESPONSIVE = "unresponsive"
-"""The cause of degradation for a node that its peers find slow or silent, and that reports no cause itself."""
+"""The cause that is shown for a degraded node if its peers find it slow or silent and it reports no cause itself."""
 
 
 class _Fields(NamedTuple):
@@ -46,7 +46,7 @@ class Health(_Fields):
 
     @property
     def degraded(self) -> dict[str, str]:
-        """The cause for each degraded node, by name. Requests avoid these nodes, so `ok` may still be true.
+        """Maps the name of each degraded node to the cause. Requests avoid these nodes, so `ok` may still be true.
 
         The causes are "slow-disk", "slow-loop", "slow-network", "no-quorum", "catching-up" and "unresponsive".
         """
@@ -81,9 +81,9 @@ def evaluate(table: Table, stores: Sequence[str], stats: Mapping[str, Mapping[st
 
 
 def degraded_nodes(stats: Mapping[str, Mapping[str, Any]]) -> dict[str, str]:
-    """Return the cause for each degraded node, by name, given the status of each node.
+    """Return a map from the name of each degraded node to the cause. `stats` maps node names to status reports.
 
-    A node's own report counts. For a node that did not reply, the reports of its peers count instead.
+    The cause comes from the node's own report. If the node did not reply, it comes from the reports of its peers.
     """
     found = {}
     for name, own in stats.items():

@@ -35,7 +35,7 @@ _MS: Final = timedelta(milliseconds=1)
 UNDECODED: Final = object()
 
 Times = tuple[int, int] | bytes
-"""An item's (expiry, creation) times in Unix milliseconds, or the still encoded bytes that contain them."""
+"""An item's expiry and creation times: a tuple of Unix milliseconds, or bytes that have not been decoded yet."""
 Fields = tuple[str, Version, bytes, Times, Mapping[str, Any] | None, bytes]
 """An item's key, version, content, times, explanation and CRDT state, in one tuple that is cheap to assign."""
 _KEY: Final = 0
@@ -172,9 +172,10 @@ class Item(Generic[V]):
 
     @property
     def explain(self) -> Mapping[str, Any] | None:
-        """For `get(explain=True)`, which replicas replied and what was repaired. Otherwise None.
+        """The report of `get(explain=True)`, which says which replicas replied and what was repaired; otherwise None.
 
-        As an exception, an eventual write that was immediately superseded by a newer value has `{"superseded": True}`.
+        The item from an eventual write has the report `{"superseded": True}` if a newer value superseded it
+        immediately.
         """
         return self._fields[_EXPLAIN]
 
@@ -195,10 +196,7 @@ class Item(Generic[V]):
 
 
 class TypedItem(Item):
-    """An item of a store with a `model`.
-
-    Its value is the model instance that a `decode(key, content)` function builds.
-    """
+    """An item of a store with a `model`. Its value is an instance of the model, built by the callback `decode`."""
 
     __slots__ = ("_decode",)
 

@@ -71,12 +71,13 @@ class _Clients:
 
 
 class LazyStore(StoreHandle):
-    """A proxy for a `Store`, which connects at its first call."""
+    """A proxy for a `Store`. The proxy connects at its first call."""
 
     def __init__(self, clients: _Clients, name: str, find: Callable[[Any], Any], timeout: object) -> None:
-        """`find` returns the real store of a connected client, and is called once for each client.
+        """Create a proxy for the store `name`, without connecting.
 
-        `timeout` is the store's default, or None.
+        `find` is a callback that takes a connected client and returns its `Store`. It is called once for each client.
+        `timeout` is the store's default timeout, or None.
         """
         self._timeout = timeout
         self._clients = clients
@@ -132,7 +133,7 @@ class LazyStore(StoreHandle):
         return Lock(key, lambda: self._enter("lock", key, **options))
 
     def keep_alive(self, *arguments: Any, **options: Any) -> AbstractAsyncContextManager[None]:
-        """Return a context that connects when it is entered."""
+        """Return a context manager for `Store.keep_alive` that connects when it is entered."""
         return self._enter("keep_alive", *arguments, **options)
 
     def watch_prefix(self, *arguments: Any, **options: Any) -> _LazyPrefixWatch:
@@ -166,7 +167,7 @@ class _LazyPrefixWatch:
 
 
 class LazySession(LazyStore):
-    """A proxy for a `Session`, which connects at its first call."""
+    """A proxy for a `Session`. The proxy connects at its first call."""
 
     def store(self, name: str | StoreHandle, **options: Any) -> LazyStore:
         """Return a lazy store. Its options are validated at its first call."""
@@ -176,7 +177,7 @@ class LazySession(LazyStore):
 
 
 class LazyKv(LazySession):
-    """A proxy for a `Kv`, which connects at its first call or when it is awaited."""
+    """A proxy for a `Kv`. The proxy connects at its first call, or when it is awaited."""
 
     def session(self, token: str | None = None) -> LazySession:
         """Return a lazy session. Each process and event loop starts it from `token`."""
@@ -217,7 +218,7 @@ class _LazyResumed(LazySession):
 
     @property
     def token(self) -> str:
-        """The session's current token, or the token that it was created with if it has not been used yet."""
+        """The session's current token. Before the session's first use, it is the token that the caller supplied."""
         session = self._found[1]
         return self._token if session is None else str(session.token)
 
@@ -229,9 +230,10 @@ name_class_after("PrefixWatch", _LazyPrefixWatch)
 
 
 def forward(real: type, proxy: type) -> None:
-    """Add a forwarding method to the class `proxy` for each public async method of `real` that it lacks.
+    """Give the class `proxy` a forwarding method for each public async method of the class `real`.
 
-    The proxy's own methods are renamed, so that error messages show them as methods of `real`.
+    Methods that `proxy` already defines are kept. They are only renamed, so that error messages show them as methods of
+    `real`.
     """
     name_methods_after(real, proxy)
     for name, method in inspect.getmembers(real, inspect.isfunction):

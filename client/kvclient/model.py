@@ -51,7 +51,7 @@ class Model:
     """The converter for one model class."""
 
     def __init__(self, kind: Any) -> None:
-        """Raise InvalidRequest if `kind` is not a type that msgspec or pydantic supports."""
+        """Create a converter for the model `kind`. Raises InvalidRequest unless msgspec or pydantic supports it."""
         self.name: str = kind.__name__ if isinstance(kind, type) else repr(kind)
         self._full_name = repr(kind)
         self._encoder = msgspec.json.Encoder(enc_hook=_to_plain)
@@ -77,7 +77,7 @@ class Model:
         return parse
 
     def to_json(self, value: Any) -> contents.RawJson:
-        """Return the JSON text of `value`. Raises InvalidRequest unless it can be read back as the model."""
+        """Return the JSON text of `value`. Raises InvalidRequest if that text cannot be read back as the model."""
         try:
             raw = self._encoder.encode(value)
             read = self._parse(raw)
@@ -99,10 +99,10 @@ class Model:
         return contents.RawJson(raw.decode())
 
     def _refuse_loss(self, change: Change) -> None:
-        """Raise InvalidRequest if `change`, a difference after a JSON round trip, is a serious loss.
+        """Raise InvalidRequest if `change` is a serious loss. A change is a difference that a JSON round trip causes.
 
-        That is a masked secret, an infinity that became null, or a model that is read back as another member of its
-        union.
+        Three changes are serious: a secret is masked, an infinity becomes null, or an instance is read back as another
+        model of the same union.
         """
         written, read = change.written, change.read
         if change.is_masked_secret:

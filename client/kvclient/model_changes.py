@@ -1,4 +1,4 @@
-"""Finds what JSON does not preserve of a model's instance, by comparing the instance with the one that is read back."""
+"""Finds what a model instance loses in JSON, by comparing it with the instance that is read back."""
 
 from __future__ import annotations
 
@@ -87,7 +87,10 @@ def _parts(value: Any) -> Mapping[Any, Any] | None:
 
 
 def _counterparts(parts: Mapping[Any, Any], read: Mapping[Any, Any]) -> Iterator[Any]:
-    """Yield the value in `read` for each key of `parts`, also if JSON has turned that key into a string."""
+    """Yield the value in `read` for each key of `parts`, or `_MISSING` if there is none.
+
+    A key is also looked up as a string, because JSON turns all keys into strings.
+    """
     return (read[name] if name in read else read.get(str(name), _MISSING) for name in parts)
 
 

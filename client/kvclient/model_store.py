@@ -91,9 +91,9 @@ class ModelStore(Store):
     async def _without_locks(
         self, items: AsyncIterator[Item], prefix: str, options: dict[str, Any]
     ) -> AsyncIterator[Item]:
-        """Yield the scanned `items` with typed values, skipping the keys of held locks.
+        """Yield the `items` of a scan with their values converted to the model, skipping the keys of held locks.
 
-        If skipped keys have counted towards the scan's `limit`, continue the scan to make up for them.
+        Skipped keys use up part of the scan's `limit`, so further scans fetch as many items as were skipped.
         """
         while True:
             count, locks, last = 0, 0, ""
@@ -113,7 +113,7 @@ class ModelStore(Store):
         return {key: None if isinstance(each, Item) and self._is_lock(each) else each for key, each in found.items()}
 
     def _is_lock(self, item: Item) -> bool:
-        """Return whether `item` is a held lock: it has a lock's form, and the store's model does not fit its fields."""
+        """Return whether `item` is a held lock, and not an instance of the store's model that only looks like one."""
         return is_lock(item) and not self._model.keeps_fields(item.raw)
 
     async def update(self, key: str, function: Callable[[Any], Any], *, default: Any = None, **options: Any) -> Item:
@@ -131,7 +131,7 @@ class ModelStore(Store):
         return self._model.typed(await self._plain().update(key, on_plain, default=_Default(default), **options))
 
     def _typed(self, result: Any) -> Any:
-        """Return `result` with typed values in the items that it contains."""
+        """Return `result` with the value of each item in it converted to the store's model."""
         if isinstance(result, Item):
             return self._model.typed(result)
         if isinstance(result, dict):

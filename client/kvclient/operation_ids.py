@@ -151,7 +151,10 @@ def check_operation_id(operation: OperationId) -> OperationId:
 
 
 class _Sent:
-    """Tracks which sequences have been sent, for one issued id and the ids derived from it by `with_sequence`."""
+    """Tracks which sequence numbers have been sent in one series of operation ids.
+
+    The series consists of one issued id and the ids that `with_sequence` derives from it.
+    """
 
     __slots__ = ("refused", "sent", "sent_up_to", "times")
 
@@ -200,22 +203,27 @@ class IssuedIds:
         self._series[operation.series] = _Sent(operation.times)
 
     def in_flight(self, operation: OperationId) -> asyncio.Future[None] | None:
-        """Return a future that resolves when the call that is now sending `operation` ends, or None if there is none.
+        """Return a future that resolves when the call that is sending `operation` ends, or None if none is tracked.
 
-        A call is tracked only if it knows that nothing else is sending its id. A second call with that id must wait for
-        it, because with concurrent attempts a rejection would no longer prove that the write was not applied.
+        A call is tracked only if it is known to be the sole sender of its id. A second call with the same id must wait
+        for the future. Otherwise their attempts would overlap, and a rejection would no longer prove that the write was
+        not applied.
         """
         return self._in_flight.get(operation[:2])
 
     def claim(self, operation: OperationId) -> bool:
-        """Mark the id as sent, and return whether it was certainly unused. Do not use for ids parsed from a string."""
+        """Mark `operation` as sent, and return True if it has certainly never been sent before.
+
+        Do not call this for an id that was parsed from a string.
+        """
         series = self._series.get(operation.series)
         return series is not None and series.times == operation.times and series.begin(operation.sequence) == 1
 
     def begin(self, operation: OperationId, *, is_text: bool) -> int:
-        """Mark the id as sent, and return the call's first attempt number, or 0 if the id may have been sent before.
+        """Mark `operation` as sent by a new call, and return the attempt number with which that call starts.
 
-        `is_text` means that the id was given as a string, which other clients may also have used.
+        Return 0 if an earlier attempt may have been sent and not rejected. `is_text` means that the id was given as a
+        string, which other clients may also have used.
         """
         series = self._series.pop(operation.series, None)
         if series is None:

@@ -40,12 +40,12 @@ from kvclient.item import Item
 from kvclient.tracing import expecting
 
 TAKEOVER_S: Final = 30.0
-"""How long a worker waits for another worker to complete a Celery chord, before it does so itself.
+"""Seconds for which a worker waits for another worker to complete a Celery chord, before it takes over.
 
 Outages of the cluster do not count towards this time.
 """
 RECEIPT_S: Final = 3.0
-"""How long a worker with a redelivered task waits for proof that the first delivery was counted in its chord."""
+"""Seconds for which a worker waits to learn whether a redelivered task has already been counted in its chord."""
 POLL_S: Final = 0.1
 UNREADABLE: Final = "UNREADABLE"
 """The state of an `Outcome` that this worker cannot decode. Its result is the exception."""
@@ -78,7 +78,7 @@ class _Record:
 
 
 class Chord:
-    """One process's access to the stored state of a Celery chord. Requests are retried during an outage."""
+    """Reads and updates the stored state of one Celery chord. Its requests are retried during an outage."""
 
     def __init__(self, backend: Any, retry: Retry, kv: sync.Store, group_id: str, expires_s: float) -> None:
         """Prepare access to the chord of the Celery group `group_id`.
@@ -191,7 +191,10 @@ class Chord:
         return self._retry(self._kv.get, key)
 
     def _put_if(self, key: str, value: object, etag: str | None = None) -> Item | None:
-        """Write `key` if it does not exist, or if it has `etag`. Return its item, whether it was written or not."""
+        """Write `key` conditionally, and return its current item even if the condition failed.
+
+        With `etag`, the key must have that ETag. Without it, the key must not exist.
+        """
         try:
             with expecting(EtagMismatch):
                 return self._retry(self._kv.put, key, value, create=etag is None, etag=etag, ttl=self._ttl)
@@ -199,9 +202,9 @@ class Chord:
             return error.current or self._get(key)
 
     def _current_record(self) -> Item | None:
-        """Return the item that identifies the chord's current execution, or None if the chord has ended.
+        """Return the stored record of the chord's current run, or None if the chord has ended.
 
-        kvclient 0.3 writes no such item, so this method creates it for a chord that a 0.3 process began.
+        If kvclient 0.3 began the chord, this method creates the record, because that release writes none.
         """
         if (item := self._get(self._record)) or (group := self._get(self._group)) is None:
             return item
@@ -228,10 +231,10 @@ class Chord:
         return index, Outcome(task_id, state, result)
 
     def _needs_count(self, record: _Record, outcome: Outcome, index: int | None, receipt: str) -> bool:
-        """Store a task's outcome, and return whether the task must still be added to the chord's count.
+        """Store a task's outcome, and return whether the caller must increment the chord's counter of finished tasks.
 
-        It must not if the chord has ended, or if the key `receipt` shows that an earlier delivery of the task was
-        counted.
+        The result is False if the chord has ended. It is also False if an earlier delivery of the task was already
+        counted, which the key `receipt` records.
         """
         value = self._encode([self._token, index, outcome.state, outcome.result])
         if (part := self._put_if(self._key(record, "part", outcome.task_id), value)) is None:
@@ -245,9 +248,8 @@ class Chord:
     def _count(self) -> Item[int] | None:
         """Increment and return the chord's counter of finished tasks, or return None if the chord has ended.
 
-        A missing counter can mean two things with kvclient 0.3: its worker has ended the chord, or it began the chord
-        and no task has finished yet. Only in the second case does Celery's saved group exist, and the counter is then
-        created.
+        A missing counter is created if Celery's saved group still exists. That is the case when kvclient 0.3 began the
+        chord and no task has finished yet. If the group is missing too, the chord has ended.
         """
         try:
             with expecting(OperationRefused):
@@ -275,7 +277,7 @@ class Chord:
     def _renew(self, item: Item, counter: Item) -> None:
         """Extend the expiry of the chord's keys, so that they last for at least `result_chord_expires` from now.
 
-        The keys get twice that time, so they need to be touched only once in each period.
+        Each extension sets twice that time, so only one is needed per `result_chord_expires`.
         """
         record = _Record(**item.value)
         if self._expires_soon(item):
@@ -331,7 +333,10 @@ class Chord:
         return None
 
     def _gather(self, record: _Record) -> tuple[list[Tree], dict[str, Outcome]] | None:
-        """Return the chord's tasks, and the outcomes of those that have ended. Return None if the chord has ended."""
+        """Read the state of the chord, and return a tuple of its tasks and their outcomes by task id.
+
+        Only finished tasks have an outcome. Return None if the chord has ended.
+        """
         if (header := self._header_tasks(record)) is None:
             return None
         added = self._added(record)

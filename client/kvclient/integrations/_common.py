@@ -25,15 +25,18 @@ from kvclient.wire.values import TTL_MS_MAX
 CLIENTS_MAX: Final = 64
 """The number of URLs whose clients are cached. An evicted client closes once no backend uses it."""
 THREADS_MAX: Final = 256
-"""The number of async calls that a process runs at once. Further ones wait for a thread."""
+"""Maximum number of threads that run the backends' async calls in one process. Further calls wait for a thread."""
 TIMEOUT_S: Final = 5.0
-"""The timeout assumed if a URL sets none. The cluster's own setting is unknown while it is unreachable."""
+"""The call timeout that a backend assumes if its connection URL sets none.
+
+The cluster's own setting cannot be used, because it is unknown while the cluster is unreachable.
+"""
 PLAIN_KEY_BYTES: Final = 900
-"""The size in bytes from which a framework's key is truncated and given a hash suffix, to fit the key limit."""
+"""A framework's key of at least this many bytes is truncated and given a hash suffix, to fit the key size limit."""
 PART_BYTES_MAX: Final = 200
 """Maximum size in bytes of one component of a composite key. A longer component is replaced with its hash."""
 DJANGO_NAMESPACE: Final = "django:"
-"""The prefix of the Django backend's keys. `kvnode import` needs it without Django."""
+"""The prefix of the Django backend's keys. It is defined here so that `kvnode import` can use it without Django."""
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -50,10 +53,10 @@ def resolve(url: str | None) -> str:
 
 
 def connect(url: str | None, *, fails_fast: bool = True) -> sync.Kv:
-    """Return the lazy client for `url`, which is strongly consistent unless the URL names another level.
+    """Return a shared, lazily connecting client for `url`. It is strongly consistent unless the URL sets another level.
 
-    With `fails_fast`, its `fail_fast_after` is one timeout unless the URL sets it. The client is shared, because Django
-    and Celery create a backend for each thread or greenlet.
+    With `fails_fast`, calls fail at once after an outage has lasted for one call timeout, unless the URL sets
+    `fail_fast_after`. The client is shared because Django and Celery create a backend for each thread or greenlet.
     """
     return _connect(resolve(url), fails_fast)
 
@@ -70,15 +73,15 @@ def _connect(url: str, fails_fast: bool) -> sync.Kv:
 
 
 def is_outage(error: BaseException) -> bool:
-    """Return whether `error` means that the cluster is unavailable, and not that the call is wrong."""
+    """Return whether `error` is caused by an unavailable cluster, as opposed to an invalid call."""
     return isinstance(error, KvError) and (error.retryable or error.outcome == "unknown")
 
 
 def fit_key(key: str) -> str:
-    """Return a key that is safe to store: normally `key` itself, otherwise its start followed by its hash.
+    """Convert a framework's key to one that is safe to store. Most keys are returned unchanged.
 
-    The hash is used if `key` is too long, or looks like a key that locks use internally. A long key keeps at least
-    `PLAIN_KEY_BYTES` bytes, so the result never equals a key that was short enough to stay unchanged.
+    If `key` is too long or looks like an internal key of a lock, the result is its beginning followed by its hash. A
+    long key keeps at least `PLAIN_KEY_BYTES` bytes, so the result never collides with a short, unchanged key.
     """
     raw = key.encode(errors="surrogatepass")
     if len(raw) < PLAIN_KEY_BYTES and not is_queue_key(key):
@@ -87,15 +90,18 @@ def fit_key(key: str) -> str:
 
 
 def key_part(text: str) -> str:
-    """Return a short name for `text` that has no slash and no brace, and that no other text has."""
+    """Encode `text` as one component of a key: a short string without slashes or braces.
+
+    Different texts give different results.
+    """
     part = quote(text, safe=":|@", errors="surrogatepass")
     return part if len(part) <= PART_BYTES_MAX else "#" + hashlib.sha256(part.encode()).hexdigest()
 
 
 def to_seconds(timeout: Any, name: str = "the timeout") -> float | None:
-    """Return a framework's timeout as a number, or None. As with Redis, it may also be text or a `Decimal`.
+    """Convert a framework's timeout to seconds; None stays None. As with Redis, text and `Decimal` are accepted.
 
-    Raises InvalidRequest, which calls the value `name`.
+    Raises InvalidRequest for an invalid timeout. The error message refers to it as `name`.
     """
     if timeout is None or isinstance(timeout, int | float):
         return timeout
@@ -108,7 +114,7 @@ def to_seconds(timeout: Any, name: str = "the timeout") -> float | None:
 
 
 def to_ttl(timeout_s: float | None) -> Ttl:
-    """Return the TTL for a positive timeout, or for None, which means no expiry."""
+    """Convert a framework's cache timeout to a TTL. The timeout must be positive, or None for no expiry."""
     return "never" if timeout_s is None else min(timeout_s, TTL_MS_MAX // 1000)
 
 
@@ -118,15 +124,15 @@ def has_passed(timeout_s: float | None) -> bool:
 
 
 def read_many(kv: sync.Store, keys: Iterable[str], timeout_s: float | None = None) -> dict[str, Item | None]:
-    """Read keys concurrently, and raise the first error."""
+    """Read `keys` concurrently, and return their items by key. If any read fails, raise the first error."""
     return kv.get_many(keys, timeout=timeout_s, raise_errors=True)
 
 
 def in_thread(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
-    """Return an async version of `method`, which runs the method of the same name on `self._blocking` in a thread.
+    """Return an async wrapper that calls the blocking `method` in a thread.
 
-    An async client would be tied to one event loop, but Django and Flask run each async view of a WSGI application in
-    a new loop, which would then have to connect again.
+    The wrapper looks the method up by name on `self._blocking`. Threads are used because an async client is tied to one
+    event loop. Under WSGI, Django and Flask run each async view in a new loop, so each view would have to reconnect.
     """
 
     @wraps(method)
@@ -145,8 +151,9 @@ async def to_thread(function: Callable[P, T], /, *arguments: P.args, **options: 
 
 @cache
 def _threads(process: int) -> ThreadPoolExecutor:
-    """Return the thread pool for async calls in the process with this id.
+    """Return the thread pool that runs the backends' async calls. There is one pool for each process id.
 
-    The event loop's default pool is so small that a call would wait for other calls to time out.
+    The event loop's default pool is not used, because it is so small that calls would queue behind others that are
+    timing out.
     """
     return ThreadPoolExecutor(THREADS_MAX, thread_name_prefix="kvclient-backend")

@@ -28,12 +28,12 @@ class Codec:
 
     serializer: Any
     allow_pickle: bool
-    """Whether old pickles are read, and objects that the serializer rejects are pickled."""
+    """Whether the codec may read old pickled values, and may pickle objects that the serializer rejects."""
     replaces_pickle: bool
-    """Whether kvclient 0.3 ignores this cache's configured serializer, and uses pickle instead.
+    """True if kvclient 0.3 would use pickle for this cache, ignoring the configured serializer.
 
-    If so, serializer output that is valid JSON is stored as a JSON value, which processes that still run 0.3 can read
-    too.
+    In that case, the serializer's output is stored as a JSON value whenever it is valid JSON. Processes that still run
+    0.3 can then read it too.
     """
 
     def encode(self, value: Any) -> Any:

@@ -19,7 +19,7 @@ from kvclient.item import Item
 from kvclient.net import threads
 
 WATCHES_MAX: Final = 256
-"""The number of keys that one caller watches at once. Further keys wait in order until a watch is stopped."""
+"""Maximum number of keys that one caller watches at once. Further keys are queued until a watch is stopped."""
 RETRY_PAUSE_S: Final = 1.0
 
 _loops: Final[dict[int, asyncio.AbstractEventLoop]] = {}
@@ -33,7 +33,10 @@ class Watches:
     """The watches of one caller. Close them after use."""
 
     def __init__(self, url: str, keys: Iterable[str], retries_max: int | None) -> None:
-        """Start watching. A watch ends with an error after `retries_max` retries in one outage, unless that is None."""
+        """Start watching `keys` in the store at `url`.
+
+        A watch fails after `retries_max` retries in one outage. None means no limit.
+        """
         self._kv, self._retries_max = _client(url), retries_max
         self._queued = deque(keys)
         self._tasks: dict[str, asyncio.Task[None]] = {}
@@ -43,7 +46,10 @@ class Watches:
         self._loop.call_soon_threadsafe(self._start_queued)
 
     def changes(self, timeout_s: float) -> dict[str, Item]:
-        """Wait up to `timeout_s` for a key to exist or change, and return the latest item of each key that did."""
+        """Wait up to `timeout_s` for changes to the watched keys, and return the latest item of each changed key.
+
+        A key that already exists when its watch starts counts as changed.
+        """
         self._waiting.append(signal := _new_signal())
         if not self._latest:
             signal.wait(timeout_s)
@@ -56,7 +62,7 @@ class Watches:
         return items
 
     def stop(self, key: str) -> None:
-        """Stop watching `key`, which `changes` has returned."""
+        """Stop watching `key`. It must be a key that the method `changes` has returned."""
         self._loop.call_soon_threadsafe(self._stop, key)
 
     def close(self) -> None:

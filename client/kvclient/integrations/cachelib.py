@@ -20,11 +20,11 @@ Timeout = int | timedelta | None
 
 
 class KvnodeCache(BaseCache):
-    """A cache at a connection URL. Any process reads a value as soon as it is set.
+    """A cachelib cache that is stored in a kvnode cluster. A value is visible to all processes as soon as it is set.
 
     A key with the timeout 0 stays until it is deleted, or evicted by a store with `when_full = "evict"`. `clear`
-    deletes the cachelib keys with this `key_prefix`, and no others. A failure raises a `KvError`, also in
-    `delete_many`.
+    deletes the cachelib keys with this `key_prefix`, and no others. Every method, including `delete_many`, raises a
+    `KvError` if it fails.
     """
 
     serializer: Any = pickle
@@ -42,8 +42,8 @@ class KvnodeCache(BaseCache):
     ) -> None:
         """Create the cache. The arguments are those of cachelib's `RedisCache`, except for `url` and `allow_pickle`.
 
-        `allow_pickle` says whether a cache whose `serializer` is not pickle may fall back to pickle. None allows that
-        only if a subclass sets the serializer, because kvclient 0.3 pickled the values of such subclasses.
+        `allow_pickle` says whether a cache with a custom `serializer` may fall back to pickle. With None, it may do so
+        only if the serializer is set by a subclass, because kvclient 0.3 pickled the values of such subclasses.
         """
         super().__init__(default_timeout)
         self.ignore_delete_many_errors = ignore_delete_many_errors  # older releases of cachelib lack this parameter
@@ -61,7 +61,10 @@ class KvnodeCache(BaseCache):
 
     @property
     def _objects(self) -> ObjectCache:
-        """The cache with the current serializer, which Flask-Caching assigns after the constructor."""
+        """An `ObjectCache` that uses the current `serializer`.
+
+        It is built on each access, because Flask-Caching assigns the serializer after the constructor has run.
+        """
         replaces_pickle = type(self).serializer is not pickle
         allow_pickle = self._allow_pickle
         if allow_pickle is None:
@@ -82,7 +85,7 @@ class KvnodeCache(BaseCache):
         return self._objects.get(self._key(key))
 
     def get_many(self, *keys: str) -> list[Any]:
-        """Return the value of each key, or None."""
+        """Return a list of the values of `keys`, with None for each missing key."""
         names = [self._key(key) for key in keys]
         return list(map(self._objects.get_many(names).get, names))
 

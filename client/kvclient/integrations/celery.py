@@ -80,14 +80,21 @@ class KvnodeBackend(KeyValueStoreBackend):
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
 
     def as_uri(self, include_password: bool = False) -> str:
-        """Return the URL for the worker's banner, without the token, which may also be one of the options."""
+        """Return the backend's URL for the worker's banner.
+
+        Unless `include_password` is set, the token is left out. So are the URL's options, because they may contain a
+        token.
+        """
         if include_password or not is_url(self.url):
             return str(self.url)
         url = parse_url(self.url)
         return f"kvnode://{','.join(map(str, url.addresses))}/{url.store}"
 
     def exception_safe_to_retry(self, exc: Exception) -> bool:
-        """Tell `result_backend_always_retry` which errors are temporary. Celery repeats only idempotent operations."""
+        """Return whether `exc` is temporary, so that Celery may retry under `result_backend_always_retry`.
+
+        Such a retry is safe because Celery repeats only idempotent operations.
+        """
         return isinstance(exc, KvError) and exc.retryable
 
     def ensure_call(self, call: Callable[P, T], /, *arguments: P.args, **options: P.kwargs) -> T:
@@ -108,13 +115,13 @@ class KvnodeBackend(KeyValueStoreBackend):
         return None if item is None else item.raw
 
     def mget(self, keys: Iterable[bytes | str]) -> list[bytes | None]:
-        """Return the value of each key, or None."""
+        """Return a list of the values of `keys`, with None for each missing key."""
         names = [_key(key) for key in keys]
         items = read_many(self._kv, names, _read_timeout_s.get())
         return [None if item is None else item.raw for item in map(items.get, names)]
 
     def set(self, key: bytes | str, value: bytes | str) -> None:
-        """Store a value until `result_expires`."""
+        """Store a value, which expires as Celery's setting `result_expires` says."""
         self.ensure_call(self._put, key, value, self.expires)
 
     def _store_result(self, *arguments: Any, **options: Any) -> Any:
@@ -148,7 +155,11 @@ class KvnodeBackend(KeyValueStoreBackend):
 
     @property
     def _chord_expires_s(self) -> float:
-        """The value of `result_chord_expires`, which older releases of Celery lack. 0 means never."""
+        """The lifetime of a chord's keys in seconds, or 0 for no expiry.
+
+        It is the setting `result_chord_expires`, or `result_expires` in older releases of Celery that lack that
+        setting.
+        """
         return getattr(self, "chord_expires", self.expires) or 0
 
     @cached_property
@@ -167,7 +178,10 @@ class KvnodeBackend(KeyValueStoreBackend):
             _log.warning("the task %s is not added to the chord %s, which has ended or expired", result.id, chord_id)
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **options: Any) -> None:
-        """Record a finished task of a chord. After the last one, send the body, or fail it if a task has failed."""
+        """Record that a task of a chord has finished.
+
+        After the last task, send the chord's callback, or mark the callback as failed if any task has failed.
+        """
         if not request.group or not request.id:
             return
         chord = self._chord(request.group)
@@ -189,8 +203,8 @@ class KvnodeBackend(KeyValueStoreBackend):
     def _expire_results(self, outcomes: Outcome | list[Any], expires_s: float) -> None:
         """Make the stored results of a chord's successful tasks expire in `expires_s` seconds.
 
-        This is done only if chords are configured to be kept longer than results. A worker that runs kvclient 0.3 needs
-        the results to complete a chord.
+        Workers that run kvclient 0.3 need these results to complete the chord, so they must last as long as it does.
+        This method does nothing unless chords are configured to be kept longer than results.
         """
         if not self.expires or 0 < self._chord_expires_s <= self.expires:
             return
@@ -257,7 +271,10 @@ class KvnodeBackend(KeyValueStoreBackend):
         return meta
 
     def iter_native(self, result: Any, timeout: float | None = None, *arguments: Any, **options: Any) -> Iterator[Any]:
-        """Yield the id and the final state of each task of a result set, and run the callbacks of its result."""
+        """Yield (task id, final state) for each task in the result set `result`.
+
+        This also runs the callbacks of each task's `AsyncResult`.
+        """
         waiting: dict[str, list[Any]] = {}
         for each in result.results:
             waiting.setdefault(each.id, []).append(each)
@@ -278,7 +295,11 @@ class KvnodeBackend(KeyValueStoreBackend):
         max_iterations: int | None = None,
         READY_STATES: frozenset[str] = states.READY_STATES,  # noqa: N803
     ) -> Iterator[tuple[str, Meta]]:
-        """Yield the id and the state of each task as soon as it is ready. `interval` only paces `on_interval`."""
+        """Yield (task id, task state) for each task as soon as it is ready.
+
+        The results are watched instead of polled, so `interval` only sets how often `on_interval` is called. With
+        `max_iterations`, Celery's own polling is used.
+        """
         if max_iterations:  # the caller wants to poll
             arguments = timeout, interval, no_ack, on_message, on_interval, max_iterations, READY_STATES
             yield from super().get_many(task_ids, *arguments)
@@ -338,7 +359,7 @@ class KvnodeBackend(KeyValueStoreBackend):
 
 @contextmanager
 def _reading_until(deadline_s: float) -> Iterator[None]:
-    """Make the reads in the `with` block time out at `deadline_s`, and suppress the error if the cluster is down."""
+    """A context manager that makes the backend's reads time out at `deadline_s`, and suppresses errors of an outage."""
     left_s = deadline_s - runtime.monotonic_s()
     token = _read_timeout_s.set(max(left_s, READ_S_MIN) if left_s < TIMEOUT_S else None)
     try:
@@ -352,7 +373,10 @@ def _reading_until(deadline_s: float) -> Iterator[None]:
 
 @contextmanager
 def _storing() -> Iterator[None]:
-    """Convert an InvalidRequest in the block, as for an oversized result, to Celery's BackendStoreError."""
+    """A context manager that converts InvalidRequest to Celery's BackendStoreError.
+
+    InvalidRequest is raised for an oversized result, for example.
+    """
     try:
         yield
     except InvalidRequest as error:

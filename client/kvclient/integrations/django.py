@@ -31,7 +31,7 @@ from kvclient.integrations._objects import Codec, ObjectCache
 NAMESPACE: Final = DJANGO_NAMESPACE
 OPTIONS: Final = ("serializer", "ALLOW_PICKLE", "IGNORE_EXCEPTIONS")
 LOG_INTERVAL_S: Final = 60.0
-"""A process logs at most one ignored error in this time, because every request of an outage has some."""
+"""Minimum time between two log messages about ignored errors, because every request causes some during an outage."""
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -45,7 +45,8 @@ def _in_outage(
 ) -> Callable[[Callable[Concatenate[Any, P], T]], Callable[Concatenate[Any, P], T]]:
     """Return a decorator for cache methods that implements the option `IGNORE_EXCEPTIONS`.
 
-    With that option, the method returns `answer(*arguments)` instead of raising the error of an outage or a full store.
+    With that option, a decorated method does not raise if the cluster is unavailable or the store is full. It calls
+    `answer` with the same arguments instead, and returns that result.
     """
 
     def decorate(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
@@ -91,11 +92,11 @@ def _codec(options: Mapping[str, Any]) -> Codec:
 
 
 class KvnodeCache(BaseCache):
-    """A cache whose `LOCATION` is a connection URL. Any process reads a value as soon as it is set.
+    """A Django cache backend for kvnode, whose `LOCATION` is a connection URL.
 
-    A key without a timeout stays until it is deleted, or evicted by a store with `when_full = "evict"`. `set_many`,
-    `delete_many` and `clear` are not atomic. `clear` deletes the keys of all Django caches in the URL's store, and no
-    others.
+    A value is visible to all processes as soon as it is set. A key without a timeout stays until it is deleted, or
+    evicted by a store with `when_full = "evict"`. `set_many`, `delete_many` and `clear` are not atomic. `clear` deletes
+    the keys of all Django caches in the URL's store, and no others.
     """
 
     def __init__(self, location: str, params: dict[str, Any]) -> None:
@@ -113,7 +114,7 @@ class KvnodeCache(BaseCache):
 
     @property
     def _blocking(self) -> KvnodeCache:
-        """The object whose blocking methods the async methods run: this cache, so that a subclass's overrides apply."""
+        """The object to which the async methods delegate. It is this cache, so that a subclass's overrides apply."""
         return self
 
     def _key(self, key: Any, version: int | None) -> str:

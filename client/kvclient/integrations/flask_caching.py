@@ -11,6 +11,6 @@ from kvclient.integrations.cachelib import KvnodeCache
 
 
 def cache(app: object, config: dict[str, Any], arguments: list[Any], options: dict[str, Any]) -> KvnodeCache:
-    """Create the cache at `CACHE_KVNODE_URL`, with the usual `CACHE_DEFAULT_TIMEOUT` and `CACHE_KEY_PREFIX`."""
+    """Create the cache for Flask-Caching from `CACHE_KVNODE_URL`, `CACHE_DEFAULT_TIMEOUT` and `CACHE_KEY_PREFIX`."""
     settings = {"url": config.get("CACHE_KVNODE_URL"), "key_prefix": config.get("CACHE_KEY_PREFIX") or "", **options}
     return KvnodeCache(*arguments, **settings)

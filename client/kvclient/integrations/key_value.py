@@ -35,7 +35,7 @@ class KvnodeStore(
     BaseEnumerateCollectionsStore,
     BaseEnumerateKeysStore,
 ):
-    """The collections at a connection URL. Any process reads a value as soon as it is put.
+    """A `py-key-value` store in a kvnode cluster. A value is visible to all processes as soon as it is put.
 
     It works from any event loop, and needs no closing, because all stores with one URL share a client. A failure of the
     cluster raises a `KvError`.

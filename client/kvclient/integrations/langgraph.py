@@ -77,7 +77,7 @@ Record = TypeVar("Record", _Saved, _Task)
 
 
 class KvnodeSaver(BaseCheckpointSaver):
-    """Keeps the checkpoints of graphs at a connection URL, for `invoke` and `ainvoke` alike.
+    """A LangGraph checkpoint saver that stores checkpoints in a kvnode cluster. It supports `invoke` and `ainvoke`.
 
     All reads and writes are strong, and nothing expires. A failure of the cluster raises a `KvError`. The calls that
     delete or copy are not atomic, and are safe to repeat.
@@ -172,7 +172,11 @@ class KvnodeSaver(BaseCheckpointSaver):
             self._write(saved.key(), saved)
 
     def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
-        """Delete these threads ("delete"), or what the latest state of each namespace does not need ("keep_latest")."""
+        """Delete checkpoints of the given threads.
+
+        The strategy "delete" removes the threads entirely. "keep_latest" keeps only what the latest state of each
+        namespace needs.
+        """
         if strategy not in ("keep_latest", "delete"):
             raise InvalidRequest(f"strategy must be 'keep_latest' or 'delete', not {strategy!r:.80}")
         for thread_id in _listed("thread_ids", thread_ids):
@@ -216,7 +220,10 @@ class KvnodeSaver(BaseCheckpointSaver):
             yield from self._keys(prefix, reverse=True, before=latest)
 
     def _select(self, wanted: Mapping[str, Any], before_id: str | None) -> Iterable[str]:
-        """Return the keys of the checkpoints in the wanted thread and namespace, or in any, latest first."""
+        """Return the keys of the checkpoints that match `wanted` and precede `before_id`, latest first.
+
+        `wanted` may name a thread, a namespace and a checkpoint id. A missing field matches every checkpoint.
+        """
         thread_id, namespace, only_id = map(wanted.get, ("thread_id", "checkpoint_ns", "checkpoint_id"))
         keys: Iterable[str]
         if thread_id is None or namespace is None:
@@ -257,10 +264,10 @@ class KvnodeSaver(BaseCheckpointSaver):
         return CheckpointTuple(saved.config(saved.id), checkpoint, self._metadata(saved), parent, writes)
 
     def _keep_latest(self, keys: Sequence[str]) -> None:
-        """Of the checkpoints under `keys`, keep the last and the ancestors that it needs, and delete the others.
+        """Delete the checkpoints under `keys`, except for the last one and the ancestors that it needs.
 
-        Their task writes are deleted too. Checkpoints and writes that a running graph has added since `keys` was listed
-        are kept.
+        The task writes of the deleted checkpoints are deleted too. Anything that a running graph has added since `keys`
+        was listed is kept.
         """
         for latest in self._read(keys[-1:]):
             kept = builtins.list(self._with_needed_ancestors(latest))

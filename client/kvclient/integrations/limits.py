@@ -57,7 +57,8 @@ class KvnodeStorage(
     def _key(self, window: str | int, key: str) -> str:
         """Return the kvnode key that holds the state of the rate limit `key`.
 
-        The name includes `window` (a strategy's label or a window's number), so that two strategies never share a key.
+        The result includes `window`, so that two strategies never share a key. `window` is a strategy's label or a
+        window's number.
         """
         return fit_key(f"{self._prefix}{window}:{key}")
 

@@ -35,7 +35,7 @@ class Activity:
         return self._loop.time() - self._active_s >= IDLE_AFTER_S
 
     def note_request(self) -> None:
-        """Record that the client has a request."""
+        """Record that the client has just made a request, so that it no longer counts as idle."""
         was_idle, self._active_s = self.is_idle, self._loop.time()
         self._ping_due_s = min(self._ping_due_s, self._active_s + IDLE_AFTER_S)
         self.end_rest()

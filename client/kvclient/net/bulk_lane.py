@@ -21,7 +21,7 @@ RETRY_S: Final = 10.0
 
 
 class BulkLane(NodeConnection):
-    """A second connection to the node of `main` for large values, so that small requests do not wait behind them."""
+    """A second connection to a node that carries large values, so that small requests do not wait behind them."""
 
     def __init__(self, main: NodeConnection, cluster: str, hello_fields: Mapping[str, str]) -> None:
         super().__init__(main.address, cluster, lambda: None, {**hello_fields, "purpose": PURPOSE_EXTRA})

@@ -1,4 +1,4 @@
-"""Tells the client's cluster from another one with the same name, such as one that a backup was restored into (R154).
+"""Distinguishes the client's cluster from another with the same name, such as one restored from a backup (R154).
 
 This matters because the membership epochs and key versions of two clusters cannot be compared. A cluster has no id of
 its own. Instead, each node's data directory has a random id, and each node lists the ids of present and former members.
@@ -20,7 +20,7 @@ class ClusterIdentity:
     def __init__(self) -> None:
         self._node_ids: set[int] = set()
         self.era = 0
-        """How often the client has moved to another cluster."""
+        """The number of times that the client has switched to another cluster."""
 
     def is_foreign(self, welcome: Mapping[str, Any]) -> bool:
         """Return whether a node's handshake reply (WELCOME) shows that it belongs to another cluster than the client's.
@@ -43,11 +43,11 @@ class ClusterIdentity:
 
 
 def should_move(foreign: NodeConnection, others: Iterable[NodeConnection]) -> bool:
-    """Return whether the client should switch clusters, now that the connection `foreign` has reached a different one.
+    """Return whether the client should switch to the different cluster that the connection `foreign` has reached.
 
-    It should if that node is in a better state than all nodes of the current cluster (`others`): it is usable and they
-    are not, or it has a quorum and they do not. A surviving node of a lost cluster has no quorum, so the client prefers
-    the replacement cluster.
+    `others` are the connections to the current cluster. The client switches if `foreign` is usable and none of them is,
+    or if it has a quorum and none of them has. A replacement cluster is thus preferred to the surviving node of a lost
+    cluster, which has no quorum.
     """
     return all(_usefulness(link) < _usefulness(foreign) for link in others)
 

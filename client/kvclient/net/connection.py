@@ -33,15 +33,18 @@ from kvclient.wire import client_messages as m
 from kvclient.wire import codes
 
 LARGE_BYTES_MAX: Final = 16 * 1024 * 1024
-"""Limit on the total size of large contents (over `FLUSH_BYTES`) in flight to one node; a single one may exceed it.
+"""Maximum total size of the large values (over `FLUSH_BYTES`) in flight to one node. A single value may exceed it.
 
-The node forwards each value to its peers over connections with their own limits, so more would only be rejected there,
-later and at a higher cost.
+A higher limit would not help, because the node's connections to its peers have limits too. The node would reject the
+excess, later and at a higher cost.
 """
 BULK_BYTES: Final = 256 * 1024
 """Values larger than this many bytes use a second connection to the node, so that they do not delay other requests."""
 BYTES_PER_S_MIN: Final = 1024 * 1024
-"""The lowest transfer rate assumed for a large value, when computing its default timeout and when it is overdue."""
+"""The lowest transfer rate that is assumed for a large value.
+
+It determines the request's default timeout, and the time at which the request counts as overdue.
+"""
 _NOTHING: Final = frozenset[type[m.Message]]()
 _FINAL_REPLIES: Final = frozenset(m.CLIENT_REPLIES) - {m.TimestampReply}
 """Reply types that complete a request. A `TimestampReply` does not: the write follows it (see `send_request`)."""
@@ -60,14 +63,17 @@ class NodeConnection(FramedProtocol):
         on_change: Callable[[], None],
         hello_fields: Mapping[str, str] = _NO_CREDENTIALS,
     ) -> None:
-        """Create the protocol; `hello_fields` are the credentials to include in HELLO."""
+        """Create the asyncio protocol for a connection to the node at `address`.
+
+        `on_change` is called when the connection's state changes. `hello_fields` are the credentials for the handshake.
+        """
         super().__init__()
         self.address = address
         self.name = str(address)
         self.version = 1
         """The node's feature version; see `client_messages.VERSION`."""
         self.zone = ""
-        """The zone in the node's cluster file."""
+        """The zone of the node, as its cluster file names it."""
         self.on_contended: Callable[[bytes], None] | None = None
         """Called with a store-qualified key when the node reports that several coordinators compete for it (R127)."""
         self.in_flight_max = 1
@@ -88,7 +94,10 @@ class NodeConnection(FramedProtocol):
         """The loop time until which large values use this connection, because the node had no room for a second."""
         self.welcomed: asyncio.Future[dict[str, Any]] = self.loop.create_future()
         self.on_welcome: Callable[[dict[str, Any]], None] | None = None
-        """Called with each later WELCOME, which announces a membership change. Raises NotConnected if it is invalid."""
+        """A callback for each WELCOME message after the handshake. Such a message announces a membership change.
+
+        The callback raises NotConnected if the message is invalid.
+        """
         self.goodbye_code = ""
         """The code of the GOODBYE with which the node closed the connection, if it did."""
         self._cluster, self._hello_fields, self._on_change = cluster, hello_fields, on_change
@@ -215,7 +224,7 @@ class NodeConnection(FramedProtocol):
     def needs_ticks(self) -> bool:
         """True while this connection needs its periodic check, `tick`.
 
-        That is while a request or a PING is pending, or the node is unusable or avoided for being slow.
+        The check is needed while a request or a PING is pending, and while the node is unusable or avoided as slow.
         """
         return not self.is_usable or self.health.outlier.is_ejected or self.liveness.is_pinging or self.in_flight > 0
 

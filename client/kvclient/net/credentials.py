@@ -30,7 +30,7 @@ class Credentials(NamedTuple):
     token: str = ""
 
     def __repr__(self) -> str:
-        """Omit the token, because debuggers and error trackers display the variables of a traceback."""
+        """Return a representation without the token, because debuggers and error trackers display variables."""
         return f"Credentials(ca={self.ca!r}, cert={self.cert!r}, key={self.key!r}, has_token={bool(self.token)})"
 
     def context(self) -> ssl.SSLContext | None:
@@ -56,7 +56,7 @@ class Credentials(NamedTuple):
 
 
 class CredentialsInZone(Credentials):
-    """The credentials of a client that has a zone, which it names on each of its connections (R126)."""
+    """Credentials that also hold the client's zone. The client reports that zone on each of its connections (R126)."""
 
     zone = ""
 
@@ -91,7 +91,10 @@ def find(ca: File = "", cert: File = "", key: File = "", token: str = "", *, kno
 
 
 def with_zone(credentials: Credentials, zone: object) -> Credentials:
-    """Add the argument `zone`, or else the value of KVNODE_ZONE, if there is one. Raises InvalidRequest."""
+    """Return `credentials` with the client's zone added: `zone`, or the value of KVNODE_ZONE if `zone` is empty.
+
+    If both are empty, return `credentials` unchanged. Raises InvalidRequest for an invalid zone.
+    """
     source, found = ("zone", zone) if zone != "" else ("KVNODE_ZONE", os.environ.get("KVNODE_ZONE", "").strip())
     if not isinstance(found, str) or len(found) > ZONE_CHARACTERS_MAX or not found.isprintable():
         raise InvalidRequest(

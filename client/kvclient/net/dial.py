@@ -93,7 +93,10 @@ async def _race(
 async def handshake(
     link: NodeConnection, credentials: Credentials, host: str, left_s: float, timeout_s: float
 ) -> NodeConnection:
-    """Connect `link` to one IP address within `left_s`. `timeout_s` is the overall limit, for error messages."""
+    """Connect `link` to the IP address `host`, and complete the handshake within `left_s`.
+
+    `timeout_s` is the time limit for all addresses together. It is used only in error messages.
+    """
     address, succeeded = link.address, False
     try:
         async with asyncio.timeout(left_s):

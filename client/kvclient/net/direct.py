@@ -35,9 +35,9 @@ CONNECTIONS_MAX: Final = 8
 MISSES_MIN: Final = 4
 """How many requests must find no idle direct connection before one is opened, so that a short script opens none."""
 CONTENT_BYTES_MAX: Final = 32 * 1024
-"""The largest value that a calling thread sends on its own socket.
+"""Maximum size of a value that a sync client's thread sends on its own socket.
 
-A larger one might not fit into the socket's buffer, so the event loop sends it.
+The event loop sends larger values, because they might not fit into the socket's buffer.
 """
 WAIT_S_MAX: Final = 0.05
 IDLE_S: Final = 10.0
@@ -160,7 +160,10 @@ class DirectPool:
         return await link.send_request(message, deadline_s, size, hedge, wait_for_reply, write)
 
     def tick(self) -> None:
-        """Close the connections that are idle for too long, past their deadline, or whose main connection has ended."""
+        """Close each direct connection that has been idle for too long or whose request is past its deadline.
+
+        Also close the direct connections to a node once the main connection to that node has ended.
+        """
         now_s = monotonic_s()
         for connection, (link, deadline_s) in list(self._watched.items()):
             if not link.is_open or deadline_s < now_s:
@@ -174,17 +177,17 @@ class DirectPool:
                 del self._nodes[link]
 
     def close(self) -> None:
-        """Close the direct connections.
+        """Close all direct connections, which are the sockets that a sync client's threads use.
 
-        The pool's main connections to the nodes must be closed first. A connection that a thread is using is closed
-        when the thread returns it.
+        The caller must close the event loop's main connections to the nodes first. A connection that is in use is
+        closed when its thread returns it.
         """
         self.tick()
 
     def _take_over(
         self, node: _Node, connection: DirectConnection, entry: Pending, began_s: float
     ) -> asyncio.Future[Reply]:
-        """Wait on the loop for the reply that a calling thread has stopped waiting for."""
+        """Hand a pending request over from a calling thread to the event loop, and return a future for its reply."""
         entry.waited_s = monotonic_s() - began_s
         entry.sent_s = began_s if entry.hedge in (READ, WRITE) else 0.0
         number = _adopt(node.link, entry)
@@ -253,10 +256,10 @@ class DirectPool:
 
 
 def _adopt(link: NodeConnection, entry: Pending) -> int:
-    """Register with `link` a request that a thread has sent to the same node on its own socket.
+    """Make `link` track a request that a thread has sent to the same node on its own socket.
 
-    The deadline handling, hedging and failure detection of `link` then apply to it. Return the request's number on
-    `link`. If the node has already failed, the request gets the result LOST, and the number is 0.
+    The deadline handling, hedging and failure detection of `link` then apply to the request. Return the request's
+    number on `link`. If the node has already failed, give the request the result LOST, and return 0.
     """
     entry.is_adopted = True
     if not link.is_open or (link.health.is_suspect and not entry.wait_for_reply):
@@ -269,4 +272,4 @@ def _adopt(link: NodeConnection, entry: Pending) -> int:
 
 
 _IDENTITY: Final = ("protocol", "cluster", "name", "node_id")
-"""The fields of WELCOME which show that a direct connection has reached the same node as the main one."""
+"""The handshake fields that identify a node. A direct connection must report the same values as the main connection."""

@@ -55,7 +55,7 @@ class FramedProtocol(asyncio.Protocol):
         raise NotImplementedError
 
     def _on_end(self, unsent: list[ClientRequest]) -> None:
-        """Handle the end of the connection, and resolve `lost`. The requests `unsent` were still queued."""
+        """Handle the end of the connection, and resolve the future `lost`. `unsent` lists the requests still queued."""
         raise NotImplementedError
 
     @property
@@ -81,7 +81,7 @@ class FramedProtocol(asyncio.Protocol):
     # -- asyncio.Protocol callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Limit the transport's send buffer."""
+        """Keep the new transport, and limit the size of its send buffer."""
         self._transport = transport = cast(asyncio.Transport, transport)
         transport.set_write_buffer_limits(high=OUTBOX_BYTES_MAX, low=OUTBOX_BYTES_MAX // 4)
 

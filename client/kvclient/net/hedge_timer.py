@@ -24,14 +24,17 @@ class HedgeTimer:
         is_avoided: Callable[[], bool],
         is_transferring: Callable[[], bool],
     ) -> None:
-        """Create the timer. No request ages while the connection `is_transferring` a large value."""
-        self.policy = Hedging()
-        """The client's rules for hedged requests: after what delay a request is hedged, and how many may be.
+        """Create the timer that finds the overdue requests of one connection.
 
-        The pool replaces this object with one that all its connections share.
+        While the callback `is_transferring` reports the transfer of a large value, no waiting time is counted.
+        """
+        self.policy = Hedging()
+        """The client's policy for hedged requests, which sets their delay and limits their number.
+
+        The connection pool replaces this object with one that all its connections share.
         """
         self.needs_sample = True
-        """True if the next request should be timed. One latency sample per check is enough."""
+        """True if the latency of the next request should be measured. One sample is taken per run of the timer."""
         self._loop, self._requests, self._outlier = loop, requests, outlier
         self._is_avoided, self._is_transferring = is_avoided, is_transferring
         self._is_running = False
@@ -45,9 +48,9 @@ class HedgeTimer:
         self._outlier.requests += 1
 
     def watch(self) -> None:
-        """Start the timer that looks for overdue requests, and count one newly sent request.
+        """Count a newly sent request, and start the timer that looks for overdue requests.
 
-        The count earns hedging budget, and helps to clear the node's record of slowness.
+        Each counted request adds to the hedging budget, and helps to clear the node's record of slow replies.
         """
         self.policy.requests += 1
         self._outlier.requests += 1
@@ -56,10 +59,10 @@ class HedgeTimer:
             self._loop.call_later(CHECK_S, self.check)
 
     def check(self) -> None:
-        """Give each overdue request the interim result `Late`, so that its caller can also send it to another replica.
+        """Give each overdue request the interim result `Late`, so that its caller can hedge it on another replica.
 
-        Each such hedge is paid from the client's hedging budget. Hedges away from an unhealthy node are free, because
-        routing sends that node no further requests.
+        Each hedge uses up part of the client's hedging budget. If this connection's node is unhealthy, hedges are free,
+        because routing sends that node no further requests.
         """
         self._is_running, self.needs_sample = False, True
         policy, requests = self.policy, self._requests

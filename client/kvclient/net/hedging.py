@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import Final
 
 NEVER: Final = 0
-"""The `hedge` argument for a request that is never hedged, that is, also sent to another replica when overdue.
+"""The value of the argument `hedge` that turns hedging off, so an overdue request is not sent to a second replica.
 
 It is used for requests that must not be repeated, or that are expected to wait.
 """
@@ -26,10 +26,13 @@ CHECK_S: Final = 0.01
 DELAY_S_MIN: Final = 0.02
 DELAY_S_MAX: Final = 1.0
 DELAY_S_INITIAL: Final = 0.5
-"""The time after which a request is hedged, until some node has `SAMPLES_MIN` latency samples."""
+"""The delay before a request is hedged. It applies only until some node has `SAMPLES_MIN` latency samples."""
 SAMPLES_MIN: Final = 8
 TRANSACTION_FACTOR: Final = 8
-"""A transaction takes several rounds and may wait for locks, so it gets this many times the delay of a write."""
+"""The hedging delay of a transaction, as a multiple of that of a write.
+
+It is longer because a transaction takes several rounds and may wait for locks.
+"""
 READ_TRIPS: Final = 2
 """For a client with a zone, the minimum delay before a read is hedged, in round trips to the farthest node."""
 WRITE_TRIPS: Final = 4
@@ -48,9 +51,9 @@ STRIKE_INTERVAL_S: Final = 0.05
 A node gets a strike when a hedged copy of its request is answered first by another node.
 """
 FORGIVE_REQUESTS: Final = 20
-"""Number of requests without a new strike after which one of a node's strikes is removed.
+"""One strike against a node is removed after this many requests without a new strike.
 
-A node gets a strike when another node answers a hedged request first, and routing avoids a node with too many.
+A node gets a strike when another node answers a hedged request first. Routing avoids a node with too many strikes.
 """
 PROBES_MIN: Final = 4
 EJECTION_TICKS_MIN: Final = 8
@@ -99,7 +102,7 @@ class Hedging:
         self.delays_s = [DELAY_S_INITIAL, read_s, write_s, min(DELAY_S_MAX, TRANSACTION_FACTOR * write_s)]
 
     def spend(self) -> bool:
-        """Take one hedge from the budget. Return False if it is used up."""
+        """Charge one hedged request to the budget. Return False if the budget does not allow another."""
         self._budget = min(BUDGET_MAX, self._budget + self.requests * BUDGET_SHARE)
         self.requests = 0
         if self._budget < 1:
@@ -109,7 +112,10 @@ class Hedging:
 
 
 def _delay_s(latencies: list[Latency]) -> float:
-    """Return the hedging delay: twice the median of the nodes' latency bounds, which one slow node cannot raise."""
+    """Return the delay before a request is hedged, which is twice the median of the nodes' `Latency.bound_s`.
+
+    The median is used so that one slow node cannot raise the delay.
+    """
     bounds = sorted(latency.bound_s for latency in latencies if latency.samples >= SAMPLES_MIN)
     if not bounds:
         return DELAY_S_INITIAL
@@ -125,7 +131,10 @@ class Outlier:
     def __init__(self) -> None:
         self.is_ejected = False
         self.requests = 0
-        """Number of requests to the node since its count of strikes (races lost to a hedged request) last changed."""
+        """Number of requests to the node since it last gained or lost a strike.
+
+        A node gets a strike when another node answers a hedged request first.
+        """
         self._strikes = 0
         self._struck_s = -STRIKE_INTERVAL_S
         self._ejection_ticks = EJECTION_TICKS_MIN
@@ -135,7 +144,10 @@ class Outlier:
         self._has_timely_probe = False
 
     def strike(self, now_s: float, *, may_eject: bool) -> None:
-        """Record that a hedge on another node was answered before the request on this one."""
+        """Record a strike against this node, because another node has answered a hedged request first.
+
+        With `may_eject`, a node that reaches `STRIKES_MAX` strikes is ejected, so that routing avoids it.
+        """
         if self.is_ejected or now_s < self._struck_s + STRIKE_INTERVAL_S:
             return
         self._struck_s, self.requests = now_s, 0
@@ -149,10 +161,10 @@ class Outlier:
         self._has_timely_probe = is_timely
 
     def tick(self) -> None:
-        """Periodically update whether the node is ejected, that is, avoided for being slow.
+        """Do the periodic update of the slow-node detector.
 
-        An ejected node is readmitted after enough timely replies to probes, of which the caller must send one per tick.
-        For any other node, one strike (a race lost to a hedged request) may be removed.
+        A node that routing avoids as slow is readmitted after enough timely replies to probes. The caller must send it
+        one probe per tick. Any other node may have one of its strikes for slowness removed.
         """
         self._ticks += 1
         if self.is_ejected:

@@ -14,9 +14,9 @@ TICK_S: Final = 0.25
 SUSPECT_TICKS: Final = 5
 DEAD_TICKS: Final = 24
 IDLE_TICKS: Final = 20
-"""Ticks (of `TICK_S`) without data from a node after which it is pinged, if no request is pending on it."""
+"""A node with no pending requests is pinged after it has been silent for this many ticks of `TICK_S` seconds."""
 WATCH_TICKS: Final = 8
-"""Ticks (of `TICK_S`) without data from a node after which it is pinged, if only watches are pending on it."""
+"""A node with only watches pending is pinged after it has been silent for this many ticks of `TICK_S` seconds."""
 CLOCK_TICKS: Final = 240
 """Ticks (of `TICK_S`) between measurements of the node's clock on a busy connection."""
 
@@ -46,7 +46,7 @@ class Liveness:
 
     @property
     def silent_s(self) -> float:
-        """An upper bound on the seconds for which the node has been silent, counted in ticks."""
+        """The seconds for which the node has been silent, rounded up to a multiple of the check interval `TICK_S`."""
         return (self._silent_ticks + 1) * TICK_S
 
     @property

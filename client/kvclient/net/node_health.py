@@ -1,4 +1,4 @@
-"""All that a client knows about the health of one node. `router.by_health` orders the nodes by it.
+"""Tracks the health of one node, as a client sees it. The table shows how each kind of evidence affects routing.
 
 evidence        source                                      routing
 not serving     the node's WELCOME, or a rejection          skips the node
@@ -17,7 +17,7 @@ from kvclient.net.hedging import READ, Latency, Outlier
 BURST: Final = 4096
 """Number of overload rejections that the client retries regardless of the rejection rate.
 
-It allows for one full set of in-flight requests to be rejected at once.
+It is large enough to cover a burst in which a node rejects all requests in flight.
 """
 OVERLOAD_PERIOD_TICKS: Final = 40
 
@@ -30,7 +30,7 @@ class NodeHealth:
         self.is_suspect = False
         """True while the node is silent (see `liveness`)."""
         self.degraded = ""
-        """The cause for which the node reports itself as degraded, or "" (R101)."""
+        """The reason that the node gives for being degraded, or "" if it reports no problem (R101)."""
         self.outlier = Outlier()
         self.read_latency = Latency()
         self.write_latency = Latency()

@@ -61,7 +61,7 @@ _log = logging.getLogger(__name__)
 
 
 def task_failure(error: BaseException) -> KvError:
-    """Return the error for the calls that wait for a background task which has raised the unexpected `error`."""
+    """Wrap the unexpected `error` of a background task in a KvError, for the calls that are waiting for that task."""
     failure = KvError(f"a background task of the client failed with {error!r}; please report this bug")
     failure.__cause__ = error
     return failure
@@ -89,7 +89,10 @@ class ConnectionPool:
         """Connections that a node closed as idle, by node name. They are reopened when there is a request to send."""
         self._activity = Activity(self.loop, self._notify_waiters)
         self._postponed: set[Address] = set()
-        """The addresses whose reconnection was delayed because the client was idle, until the attempt has a result."""
+        """The addresses whose reconnection was delayed because the client was idle.
+
+        An address is removed once its connection attempt has succeeded or failed.
+        """
         self._has_usable_node = False
         self._woken: asyncio.Future[None] = self.loop.create_future()
         self._waiters = 0
@@ -147,7 +150,7 @@ class ConnectionPool:
     async def close(self, finish: Callable[[], Awaitable[None]] | None = None) -> None:
         """Close all connections and stop all background tasks. Requests in flight fail as lost. Idempotent.
 
-        `finish` runs first, when no further background task can start but requests can still be sent.
+        The callback `finish` is awaited first. It can still send requests, but cannot start background tasks.
         """
         if self.loop.is_closed():
             self.is_closed = True  # the tasks and connections ended with the loop
@@ -173,8 +176,9 @@ class ConnectionPool:
             await asyncio.wait(self._tasks)
 
     def check_loop(self) -> None:
-        """Raise InvalidRequest if called from another event loop than the client's, where replies would
-        never arrive.
+        """Raise InvalidRequest unless the caller runs on the client's event loop.
+
+        A call from another loop would never receive its reply.
         """
         if asyncio.get_running_loop() is not self.loop:
             raise InvalidRequest(
@@ -243,7 +247,10 @@ class ConnectionPool:
         await asyncio.wait((self._changed,), timeout=timeout_s)
 
     async def wait_for_change(self, timeout_s: float) -> None:
-        """Wait, on behalf of a call, until a connection changes state or for at most `timeout_s`."""
+        """Wait until a connection changes state, for at most `timeout_s`.
+
+        This also starts any reconnections that were postponed while the client was idle.
+        """
         self.wake()
         self._waiters += 1
         try:
@@ -288,7 +295,7 @@ class ConnectionPool:
 
     @contextmanager
     def _reporting_errors(self) -> Iterator[None]:
-        """Pass an exception to the event loop's handler, which logs it by default, and continue after the block."""
+        """A context manager that suppresses an exception and reports it to the event loop's exception handler."""
         try:
             yield
         except Exception as error:
@@ -340,7 +347,10 @@ class ConnectionPool:
         self.outage.failures.pop(address, None)
 
     async def _pause_while_idle(self, address: Address) -> None:
-        """Wait up to `RECONNECT_IDLE_S`, as long as the client is idle and has another node."""
+        """Delay a reconnection to `address` by a random time of up to `RECONNECT_IDLE_S`, if the client is idle.
+
+        The delay ends early if the client becomes active or has no usable node left.
+        """
         until_s = self.loop.time() + (RECONNECT_IDLE_S * runtime.fraction() if self._activity.is_idle else 0.0)
         while self._activity.is_idle and self._has_usable_node and (left_s := until_s - self.loop.time()) > 0:
             self._postponed.add(address)

@@ -29,7 +29,7 @@ class Pending:
         self.wait_for_reply = wait_for_reply
         self.write = write
         self.waited_s = 0.0
-        """Seconds for which the request has been pending, as counted by the timer that looks for overdue requests."""
+        """Seconds for which the request has been pending. The timer that looks for overdue requests updates it."""
         self.sent_s = 0.0
         """The time of sending, if this request is a latency sample."""
         self.is_reported = False

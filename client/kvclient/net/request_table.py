@@ -64,7 +64,7 @@ class RequestTable:
         return self.count > before or bool(self.pending)
 
     def call_at_next_request(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once, when the next request is added. No request may be pending."""
+        """Call `callback` once, when the next request is added. Use this method only while no request is pending."""
         if self._expiry_timer is not None:
             self._expiry_timer.cancel()
         self._expiry_at, self._expiry_timer, self._on_next_request = inf, None, callback
@@ -82,9 +82,10 @@ class RequestTable:
     def close(self, unsent: set[int], *, has_all_replies: bool) -> None:
         """End all pending requests because the connection has closed.
 
-        A request gets the result UNSENT if the node cannot have executed it, and otherwise LOST. UNSENT applies to the
-        request numbers in `unsent`. With `has_all_replies`, the node has replied to every request that it accepted, so
-        UNSENT also applies to all others that were sent over this connection.
+        A request gets the result UNSENT if the node cannot have executed it, and otherwise LOST. `unsent` holds the
+        numbers of the requests that were never written. `has_all_replies` means that the node has answered every
+        request that it accepted. In that case, every pending request that was sent over this connection also gets
+        UNSENT.
         """
         if self._expiry_timer is not None:
             self._expiry_timer.cancel()

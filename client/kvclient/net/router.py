@@ -44,7 +44,7 @@ class Router:
         self._best: list[NodeConnection | None] = [None] * table.partitions
         self._tagged: tuple[bytes, ...] | None = table.tagged or None
         self._pins: dict[bytes, tuple[NodeConnection, int]] = {}
-        """The keys that are temporarily routed to a fixed connection, each with it and the tick at which that ends."""
+        """Maps each key with a temporary route to a tuple of its connection and the tick at which the route ends."""
         self._adds: dict[bytes, int] = {}
         """How often this client has recently added to each counter, to detect hot ones. At most `PINS_MAX` entries."""
         self._ticks = 0
@@ -83,7 +83,7 @@ class Router:
 
     @property
     def needs_ticks(self) -> bool:
-        """True while `tick` must be called, because it has to end the temporary route (see `pin`) of some key."""
+        """True while some key has a temporary route (see `pin`). Such routes expire only if `tick` is called."""
         return bool(self._pins)
 
     def tick(self) -> None:

@@ -18,14 +18,17 @@ class Table:
     """The cluster's routing table, limits and store settings, from one WELCOME. Treat it as immutable."""
 
     def __init__(self, welcome: Mapping[str, Any], era: int = 0) -> None:
-        """Parse the WELCOME fields. Raises NotConnected if they are inconsistent."""
+        """Build the routing table from a node's handshake reply. Raises NotConnected if its fields are inconsistent."""
         limits = welcome["limits"]
         self.cluster: str = welcome["cluster"]
         self.epoch: int = welcome["epoch"]
         self.era = era
-        """How often the client had moved to another cluster when it received this table (R154)."""
+        """The number of times that the client had switched to another cluster before it received this table (R154)."""
         self.ring = (era, self.epoch)
-        """The pair (cluster switches of this client, membership epoch), which is greater for a newer table."""
+        """The version of this table, as the tuple `(era, epoch)`. A newer table has a greater tuple.
+
+        `era` counts the client's switches to another cluster, and `epoch` is the membership epoch.
+        """
         self.partitions: int = welcome["partitions"]
         self.value_bytes_max: int = limits["value_bytes_max"]
         self.timeout_s: float = limits["timeout_s"]
@@ -53,7 +56,10 @@ class Table:
             raise NotConnected(f"node {welcome['name']} sent a partition table that does not match its node list")
         self._default = replace(self._stores.get("default", StoreSettings()), hash_tags=False)
         self.tagged = tuple(f"{name}\0".encode() for name, settings in self._stores.items() if settings.hash_tags)
-        """The key prefix (store name and a zero byte) of each store that places keys by their `{hash tag}` (R162)."""
+        """The key prefixes of the stores that partition their keys by `{hash tag}` (R162).
+
+        Each prefix is a store's name followed by a zero byte.
+        """
 
     def settings(self, store: str) -> StoreSettings:
         """Return the settings of a store. A store that is not configured has those of "default", but no hash tags."""
@@ -89,13 +95,14 @@ class Table:
         return self.settings(name.partition(b"\0")[0].decode())
 
     def partition(self, name: bytes) -> int:
-        """Return the partition of a wire name (store, NUL, key)."""
+        """Return the partition of `name`, which consists of a store's name, a zero byte and a key."""
         return name_hash(self.tag_name(name) or name) % self.partitions
 
     def tag_name(self, name: bytes) -> bytes:
-        """Return the store, a zero byte and the hash tag (the text in braces) by which the key `name` is placed.
+        """Return the bytes that select the partition of the key `name`, if the key has a hash tag (text in braces).
 
-        Return empty bytes if the key has no tag, or its store does not use tags.
+        The result consists of the store's name, a zero byte and the tag. It is empty if the key has no tag, or if its
+        store does not use tags.
         """
         return tag_name(name) if name.startswith(self.tagged) else b""
 

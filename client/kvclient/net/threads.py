@@ -36,14 +36,14 @@ def wait_readable_cooperatively(descriptor: int, timeout_s: float) -> None:
 
 
 class _WaitTimeoutError(Exception):
-    """Raised inside this module when its own gevent wait times out, to tell that from the application's timeouts."""
+    """Marks the timeout of a gevent wait in this module, so that it is not confused with the application's timeouts."""
 
 
 class Signal:
-    """A one-time event for which its creator, a thread or a greenlet, waits. Any thread may set it, once."""
+    """A one-time event. Only the thread or greenlet that created it may wait for it. Any thread may set it, once."""
 
     def __init__(self, new_lock: Callable[[], Any]) -> None:
-        """Create the signal; `new_lock` is the native `_thread.allocate_lock`."""
+        """Create an unset signal. `new_lock` must be the original `_thread.allocate_lock`, not gevent's replacement."""
         self.is_set = False
         self._hub: Any = None
         if is_cooperative():

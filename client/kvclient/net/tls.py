@@ -43,7 +43,7 @@ def role_in(uri: str) -> str:
 
 
 def make_context(role: int, ca: str, cert: str = "", key: str = "") -> ssl.SSLContext:
-    """Create a client or server TLS context from the paths of PEM files. Raises OSError, including SSLError."""
+    """Create a client or server TLS context from the paths of PEM files. Raises OSError or SSLError."""
     context = ssl.SSLContext(role)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False  # the certificate's URI identifies the node, at whatever address
@@ -61,7 +61,10 @@ def refuse_password() -> NoReturn:
 
 
 class Channel(asyncio.Protocol):
-    """The TLS layer of one connection. It acts as a protocol for the transport, and as a transport for the protocol."""
+    """The TLS layer of one connection, which sits between an asyncio transport and a protocol.
+
+    The transport sees it as a protocol, and the protocol sees it as a transport.
+    """
 
     def __init__(
         self,
@@ -92,7 +95,7 @@ class Channel(asyncio.Protocol):
         self._handshake()
 
     def attach(self, transport: asyncio.BaseTransport) -> None:
-        """Attach to `transport`, and delegate flow control and closing, which do not involve TLS."""
+        """Attach this TLS layer to `transport`. Flow control and closing need no TLS, so they are passed through."""
         self._transport = transport = cast(asyncio.Transport, transport)
         self.get_write_buffer_size = transport.get_write_buffer_size
         self.set_write_buffer_limits = transport.set_write_buffer_limits
@@ -173,9 +176,10 @@ class Channel(asyncio.Protocol):
                     self.write_eof()
 
     def _flush_records(self) -> None:
-        """Send pending handshake and alert records.
+        """Send the pending TLS handshake and alert records.
 
-        The peer can trigger these at any time. They are dropped after `write_eof`, when the transport would raise.
+        The peer can cause such records at any time. After `write_eof` they are dropped, because writing them would
+        raise an error.
         """
         if self._out.pending and (data := self._out.read()) and not self._is_shut:
             self._transport.write(data)

@@ -27,28 +27,31 @@ _MILLISECONDS: Final = {
 
 
 def parse_bytes(text: str) -> int | None:
-    """Return a size with a unit in whole bytes, or None if `text` is not one.
+    """Parse a size with a unit, such as "512 MiB", into whole bytes. Return None if `text` is invalid.
 
-    A size that is not 0 is at least one byte, because 0 turns some limits off.
+    A positive size is never rounded down to 0, because 0 turns some limits off.
     """
     terms = _terms(text, _BYTES)
     return max(round(terms[0]), int(terms[0] > 0)) if len(terms) == 1 else None
 
 
 def parse_milliseconds(text: str) -> float | None:
-    """Return a duration with one or more units in milliseconds, or None if `text` is not one."""
+    """Parse a duration with units, such as "1h30m", into milliseconds. Return None if `text` is invalid."""
     terms = _terms(text, _MILLISECONDS)
     return sum(terms) if terms else None
 
 
 def parse_seconds(text: str) -> float | None:
-    """Return a duration with one or more units in seconds, or None if `text` is not one."""
+    """Parse a duration with units, such as "1h30m", into seconds. Return None if `text` is invalid."""
     milliseconds = parse_milliseconds(text)
     return None if milliseconds is None else milliseconds / 1000
 
 
 def _terms(text: str, units: dict[str, int]) -> list[float]:
-    """Return each number in `text` times its unit, or nothing unless the whole text consists of such terms."""
+    """Parse `text` as a series of numbers with units, and return each number multiplied by its unit's factor.
+
+    Return an empty list if any part of the text has another form.
+    """
     text = " ".join(text.lower().split())
     found = _TERM.findall(text) if len(text) <= _LENGTH_MAX and not _TERM.sub("", text) else []
     if any(unit not in units for _, unit in found):

@@ -15,7 +15,10 @@ def hello(cluster: str, credentials: Mapping[str, str]) -> m.Hello:
 
 
 def check_welcome(stats: dict[str, Any], cluster: str) -> None:
-    """Raise KeyError, with the name of the field, unless the fields are valid. An empty `cluster` matches any."""
+    """Validate the fields `stats` of a node's handshake reply. Raises KeyError with the name of an invalid field.
+
+    The node must belong to the cluster named `cluster`, unless that name is empty.
+    """
     expected = {
         **m.WELCOME_FIELDS,
         "nodes": list,

@@ -30,7 +30,10 @@ class ZoneRouter(Router):
         self._local: list[NodeConnection] = []
         """The connections to the healthy nodes in the zone."""
         self._nearest: dict[int, list[NodeConnection | None]] = {}
-        """For each replication factor in use, a list with each partition's healthy replica in the zone, or None."""
+        """Maps each replication factor in use to a list that is indexed by partition.
+
+        Each element is the connection to a healthy replica in the client's zone, or None if there is no such replica.
+        """
         self._contended: dict[bytes, int] = {}
         """The keys for which several coordinators compete, at most `PINS_MAX`.
 
@@ -94,19 +97,25 @@ class ZoneRouter(Router):
     def pick_for_add(self, name: bytes) -> NodeConnection | None:
         """Return the connection for an eventually consistent add to the counter `name`.
 
-        If the zone has a healthy node, normal routing applies, because clients in different zones already spread a hot
-        counter over its replicas.
+        If the client's zone has a healthy node, the add is routed like any other request. No random replica is needed,
+        because clients in different zones already spread a hot counter over its replicas.
         """
         return self.pick(name) if self._local else super().pick_for_add(name)
 
     def owners(self, partition: int, copies: int | None = None) -> list[NodeConnection]:
-        """Return the usable connections to a partition's first `copies` nodes, the zone's healthy replicas first."""
+        """Return the usable connections to the first `copies` nodes of a partition's preference list.
+
+        Healthy replicas in the client's zone come first.
+        """
         links, table = super().owners(partition, copies), self.table
         default = table.settings("default").replicas
         replicas = [table.names[at] for at in table.preference[partition][: copies or default]]
         return sorted(links, key=lambda link: link not in self._local or link.name not in replicas)
 
     def least_loaded(self, name: bytes) -> NodeConnection | None:
-        """Return the least loaded of the healthy local replicas of `name`, or else of all its replicas."""
+        """Return the least loaded healthy replica of the key `name` in the client's zone.
+
+        If the zone has none, choose among all replicas of the key.
+        """
         local = [link for link in self.replicas(name) if link in self._local]
         return min(local, key=lambda link: link.in_flight) if local else super().least_loaded(name)

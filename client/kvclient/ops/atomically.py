@@ -50,7 +50,7 @@ A function that keeps doing so would never commit.
 OPTIMISTIC_PASSES: Final = 2
 """Number of conflicts after which a transaction locks its keys while it rereads them."""
 REFERENTS_MAX: Final = 1000
-"""Maximum number of objects searched to find out whether a returned iterator refers to its transaction."""
+"""Maximum number of objects to visit when checking whether a returned iterator refers to its transaction."""
 enclosing: Final[ContextVar[tuple[TxnRetryLoop, ...]]] = ContextVar("enclosing transactions", default=())
 """The `atomically` calls whose transaction functions are running in the current context, outermost first."""
 
@@ -79,7 +79,7 @@ class _Touched:
 
     def __init__(self, part: KeySteps, body: bytes | None = None) -> None:
         self.part = part
-        """The key's identity, with the transaction's last buffered write to it, if there is one."""
+        """The key's name, together with the transaction's last buffered write to the key, if there is one."""
         self.body = body
         """The encoded version and value that were read, or None if the key was not read."""
         self.is_checked = False
@@ -277,7 +277,7 @@ class TxnRetryLoop:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Mark the client calls that are made in this context as calls of the transaction function."""
+        """A context manager that attributes the client calls inside it to the running transaction function."""
         token = enclosing.set((*enclosing.get(), self))
         try:
             yield
@@ -293,9 +293,9 @@ class TxnRetryLoop:
     def check_result(self, result: object, handle_type: type = Transaction) -> None:
         """Raise InvalidRequest if the transaction function returned a coroutine or generator instead of running it.
 
-        `result` is rejected if it is a coroutine or a generator that has the transaction among its variables. If the
-        function has accessed no key, any coroutine is rejected too, as is any iterator that refers to the transaction
-        indirectly. Other iterators are ordinary results.
+        A coroutine or generator is rejected if one of its variables is the transaction. If the function has accessed no
+        key, two more results are rejected: any coroutine, and any iterator that refers to the transaction indirectly.
+        Other iterators are ordinary results.
         """
         if not isinstance(result, Coroutine | Iterator | AsyncIterator):
             return
@@ -362,7 +362,7 @@ class TxnRetryLoop:
         return self._reread == read
 
     async def _read_locked(self, read: dict[bytes, bytes | None]) -> bool:
-        """Read the keys of `read` into `_snapshot` under locks. Return False if that is not possible."""
+        """Lock the keys of `read` on the nodes, and reread them into `_snapshot`. Return whether that succeeded."""
         size = sum(len(name) + len(body or b"") for name, body in read.items())
         if len(read) > OPERATIONS_MAX or size > self._context.router.table.value_bytes_max // 2 or self._left_s() <= 0:
             return False

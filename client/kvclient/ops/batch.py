@@ -132,7 +132,10 @@ class _Pipeline(Generic[Key, Result]):
             task.exception()  # the caller has left, so asyncio must not log it as unretrieved
 
     def _end(self, key: Key, call: Call[Result], size: int, reply: Reply, task: asyncio.Future[Result] | None) -> None:
-        """Record a call's result, which comes from `task` if it was retried and else from `reply`."""
+        """Record the result of a finished call, and start further calls.
+
+        The result comes from `task` if the call was retried, and otherwise from `reply`.
+        """
         self._bytes -= size
         try:
             sent_bytes = call.size

@@ -78,12 +78,11 @@ def send(
 def send_write(
     context: ClientContext, link: NodeConnection, message: Mutate | Write | Merge, deadline_s: float, may_repeat: bool
 ) -> Awaitable[Reply]:
-    """Send one attempt of a write.
+    """Send one attempt of a write, and return an awaitable for its reply.
 
-    Only with `may_repeat` can it be hedged, that is, also sent to another replica (R104).
-
-    A repeatable eventual `Write` that has no timestamp first requests one from the node. Until the timestamp is filled
-    in, the write cannot have had any effect, even if the connection fails (R25).
+    With `may_repeat`, an overdue attempt may also be sent to another replica (R104). If such a write is an eventual
+    `Write` without a timestamp, it first requests one from the node. Until the timestamp arrives, the write cannot have
+    had any effect, even if the connection fails (R25).
     """
     size = len(message.content)
     if not may_repeat:
@@ -119,7 +118,10 @@ class Call(Generic[T]):
         """The connection on which the first attempt is sent; None if no node is usable."""
 
     def start(self) -> Awaitable[Reply] | None:
-        """Send the first attempt, or return None if that has to wait for something. Raises KvError."""
+        """Send the first attempt, and return an awaitable for its reply. Raises KvError.
+
+        Return None if the attempt cannot be sent at once, for example because no node is usable.
+        """
         raise NotImplementedError
 
     def is_answer(self, reply: Reply) -> bool:
@@ -286,8 +288,8 @@ class StrongWrite(Call[T]):
     def abandon(self, error: BaseException) -> None:
         """End the write after `error`, and drop its keys from the read cache.
 
-        If the write may have been applied, later writes use a new series of operation ids, so that the nodes keep this
-        one's outcome.
+        If the write may have been applied, later writes use a new series of operation ids. The nodes then keep the
+        outcome of this write, so that it can still be queried.
         """
         if isinstance(error, KvError) and error.outcome == "not applied":
             self._complete()
@@ -412,7 +414,10 @@ class EventualWrite(Call[Item]):
 
 
 def _written_body(reply: Reply | None, content: bytes, created_ms: int, ttl_ms: int) -> bytes:
-    """Rebuild the body (version, times and value) that a write stored; empty if the reply does not determine it."""
+    """Return the encoded version, times and value that a write has stored.
+
+    Return empty bytes if `reply` does not determine them.
+    """
     if not isinstance(reply, Applied) or reply.superseded or not reply.version:
         return b""
     return body_pack(reply.version, created_ms + ttl_ms if ttl_ms else 0, created_ms, content)

@@ -19,13 +19,16 @@ from kvclient.ops.subscriptions import Subscriptions
 from kvclient.wire.client_messages import ChangedKeys
 
 WAIT_S: Final = 0.05
-"""How long to wait for a quorum of replicas to report the same version of a key, before it is read strongly."""
+"""Seconds to wait for a quorum of replicas to agree on a key's version. After that, the key is read strongly."""
 
 Read = Callable[[list[str]], Awaitable[Mapping[str, Item | KvError | None]]]
 
 
 async def read_confirmed(subscriptions: Subscriptions, read: Read, keys: list[str]) -> dict[str, Item]:
-    """Read `keys` with the eventually consistent `read`, and return the items whose version a quorum also reports."""
+    """Read `keys`, and return only the items whose version is confirmed by a quorum of replicas.
+
+    `read` is a callback that makes an eventually consistent read of several keys.
+    """
     until_s = asyncio.get_running_loop().time() + WAIT_S
     replies = subscriptions.request_versions(keys, until_s)
     found = await read(keys)
@@ -37,9 +40,9 @@ async def read_confirmed(subscriptions: Subscriptions, read: Read, keys: list[st
 
 
 async def _agreed_versions(replies: list[asyncio.Future[Reply]], quorum: int, count: int) -> dict[str, bytes]:
-    """Return the keys for which `quorum` nodes report the same version in `replies`, each with that version.
+    """Wait for the nodes' `replies`, and return a map from each key to the version on which `quorum` nodes agree.
 
-    Stop waiting once `count` keys have one, or all replies have arrived.
+    Keys without such a version are left out. Stop waiting once `count` keys have one, or all replies have arrived.
     """
     votes: Counter[tuple[str, bytes]] = Counter()
     while True:

@@ -18,7 +18,10 @@ from kvclient.state.session import CLIENT_KEYS_MAX, SessionVersions
 
 
 class ClientContext:
-    """The shared parts of one client. Code that needs only the connections takes the `pool` instead."""
+    """The state that all calls of one client share, including its connection pool.
+
+    Code that needs only the connections takes the `ConnectionPool` instead.
+    """
 
     def __init__(self, pool: ConnectionPool, options: Options) -> None:
         self.pool = pool
@@ -53,8 +56,8 @@ class ClientContext:
     def may_lack_own_write(self, link: NodeConnection, name: bytes) -> bool:
         """Return whether a strong operation sent to `link` may miss this client's last eventual write of `name` (R111).
 
-        The result is False if a quorum is known to have that write, or if the node of `link` is a replica of the key
-        and acknowledged the write itself. A node that is not a replica only forwarded it.
+        The result is False if a quorum is known to have that write. It is also False if the node of `link` acknowledged
+        the write and is a replica of the key. It must be a replica, because other nodes only forward writes.
         """
         holder = self.seen.holder(name)
         return bool(holder) and (holder != link.name or link not in self.router.replicas(name))

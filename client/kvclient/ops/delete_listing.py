@@ -35,9 +35,9 @@ async def pages(
 ) -> AsyncIterator[Page]:  # fmt: skip
     """Yield pages of the keys under `prefix` that must be deleted.
 
-    `complete` scans a read quorum instead of one replica, and `exists` tests a key with the same consistency. With
-    `timestamps`, a single-replica scan also fetches a write timestamp for each key, which saves its delete a round
-    trip.
+    With `complete`, the scan reads a quorum instead of one replica. The callback `exists` must test a key with the same
+    consistency. With `timestamps`, a single-replica scan also fetches a write timestamp for each key, so that each
+    delete needs one round trip less.
     """
     scan = scans.headers(pool, store, prefix, timeout_s, complete=complete, timestamps=timestamps)
     holdings = _holdings(pool, store, prefix)
@@ -51,7 +51,10 @@ async def pages(
 async def _to_delete(
     own: OwnWrites, exists: Exists, scanned: list[Row], by_node: list[list[Row]], *, complete: bool
 ) -> Page:
-    """Return the keys to delete in one key range, given the rows that the scan and each node have listed for it."""
+    """Return the keys to delete in one key range.
+
+    `scanned` holds the range's rows from the ordinary scan, and `by_node` holds those from each node's own listing.
+    """
     page = {key: b"" for key, header in scanned if header} if complete else dict(scanned)
     copies: dict[str, set[bytes]] = {key: set() for key, _ in scanned}
     for rows in by_node:
@@ -67,10 +70,10 @@ async def _to_delete(
 
 
 async def _needs_delete(own: OwnWrites, exists: Exists, listed: dict[str, Version], complete: bool, key: str) -> bool:
-    """Return whether `key` must be deleted.
+    """Return whether `delete_prefix` must delete `key`.
 
-    It must if a read finds it, or if a replica has listed a value of it that is not older than any version, such as a
-    tombstone, that this client has seen.
+    The result is True if the callback `exists` finds the key. It is also True if a replica has listed a value for the
+    key, unless this client has seen a newer version, such as a tombstone.
     """
     is_visible = listed[key] != NO_VERSION
     try:

@@ -71,7 +71,10 @@ async def explain_key(pool: ConnectionPool, store: str, key: str, name: bytes, d
 
 
 def _combine(owners: Iterable[str], replies: Mapping[str, Stats], failures: Mapping[str, str]) -> Stats:
-    """Return each replica's state, from its own reply if there is one, otherwise as another replica reports it."""
+    """Combine the nodes' `replies` into a report of each replica's state, and of whether the replicas agree.
+
+    A replica's state comes from its own reply if there is one, and otherwise from another replica's reply.
+    """
     replicas = []
     for owner in owners:
         sources = [*([replies[owner]] if owner in replies else []), *replies.values()]
@@ -84,9 +87,9 @@ def _combine(owners: Iterable[str], replies: Mapping[str, Stats], failures: Mapp
 
 
 def _reads(usable: list[str], replies: Mapping[str, Stats]) -> Stats:
-    """Report which nodes would serve a strong and an eventual read now.
+    """Report which node would serve a strong read now, and which would serve an eventual read.
 
-    For each kind of read, that is the first node in routing order that can serve it.
+    Each read goes to the first node in routing order that can serve it.
     """
     verdicts = [(owner, str(replies[owner]["strong_read"])) for owner in usable]
     able = [found for found in verdicts if not found[1].startswith(_REFUSED)]

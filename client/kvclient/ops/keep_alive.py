@@ -32,7 +32,7 @@ _log = logging.getLogger(__name__)
 async def hold(
     context: ClientContext, seen: SessionVersions, key: str, put: Mutation, timeout_s: float
 ) -> AsyncIterator[None]:
-    """Repeat the unconditional write `put` for the duration of the context, and then delete the key."""
+    """A context manager that keeps `key` alive by repeating the unconditional write `put`. It deletes `key` on exit."""
     heartbeat = _Heartbeat(context, seen, key, put, timeout_s)
     task = context.pool.start(heartbeat.run())
     context.locks.leases[task] = heartbeat.stopped.set  # closing the client deletes the key too

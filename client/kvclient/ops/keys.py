@@ -1,6 +1,6 @@
 """Calls that need to know which keys exist, but not their values: `exists`, `count` and `delete_prefix` (R107).
 
-A node of an earlier release sends the values or the keys regardless, and the results are the same.
+Nodes of earlier releases send more data than is needed, such as the values, but the results are the same.
 """
 
 from __future__ import annotations
@@ -27,14 +27,17 @@ from kvclient.wire.values import STAMP_BYTES, body_is_absent, stamp_unpack, vers
 Exists = Callable[[str], Awaitable[bool]]
 """A test of whether a key exists."""
 Page = dict[str, bytes]
-"""A batch of keys to delete, each with a timestamp that a node has assigned for its delete, or with empty bytes."""
+"""A batch of keys to delete. Maps each key to a timestamp that a node assigned for the delete, or to empty bytes."""
 TIMESTAMP_AGE_MS_MAX: Final = 10_000
 """Maximum age of a timestamp that a scan has fetched in advance for a delete.
 
 It is well below the smallest allowed `gc_grace`, the age at which nodes reject an eventual write as stale (R37).
 """
 BATCH_KEYS: Final = 2048
-"""Minimum number of keys that `delete_prefix` deletes in one batch, because each batch waits for the previous one."""
+"""Minimum number of keys that `delete_prefix` deletes in one batch.
+
+Batches run one after another, so small ones would be slow.
+"""
 
 
 async def exists(context: ClientContext, seen: SessionVersions, name: bytes, plan: ReadPlan, timeout_s: float) -> bool:
@@ -45,9 +48,9 @@ async def exists(context: ClientContext, seen: SessionVersions, name: bytes, pla
 async def count_complete(
     context: ClientContext, own: OwnWrites, store: str, prefix: str, timeout_s: float, check: Exists, *, patient: bool
 ) -> int:
-    """Count the keys under `prefix` by scanning a read quorum, without those that locks use internally (R71).
+    """Count the keys under `prefix` by scanning a read quorum, excluding the internal keys of locks (R71).
 
-    `check` is a strong read that decides whether a key exists if its replicas disagree.
+    If the replicas disagree on a key, the callback `check` decides with a strong read whether the key exists.
     """
     total = 0
     async for listed in scans.headers(context.pool, store, prefix, timeout_s, complete=True, patient=patient):
@@ -58,10 +61,10 @@ async def count_complete(
 
 
 async def count(context: ClientContext, own: OwnWrites, store: str, prefix: str, timeout_s: float) -> int:
-    """Count the keys under `prefix` from one replica of each partition, without those that locks use internally.
+    """Count the keys under `prefix` on one replica of each partition, excluding the internal keys of locks.
 
-    The nodes do the counting if they can. If that fails, the client lists the keys instead, because a scan can fail
-    over to other replicas and reports the errors.
+    The nodes do the counting if they can. If that fails, the client counts the keys with a scan, because a scan can
+    fail over to other replicas and reports its errors.
     """
     if (counted := await _count_on_nodes(context, own, store, prefix, timeout_s)) is not None:
         return counted
@@ -128,7 +131,10 @@ def use_timestamp(call: Call[Item], stamp: bytes) -> None:
 
 
 async def delete_pages(listed: AsyncIterator[Page], delete: Callable[[Page], Awaitable[None]]) -> int:
-    """Delete each batch of keys while the next one is being listed, and return the number of keys."""
+    """Pass the `listed` keys to the callback `delete` in batches, and return the number of keys.
+
+    The next batch is listed while the current one is being deleted.
+    """
     total = 0
     batch = await _next_batch(listed)
     while batch:

@@ -94,7 +94,7 @@ class Lease:
         self._etag: str | None = None
         self._released = asyncio.Event()
         self.taken: asyncio.Future[KvError | None] = asyncio.get_running_loop().create_future()
-        """Internal: resolves to None when the lock is acquired, or to the error that prevented it."""
+        """Internal: a future that resolves to None when the lock is acquired, or to the error if acquiring it fails."""
 
     def give_back(self) -> None:
         """Start releasing the lock, without waiting. Leaving the `Store.lock` block does this for you."""
@@ -145,9 +145,9 @@ class Lease:
         return {"token": self.token, "holder": self._value}
 
     def _adopts(self, mismatch: EtagMismatch) -> bool:
-        """If the current item is from an earlier write of this lease whose reply was lost, adopt its ETag.
+        """Return whether this lease's own earlier write caused `mismatch`, and if so, adopt the key's current ETag.
 
-        Return whether it was adopted.
+        That happens when a write was applied but its reply was lost.
         """
         current = mismatch.current
         if not self.token or current is None or current.value != self._record():
@@ -240,7 +240,7 @@ class _Attempts:
         """The lease of the latest attempt."""
 
     async def acquire(self) -> Lease:
-        """Return the lease. Errors that an outage causes are retried until the deadline."""
+        """Acquire the lock, and return its lease. During an outage, keep trying until the deadline."""
         if self._queue is None:
             return await self._last_attempt()
         is_first, may_be_held = True, False
@@ -266,10 +266,12 @@ class _Attempts:
         return await self._after_deadline(self._queue)
 
     async def _after_deadline(self, queue: LockQueue) -> Lease:
-        """Leave the lock's queue after `wait` has passed, and try once more if the lock is free and has no waiters.
+        """Leave the lock's queue once the caller's `wait` has passed, and make a last try if the lock is free.
 
-        The last try is needed because a short `wait` can be used up just finding out that earlier waiters are dead.
-        Raises LockNotAcquired if the lock cannot be taken, or a read's error if the cluster is unavailable.
+        The try is made only if the lock has no other waiters. It is needed because finding out that earlier waiters are
+        dead can use up a short `wait`.
+
+        Raises LockNotAcquired if the lock cannot be taken, or the error of a read if the cluster is unavailable.
         """
         self._leave()
         holder, is_free = None, False

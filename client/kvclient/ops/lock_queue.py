@@ -47,7 +47,10 @@ The key has its lock's TTL, clamped between `PRESENCE_S_MIN` and this. A dead wa
 TTL.
 """
 QUEUE_TTL_S: Final = 3600.0
-"""TTL of a lock's queue key, which removes it if all its clients die. Live clients rewrite it at half this time."""
+"""TTL of the key that stores a lock's queue, so that the key expires if all its clients die.
+
+Live clients rewrite the key after half of this time.
+"""
 ENTRIES_MAX: Final = 1024
 """Maximum number of entries in a lock's queue.
 
@@ -56,10 +59,10 @@ not wait for it.
 """
 _ENTRY_BYTES_MAX: Final = 48
 RACE_PAUSE_S: Final = 0.008
-"""Mean pause after a lock's queue key has had two write conflicts in a row. It doubles with each further one."""
+"""Mean pause after two consecutive write conflicts on a lock's queue. It doubles with each further conflict."""
 RETRY_PAUSE_S: Final = 0.2
 LEAVE_ATTEMPTS_MAX: Final = 8
-"""Maximum attempts of a client to remove itself from a lock's queue. After that, another client removes it."""
+"""Maximum number of attempts that a client makes to leave a lock's queue. If all fail, another client removes it."""
 
 
 class LockStore(Protocol):
@@ -140,7 +143,7 @@ class LockQueue:
         It never starts for an uncontended lock.
         """
         self._failure: KvError | None = None
-        """The error that has permanently stopped the background task that writes this client's queue entries."""
+        """The error that has permanently stopped this queue's background task, or None."""
         self._item: Item | None = None
         self._entries: list[_Entry] = []
         """The (ticket, client) pairs in `_item`, which is the latest known state of the lock's queue key."""
@@ -150,7 +153,7 @@ class LockQueue:
         """The highest ticket (position in the lock's queue) that this client has taken."""
         self._served = 0
         self._latest_left = 0
-        """The ticket (queue position) of the latest waiter that left while it was first among this client's waiters."""
+        """The ticket (queue position) of the last waiter that left from the front of this client's list of waiters."""
         self._published_first = 0
         self._presence_due_s = 0.0
         self._queue_due_s = 0.0
@@ -180,7 +183,7 @@ class LockQueue:
                 self._retire()
 
     async def is_empty(self, waiter: Waiter) -> bool:
-        """Return whether no call in any client is ahead of `waiter`, which can then try the lock without queueing."""
+        """Return True if `waiter` may try the lock without queueing, because no call of any client is ahead of it."""
         return not self._is_joined and self._waiters[0] is waiter and await self._read() is None
 
     async def is_abandoned(self) -> bool:
@@ -319,7 +322,7 @@ class LockQueue:
         self._published_first, self._presence_due_s = presence.first, now_s + ttl_s / 2
 
     async def _write_queue(self) -> None:
-        """Rewrite the lock's stored queue: drop departed waiters, and add one entry for this client's new ones.
+        """Rewrite the lock's stored queue: drop departed waiters, and add one entry for this client's new waiters.
 
         Raises EtagMismatch if the queue's key has changed since it was last seen.
         """

@@ -41,7 +41,7 @@ class Mutation:
         `content` is then unused.
         """
         self.since_s = since_s
-        """For a multi-key (ATOMIC) write, the loop time of the transaction's first try; 0 if this is the first try."""
+        """The loop time at which a multi-key (ATOMIC) transaction was first tried, or 0 if this is its first try."""
 
     @property
     def names(self) -> Sequence[bytes]:
@@ -50,7 +50,7 @@ class Mutation:
 
 
 def reads_value(action: int, check: int) -> bool:
-    """Return whether the outcome of a single-key write, or of a step, may depend on the key's current value."""
+    """Return whether the outcome of a single-key write or a transaction step may depend on the key's current value."""
     return check != CHECK_NONE or action not in (PUT, DELETE, ATOMIC)
 
 

@@ -33,7 +33,7 @@ _log = logging.getLogger("kvclient.ops.scan")
 
 
 class OwnWrites:
-    """Compares the rows of one listing with the versions that its client, or its session, has written or read."""
+    """Gives one scan read-your-writes, by comparing its rows with the versions that the client or session has seen."""
 
     def __init__(
         self, context: ClientContext, seen: SessionVersions, store: str, plan: ReadPlan, timeout_s: float
@@ -46,7 +46,7 @@ class OwnWrites:
         self._reads_s = min(timeout_s, READS_S_MAX)
         self._has_failed = False
         self.is_ordered = context.router.table.settings(store).type == "value"
-        """False for a CRDT store, whose versions cannot be compared."""
+        """Whether the store's versions can be compared. It is False for a CRDT store."""
 
     def version(self, key: str) -> Version:
         """Return the highest version of `key` that the caller has seen, or NO_VERSION."""
@@ -70,9 +70,10 @@ class OwnWrites:
         return [(key, b"" if body and self.is_outdated(key, body) else body) for key, body in rows]
 
     async def corrected(self, rows: Sequence[Row], *, values: bool) -> list[Row]:
-        """Return the scanned rows whose keys exist, after rereading those that may be older than the caller has seen.
+        """Reread the scanned `rows` that may be outdated, and return the rows whose keys exist.
 
-        If a read fails, its row is returned as scanned, and no key of a later page is reread.
+        A row may be outdated if it could be older than a version that the caller has seen. If a read fails, its row is
+        returned as scanned, and later pages of the scan are no longer reread.
         """
         bodies = dict(rows)
         doubtful = []

@@ -1,7 +1,8 @@
-"""Get-and-delete, as a strong read followed by a delete on condition of the ETag that was read.
+"""Implements get-and-delete as a strong read, followed by a delete that requires the ETag to be unchanged.
 
 Only one delete can match an ETag, and it is retried under one operation id (R23), so exactly one caller gets each
-value. The nodes cannot do this in one step, because a deduplication table has no space for the value.
+value. The nodes cannot do this in one step, because the table in which they remember outcomes for retries has no space
+for the value.
 """
 
 from __future__ import annotations

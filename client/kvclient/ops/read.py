@@ -18,7 +18,7 @@ async def read_body(
 ) -> bytes:
     """Read a key's encoded version and value, bypassing the cache.
 
-    Unless `value` is set, the payload may be left out (R107).
+    If the argument `value` is False, the result may lack the value (R107).
     """
     flags = GET_HEADER if not value and context.router.version >= MIN_VERSION_NO_VALUES else 0
     message = Get(0, name, plan.strong, plan.r, int(timeout_s * 1000) or 1, flags)
@@ -31,7 +31,7 @@ async def read_body(
 async def cached_or_session(
     context: ClientContext, own: SessionVersions, message: Get, plan: ReadPlan, max_age_s: float, deadline_s: float
 ) -> ItemReply:
-    """Read a key, using the cache if `max_age_s` is set, and session consistency if `plan` asks for it.
+    """Read a key, using the cache if `max_age_s` is not 0. If `plan` asks for session consistency, make a session read.
 
     `own` holds the key versions that the caller has already observed.
     """
@@ -53,7 +53,7 @@ async def cached_or_session(
 
 
 async def _for_session(context: ClientContext, message: Get, seen: Version, deadline_s: float) -> ItemReply:
-    """Read a key for a session at the least loaded replica, which must return at least the version `seen` (R49).
+    """Make a session read at the key's least loaded replica. The reply must not be older than `seen` (R49).
 
     Fall back to a strong read if that fails or the node does not support sessions. If the reply may lack the client's
     own eventual write, other replicas may be asked too (R111).

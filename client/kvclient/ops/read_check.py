@@ -34,7 +34,10 @@ STRONG_READ_S: Final = 2.0
 The node that coordinates the read may have just lost its quorum, and must not delay the call for long.
 """
 RECENT_MS: Final = 10_000
-"""How long the client expects an eventual write that no replica has. Hinted handoff may still deliver it (R28)."""
+"""Milliseconds for which the client keeps expecting an eventual write that it has seen but no replica has.
+
+The client waits because hinted handoff may still deliver the write (R28).
+"""
 
 
 class Answer(NamedTuple):
@@ -50,7 +53,10 @@ class Answer(NamedTuple):
 
 
 async def checked(context: ClientContext, message: Get, deadline_s: float, first: Answer, seen: Version) -> ItemReply:
-    """Return the reply `first`, or read again if it is older than `seen`, the version that the client has observed."""
+    """Return the reply in `first` if it is recent enough, and otherwise repeat the read.
+
+    A reply is recent enough if it is not older than `seen`, the highest version that the client has observed.
+    """
     name, result = message.name, first
     if first.version < seen and context.router.table.store_type(name) == "value":  # CRDT versions are not ordered
         await context.pool.enter_loop()
@@ -66,7 +72,7 @@ async def checked(context: ClientContext, message: Get, deadline_s: float, first
 async def _repeat_eventual(
     context: ClientContext, message: Get, deadline_s: float, first: Answer, seen: Version
 ) -> Answer:
-    """Repeat an eventual read that was older than the version `seen` at the other replicas.
+    """Repeat an eventual read at the other replicas, because its answer `first` was older than the version `seen`.
 
     If none of them has that version, also try a strong read. Return the newest answer.
     """
@@ -82,9 +88,9 @@ async def _repeat_eventual(
 async def _repeat_strong(
     context: ClientContext, message: Get, deadline_s: float, first: Answer, seen: Version
 ) -> Answer:
-    """Repeat a strong read whose answer, `first`, was older than the version `seen`, at a replica that has `seen`.
+    """Repeat a strong read at a replica that has the version `seen`, because the answer `first` was older.
 
-    Return `first` if no replica has that version, or if the read fails.
+    Return the new answer. Return `first` if no replica has that version, or if the read fails.
     """
     links = [link for link in _others(context, message, first) if _has_quorum(link)]
     answers = await _ask(context, message, links, deadline_s, seen, strong=0)
@@ -96,10 +102,11 @@ async def _repeat_strong(
 
 
 def _forget_if_gone(context: ClientContext, name: bytes, seen: Version, answers: list[Answer]) -> None:
-    """Stop expecting the version `seen` of a key, after a strong read has not found it.
+    """Make the client forget the version `seen` of a key, if that version is gone for good.
 
-    This happens only if `answers` covers all replicas and the version is at least `RECENT_MS` old. The key was then
-    deleted and its tombstone removed, a backup was restored, or the write was lost with its disk.
+    Call this after a strong read has not found the version. It counts as gone if `answers` covers all replicas and it
+    is at least `RECENT_MS` old. The possible causes are a delete whose tombstone was removed, a restored backup, or a
+    lost disk.
     """
     router, link = context.router, answers[0].link
     replicas = {answer.link for answer in answers}.intersection(router.replicas(name))  # other nodes only forward
@@ -123,7 +130,10 @@ async def _read_strongly(
 async def _ask(
     context: ClientContext, message: Get, links: list[NodeConnection], deadline_s: float, seen: Version, *, strong: int
 ) -> list[Answer]:
-    """Read the key at all `links` at once. Return the answers as soon as one has at least the version `seen`."""
+    """Send the read to all `links` concurrently, and return the answers that have arrived.
+
+    Stop waiting as soon as one answer has the version `seen` or a newer one.
+    """
     timeout_ms = int((deadline_s - context.loop.time()) * 1000)
     size = context.large_values.size(message.name)
     pending: dict[asyncio.Future[Reply], NodeConnection] = {}

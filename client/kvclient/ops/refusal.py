@@ -27,15 +27,15 @@ from kvclient.wire.integers import operand_most, operand_unpack, parse_integer
 from kvclient.wire.values import body_content, body_is_absent, body_version, format_etag
 
 RESTARTS_MAX: Final = 8
-"""Maximum number of times that a call restarts a write that was refused although its condition seems to hold.
+"""Maximum number of times that a call restarts a refused write whose condition appears to hold.
 
-Each restart uses a new operation id. The limit is needed because a CRDT write that is refused for its size looks like
-this on every try.
+Each restart uses a new operation id. The limit is needed because an oversized CRDT write is refused in this way on
+every try.
 """
 
 
 def is_outdated(table: Table, change: Mutation, refusal: Conflict | ConflictAt) -> bool:
-    """Return whether a refusal is out of date: the key's current value in it satisfies the condition of `change`.
+    """Return whether `refusal` is out of date, because the value that it reports satisfies the write's condition.
 
     The result is always False if a transaction has several operations on the refused key.
     """

@@ -34,9 +34,9 @@ def new_item(key: str, version: Version, content: bytes, times: Times, explain: 
 def item_applied(
     seen: SessionVersions, key: str, change: Mutation, reply: Applied | Conflict, issued_at_ms: int
 ) -> Item:
-    """Return the item that a strong put or add produced, with the same times that the replicas compute (R63).
+    """Return the item that a strong put or add has produced. Raises EtagMismatch if `reply` is a conflict.
 
-    Raises EtagMismatch.
+    The item's creation and expiry times equal those that the replicas compute (R63).
     """
     action, content = change.action, change.content
     expires_ms = issued_at_ms + change.ttl_ms if change.ttl_ms else 0
@@ -66,7 +66,7 @@ def current_item(seen: SessionVersions, key: str, change: Mutation, conflict: Co
 
 
 def mismatch(seen: SessionVersions, key: str, change: Mutation, conflict: Conflict) -> EtagMismatch:
-    """Build the EtagMismatch for a `Conflict`, including the key's current item."""
+    """Build the EtagMismatch for a write whose condition has failed. The error includes the key's current item."""
     current = current_item(seen, key, change, conflict)
     store = change.name.partition(b"\0")[0].decode()
     if change.check == CHECK_ABSENT and current is None:  # see `refusal`

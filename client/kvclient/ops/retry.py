@@ -114,7 +114,7 @@ class Failover:
         self._again: NodeConnection | None = None
         self._last: KvError | None = None
         self.overdue: dict[NodeConnection, Late] = {}
-        """The earlier attempts, by connection, that still await a reply although a later attempt was sent elsewhere."""
+        """Maps connections to their overdue attempts, which are still awaited after a retry on another node."""
         self.retry_until_deadline = False
         """If True, retry until the deadline even if the nodes keep rejecting the request."""
 
@@ -140,7 +140,7 @@ class Failover:
         return error
 
     async def next(self) -> NodeConnection:
-        """Return the connection for the next attempt, after any backoff. Raises the reason for giving up."""
+        """Wait for any backoff, and return the connection for the next attempt. Raises KvError to end the retries."""
         context = self._context
         if len(self._deaths) >= DEATHS_MAX:
             raise InternalError(
@@ -207,9 +207,10 @@ class Failover:
     def hedge(
         self, link: NodeConnection, late: Late, attempt: Callable[[NodeConnection], Awaitable[Reply]]
     ) -> tuple[NodeConnection, Awaitable[Reply]]:
-        """Hedge the attempt that is overdue on `link`, if another replica is suitable, by calling `attempt`.
+        """Send a second attempt to another replica, because the attempt on `link` is overdue.
 
-        Return the node and the result of what is now the latest attempt.
+        The callback `attempt` does the sending. Return a tuple of the new attempt's connection and an awaitable for its
+        reply. If no other replica is suitable, return that tuple for the overdue attempt.
         """
         for other in () if late.reply.done() else self._context.router.replicas(self._name):
             if other is link or other in self.overdue or other.name in self._refusals or other.is_avoided:
@@ -222,9 +223,10 @@ class Failover:
         return link, late.reply
 
     async def race(self, work: Awaitable[T], on_earlier: Callable[[Reply], bool]) -> T | Won:
-        """Await `work` while earlier, hedged attempts are still pending.
+        """Await `work` and return its result, unless an earlier, overdue attempt succeeds first.
 
-        If `on_earlier` accepts the reply to one of them first, return that attempt as `Won` instead.
+        The callback `on_earlier` decides whether the reply to such an attempt is a success. If it is, return that
+        attempt as a `Won`.
         """
         if not self.overdue:
             return await work
@@ -272,7 +274,7 @@ class Failover:
 
 
 class Won(NamedTuple):
-    """The connection and the reply of the attempt that succeeded first, out of a request's concurrent attempts."""
+    """The first successful attempt of a request that was sent to several nodes: its connection and its reply."""
 
     link: NodeConnection
     reply: Reply
@@ -318,12 +320,11 @@ async def read(
 
 
 async def fold_own_write(context: ClientContext, name: bytes, action: int, check: int, deadline_s: float) -> None:
-    """Before a strong write of the key `name`, make sure that a quorum has this client's last eventual write (R111).
+    """Make sure that a quorum has this client's last eventual write of the key `name`, before a strong write (R111).
 
-    A strong read achieves that. It is skipped if the strong write (`action` and `check`) does not depend on the key's
-    value, or if a quorum is known to have the eventual write.
-
-    Raises the errors of a strong read.
+    This function does so with a strong read, and raises that read's errors. It skips the read if a quorum is known to
+    have the eventual write, or if the strong write does not depend on the key's value. `action` and `check` describe
+    the strong write.
     """
     if reads_value(action, check) and context.seen.holder(name):
         timeout_ms = max(1, int((deadline_s - context.loop.time()) * 1000))
@@ -370,11 +371,11 @@ class WriteRetryLoop:
 
     context: ClientContext
     message: Mutate | Write | Merge
-    """The latest attempt."""
+    """The request message of the latest attempt."""
     deadline_s: float
     _: KW_ONLY
     may_repeat: bool
-    """Whether resending is safe, because all attempts share one operation id or one timestamp assigned in advance."""
+    """Whether the write can safely be sent again. It can if all attempts share one operation id or one timestamp."""
     operation_id: str = ""
     series: Series | None = None
     is_named: bool = False
@@ -475,11 +476,11 @@ class WriteRetryLoop:
         return latest, sending
 
     def _on_earlier(self, reply: Reply) -> bool:
-        """Handle the reply to an earlier attempt while a later one is pending, and return whether it is final (R104).
+        """Handle the reply to an earlier attempt while a later one is pending. Return True if it is final (R104).
 
-        It is final only if the nodes have recorded the outcome, so that the later attempt can no longer run. They do
-        not record a first attempt that changed nothing, such as a failed condition or the delete of a missing key
-        (R23).
+        A reply is final only if the nodes have recorded its outcome, because only that stops the later attempt from
+        running. Nodes do not record a first attempt that changed nothing, such as a failed condition or the delete of a
+        missing key (R23).
         """
         message = self.message
         if isinstance(reply, Applied) and isinstance(message, Mutate):
@@ -541,7 +542,8 @@ class WriteRetryLoop:
 def _cause_of_doubt(error: KvError) -> str:
     """Describe the error that ended a write whose outcome is unknown.
 
-    A node's rejection says that the write was not applied, which is true only of that attempt, so it is not quoted.
+    The text of a node's rejection is left out. It says that the write was not applied, but that is true only of the
+    rejected attempt.
     """
     if isinstance(error, DeadlineExceeded) and isinstance(error.__cause__, KvError):
         return f"timed out; {_cause_of_doubt(error.__cause__)}"

@@ -35,9 +35,10 @@ from kvclient.wire.values import NO_VERSION
 CHUNK = 256
 """Number of items that the sync client passes between threads at once."""
 QUORUM_WAIT_S: Final = 1.0
-"""How long a scan waits for connections to a quorum, if it may fall back to reading single replicas.
+"""Seconds for which a scan waits for connections to a quorum, before it falls back to reading single replicas.
 
-A replica may be up although the client has no connection to it, as just after `connect` or after its restart.
+The wait is needed because a live replica may not be connected yet, for example just after `connect` or after its
+restart.
 """
 QUORUM_ERRORS: Final = (QuorumUnreachable, DeadlineExceeded, NotConnected)
 """The errors that a scan of a read quorum can raise if too few replicas are reachable."""
@@ -63,9 +64,11 @@ def scan(
 ) -> AsyncIterator[Item]:
     """Return an iterator over a store's items.
 
-    If `read`, a strong read of several keys, is given, the scan reads a quorum of replicas, and uses `read` where they
-    disagree. With `may_fall_back`, it continues on single replicas if there is no quorum (R140). InvalidRequest is
-    raised at once; other errors are raised during iteration.
+    `read` is an optional callback that fetches several keys with strong consistency. If it is given, the scan queries a
+    quorum of replicas, and calls it for the keys on which they disagree. With `may_fall_back`, the scan continues on
+    single replicas if there is no quorum (R140).
+
+    InvalidRequest is raised at once; other errors are raised during iteration.
     """
     if limit is not None and (type(limit) is not int or limit < 0):
         raise InvalidRequest(f"limit must be a number of items, 0 or more, not {limit!r:.80}")
@@ -143,9 +146,10 @@ async def pages(
     pool: ConnectionPool, store: str, read: Read, timeout_s: float, *, prefix: str = "", after: str = "",
     partitions: Sequence[int] = (), keys_max: int | None = None, with_tokens: bool = True, own: OwnWrites | None = None,
 ) -> AsyncIterator[list[Item]]:  # fmt: skip
-    """Scan `partitions` (empty: all) at a read quorum, and yield pages of items, which may be empty.
+    """Scan `partitions` at a read quorum, and yield pages of items. A page may be empty.
 
-    `read` reads the keys on which the replicas disagree strongly.
+    If `partitions` is empty, all are scanned. The callback `read` makes a strong read of the keys on which the replicas
+    disagree.
     """
     reader = ScanReader(pool, store, prefix, SCAN_VALUES | SCAN_COMPLETE, keys_max, timeout_s, with_tokens, after)
     reader.partitions = partitions
@@ -168,8 +172,8 @@ async def headers(
     With `complete`, a read quorum is scanned. The metadata is then the key's encoded version and times, or empty if the
     key needs a strong read. Unless `patient` is set, the scan waits only briefly for connections to a quorum.
 
-    Without `complete`, the metadata is empty. With `timestamps`, it may instead be a timestamp that the node has
-    assigned for an eventual write of the key.
+    Without `complete`, the metadata is empty unless `timestamps` is set. In that case the node may return a timestamp
+    for each key, which a later eventual write of the key can use.
     """
     options = SCAN_VALUES | SCAN_HEADERS | SCAN_COMPLETE if complete else SCAN_TIMESTAMPS if timestamps else 0
     listing = ScanReader(pool, store, prefix, options, None, timeout_s, pool.table.settings(store).type != "value")
@@ -182,10 +186,11 @@ async def headers(
 async def marked_headers(
     pool: ConnectionPool, store: str, prefix: str, timeout_s: float, node: str = "", partitions: Sequence[int] = ()
 ) -> AsyncGenerator[list[Row], None]:
-    """Yield pages of (key, encoded version and times) under `prefix`, without the internal keys of locks.
+    """Yield pages of (key, header) under `prefix`, where a header is the key's encoded version and times.
 
-    If a write to a key is still in progress, its bytes start with `UNDECIDED_MARK`. If `node` is given, only that node
-    is read. If that node is too old to set the mark, it returns empty bytes for such a key.
+    The header starts with `UNDECIDED_MARK` if a write to the key is still in progress. The internal keys of locks are
+    left out. If `node` is given, only that node is read. If it is too old to set the mark, it returns an empty header
+    instead.
     """
     options = SCAN_VALUES | SCAN_HEADERS | SCAN_MARKS
     listing = ScanReader(pool, store, prefix, options, None, timeout_s, pool.table.settings(store).type != "value")
@@ -210,7 +215,7 @@ async def sizes(
 async def stores(
     pool: ConnectionPool, *, complete: bool, timeout_s: float, partitions: Sequence[int] = ()
 ) -> list[str]:
-    """Return the names of the stores that have keys in `partitions` (empty: all).
+    """Return the names of the stores that have keys in `partitions`, or in any partition if that is empty.
 
     The names are read from the nodes that replicate the store "default".
     """
